@@ -27,7 +27,8 @@ The caller verifies the signatures of records and certificates before offering t
 Records and certificates are grouped into *sets*, each with its own Merkle digest. `root` covers the sets that
 every release knows. The other sets are compared one by one (`added_root`), so that members with different
 releases or kinds agree on the sets they share. These are: kinds added later; the certificates and built-in
-kinds of token nodes (`JOINED`), which 0.1.0 rejects; and the folders of each kind (`folders_of`).
+kinds of token nodes (`JOINED`), which 0.1.0 rejects; the folders of each kind (`folders_of`); and games in
+JSON Lines (`JSONL_GAMES`), which 0.1.0 and 0.2.0 would download again and again, and refuse.
 """
 
 import heapq
@@ -54,6 +55,7 @@ SETS: Final = (CERTIFICATES, *FIRST_KINDS)
 # The corresponding sets for token nodes.
 JOINED: Final = {set_: f"joined/{set_}" for set_ in SETS}
 OF_JOINED: Final = {joined: set_ for set_, joined in JOINED.items()}
+JSONL_GAMES: Final = "jsonl/games"
 _FOLDERS: Final = "folders/"
 _MAX_SHARED_SEQUENCE: Final = 2**32
 
@@ -122,7 +124,7 @@ class Catalog:
         self.cluster = cluster
         self.kinds = tuple(KINDS if kinds is None else kinds)
         self._limits = limits if limits is not None else CatalogLimits()
-        sets = (CERTIFICATES, *self.kinds, *JOINED.values(), *map(folders_of, self.kinds))
+        sets = (CERTIFICATES, *self.kinds, *JOINED.values(), *map(folders_of, self.kinds), JSONL_GAMES)
         self._digests = {set_: Digest() for set_ in sets}
         self._records: dict[str, dict[bytes, Record]] = {kind: {} for kind in self.kinds}
         self._root: bytes | None = None  # Cache of `root`; None after a digest changed.
@@ -164,6 +166,8 @@ class Catalog:
         """Return the set that an admitted record belongs to."""
         if record.is_folder:
             return folders_of(record.kind)
+        if record.is_jsonl:
+            return JSONL_GAMES
         signer = self._certificates.get(record.signer)
         return JOINED.get(record.kind, record.kind) if signer and signer.grant is not None else record.kind
 

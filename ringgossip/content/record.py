@@ -55,6 +55,7 @@ MAX_SEQUENCE: Final = 2**53 - 1  # The largest integer that JSON represents exac
 MAX_STAMP: Final = 2**48
 STORE_BYTES: Final = 8
 SIGNATURE_BYTES: Final = 64
+JSONL_EPOCH: Final = "jsonl_epoch"  # the metadata key that marks games in JSON Lines
 
 _DOMAIN: Final = b"ringgossip record 1\0"
 _KEY_CONTEXT: Final = "ringgossip artifact key"
@@ -184,10 +185,21 @@ class Record:
         return is_folder_name(self.name)
 
     @property
+    def is_jsonl(self) -> bool:
+        """Whether it has games as JSON Lines (`content/kinds/jsonl.py`), and is no database."""
+        # The name is not enough: older releases publish databases under any name.
+        return is_jsonl_name(self.kind, self.name) and JSONL_EPOCH in self.metadata
+
+    @property
     def packed(self) -> bytes:
         """The wire encoding."""
         packed: bytes = msgpack.packb((self.body, self.signature))
         return packed
+
+
+def is_jsonl_name(kind: str, name: str) -> bool:
+    """Return whether a file of this kind and name is published as JSON Lines."""
+    return kind == "games" and name.endswith(".jsonl")
 
 
 def make_record(

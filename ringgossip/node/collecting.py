@@ -191,6 +191,7 @@ class Collector:
                 record
                 for record in records
                 if record.kind == "games"
+                and not record.is_jsonl
                 and not core.query.is_over(record.key)
                 and not core.query.unlisted(record)
             ]

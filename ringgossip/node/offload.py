@@ -67,6 +67,8 @@ async def offload(
     if (listing := await workers.call(partial(store.listing, record))) is not None:
         original.require_covered({entry.path for entry in listing.entries})
     await workers.call(original.require_unused)
+    if record.is_jsonl:
+        await workers.call(partial(original.require_content, record))
     holders = await _verified_holders(engine, record, copies, deadline)
     _require_lasting(engine, key, record.life, force)
     await workers.call(original.delete)

@@ -7,8 +7,10 @@ game, and only in versions that are new, so a large database is not compared aga
 import math
 import sqlite3
 from collections import defaultdict
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 from threading import Event
 from typing import Any, Final
 
@@ -16,6 +18,7 @@ import trio
 
 from ringgossip.collecting.containment import Version, missing_game
 from ringgossip.collecting.faults import describe, printable
+from ringgossip.content.kinds.jsonl import is_start_of_any
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import OperationFailed
 from ringgossip.kinds import KINDS
@@ -105,6 +108,7 @@ class Predecessors:
                 return
             if found:
                 reason = f"game {printable(found[0])[:100]} is in no other version here"
+                reason = "no other version here begins with all its lines" if record.is_jsonl else reason
                 self._stays[record] = _Stays(reason, found, frozenset(other.sequence for other in others))
             else:
                 self._stays[record] = _Stays("another node is downloading it, or relies on it for now")
@@ -129,13 +133,21 @@ class Predecessors:
             Version(path, other.sequence > record.sequence)
             for path, other in zip(paths[1:], others, strict=True)
         ]
-        found = await engine.pools.copiers.call(partial(missing_game, paths[0], versions, only, stop.is_set))
+        compare = _missing_lines if record.is_jsonl else missing_game
+        found = await engine.pools.copiers.call(partial(compare, paths[0], versions, only, stop.is_set))
         # The result is valid only if the other versions are still here. The first of them may have been
         # superseded meanwhile, because its successor then has its games.
         visible, held = engine.core.query.visible(record.key), engine.core.query.holds
         if visible is None or not all(held(other) for other in others[1:]):
             raise _Changed
         return found or ()
+
+
+def _missing_lines(
+    path: Path, others: Sequence[Version], only: Sequence[Any], stop: Callable[[], bool]
+) -> tuple[Any, ...]:
+    """Like `missing_game` for JSON Lines, where the whole file is the only witness."""
+    return () if is_start_of_any(path, (other.path for other in others), stop) else ("",)
 
 
 class _Changed(Exception):

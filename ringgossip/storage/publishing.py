@@ -28,7 +28,7 @@ from ringgossip.content.kinds.folders import inspect_folder
 from ringgossip.content.kinds.games import size_with_wal
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.metadata import is_folder_name, require_artifact_name, with_facts
-from ringgossip.content.record import Record, Scalar
+from ringgossip.content.record import Record, Scalar, is_jsonl_name
 from ringgossip.errors import ArtifactRefused, StoreError
 from ringgossip.kinds import KINDS, Kind
 from ringgossip.storage import tables
@@ -49,7 +49,8 @@ from ringgossip.storage.folders import FolderFiles, copy_folder, list_folder, lo
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.index import Pending
 from ringgossip.storage.places import Place, PlaceKind
-from ringgossip.storage.snapshots.keeping import LiveDatabases
+from ringgossip.storage.snapshots.jsonl import JsonlSource, Previous
+from ringgossip.storage.snapshots.keeping import LiveDatabases, Snapshot
 
 _PENDING: Final = 4096  # maximum number of sources prepared but not yet signed
 _SMALL: Final = 2**20  # Below this size, a failed reflink attempt costs more than reading the file.
@@ -123,6 +124,8 @@ class Publishing:
         try:
             if is_folder_name(name):
                 place, row, known, overwritten = self._folder(rules, path, progress, inside)
+            elif is_jsonl_name(kind, name):
+                place, row, known, taken = self._jsonl(rules, path, progress, inside, recycle)
             elif rules.live:
                 place, row, known, taken = self._snapshot(rules, path, progress, inside, recycle)
             else:
@@ -264,17 +267,9 @@ class Publishing:
         self, rules: Kind, path: Path, progress: Progress | None, inside: Path | None
     ) -> tuple[Place, tables.SourceRow, bool, bool]:
         """Return the file's place and row, whether it was known, and whether it was saved in place."""
-        flags = os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC | os.O_NOCTTY
-        try:
-            fd = os.open(path, flags) if inside is None else open_inside(inside, path, flags)
-        except OSError as problem:
-            raise _unreadable(path, problem) from None
+        fd, before = _open_source(path, inside)
         handle = Handle(fd)
         try:
-            found = os.fstat(fd)
-            if not stat.S_ISREG(found.st_mode):
-                raise ArtifactRefused(f"{path} is not a regular file")
-            before = Signature.of(found)
             last = self._source(rules, path)
             if last is not None and last.signature == before.pack():
                 place = self._held(last.root, path, before)
@@ -516,32 +511,63 @@ class Publishing:
                 raise ArtifactRefused(f"{path} was moved while it was read: it is not published")
 
         before = self._source(rules, path)
-        snapshot = self.live.take(
-            path, _whole_size(path), rules.chunk_size, None if before is None else before.root, still, recycle
-        )
-        taken, manifest = snapshot.taken, snapshot.manifest
-        if progress is not None:
-            progress("snapshot", taken.size, taken.size)
-        place_or_none = self._held(manifest.root, path, None)
-        if place_or_none is not None:
-            # There were commits, but the content is identical.
-            self.live.forget(snapshot)
-            place = place_or_none
-        else:
-            place = self.live.keep(snapshot)
-            try:
-                self.holdings.manifests.store(manifest, b"" if before is None else before.root)
-            except BaseException:
-                # Delete the snapshot, which may be what filled the disk.
-                self.live.settled(place)
-                _clear(place.path)
-                raise
+        root, write = None if before is None else before.root, partial(self.live.helper.snapshot, path)
+        snapshot = self.live.take(write, _whole_size(path), rules.chunk_size, root, still, recycle)
+        place, taken = self._keep_snapshot(snapshot, path, root, progress), snapshot.taken
         inspection = taken.inspection()
         row = tables.SourceRow(
-            taken.source_signature, manifest.root, dict(inspection.facts), inspection.warnings
+            taken.source_signature, place.root, dict(inspection.facts), inspection.warnings
         )
         self._remember(rules, path, row)
         return place, row, False, (taken.writer_stall, taken.seconds)
+
+    def _jsonl(
+        self, rules: Kind, path: Path, progress: Progress | None, inside: Path | None, recycle: bool
+    ) -> tuple[Place, tables.SourceRow, bool, tuple[float, float]]:
+        """Like `_snapshot`, for JSON Lines."""
+        before = self._source(rules, path)
+        root = None if before is None else before.root
+        manifest = None if root is None else self.holdings.manifests.get(root)
+        previous = None if before is None or manifest is None else Previous(before, manifest)
+        fd, found = _open_source(path, inside)
+        try:
+            source = JsonlSource(path, fd, found, rules.chunk_size, previous)
+            if before is not None and source.has_no_new_line:
+                place = self._held(before.root, path, None)
+                if place is not None:
+                    return place, before, True, (0.0, 0.0)
+            if progress is not None:
+                progress("snapshot", 0, source.size)
+            snapshot = self.live.take(
+                source.snapshot, source.size, rules.chunk_size, root, lambda: None, recycle
+            )
+        finally:
+            os.close(fd)
+        place = self._keep_snapshot(snapshot, path, root, progress)
+        row = tables.SourceRow(found.pack(), place.root, source.facts(place.root), ())
+        self._remember(rules, path, row)
+        return place, row, False, (0.0, snapshot.taken.seconds)
+
+    def _keep_snapshot(
+        self, snapshot: Snapshot, path: Path, before: bytes | None, progress: Progress | None
+    ) -> Place:
+        """Store a new snapshot of `path`, whose previous one has the root `before`; return its place."""
+        manifest = snapshot.manifest
+        if progress is not None:
+            progress("snapshot", manifest.size, manifest.size)
+        place = self._held(manifest.root, path, None)
+        if place is not None:
+            self.live.forget(snapshot)  # The source was written to, but its content is identical.
+            return place
+        place = self.live.keep(snapshot)
+        try:
+            self.holdings.manifests.store(manifest, before or b"")
+        except BaseException:
+            # Delete the snapshot, which may be what filled the disk.
+            self.live.settled(place)
+            _clear(place.path)
+            raise
+        return place
 
     def make_whole(self, record: Record, wanted: Callable[[], bool]) -> None:
         """Replace a version's delta file by a full file; give up once `wanted()` returns False."""
@@ -563,6 +589,22 @@ class Publishing:
             return
         self.holdings.copies.recognise(whole)
         self._release(changes)
+
+
+def _open_source(path: Path, inside: Path | None) -> tuple[int, Signature]:
+    """Open a regular file of the user; return its descriptor and signature."""
+    flags = os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC | os.O_NOCTTY
+    with contextlib.ExitStack() as opened:
+        try:
+            fd = os.open(path, flags) if inside is None else open_inside(inside, path, flags)
+            opened.callback(os.close, fd)
+            found = os.fstat(fd)
+        except OSError as problem:
+            raise _unreadable(path, problem) from None
+        if not stat.S_ISREG(found.st_mode):
+            raise ArtifactRefused(f"{path} is not a regular file")
+        opened.pop_all()
+    return fd, Signature.of(found)
 
 
 def _files(listing: Listing) -> list[str]:

@@ -24,7 +24,7 @@ from threading import RLock
 
 from ringgossip._base.bit_set import BitSet
 from ringgossip.content.chunks import chunk_length, decompress, hash_bytes
-from ringgossip.content.kinds import check_arrival
+from ringgossip.content.kinds import check_arrival, jsonl
 from ringgossip.content.kinds.folders import check_arrived_folder
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record
@@ -299,7 +299,9 @@ class Receiving:
         yield
         partial.flush()
         yield
-        if partial.folder is None:
+        if record.is_jsonl:
+            reason = jsonl.check_arrival(partial.path)
+        elif partial.folder is None:
             reason = check_arrival(record.kind, partial.path)
         elif partial.folder.files is None:
             reason = partial.folder.refusal

@@ -13,6 +13,7 @@ from typing import Final
 
 from ringgossip.config import ShareFolder
 from ringgossip.content.metadata import check_artifact_name
+from ringgossip.content.record import is_jsonl_name
 from ringgossip.kinds import KINDS
 from ringgossip.node.sharing.renames import Look
 from ringgossip.node.sharing.selection import Selection
@@ -83,7 +84,7 @@ def scan_folder(
             found, why = _examine(entry, name, top, matches)
             if why is not None:
                 skip(name, why)
-            elif found is not None:
+            elif found is not None and (found.st_size or not is_jsonl_name(share.kind, name)):
                 look = Signature.of(found)
                 if renamed is None:
                     pass

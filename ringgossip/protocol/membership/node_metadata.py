@@ -46,6 +46,7 @@ from ringgossip.protocol.core import Signer
 # kind:<name>      Knows a kind that not every release has. Only such members are sent its records and
 #                  compare its catalog with ours.
 # folders          Supports versions that are whole folders. Only such members are sent their records.
+# jsonl            Supports games in JSON Lines. Only such members are sent their records.
 # knocks           Dials back on request, to test whether we are reachable, and echoes datagrams.
 # compression      Serves deltas against an older version: chunks as zstd frames, and manifest page changes.
 # bridges          Relays between two members that cannot reach each other, and uses relays itself.
@@ -68,6 +69,7 @@ REPORTS = "reports"
 BRIDGES = "bridges"
 LEAF = "leaf"
 FOLDERS = "folders"
+JSONL = "jsonl"
 LIFECYCLE = "lifecycle"
 _KIND = "kind:"
 _HTTPS = "https:"
@@ -83,7 +85,7 @@ def our_abilities(
     peer.
     """
     others = (JOINED if joined else HEARS_KEYS, REFERRALS, f"{_STREAMS}{streams}")
-    words = (TOKENS, SHOWS_ITSELF, REPORTS, KNOCKS, BRIDGES, FOLDERS, LIFECYCLE, *others)
+    words = (TOKENS, SHOWS_ITSELF, REPORTS, KNOCKS, BRIDGES, FOLDERS, JSONL, LIFECYCLE, *others)
     optional: tuple[str, ...] = (COMPRESSION,) if can_compress() else ()
     optional += () if https is None else (f"{_HTTPS}{https}",)
     return frozenset((*words, *optional, *[_KIND + kind.name for kind in added_kinds()]))

@@ -6,7 +6,7 @@ returns effects for the driver and notices for other machines. All of a peer's s
 
 from functools import lru_cache
 
-from ringgossip.content.catalog import CERTIFICATES, JOINED, SETS, Catalog, folders_of
+from ringgossip.content.catalog import CERTIFICATES, JOINED, JSONL_GAMES, SETS, Catalog, folders_of
 from ringgossip.errors import PeerMisbehaved
 from ringgossip.identity import Address, PeerId
 from ringgossip.identity.certificate import NodeCertificate
@@ -36,6 +36,7 @@ from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.membership.node_metadata import (
     FOLDERS,
     HEARS_KEYS,
+    JSONL,
     SHOWS_ITSELF,
     TOKENS,
     MemberFacts,
@@ -423,4 +424,5 @@ def _sets_known(abilities: frozenset[str], ours: tuple[str, ...]) -> list[str]:
     joined = JOINED.values() if TOKENS in abilities else ()
     kinds = [kind for kind in ours if kind in known]
     folders = map(folders_of, kinds) if FOLDERS in abilities else ()
-    return [*joined, *(kind for kind in kinds if kind not in FIRST_KINDS), *folders]
+    jsonl = (JSONL_GAMES,) if JSONL in abilities else ()
+    return [*joined, *(kind for kind in kinds if kind not in FIRST_KINDS), *folders, *jsonl]

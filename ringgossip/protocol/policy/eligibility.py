@@ -78,6 +78,7 @@ CODES = {
     "no_read_right": "its certificate does not allow it to read this",
     "quota": "the origin has used up its `quota:` there",
     "unknown_kind": "its ringgossip does not know this kind of data",
+    "unknown_jsonl": "its ringgossip does not know games in JSON Lines",
     "unknown_folders": "its ringgossip does not know whole folders",
     "unknown_origin": "its version lets in no node that joined by a token, as its origin did",
     "status": "it is not ready",

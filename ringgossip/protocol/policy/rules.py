@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 
 from ringgossip.config.settings import PRIORITIES, Limit, peer_limit, provider_of
-from ringgossip.content.catalog import OF_JOINED, Catalog, has_folders, kind_of
+from ringgossip.content.catalog import JSONL_GAMES, OF_JOINED, Catalog, has_folders, kind_of
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.events import PushRefused, ReceivingChanged
 from ringgossip.filters import filters_of, with_filters
@@ -29,6 +29,7 @@ from ringgossip.protocol.core import NEVER, Choose, Draw, Out, Remember, Tell, W
 from ringgossip.protocol.membership.node_metadata import (
     COMPRESSION,
     FOLDERS,
+    JSONL,
     REFERRALS,
     TOKENS,
     MemberFacts,
@@ -580,6 +581,8 @@ def _unknown(set_: str, abilities: frozenset[str]) -> dict[str, str]:
     """Return {kind: code} if a member with these abilities does not support this catalog set."""
     if has_folders(set_) and FOLDERS not in abilities:
         return {kind_of(set_): "unknown_folders"}
+    if set_ == JSONL_GAMES and JSONL not in abilities:
+        return {kind_of(set_): "unknown_jsonl"}
     if set_ in OF_JOINED and TOKENS not in abilities:
         return {kind_of(set_): "unknown_origin"}
     return {}

@@ -18,7 +18,7 @@ from collections.abc import Callable, Container, Mapping
 from dataclasses import dataclass, field
 
 from ringgossip._base.bit_set import BitSet
-from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.content.record import JSONL_EPOCH, ArtifactKey, Record
 from ringgossip.identity import PeerId
 from ringgossip.protocol.core import NEVER, Drop, Effect, Notice
 
@@ -93,6 +93,8 @@ def why_shrunk(before: Record, record: Record) -> str | None:
         return None
     if before.store != record.store:
         return "its origin published it from another data folder"
+    if before.metadata.get(JSONL_EPOCH) != record.metadata.get(JSONL_EPOCH):
+        return "its file was truncated, replaced or rewritten"
     # Fall back to the total count if the database does not mark games as completed.
     for fact, games in (("games_completed", "completed games"), ("games_total", "games")):
         had, has = before.metadata.get(fact), record.metadata.get(fact)

@@ -96,7 +96,7 @@ class Retention:
         """Return whether the local collector has yet to read this version."""
         if not self._rules.settings.collects or not KINDS[record.kind].live or record in self._collected:
             return False
-        return not self._catalog.is_over(record.key) and not self._catalog.unlisted(record)
+        return not (record.is_jsonl or self._catalog.is_over(record.key) or self._catalog.unlisted(record))
 
     # --- removal on request ---------------------------------------------------------------------
 

@@ -90,7 +90,7 @@ class LiveDatabases:
 
     def take(
         self,
-        path: Path,
+        write: Callable[..., SnapshotTaken],
         size: int,
         chunk_size: int,
         before: bytes | None,
@@ -99,8 +99,8 @@ class LiveDatabases:
     ) -> Snapshot:
         """Take a snapshot of about `size` bytes.
 
-        `before` is the root of the previous snapshot. `still` is called after the copy and may raise to
-        reject it.
+        `write` is `SnapshotHelper.snapshot` with its source bound, or works like it. `before` is the root of
+        the previous snapshot. `still` is called after the copy and may raise to reject it.
         """
         temporary = self.holdings.layout.snapshots / f"{token_hex(8)}.tmp"
         promised = str(temporary).encode()
@@ -121,8 +121,7 @@ class LiveDatabases:
             if there is None:
                 base, hashes = self._base(before, size, chunk_size)
                 there = None if base is None else self._take_spare(base.root, temporary)
-            taken = self.helper.snapshot(
-                path,
+            taken = write(
                 temporary,
                 chunk_size=chunk_size,
                 base=hashes,

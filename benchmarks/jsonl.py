@@ -1,0 +1,78 @@
+#!/usr/bin/env python3
+"""Measure what an append to a large JSON Lines file costs its author and a receiver.
+
+Two peers run on this machine. Each round appends 1 MB of games and publishes the file. Bytes read and
+written are those of all system calls on files (`/proc/PID/io`), so they include the page cache and the index.
+
+    python benchmarks/jsonl.py             files of 100 MB and 1 GB: 2 minutes
+    python benchmarks/jsonl.py --quick     10 MB: a self-check
+"""
+
+import argparse
+import filecmp
+import json
+import random
+import sys
+import time
+from pathlib import Path
+from statistics import median
+
+from _cluster import RunningPeer, cluster, scratch, table
+
+_APPENDED = 1_000_000
+_WARM_UP = 3  # The first versions create the files that later ones reuse.
+
+
+def append(path: Path, size: int, rng: random.Random) -> None:
+    """Append games of 10 KB, which compress to about half."""
+    with path.open("a") as file:
+        for _ in range(size // 10_000):
+            file.write(json.dumps({"moves": rng.randbytes(4993).hex()}) + "\n")
+
+
+def costs(peer: RunningPeer) -> list[float]:
+    """Return a peer's MB read, MB written and CPU seconds so far."""
+    io = dict(line.split(": ") for line in Path(f"/proc/{peer.process.pid}/io").read_text().splitlines())
+    return [int(io["rchar"]) / 1e6, int(io["wchar"]) / 1e6, peer.cpu()]
+
+
+def measure(folder: Path, size: int, rounds: int) -> list[list[str]]:
+    source, rng, samples = folder / "games.jsonl", random.Random(1), []
+    append(source, size, rng)
+    with cluster(folder, 2) as (author, receiver):
+
+        def totals() -> list[float]:
+            wire = receiver.client.status()["counters"]["chunk_bytes_received"] / 1e6
+            return [*costs(author), *costs(receiver), wire, time.monotonic()]
+
+        for _ in range(_WARM_UP + rounds):
+            append(source, _APPENDED, rng)
+            time.sleep(1.0)
+            before = totals()
+            artifact = author.client.publish("games", source, copies=1, timeout=600).artifact
+            samples.append([after - earlier for earlier, after in zip(before, totals())])
+        replica = receiver.wait_complete("games", author.name, source.name, artifact.sequence, 60)
+        if not filecmp.cmp(source, replica, shallow=False):
+            raise SystemExit("the copy differs")
+    later = list(zip(*samples[_WARM_UP:]))
+    rows = {"first": samples[0], "append, median": map(median, later), "append, worst": map(max, later)}
+    return [[f"{size // 10**6} MB: {what}", *(f"{one:.2f}" for one in row)] for what, row in rows.items()]
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
+    parser.add_argument("--quick", action="store_true")
+    parser.add_argument("--folder", help="where to work; default: the temporary folder")
+    options = parser.parse_args()
+    rows = []
+    for size in (10**7,) if options.quick else (10**8, 10**9):
+        with scratch(options.folder) as folder:
+            rows += measure(folder, size, 1 if options.quick else 9)
+    each = ["MB read", "MB written", "CPU s"]
+    print("Cost of appending 1 MB: the author, the receiver, chunks on the wire, and time to the receipt")
+    print(table(["file", *each, *each, "MB sent", "seconds"], rows))
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,185 @@
+"""Snapshot a growing JSON Lines file at the cost of the appended bytes.
+
+The previous version's manifest supplies the hashes of the chunks that were already there. They are trusted
+if the file has the same inode, has grown, and a sample of those chunks is unchanged. Otherwise the whole file
+is read, as it also is for the first change in each hour, which finds an edit that the sample missed. Every
+chunk that is copied is hashed, so a snapshot always matches its manifest.
+"""
+
+import os
+import time
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from ringgossip.content.chunks import HASH_BYTES, chunk_count, hash_bytes
+from ringgossip.content.kinds.jsonl import check_start, is_whole_value
+from ringgossip.content.manifest import Manifest, changed_chunks
+from ringgossip.content.record import JSONL_EPOCH, Scalar
+from ringgossip.errors import ArtifactRefused, SnapshotPostponed
+from ringgossip.storage.disk import Signature, write_at
+from ringgossip.storage.snapshots.changes import MAX_SHARE
+from ringgossip.storage.snapshots.helper import SnapshotTaken
+from ringgossip.storage.tables import SourceRow
+
+_SAMPLE: Final = 8  # chunks, evenly spread
+_READ_ALL_NS: Final = 3600 * 10**9
+_MAX_PARSED: Final = 32 << 20  # A longer last line is complete only with its newline.
+
+
+@dataclass(frozen=True, slots=True)
+class Previous:
+    """The last snapshot of the same path."""
+
+    row: SourceRow
+    manifest: Manifest
+
+
+class _Rewritten(Exception):
+    """A chunk whose hash was trusted has other bytes."""
+
+
+class JsonlSource:
+    """An open JSON Lines file, up to the last line that was complete when it was opened. Blocks.
+
+    Methods raise `OSError`, `ArtifactRefused` if the file cannot be published as it is, and
+    `SnapshotPostponed` if it is truncated or rewritten while it is read.
+    """
+
+    def __init__(
+        self, path: Path, fd: int, signature: Signature, chunk_size: int, previous: Previous | None
+    ) -> None:
+        self._started = time.monotonic()
+        self._path, self._fd, self._chunk_size = path, fd, chunk_size
+        usable = previous and previous.manifest.chunk_size == chunk_size and JSONL_EPOCH in previous.row.facts
+        self._previous = previous if usable else None
+        self._signature = signature
+        self.size = self._end_of_lines()
+        if not self.size:
+            raise ArtifactRefused(f"{path} has no complete line yet")
+        if problem := check_start(self._chunk(0)):
+            raise ArtifactRefused(f"{path} {problem}, so it is not JSON Lines")
+        self._appended = self._looks_appended()
+        self._extends = False  # whether the snapshot begins with all bytes of the previous one
+        self._lines = 0
+
+    def _read(self, offset: int, length: int) -> bytes:
+        data = os.pread(self._fd, length, offset)
+        if len(data) < length:
+            raise SnapshotPostponed(f"{self._path} was truncated while it was read")
+        return data
+
+    def _chunk(self, index: int, size: int | None = None) -> bytes:
+        """Return a chunk of the file's first `size` bytes."""
+        offset = index * self._chunk_size
+        return self._read(offset, min(self._chunk_size, (size or self.size) - offset))
+
+    def _end_of_lines(self) -> int:
+        size = end = self._signature.size
+        while end:
+            start = max(0, end - self._chunk_size)
+            found = self._read(start, end - start).rfind(b"\n") + 1
+            end = start + found
+            if found:
+                break
+        return size if size - end <= _MAX_PARSED and is_whole_value(self._read(end, size - end)) else end
+
+    def _looks_appended(self) -> bool:
+        if self._previous is None:
+            return False
+        old, then, now = (
+            self._previous.manifest,
+            Signature.unpack(self._previous.row.signature),
+            self._signature,
+        )
+        grown = now.inode == then.inode and now.size > then.size and self.size >= old.size
+        if not grown or now.mtime // _READ_ALL_NS != then.mtime // _READ_ALL_NS:
+            return False
+        sample = {(old.chunk_count - 1) * step // (_SAMPLE - 1) for step in range(_SAMPLE)}
+        return all(hash_bytes(self._chunk(index, old.size)) == old.chunk_hash(index) for index in sample)
+
+    @property
+    def has_no_new_line(self) -> bool:
+        """Whether nothing, or only an unfinished line, was written since the previous snapshot."""
+        if self._previous is None or self.size != self._previous.manifest.size:
+            return False
+        return self._appended or self._signature.pack() == self._previous.row.signature
+
+    def facts(self, root: bytes) -> dict[str, Scalar]:
+        """Return the metadata of the snapshot, which has this root."""
+        epoch = "" if self._previous is None else str(self._previous.row.facts[JSONL_EPOCH])
+        if not self._extends:
+            epoch = hash_bytes(epoch.encode() + root).hex()[:12]
+        return {"games_total": self._lines, JSONL_EPOCH: epoch}
+
+    def snapshot(self, target: Path, *, base: bytes, there: bytes, **_: object) -> SnapshotTaken:
+        """Write the snapshot and sync it; the arguments are those of `SnapshotHelper.snapshot`."""
+        count = chunk_count(self.size, self._chunk_size)
+        # Store a delta only if most chunks are likely to be in its base. A recycled delta file lacks those.
+        likely = b"" if self._previous is None or not base else self._previous.manifest.hashes
+        shared = len(likely) // HASH_BYTES - len(changed_chunks(likely, base))
+        if base and (shared < (1 - MAX_SHARE) * count or not base.startswith(hash_bytes(self._chunk(0)))):
+            base = there = b""
+        fd = os.open(target, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o666)
+        try:
+            os.ftruncate(fd, self.size)
+            try:
+                hashes = self._copy(fd, base, there)
+            except _Rewritten:
+                self._appended = False
+                hashes = self._copy(fd, base, b"")
+            os.fsync(fd)
+        finally:
+            os.close(fd)
+        for index in {0, count - 1}:
+            if not hashes.startswith(hash_bytes(self._chunk(index)), index * HASH_BYTES):
+                raise SnapshotPostponed(f"{self._path} was rewritten while it was read")
+        return SnapshotTaken(
+            size=self.size,
+            hashes=hashes,
+            games_total=self._lines,
+            games_completed=None,
+            count_note="",
+            check_note="ok",
+            journal_mode="",
+            seconds=time.monotonic() - self._started,
+            writer_stall=0.0,
+            source_signature=self._signature.pack(),
+            only_changes=bool(base),
+        )
+
+    def _copy(self, fd: int, base: bytes, there: bytes) -> bytes:
+        """Write the chunks that neither `base` nor `there` has, and count the lines; return all hashes."""
+        step = self._chunk_size
+        old = None if self._previous is None else self._previous.manifest
+        last = -1 if old is None else old.chunk_count - 1  # The appended bytes begin in or after this chunk.
+        first = last if self._appended else 0
+        kept = b"" if old is None else old.hashes[: last * HASH_BYTES]
+        hashes = bytearray(kept[: first * HASH_BYTES])
+        for index in sorted({*changed_chunks(bytes(hashes), base)} & {*changed_chunks(bytes(hashes), there)}):
+            chunk = self._chunk(index)
+            if not hashes.startswith(hash_bytes(chunk), index * HASH_BYTES):
+                raise _Rewritten
+            write_at(fd, memoryview(chunk), index * step)
+        self._extends, newlines, chunk = False, 0, b""
+        for index in range(first, chunk_count(self.size, step)):
+            chunk = self._chunk(index)
+            if self._previous is not None and index == last:
+                tail = chunk[: self._previous.manifest.size - index * step]
+                self._extends = hashes + hash_bytes(tail) == self._previous.manifest.hashes
+                if self._appended and not self._extends:
+                    raise _Rewritten
+                if self._appended:
+                    newlines = int(self._previous.row.facts["games_total"] or 0) - _lines(tail)
+            hash_, at = hash_bytes(chunk), index * HASH_BYTES
+            if not base.startswith(hash_, at) and not there.startswith(hash_, at):
+                write_at(fd, memoryview(chunk), index * step)
+            hashes += hash_
+            newlines += chunk.count(b"\n")
+        self._lines = newlines + (not chunk.endswith(b"\n"))
+        return bytes(hashes)
+
+
+def _lines(text: bytes) -> int:
+    """Count the lines that end in `text`, or at its end."""
+    return text.count(b"\n") + (not text.endswith(b"\n"))

@@ -1,0 +1,198 @@
+"""Snapshots of growing JSON Lines files: complete lines only, at the cost of what was appended."""
+
+import json
+import os
+import random
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from stores import publish, read_all
+
+from ringgossip.content.kinds.jsonl import is_start_of_any
+from ringgossip.content.record import JSONL_EPOCH, Record
+from ringgossip.errors import ArtifactRefused, OperationFailed, SnapshotPostponed
+from ringgossip.protocol.replicas.inventory import why_shrunk
+from ringgossip.storage.layout import Space
+from ringgossip.storage.openers import has_leases
+from ringgossip.storage.originals import Original
+from ringgossip.storage.snapshots import jsonl
+from ringgossip.storage.store import Store
+
+CHUNK = 64 << 10
+
+
+def games(count: int, seed: int = 0, length: int = 5000) -> bytes:
+    rng = random.Random(seed)
+    return b"".join(json.dumps({"moves": rng.randbytes(length).hex()}).encode() + b"\n" for _ in range(count))
+
+
+class Author:
+    """Publishes successive versions and drops each predecessor, as the protocol does."""
+
+    def __init__(self, store: Store, path: Path) -> None:
+        self.store, self.path = store, path
+        self.newest: Record | None = None
+
+    def append(self, data: bytes) -> None:
+        with self.path.open("ab") as file:
+            file.write(data)
+
+    def publish(self, recycle: bool = True) -> Record:
+        before = self.newest
+        sequence = before.sequence + 1 if before else 1
+        self.newest = publish(self.store, self.path, "games", sequence=sequence, recycle=recycle)
+        if before:
+            self.store.drop(before, superseded=True)
+        return self.newest
+
+
+@pytest.fixture
+def author(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Author]:
+    monkeypatch.setattr(Space, "is_plenty", lambda _: True)
+    monkeypatch.setattr(jsonl, "_READ_ALL_NS", 2**63)
+    with Store.open(tmp_path / "data") as store:
+        yield Author(store, tmp_path / "games.jsonl")
+
+
+def store_deltas(author: Author) -> None:
+    author.store._publishing.live.changes_from = 1
+
+
+def test_only_complete_lines_are_published(author: Author) -> None:
+    author.append(b'{"a": {}')
+    with pytest.raises(ArtifactRefused, match="has no complete line yet"):
+        author.publish()
+    author.append(b'}\n{"b": "}')
+    first = author.publish()
+    assert first.is_jsonl and read_all(author.store, first) == b'{"a": {}}\n'
+    author.append(b"more")
+    again = author.store.prepare("games", author.path, "games.jsonl")
+    assert (again.read, again.root, again.metadata) == (False, first.root, first.metadata)
+    # A last line that lacks only its newline counts.
+    author.append(b'"}')
+    second = author.publish()
+    assert read_all(author.store, second) == author.path.read_bytes()
+    assert second.metadata == first.metadata | {"games_total": 2}
+
+
+@pytest.mark.parametrize("start", [b"\x1f\x8b\x08", b"SQLite format 3\0", b"\0" * 10])
+def test_other_formats_are_refused(author: Author, start: bytes) -> None:
+    author.append(start + games(1))
+    with pytest.raises(ArtifactRefused, match="so it is not JSON Lines"):
+        author.publish()
+
+
+@pytest.mark.linux
+@pytest.mark.parametrize("deltas", [False, True])
+def test_append_costs_the_appended_bytes(author: Author, monkeypatch, deltas: bool) -> None:
+    author.append(games(1000))
+    with author.path.open() as file:
+        if not has_leases(file.fileno()):
+            pytest.skip("this file system does not know who reads a file")
+    if deltas:
+        store_deltas(author)
+    read, written = [], []
+    pread, write_at = jsonl.JsonlSource._read, jsonl.write_at
+    monkeypatch.setattr(jsonl.JsonlSource, "_read", lambda *a: read.append(a[2]) or pread(*a))
+    monkeypatch.setattr(jsonl, "write_at", lambda *a: written.append(len(a[1])) or write_at(*a))
+    for number in range(12):
+        read.clear()
+        written.clear()
+        author.append(games(10, number))
+        record = author.publish()
+        if number >= 3:  # The first versions fill the two files that later ones take turns in.
+            assert sum(read) < 20 * CHUNK and sum(written) < 2 * 100_000 + 2 * CHUNK, number
+    assert read_all(author.store, record) == author.path.read_bytes()
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_any_history_gives_exact_snapshots_and_keeps_what_a_version_drops(author: Author, seed: int) -> None:
+    rng = random.Random(seed)
+    if seed % 2:
+        store_deltas(author)
+    author.append(games(60))
+    before = author.publish()
+    had = author.path.read_bytes()
+    for step in range(1, 25):
+        data, more = author.path.read_bytes(), games(rng.randrange(1, 30), 100 * seed + step)
+        match rng.choice(["append"] * 5 + ["fill", "truncate", "rotate", "rewrite", "replace", "edit"]):
+            case "append":
+                author.append(more + b'{"half": ' * rng.randrange(2))
+            case "fill":  # to the end of a chunk
+                author.append(b" " * (-(len(data) + 1) % CHUNK) + b"\n")
+            case "truncate":
+                os.truncate(author.path, rng.randrange(min(len(data), 10_100), len(data) + 1))
+            case "rotate":
+                author.path.rename(author.path.with_suffix(".old"))
+                author.append(more + data)
+            case "rewrite":
+                author.path.write_bytes(data[:10_014] + more + data[10_014:])
+            case "replace":
+                author.path.unlink()
+                author.append(data + more)
+            case "edit":
+                middle = len(data) // 2
+                author.path.write_bytes(data[:middle] + b"X" + data[middle + 1 :])
+        os.utime(author.path, ns=(step, step))  # Steps can be quicker than the clock of the file system.
+        record, data = author.publish(recycle=rng.random() < 0.8), author.path.read_bytes()
+        has = read_all(author.store, record)
+        assert has.rstrip(b"\n") == data[: data.rfind(b"\n")].rstrip(b"\n") or has == data
+        assert record.metadata["games_total"] == len(has.splitlines())
+        assert (why_shrunk(before, record) is None) == has.startswith(had)
+        before, had = record, has
+
+
+@pytest.mark.parametrize("found_by", ["copying", "the next hour"])
+def test_edit_that_the_sample_misses_is_found_later(author: Author, monkeypatch, found_by: str) -> None:
+    author.append(games(1000))
+    if found_by == "the next hour":
+        store_deltas(author)
+    first = author.publish()
+    with author.path.open("r+b") as file:
+        file.seek(3 * CHUNK)
+        file.write(b"X")
+    if found_by == "the next hour":
+        author.append(games(1))
+        author.publish()
+        with pytest.raises(OperationFailed, match="was edited"):
+            Original(author.path, True).require_content(author.newest)
+        monkeypatch.setattr(jsonl, "_READ_ALL_NS", 1)
+    author.append(games(1))
+    os.utime(author.path, ns=(1, 1))
+    record = author.publish(recycle=False)
+    assert read_all(author.store, record) == author.path.read_bytes()
+    assert record.metadata[JSONL_EPOCH] != first.metadata[JSONL_EPOCH]
+
+
+def test_truncation_during_a_snapshot_postpones_it(author: Author, monkeypatch) -> None:
+    author.append(games(100))
+    monkeypatch.setattr(jsonl, "write_at", lambda *_: os.truncate(author.path, 100))
+    with pytest.raises(SnapshotPostponed, match="was truncated while it was read"):
+        author.publish()
+    assert list((author.store.data / "snapshots").iterdir()) == []
+
+
+def test_restart_continues_the_epoch(tmp_path: Path) -> None:
+    path, records = tmp_path / "games.jsonl", []
+    for count in (20, 30):
+        path.write_bytes(games(count))
+        with Store.open(tmp_path / "data") as store:
+            records.append(publish(store, path, "games", sequence=count))
+    assert records[1].metadata == records[0].metadata | {"games_total": 30}
+
+
+def test_offload_refuses_a_file_with_an_unfinished_line(author: Author) -> None:
+    author.append(games(2))
+    Original(author.path, True).require_content(author.publish())
+    author.append(b'{"half')
+    with pytest.raises(OperationFailed, match="ends with an unfinished line of 6 bytes"):
+        Original(author.path, True).require_content(author.publish())
+
+
+def test_predecessor_is_redundant_only_as_the_start_of_another_version(tmp_path: Path) -> None:
+    short, long, other = paths = [tmp_path / name for name in "abc"]
+    for path, data in zip(paths, (games(200), games(201), games(199) + games(5, 1))):
+        path.write_bytes(data)
+    assert is_start_of_any(short, [other, long], bool)
+    assert not is_start_of_any(short, [other], bool) and not is_start_of_any(long, [short, other], bool)
