@@ -144,6 +144,19 @@ async def test_unreadable_paths_are_reported_and_block_only_their_folder(far: Ma
     assert problems[f"far:{far.there}"].endswith("; and 1 more")
 
 
+async def test_sidecar_is_fetched_but_never_before_its_file(far: Machines) -> None:
+    fetcher = far.fetcher(match="*.pth", sidecars=(".sha256",))
+    far.write(
+        {"a.pth": "half", "a.pth.sha256": "sum", "gone.pth.sha256": "", "b.txt": "", "b.txt.sha256": ""}
+    )
+    await fetcher.poll()
+    far.write({"a.pth": "half and half"})
+    await fetcher.poll()
+    assert far.fetched() == {}
+    await twice(fetcher)
+    assert far.fetched() == {"a.pth": "half and half", "a.pth.sha256": "sum"}
+
+
 async def test_two_entries_share_a_folder(far: Machines) -> None:
     far.write({"a.pth": "a", "b.onnx": "b"})
     fetchers = [far.fetcher(match="*.pth"), far.fetcher(match="*.onnx")]

@@ -57,8 +57,10 @@ def select(share: ShareFolder, tree: Tree, errors: Sequence[str]) -> tuple[Items
         return None
 
     for path in (*tree.files, *tree.links):
-        if (item := item_of(path)) is None:
+        main = _main_file(share, path)
+        if (item := item_of(main)) is None or (main not in tree.files and main not in tree.links):
             continue
+        item = item if main == path else path
         target = _resolve(tree, path)
         if target in tree.files:
             items.setdefault(item, {})[path] = tree.files[target]
@@ -72,6 +74,11 @@ def select(share: ShareFolder, tree: Tree, errors: Sequence[str]) -> tuple[Items
         elif share.folders and (error := next((one for one in errors if _names(one, item)), None)):
             refused[item] = error  # The listing may lack some of its files.
     return {item: files for item, files in items.items() if item not in refused}, refused
+
+
+def _main_file(share: ShareFolder, path: str) -> str:
+    """Return the file that `path` is a sidecar of; otherwise `path`."""
+    return next((path.removesuffix(suffix) for suffix in share.sidecars if path.endswith(suffix)), path)
 
 
 def _names(error: str, folder: str) -> bool:
@@ -114,6 +121,7 @@ class Staging:
     """The downloads of one `fetch:` entry that are not known to be finished. All methods block."""
 
     def __init__(self, share: ShareFolder) -> None:
+        self._share = share
         self.folder = share.folder.absolute()
         entry = repr((share.kind, share.fetch, share.match, share.exclude, share.folders))
         self.path = self.folder / FETCHING / hash_bytes(os.fsencode(entry)).hex()[:16]
@@ -126,10 +134,13 @@ class Staging:
         self._prune({path for files in new.values() for path in files})
         before, self._before = self._before, new
         wanted: list[str] = []
-        # Oldest first, which is the order in which `as:` publishes them.
-        for item, files in sorted(new.items(), key=lambda pair: max(one.mtime for one in pair[1].values())):
+        # Oldest first, which is the order in which `as:` publishes them. A sidecar follows its file.
+        for item in sorted(new, key=lambda item: (max(one.mtime for one in new[item].values()), item)):
+            files, main = new[item], _main_file(self._share, item)
             if before.get(item) != files or not _holds(self.path, files):
                 wanted += files
+                continue
+            if main != item and (main not in items or not _holds(self.folder, items[main])):
                 continue
             try:
                 self._move_in(item, files)
