@@ -91,6 +91,7 @@ def check(config_path: Path | None, as_json: bool, **beside: str | None) -> None
 @click.argument("hosts_file", metavar="DISTRIBUTED_HOSTS.YAML", type=click.Path(path_type=Path))
 @beside_options
 @click.option("--cluster", metavar="NAME", help="The cluster's name. [default: from the credentials]")
+@click.option("--folders", is_flag=True, help="Enable the suggested `share:` and `deliver:`.")
 @json_option
 def import_hosts(
     hosts_file: Path,
@@ -98,13 +99,14 @@ def import_hosts(
     data: str | None,
     credentials: str | None,
     cluster: str | None,
+    folders: bool,
     as_json: bool,
 ) -> None:
     """Convert a distributed_hosts.yaml to the node.yaml of one node, and print it.
 
     Keys that have no equivalent are listed at the end of the output (`notices` with --json). The hosts file
     has no cluster name, data folder or credentials folder: give them as options, or replace the printed
-    example values.
+    example values. `share:` and `deliver:` are derived from `ringrift_path`, and printed as comments.
     """
     from ringgossip.config.hosts_file import node_yaml, read_hosts_file, rules_for
 
@@ -119,7 +121,7 @@ def import_hosts(
     elif cluster is None:
         examples.insert(0, "cluster")
     text = node_yaml(
-        found, cluster or "ringrift", data or "/data/ringgossip", credentials or "/etc/ringgossip"
+        found, cluster or "ringrift", data or "/data/ringgossip", credentials or "/etc/ringgossip", folders
     )
     notices = [f"{found.file}: {notice}" for notice in found.notices]
     shown = {
@@ -133,6 +135,8 @@ def import_hosts(
     if not as_json:
         if notices:
             note(f"notices at the end: {len(notices)}, about keys that ringgossip ignores")
+        if found.suggestions and not folders:
+            note("no file is published until you uncomment `share:` in the output, or add --folders")
         if examples:
             note(f"{', '.join(examples)}: not in {found.file}; what is printed is an example, change it")
 

@@ -289,7 +289,13 @@ def _load_hosts(
         raise ConfigError(
             "\n".join(f"{source}: {each}" for source, each in zip(sources, mistakes, strict=True))
         )
-    return replace(settings, origins=origins, notices=tuple(f"{path.name}: {each}" for each in found.notices))
+    notices = [f"{path.name}: {each}" for each in found.notices]
+    if not settings.share and any(each.key == "share" for each in found.suggestions):
+        notices.append(
+            f"{path.name} has no `share:`, so this peer publishes no file by itself; "
+            f"`ringgossip config import {path} --node {found.node} --folders` prints a node.yaml that does"
+        )
+    return replace(settings, origins=origins, notices=tuple(notices))
 
 
 def _origins(

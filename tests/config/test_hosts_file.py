@@ -4,16 +4,15 @@ from pathlib import Path
 
 import pytest
 
-from ringgossip.config.hosts_file import (
+from ringgossip.config.hosts_file.reading import (
     AUTO_SYNC,
     HOST,
     HOST_SILENT,
     SYNC_ROUTING,
-    ClusterRules,
-    ExternalStorage,
     is_hosts_file,
     read_hosts_file,
 )
+from ringgossip.config.hosts_file.rules import ClusterRules, ExternalStorage
 from ringgossip.errors import ConfigError
 from ringgossip.identity import Address
 from ringgossip.kinds import KINDS
@@ -85,7 +84,7 @@ KEYS = {
     "hosts": "ssh_host ssh_port ssh_user ssh_key tailscale_ip role status bandwidth_mbps is_ephemeral "
     "storage_type nat_blocked is_container socks5_port selfplay_enabled training_enabled p2p_enabled "
     "skip_sync_receive is_coordinator use_external_storage storage_paths data_server_port "
-    "needs_userspace_tailscale consolidation_enabled",
+    "needs_userspace_tailscale consolidation_enabled ringrift_path",
 }
 
 

@@ -1,5 +1,6 @@
 """Converting a host of a cluster file to a node.yaml; both files give the same configuration."""
 
+import re
 from pathlib import Path
 from typing import Any
 
@@ -196,6 +197,59 @@ def test_ignored_keys_are_listed_in_the_yaml_and_in_notices(tmp_path: Path) -> N
     assert config.notices[1] == "distributed_hosts.yaml: line 3: voters: means nothing here"
 
 
+def folders_of(tmp_path: Path, node: str, text: str = CLUSTER) -> PeerConfig:
+    """Load the imported file with its suggestions uncommented, which is what --folders prints."""
+    head, _, rest = imported(tmp_path, node, text).partition("--folders:\n")
+    uncommented = head.rpartition("\n")[0] + "\n" + re.sub(r"(?m)^# (?!notice)", "", rest)
+    found = rules_for(read_hosts_file(tmp_path / "distributed_hosts.yaml"), node)
+    assert not rest or uncommented == node_yaml(found, "ringrift", "/d", "/c", folders=True)
+    (tmp_path / "node.yaml").write_text(uncommented if rest else head)
+    return load_config(tmp_path / "node.yaml", {})
+
+
+@pytest.mark.parametrize(
+    ("node", "shared", "delivered"),
+    [
+        ("runpod-h100", "games models npz", "games models npz"),
+        ("vast-thin-1", "games", "models"),
+        ("mac-1", "games models npz", "games npz"),
+        ("mac-2", "games models npz", ""),
+        ("deaf-1", "games", ""),
+        ("proxy-1", "", ""),
+    ],
+)
+def test_suggested_folders_follow_role_and_routing(tmp_path: Path, node: str, shared, delivered) -> None:
+    config = folders_of(tmp_path, node)
+    assert {share.kind for share in config.share} == set(shared.split())
+    assert {rule.kind for rule in config.deliver} == set(delivered.split())
+
+
+@pytest.mark.parametrize(
+    ("keys", "games", "models"),
+    [
+        ("ringrift_path: /w/service/", "/w/service/data/games", "/w/service/models"),
+        ("ringrift_path: /w/RingRift", "/w/RingRift/ai-service/data/games", "/w/RingRift/ai-service/models"),
+        ("ringrift_path: /w, storage_paths: {games: /big/g}", "/big/g", "/w/models"),
+        ("ringrift_path: null", "~/ringrift/ai-service/data/games", "~/ringrift/ai-service/models"),
+    ],
+)
+def test_suggested_folders_come_from_the_hosts_paths(tmp_path: Path, keys: str, games, models) -> None:
+    config = folders_of(tmp_path, "a", f"hosts:\n  a: {{role: training, {keys}}}\n")
+    games, models = Path(games).expanduser(), Path(models).expanduser()
+    assert config.share[0].folder == games
+    assert [rule.folder for rule in config.deliver[:2]] == [games / "synced", models]
+
+
+def test_peer_run_from_the_hosts_file_says_that_it_publishes_nothing(tmp_path: Path) -> None:
+    def notices(node: str, **environment: str) -> list[str]:
+        found = run_from(tmp_path, node, environment=environment).notices
+        return [notice for notice in found if "has no `share:`" in notice]
+
+    [notice] = notices("lambda-1")
+    assert "--node lambda-1 --folders" in notice
+    assert notices("lambda-1", RINGGOSSIP_SHARE="[{kind: games, folder: /g}]") == notices("proxy-1") == []
+
+
 def test_ssh_logins_of_other_hosts_are_imported(tmp_path: Path) -> None:
     text = (
         "hosts:\n"
@@ -280,7 +334,8 @@ def test_training_nodes_collect_games_if_the_file_wants_it(
     config = run_from(tmp_path, node, text)
     assert config.collect.enabled is collects
     assert (config.collect.min_free_bytes, config.collect.games_at_once) == (50 * 10**9, 100)
-    assert ["not needed" in notice for notice in config.notices] == [True]
+    assert ["not needed" in notice for notice in config.notices] == [True, False]
+    assert "has no `share:`" in config.notices[1]
     assert not run_from(
         tmp_path, node, text.replace("enabled: true, ", "enabled: false, ", 1)
     ).collect.enabled

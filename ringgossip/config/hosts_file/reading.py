@@ -1,15 +1,21 @@
-"""Read the older sync daemon's `distributed_hosts.yaml`, and derive one host's node.yaml from it."""
+"""Parse a hosts file.
+
+Each section has a table of the keys that we use. It maps a key to a field of `ClusterRules` and to a check
+that returns the value in our units or raises `ValueError`.
+
+Other programs read the same file, so an unknown key causes a notice, never an error or a guess. An invalid
+value of a known key is an error with its line number. Our units are bytes and seconds: the file's "mbps"
+values, which are megabytes per second, are converted to bytes per second.
+"""
 
 import difflib
-import json
-import re
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from ringgossip.config.checks import text, truth, unquoted
-from ringgossip.config.settings import STATES, Bandwidth, Rates, peer_limit, provider_of
+from ringgossip.config.hosts_file.rules import ClusterRules, ExternalStorage, HostRules, Notice, role_of
+from ringgossip.config.settings import STATES
 from ringgossip.config.values import DEFAULT_PORT
 from ringgossip.errors import ConfigError, UsageError
 from ringgossip.identity import Address, check_node_name
@@ -19,13 +25,6 @@ from ringgossip.strategies import strategy_words
 if TYPE_CHECKING:
     from ringgossip.config.yaml_nodes import Document, KeyPath, Problem
 
-# --- the file ---------------------------------------------------------------------------------
-# Each section has a table of the keys that we use. It maps a key to a field of `ClusterRules` and to a check
-# that returns the value in our units or raises `ValueError`.
-#
-# Other programs read the same file, so an unknown key causes a notice, never an error or a guess. An invalid
-# value of a known key is an error with its line number. Our units are bytes and seconds: the file's "mbps"
-# values, which are megabytes per second, are converted to bytes per second.
 
 # In this file, "mbps" means megabytes per second.
 MEGABYTE = 1e6
@@ -52,108 +51,6 @@ CONSOLIDATION_SILENT = {
 
 _SHARED_DISKS = ("nfs", "shared", "shared_nfs", "network")
 _OWN_DISKS = ("local", "ssd", "nvme", "hdd", "disk", "external", "ephemeral", "ram", "ramdisk")
-
-
-@dataclass(frozen=True, slots=True)
-class Notice:
-    """A warning about a key that is ignored, or has less effect than its author may expect."""
-
-    line: int
-    key: str
-    text: str
-
-    def __str__(self) -> str:
-        """Return `line 12: key: text`."""
-        return f"line {self.line}: {self.key}: {self.text}"
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class HostRules:
-    """One host of the file."""
-
-    name: str
-    role: str = "selfplay"  # The host's role, translated to one of `settings.ROLES`.
-    state: str = "ready"
-    ephemeral: bool = False
-    bandwidth: float | None = None
-    addresses: tuple[Address, ...] = ()  # The host's `tailscale_ip` first, then its `ssh_host`.
-    reachable: bool = True  # accepts connections, as far as the file knows
-    # SSH login, with the keys of `settings.SshHost`
-    ssh: Mapping[str, Any] = field(default_factory=dict, hash=False)
-    proxy_port: int | None = None  # port of the host's local SOCKS5 proxy into Tailscale
-    receives: bool = True  # False if the file sets `skip_sync_receive` for this host.
-    shares_disk: bool = False  # True if the host's `storage_type` is a network disk.
-    storage_paths: Mapping[str, str] = field(default_factory=dict, hash=False)
-    external_storage: bool | None = None  # The host's `use_external_storage` value; None if not set.
-    their_role: str = ""  # the role as written in the file
-    collects: bool | None = None  # The host's `consolidation_enabled` value; None if not set.
-
-    @property
-    def provider(self) -> str:
-        """The provider, taken from the prefix of the host's name."""
-        return provider_of(self.name)
-
-
-@dataclass(frozen=True, slots=True)
-class ExternalStorage:
-    """A disk on which a coordinator may keep these kinds."""
-
-    host: str
-    kinds: tuple[str, ...]
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ClusterRules:
-    """The parsed file. `lines` maps each field that the file sets to its line; the others are defaults."""
-
-    file: str
-    enabled: bool = True
-    strategy: str = "auto"
-    interval_seconds: float = 60.0
-    gossip_interval_seconds: float = 15.0
-    max_concurrent_syncs: int = 12
-    bandwidth_limit: float = 100e6
-    bandwidth_overrides: Rates = ()
-    min_games_to_sync: int = 10
-    skip_shared_disks: bool = True
-    max_disk_usage_percent: float = 70.0
-    target_disk_usage_percent: float = 60.0
-    min_free_disk_percent: float = 15.0
-    replication_target: int = 3
-    # Maps a host name to the artifact kinds that the host must not receive.
-    excluded: Mapping[str, tuple[str, ...]] = field(default_factory=dict, hash=False)
-    priority_hosts: tuple[str, ...] = ()
-    external_storage: tuple[ExternalStorage, ...] = ()
-    collect: bool = False  # Whether the file enables collecting games (`consolidation.enabled`).
-    collect_free_bytes: int | None = None
-    collect_roles: tuple[str, ...] = ("training",)
-    collect_excluded: tuple[str, ...] = ()
-    collect_at_once: int | None = None
-    hosts: Mapping[str, HostRules] = field(default_factory=dict, hash=False)
-    lines: Mapping[str, int] = field(default_factory=dict, hash=False)
-    notices: tuple[Notice, ...] = ()
-
-    def collects(self, name: str) -> bool:
-        """Return whether this host collects all games. If collecting is on, training nodes do by default."""
-        host = self.hosts[name]
-        if not self.collect or host.collects is not None:
-            return self.collect and bool(host.collects)
-        wanted = {word.lower() for word in self.collect_roles}
-        return name not in self.collect_excluded and bool(
-            {host.role, host.their_role.lower()} & wanted or host.role in map(role_of, wanted)
-        )
-
-    def storage_group(self, name: str) -> str | None:
-        """Return the name of the group of hosts that share a disk with `name`, or None.
-
-        A group is the hosts of one provider whose `storage_type` is a network disk and whose `storage_paths`,
-        if any, are equal. A wrong guess costs only a file check, because a file counts as shared only where
-        it is readable.
-        """
-        host = self.hosts[name]
-        if not (self.skip_shared_disks and host.shares_disk):
-            return None
-        return "-".join(("nfs", host.provider, *sorted(set(host.storage_paths.values()))))[:128]
 
 
 # --- value checks: each returns the value in our units, or raises `ValueError` --------------------
@@ -188,12 +85,6 @@ def _strategy(value: Any) -> str:
 
 def _gigabytes(value: Any) -> int:
     return int(_between(0, 1e6)(value) * 1e9)
-
-
-def role_of(word: str) -> str | None:
-    """Map a role from the file to one of ours, or return None."""
-    roles = ("training", "coordinator", "selfplay", "backbone", "proxy")
-    return next((role for role in roles if role in word.lower()), None)
 
 
 def _names(value: Any) -> tuple[str, ...]:
@@ -294,6 +185,7 @@ HOST: dict[str, Check] = {
     "is_coordinator": truth,
     "use_external_storage": truth,
     "storage_paths": _paths,
+    "ringrift_path": text,
     "consolidation_enabled": truth,
 }
 
@@ -441,9 +333,6 @@ class _Reader:
             elif value is not None:
                 found |= self._read(path, value, HOST[key], key)
                 self._lines[f"hosts.{name}.{key}"] = self._document.keys[path].line
-        if "storage_paths" in found:
-            why = "replicas go below the data folder; to publish from these folders, write `share:`"
-            self._silence("storage_paths", ("hosts", name, "storage_paths"), why)
         return HostRules(
             name=name,
             role="coordinator" if found.get("is_coordinator") else self._role(name, found.get("role")),
@@ -456,6 +345,7 @@ class _Reader:
             proxy_port=self._proxy_port(found),
             receives=not found.get("skip_sync_receive", False),
             shares_disk=self._shares_disk(name, found.get("storage_type")),
+            path=found.get("ringrift_path", ""),
             storage_paths=found.get("storage_paths", {}),
             external_storage=found.get("use_external_storage"),
             their_role=found.get("role", ""),
@@ -575,253 +465,3 @@ class _Reader:
     def _silence(self, key: str, path: "KeyPath", why: str) -> None:
         first, count, _ = self._silent.get(key, (path, 0, why))
         self._silent[key] = (first, count + 1, why)
-
-
-# --- one host's settings --------------------------------------------------------------------------
-# Each derived setting remembers the line that it came from. `ringgossip config import` prints these settings,
-# and `ringgossip peer --config distributed_hosts.yaml --node NAME` uses the same list directly, so what is
-# printed is what runs.
-
-# The older sync daemon's per-provider limits in MB/s, which apply to every hosts file.
-PROVIDERS = {"runpod": 100, "nebius": 100, "vast": 50, "vultr": 75, "hetzner": 25}
-
-
-@dataclass(frozen=True, slots=True)
-class Setting:
-    """One node.yaml setting. `line` is its source line in the hosts file; if None, `why` names the source."""
-
-    key: str  # The node.yaml key; a key inside a block is written `block.key`.
-    value: Any  # a plain YAML value
-    line: int | None
-    why: str = ""
-
-
-@dataclass(frozen=True, slots=True)
-class NodeRules:
-    """The settings that the file implies for one node."""
-
-    node: str
-    file: str
-    settings: tuple[Setting, ...]
-    notices: tuple[Notice, ...]
-
-
-def rules_for(rules: ClusterRules, node: str) -> NodeRules:
-    """Return the settings of `node`. Raises `ConfigError` if the file has no such host."""
-    host = rules.hosts.get(node)
-    if host is None:
-        close = difflib.get_close_matches(node, rules.hosts, n=1)
-        hint = f"; did you mean {close[0]!r}?" if close else ""
-        raise ConfigError(f"{rules.file}: hosts: there is no host {node!r}{hint}")
-    writer = _Writer(rules, host)
-    writer.write()
-    return NodeRules(node, rules.file, tuple(writer.settings), tuple(writer.notices))
-
-
-def collecting_rules(rules: ClusterRules, node: str) -> tuple[Setting, ...]:
-    """Return those settings of `node` that say whether and how it collects games."""
-    writer = _Writer(rules, rules.hosts[node])
-    writer.collect()
-    return tuple(writer.settings)
-
-
-class _Writer:
-    """Collects the settings of one host, in the order of node.yaml."""
-
-    def __init__(self, rules: ClusterRules, host: HostRules) -> None:
-        self._rules = rules
-        self._host = host
-        self.settings: list[Setting] = []
-        self.notices = list(rules.notices)
-
-    def write(self) -> None:
-        rules, host = self._rules, self._host
-        self._add("node", host.name, None, "as asked")
-        self._of_host("role", host.role, "is_coordinator", "role")
-        self._of_host("state", host.state, "status")
-        self._of_host("ephemeral", host.ephemeral, "is_ephemeral")
-        group = rules.storage_group(host.name)
-        if group is not None:
-            self._of_host("storage_group", group, "storage_type")
-        if host.reachable and host.addresses:
-            self._of_host("advertise", [str(each) for each in host.addresses], "tailscale_ip", "ssh_host")
-        self._add("seeds", self._seeds(), rules.lines.get("hosts"), "the ready hosts of the file")
-        if host.proxy_port is not None:
-            proxy = f"socks5://127.0.0.1:{host.proxy_port}"
-            self._of_host("proxy", proxy, "socks5_port", "needs_userspace_tailscale")
-        logins = [{"node": each.name, **each.ssh} for each in self._others() if each.ssh]
-        if logins:
-            self._add("ssh", logins, rules.lines.get("hosts"), "used when no other route works")
-        self._add_if_set("strategy", "strategy", rules.strategy)
-        self._what_it_takes()
-        if rules.enabled:
-            self._add_if_set("copies", "replication_target", rules.replication_target)
-        if rules.excluded:
-            self._add("exclude", {name: list(kinds) for name, kinds in rules.excluded.items() if kinds},
-                      self._line("excluded_hosts", "exclude_hosts"))  # fmt: skip
-        self._add_if_set("priority_nodes", "priority_hosts", list(rules.priority_hosts))
-        self._add_if_set("min_games_to_sync", "min_games_to_sync", rules.min_games_to_sync)
-        self._add_if_set("disk.stop_percent", "max_disk_usage_percent", rules.max_disk_usage_percent)
-        self._add_if_set("disk.resume_percent", "target_disk_usage_percent", rules.target_disk_usage_percent)
-        self._add_with_default("disk.floor_percent", "min_free_disk_percent", rules.min_free_disk_percent)
-        self._add_if_set("interval_seconds", "interval_seconds", rules.interval_seconds)
-        self._add_if_set("gossip_interval_seconds", "gossip_interval_seconds", rules.gossip_interval_seconds)
-        self._add_if_set("max_concurrent_syncs", "max_concurrent_syncs", rules.max_concurrent_syncs)
-        self.collect()
-        self._bandwidth()
-
-    def _what_it_takes(self) -> None:
-        rules, host = self._rules, self._host
-        if not rules.enabled:
-            line = rules.lines.get("enabled")
-            self._add("want", [], line, "auto_sync.enabled is false: only what is asked for")
-            self._add("copies", 0, line, "auto_sync.enabled is false")
-        if not host.receives:
-            self._of_host("receive", [], "skip_sync_receive")
-            return
-        allowed = {entry.host: entry.kinds for entry in rules.external_storage}
-        if host.role != "coordinator":
-            return
-        if host.name in allowed and host.external_storage is not False:
-            kinds = allowed[host.name]
-            self._add("receive", list(kinds), rules.lines.get("external_storage"), "its external storage")
-            barred = [kind for kind in kinds if kind in rules.excluded.get(host.name, ())]
-            if barred:
-                self._add_notice("external_storage", "sync_routing.allowed_external_storage",
-                               f"{host.name} is excluded from {', '.join(barred)} all the same")  # fmt: skip
-        elif host.external_storage:
-            key = f"hosts.{host.name}.use_external_storage"
-            text = "allows nothing without an entry in sync_routing.allowed_external_storage"
-            self._add_notice(key, key, text)
-
-    def collect(self) -> None:
-        rules, host = self._rules, self._host
-        if "collect" not in rules.lines:
-            return
-        line = self._line(
-            f"hosts.{host.name}.consolidation_enabled", "collect_excluded", "collect_roles", "collect"
-        )
-        self._add("collect.enabled", rules.collects(host.name), line)
-        self._add_if_set("collect.min_free_bytes", "collect_free_bytes", rules.collect_free_bytes)
-        if rules.collect_at_once is not None:
-            self._add_if_set("collect.games_at_once", "collect_at_once", min(rules.collect_at_once, 10_000))
-
-    def _seeds(self) -> list[str]:
-        ready = [each for each in self._others() if each.reachable]
-        # If no host is directly reachable, use those that are reachable by SSH.
-        ready = ready or [each for each in self._others() if each.ssh]
-        return [str(address) for each in ready for address in each.addresses][:1000]
-
-    def _others(self) -> list[HostRules]:
-        """Return the other hosts that should be running a peer."""
-        hosts = self._rules.hosts.values()
-        return [each for each in hosts if each.name != self._host.name and each.state == "ready"]
-
-    def _bandwidth(self) -> None:
-        rules, host = self._rules, self._host
-        limits = Bandwidth(
-            hosts=tuple((each.name, each.bandwidth) for each in rules.hosts.values() if each.bandwidth),
-            globs=rules.bandwidth_overrides,
-            providers=tuple((name, mbps * 1e6) for name, mbps in PROVIDERS.items()),
-            peer_bytes_per_second=rules.bandwidth_limit,
-        )
-        own = peer_limit(host.name, host.provider, limits)
-        line = rules.lines.get(
-            {
-                "bandwidth.hosts": f"hosts.{host.name}.bandwidth_mbps",
-                "bandwidth.globs": "bandwidth_overrides",
-                "bandwidth.peer_bytes_per_second": "bandwidth_limit",
-            }.get(own.key, "")
-        )
-        self._add("bandwidth.send_bytes_per_second", own.rate, line, own.rule)
-        self._add("bandwidth.receive_bytes_per_second", own.rate, line, own.rule)
-        if limits.hosts:
-            first = next(f"hosts.{name}.bandwidth_mbps" for name, _ in limits.hosts)
-            self._add("bandwidth.hosts", dict(limits.hosts), rules.lines.get(first))
-        if limits.globs:
-            self._add("bandwidth.globs", dict(limits.globs), rules.lines.get("bandwidth_overrides"))
-        self._add("bandwidth.providers", dict(limits.providers), None, "built-in provider limits")
-        self._add_with_default("bandwidth.peer_bytes_per_second", "bandwidth_limit", rules.bandwidth_limit)
-
-    # --- adding --------------------------------------------------------------------------
-
-    def _line(self, *keys: str) -> int | None:
-        return next((self._rules.lines[key] for key in keys if key in self._rules.lines), None)
-
-    def _add(self, key: str, value: Any, line: int | None, why: str = "") -> None:
-        self.settings.append(Setting(key, value, line, why))
-
-    def _of_host(self, key: str, value: Any, *theirs: str) -> None:
-        line = self._line(*(f"hosts.{self._host.name}.{each}" for each in theirs))
-        if line is not None:
-            self._add(key, value, line)
-
-    def _add_if_set(self, key: str, field: str, value: Any) -> None:
-        """Add a setting only if the file sets it. For settings whose default equals ours."""
-        if field in self._rules.lines:
-            self._add(key, value, self._rules.lines[field])
-
-    def _add_with_default(self, key: str, field: str, value: Any) -> None:
-        """Add a setting even if the file omits it. For settings whose default differs from ours."""
-        line = self._rules.lines.get(field)
-        self._add(key, value, line, "" if line is not None else f"the default of {self._rules.file}")
-
-    def _add_notice(self, field: str, key: str, text: str) -> None:
-        self.notices.append(Notice(self._rules.lines.get(field, 1), key, text))
-
-
-# --- as text -----------------------------------------------------------------------------
-
-_BARE = re.compile(r"[A-Za-z][A-Za-z0-9._/-]*\Z")
-_GUESSED = frozenset({"yes", "no", "true", "false", "on", "off", "null"})
-
-
-def node_yaml(node: NodeRules, cluster: str, data: Path | str, credentials: Path | str) -> str:
-    """Return the text of the node.yaml. It starts with the keys that a hosts file cannot provide."""
-    lines = [f"# {node.file} as node {node.node} understands it. Bytes and seconds are the units."]
-    for key, value, why in (
-        ("cluster", cluster, "as given to `ringgossip init`"),
-        ("data", str(data), "replicas and the index; not in the hosts file"),
-        ("credentials", str(credentials), "what `ringgossip enroll` wrote"),
-    ):
-        lines.append(f"{key}: {_flow(value)}  # {why}")
-    block = ""
-    for setting in node.settings:
-        top, _, inner = setting.key.partition(".")
-        if inner and block != top:
-            lines.append(f"{top}:")
-        block = top
-        lines += _entry_lines(f"  {inner}" if inner else top, setting, node.file)
-    for notice in node.notices:
-        lines.append(f"# notice: {notice}")
-    return "\n".join(lines) + "\n"
-
-
-def _entry_lines(key: str, setting: Setting, file: str) -> Iterable[str]:
-    where = setting.why if setting.line is None else f"{file}:{setting.line}"
-    if setting.line is not None and setting.why:
-        where += f", {setting.why}"
-    text, comment = _flow(setting.value), f"  # {where}"
-    if len(key) + len(text) < 90 or not isinstance(setting.value, list | dict):
-        return [f"{key}: {text}{comment}"]
-    inside = "  " + " " * (len(key) - len(key.lstrip()))
-    if isinstance(setting.value, dict):
-        return [f"{key}:{comment}"] + [f"{inside}{_flow(k)}: {_flow(v)}" for k, v in setting.value.items()]
-    return [f"{key}:{comment}"] + [f"{inside}- {_flow(entry)}" for entry in setting.value]
-
-
-def _flow(value: Any) -> str:
-    """Format a value as one line of flow-style YAML."""
-    if isinstance(value, str):
-        return value if _BARE.match(value) and value.lower() not in _GUESSED else json.dumps(value)
-    if isinstance(value, dict):
-        return "{" + ", ".join(f"{_flow(key)}: {_flow(entry)}" for key, entry in value.items()) + "}"
-    if isinstance(value, list | tuple):
-        if tuple(value) == tuple(KINDS):
-            return "all"
-        return "[" + ", ".join(_flow(entry) for entry in value) + "]"
-    if value is None:
-        return "null"
-    if isinstance(value, bool):
-        return str(value).lower()
-    return str(int(value)) if float(value).is_integer() else repr(value)

@@ -1,0 +1,63 @@
+"""Follow the manual's migration page as written, from the hosts file to a replicated game and model.
+
+Each block that names this file as its checker starts with a comment that says which machine runs it.
+"""
+
+import hashlib
+import os
+import random
+import re
+import sqlite3
+from contextlib import closing
+from pathlib import Path
+
+from waiting import until
+
+from tests.test_readme import PAGES, Machines, make_games
+
+
+def test_migration_page_leads_to_a_replicated_game_and_model(tmp_path: Path) -> None:
+    machines, net = Machines(tmp_path), f"127.{random.randrange(1, 255)}.{random.randrange(1, 255)}"
+    machines.addresses = {"100.64.0.1": f"{net}.1", "100.64.0.2": f"{net}.2"}
+    machines.listen = {"gpu-1": f"{net}.1:7946", "gpu-2": f"{net}.2:7946"}
+    player, trainer = (tmp_path / name / "srv/ringrift/ai-service" for name in machines.listen)
+    # What the programs and the sync daemon have left on the two machines.
+    for service in (player, trainer):
+        for folder in ("data/games/synced", "data/selfplay", "data/training", "models"):
+            (service / folder).mkdir(parents=True)
+        make_games(service / "data/games/synced/by_rsync.db")
+    make_games(player / "data/games/selfplay.db")
+    (player / "data/selfplay/games.jsonl").write_text('{"winner": 1}\n{"win')
+    models = {player: os.urandom(1000), trainer: os.urandom(1000)}
+    for service, weights in models.items():
+        (service / "models/best.pth").write_bytes(weights)
+        (service / "models/best.pth.sha256").write_text(hashlib.sha256(weights).hexdigest())
+    try:
+        for block in PAGES["migration.md"]:
+            if block.marks.get("checked by") != "tests/test_migration.py":
+                continue
+            where, _, text = block.text.partition("\n")
+            for machine in re.findall(r"laptop|gpu-\d", where):
+                if "file" in block.marks:
+                    machines.write(machine, block.marks["file"], text)
+                elif text.startswith("ringgossip peer"):
+                    machines.begin(machine, text, block.place)
+                else:
+                    machines.run(machine, machines.script(machine, text), block.place)
+        synced = trainer / "data/games/synced"
+        with closing(sqlite3.connect(f"file:{synced}/gpu-1/selfplay.db?mode=ro", uri=True)) as database:
+            assert database.execute("SELECT count(*) FROM games").fetchone() == (20,)
+        until((synced / "gpu-1/games.jsonl").exists)
+        assert (synced / "gpu-1/games.jsonl").read_text() == '{"winner": 1}\n'
+        assert sorted(path.name for path in (synced / "gpu-1").iterdir()) == ["games.jsonl", "selfplay.db"]
+
+        def delivered() -> dict[str, bytes]:
+            return {path.name: path.read_bytes() for path in (player / "models").glob("best*")}
+
+        checksum = hashlib.sha256(models[trainer]).hexdigest().encode()
+        until(lambda: delivered() == {"best.pth": models[trainer], "best.pth.sha256": checksum})
+        assert models[player] in [
+            path.read_bytes() for path in (player / "models").glob(".ringgossip-backup*")
+        ]
+    finally:
+        machines.end()
