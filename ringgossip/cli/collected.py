@@ -28,9 +28,7 @@ def collected_command(
 
     With --since, also list every game added or changed after that sequence number, oldest first.
     """
-    from ringgossip.collecting.reading import Collected
-    from ringgossip.content.metadata import check_board_type
-    from ringgossip.filters import BOARD_ALIASES
+    from ringgossip.collecting.reading import Collected, board_stem
 
     with local_client(data) as client:
         collected = client.status().get("collected")
@@ -38,7 +36,7 @@ def collected_command(
         raise OperationFailed("this peer collects no games: write `collect: true` in its node.yaml")
     found = [Collected(Path(each["path"])) for each in collected["databases"]]
     if board_type is not None:
-        board = check_board_type(BOARD_ALIASES.get(board_type, board_type))
+        board = board_stem(board_type)
         found = [each for each in found if each.path.stem.rpartition("_")[0] == board]
     if num_players is not None:
         found = [each for each in found if each.path.stem.endswith(f"_{num_players}p")]

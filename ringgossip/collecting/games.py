@@ -315,7 +315,7 @@ UNFINISHED: Final = "unfinished"
 CUT_OFF: Final = "cut off at the move limit"
 SHORT: Final = f"fewer than {MIN_MOVES} moves"
 LACKS_MOVES: Final = "other than as many moves as it says"
-NO_GROUP: Final = "no board or number of players that is known"
+NO_GROUP: Final = "no valid board or number of players"
 CHANGED: Final = "changed since they were collected"
 # Games left out for these reasons are rechecked with each new version, in this order. Games cut off at the
 # move limit come last because few of them ever finish.
@@ -328,6 +328,7 @@ _VOLATILE_FIELDS: Final = frozenset(
 _SAMPLES: Final = 3
 _encode: Final = json.JSONEncoder(sort_keys=True, separators=(",", ":")).encode
 MAX_GAME_BYTES: Final = 64 * 2**20
+MAX_DATABASES: Final = 64
 
 
 @dataclass(frozen=True, slots=True)
@@ -338,6 +339,8 @@ class Rules:
     by: tuple[str, ...] = ("board_type", "num_players")
     # Maximum bytes in one row, and in all the data that is read to compare one game.
     max_game_bytes: int = MAX_GAME_BYTES
+    # Other nodes choose the values of `by`, and each database takes open files and a page cache.
+    max_databases: int = MAX_DATABASES
 
     @property
     def are_games(self) -> bool:

@@ -14,15 +14,16 @@ from pathlib import Path
 from typing import Any, Final
 from urllib.parse import quote
 
-from ringgossip.collecting.faults import describe, is_corruption
+from ringgossip.collecting.faults import SKIPPED, describe, is_corruption
 from ringgossip.collecting.games import Copy, Rules, Wanted
-from ringgossip.collecting.progress import Progress, Sequences
+from ringgossip.collecting.progress import Progress, Sequences, remove
 from ringgossip.collecting.source import BATCH_BYTES, Anchors, Reading, Row, Source
 from ringgossip.collecting.target import Target
 from ringgossip.errors import OperationFailed
 
 BATCH: Final = 250  # games per transaction; users who write to a collected database wait for one batch
 _MAX_ANCHORS: Final = 8
+_NO_ROOM: Final = f"{SKIPPED}its database would exceed `collect.max_databases`"
 
 
 class Merger:
@@ -78,13 +79,21 @@ class Merger:
     def check_files(self) -> None:
         """Schedule a rebuild of collected databases that were deleted, are damaged, or lost commits.
 
-        Checks all databases, then raises the first error.
+        A deleted database returns only if a source still has games for it. Checks all databases, then raises
+        the first error.
         """
         self.progress.reopen_if_deleted()
         errors = []
-        for name in sorted({*self.progress.targets(), *self._targets}):
+        for name in sorted(self._names()):
             try:
-                self._target(name, check=True)
+                target = self._targets.get(name)
+                if (target is not None and target.is_intact()) or self._path(name).exists():
+                    self._target(name, check=True)
+                    continue
+                if target is not None:
+                    self._targets.pop(name).close()
+                remove(self._path(name))  # its -wal and -shm
+                self.progress.forget(name)
             except (sqlite3.Error, OSError) as error:
                 errors.append(OperationFailed(f"{name}.db cannot be opened: {describe(error)}"))
         if errors:
@@ -234,6 +243,9 @@ class Merger:
             else:
                 found.setdefault(row.game.group, []).append(row.game)
         for name, games in found.items():
+            if not self._has_room_for(name):
+                batch.left_out |= {game.id: _NO_ROOM for game in games}
+                continue
             batch.names.add(name)
             known = self._target(name).known(source, [game.id for game in games])
             for game in games:
@@ -265,9 +277,24 @@ class Merger:
         finally:
             progress.commit()
 
+    # --- collected databases ----------------------------------------------------------------------
+
+    def _names(self) -> set[str]:
+        return {*self.progress.targets(), *self._targets}
+
+    def _path(self, name: str) -> Path:
+        return self._folder / f"{name}.db"
+
+    def _has_room_for(self, name: str) -> bool:
+        """Return whether this database exists, also beyond a limit that was lowered, or may be created."""
+        if name in self._targets or self._path(name).exists():
+            return True
+        limit = self._rules.max_databases
+        return len(self._targets) < limit and len(self._names() - {name}) < limit
+
     def _target(self, name: str, *, check: bool = False) -> Target:
         """Return a collected database; with `check`, reopen it if its files were deleted or are damaged."""
-        target, path = self._targets.get(name), self._folder / f"{name}.db"
+        target, path = self._targets.get(name), self._path(name)
         if target is not None:
             if not check or target.is_intact():
                 return target

@@ -24,7 +24,7 @@ from typing import Any, Final
 from ringgossip._base.backoff import Backoff
 from ringgossip._base.text import bytes_text
 from ringgossip.collecting.faults import describe
-from ringgossip.collecting.games import MAX_GAME_BYTES, Rules
+from ringgossip.collecting.games import MAX_DATABASES, MAX_GAME_BYTES, Rules
 from ringgossip.collecting.merging import Merger
 from ringgossip.collecting.reading import Collected
 from ringgossip.collecting.source import Source, SourceReplaced
@@ -87,7 +87,10 @@ class Collecting:
     def __init__(self, folder: Path, settings: dict[str, Any], orders: _Orders) -> None:
         self._folder = folder
         self._min_free = int(settings["min_free_bytes"])
-        games = Rules(max_game_bytes=settings.get("max_game_bytes", MAX_GAME_BYTES))
+        games = Rules(
+            max_game_bytes=settings.get("max_game_bytes", MAX_GAME_BYTES),
+            max_databases=settings.get("max_databases", MAX_DATABASES),
+        )
         rules = [games, *(replace(games, root=root, by=tuple(by)) for root, by in settings["tables"])]
         self._mergers = [Merger(folder, each, settings["games_at_once"], orders.newest) for each in rules]
         self._orders = orders
@@ -107,7 +110,9 @@ class Collecting:
         self._orders.changed.wait(POLL_SECONDS)
         while not self._orders.ended and os.getppid() == parent:
             self._orders.changed.clear()
+            resets = self._resets()
             error = self._for_each_merger(Merger.check_files)
+            self._worked |= self._resets() != resets
             self._merge_all()
             error = self._for_each_merger(Merger.settle) or error
             if error != self._folder_error or self._sources is not self._orders.sources:
@@ -119,6 +124,9 @@ class Collecting:
                 self._orders.changed.wait(POLL_SECONDS)
         for merger in self._mergers:
             merger.close()
+
+    def _resets(self) -> int:
+        return sum(merger.progress.resets for merger in self._mergers)
 
     def _for_each_merger(self, work: Callable[[Merger], None]) -> str:
         """Call `work` on every merger; return the cause of the last failure, or an empty string."""

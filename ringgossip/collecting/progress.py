@@ -20,6 +20,8 @@ from ringgossip.collecting.source import Anchors
 # collector is idle covers the rest.
 MAX_WAITING: Final = 2000
 _IS_SKIPPED: Final = f"reason GLOB '{SKIPPED}*'"
+# Release 0.2.0 gave this reason for all but four boards and three player counts.
+_IS_RETRIED: Final = f"{_IS_SKIPPED} OR reason = 'no board or number of players that is known'"
 
 _SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS sources(
@@ -161,8 +163,8 @@ class Progress:
 
     def retry_skipped(self) -> None:
         """Queue skipped games for another attempt: the limits or the software may have changed."""
-        self._sql(f"DELETE FROM sources WHERE source IN (SELECT source FROM left_out WHERE {_IS_SKIPPED})")
-        self._sql(f"DELETE FROM left_out WHERE {_IS_SKIPPED}")
+        self._sql(f"DELETE FROM sources WHERE source IN (SELECT source FROM left_out WHERE {_IS_RETRIED})")
+        self._sql(f"DELETE FROM left_out WHERE {_IS_RETRIED}")
 
     def refused(self) -> dict[str, str]:
         """Return the sources that cannot be collected at all, each with its reason."""
@@ -195,11 +197,20 @@ class Progress:
         """Reset the progress of a collected database's sources if it was replaced or has lost commits."""
         found = self._sql("SELECT identity, commits FROM written WHERE name = ?", (name,)).fetchone()
         if found is None or found[0] != identity or found[1] > commits:
-            self._sql(
-                "DELETE FROM sources WHERE source IN (SELECT source FROM targets WHERE name = ?)", (name,)
-            )
+            self._rewind(name)
             self.resets += found is not None
             self.wrote(name, identity, commits)
+
+    def forget(self, name: str) -> None:
+        """Forget a deleted database, except for its last number. Its sources are read again."""
+        self._rewind(name)
+        self.retry_skipped()  # Games may have been waiting for room under `max_databases`.
+        self._sql("DELETE FROM written WHERE name = ?", (name,))
+        self._sql("DELETE FROM targets WHERE name = ?", (name,))
+        self.resets += 1
+
+    def _rewind(self, name: str) -> None:
+        self._sql("DELETE FROM sources WHERE source IN (SELECT source FROM targets WHERE name = ?)", (name,))
 
 
 class Sequences:

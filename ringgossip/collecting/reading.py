@@ -4,6 +4,8 @@ Every call reads the file in one short transaction, so it does not block the col
 ordinary SQLite database, which programs may also open directly.
 """
 
+import hashlib
+import re
 import sqlite3
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import closing
@@ -12,13 +14,13 @@ from typing import Any, Final, NamedTuple
 from urllib.parse import quote
 
 from ringgossip.content.kinds.games import uri_of
+from ringgossip.content.metadata import check_board_type, check_num_players
 from ringgossip.errors import OperationFailed, UsageError
 from ringgossip.filters import BOARD_ALIASES
 
 FOLDER: Final = "collected"
-# The boards and player counts that are collected. Each combination is a file, so the list is fixed.
-BOARDS: Final = ("hex8", "square8", "square19", "hexagonal")
-PLAYERS: Final = (2, 3, 4)
+_PLAIN_BOARD: Final = re.compile(r"[a-z0-9][a-z0-9_.-]*")
+_WHOLE_NUMBER: Final = re.compile(r"([0-9]{1,9})(?:\.0)?")
 _PAGE: Final = 1000
 
 
@@ -122,9 +124,26 @@ def database_name(table: str, values: list[Any]) -> str:
             quote(str(value), safe="", errors="surrogateescape")[:60] for value in (table, *values)
         )
     board, players = values
-    board = BOARD_ALIASES.get(str(board), str(board))
-    # These values come from other nodes and become file names, so accept only known ones.
-    return f"{board}_{int(players)}p" if board in BOARDS and players in PLAYERS else ""
+    # SQLite's columns are loosely typed: a board may be the number 19, and a count the text "2".
+    count = _WHOLE_NUMBER.fullmatch(str(players))
+    try:
+        stem = board_stem(str(board) if type(board) is int else board)
+        return f"{stem}_{check_num_players(int(count[1]) if count else 0)}p"
+    except UsageError:
+        return ""
+
+
+def board_stem(board: str) -> str:
+    """Return the part of a file name that stands for this board. Raises `UsageError` for an invalid board.
+
+    Boards come from other nodes. Any that is not plain lowercase ASCII gets a hash, so that the names stay
+    inside the folder, and differ on file systems that ignore case or normalise Unicode.
+    """
+    board = BOARD_ALIASES.get(check_board_type(board), board)
+    if _PLAIN_BOARD.fullmatch(board):
+        return board
+    readable = "-".join(re.findall(r"[a-z0-9]+", board.encode("ascii", "replace").decode().lower()))
+    return f"{readable or 'board'}~{hashlib.sha256(board.encode()).hexdigest()[:12]}"
 
 
 def pick(

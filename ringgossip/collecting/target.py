@@ -29,6 +29,7 @@ from ringgossip.collecting.rows import Copier
 from ringgossip.collecting.source import Reading, Source, connect, read_version
 from ringgossip.content.kinds.games import uri_of
 from ringgossip.errors import OperationFailed
+from ringgossip.filters import BOARD_ALIASES
 
 BUSY_SECONDS: Final = 5.0
 _CACHE_KIB: Final = 32 * 1024
@@ -63,7 +64,8 @@ class Target:
         self._rules = rules
         self._sequences = sequences
         # Normalise `board_type`: a source may use an alias.
-        self._constants = {"board_type": path.stem.rpartition("_")[0]} if rules.are_games else {}
+        board = path.stem.rpartition("_")[0]
+        self._constants = {"board_type": board} if rules.are_games and board in BOARD_ALIASES.values() else {}
         path.parent.mkdir(exist_ok=True)
         self._open()
 

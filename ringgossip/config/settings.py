@@ -359,6 +359,9 @@ class Collect:
         list_of(block(CollectTable), 100), "what is collected beside games", default=()
     )
     max_game_bytes: int = key(size(10**6, 10**9), "a larger game is skipped", default=64 * 2**20)
+    max_databases: int = key(
+        whole(1, 10_000, "databases"), "max for games, and for each of `tables`", default=64
+    )
 
 
 @section

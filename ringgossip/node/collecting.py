@@ -166,6 +166,7 @@ class Collector:
             "min_free_bytes": settings.min_free_bytes,
             "games_at_once": settings.games_at_once,
             "max_game_bytes": settings.max_game_bytes,
+            "max_databases": settings.max_databases,
             "tables": [(table.root, table.by) for table in settings.tables],
         }
         with suppress(trio.BrokenResourceError):  # `_read_reports` detects the exit.

@@ -105,7 +105,7 @@ def test_incomplete_games_are_skipped_with_a_reason_until_complete(tmp_path: Pat
     node.play("abandoned", 4, game_status="abandoned")
     node.play("lost moves", 5, total_moves=60)
     node.play("short", 6, total_moves=4)
-    node.play("no board", 7, board_type="../../x")
+    node.play("no board", 7, board_type="")
     folder = tmp_path / "collected"
     collect(folder, source(node))
     assert set(games(folder)) == {"whole"}
@@ -115,7 +115,7 @@ def test_incomplete_games_are_skipped_with_a_reason_until_complete(tmp_path: Pat
             "cut off at the move limit": 1,
             "other than as many moves as it says": 1,
             "fewer than 5 moves": 1,
-            "no board or number of players that is known": 1,
+            "no valid board or number of players": 1,
         }
     node.ask(
         "UPDATE games SET game_status = 'completed', total_moves = 6 "
