@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 NAMES = (
     "message", "frames", "card", "record", "certificate", "grant", "authority", "key order", "token",
     "token's body", "gossip keys", "rights", "server name", "address", "artifact", "changes of a page",
-    "folder", "sidecars", "control line", "compressed chunk",
+    "folder", "sidecars", "control line", "compressed chunk", "read rights",
 )  # fmt: skip
 
 

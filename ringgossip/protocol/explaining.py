@@ -181,7 +181,8 @@ class Explainer:
         if peer != self._me:
             return rules.wanting_of(peer, record)
         verdict = rules.wanting(record)
-        if verdict and not (fits := self._transfer.quotas.verdict(record)):
+        on_request = isinstance(verdict, No) and verdict.code in ("not_wanted", "evicted")
+        if (verdict or on_request) and not (fits := self._transfer.quotas.verdict(record)):
             return fits
         if verdict and rules.is_asked(record):
             # Prefer a standing rule as the reason: it still applies after the request is fulfilled.

@@ -48,14 +48,15 @@ def decoders(folder: Path) -> dict[str, Decoder]:
     )
     from ringgossip.identity.credentials import Credentials, is_known, server_name
     from ringgossip.identity.keyring import KeyOrder, KeyRing
+    from ringgossip.identity.readers import Reader
     from ringgossip.identity.tokens import join, make_token, read_token
     from ringgossip.protocol.membership.node_metadata import read_card
     from ringgossip.wire.codec import FrameReader, decode, pack_frame
     from ringgossip.wire.control import pack, unpack, unpack_error
 
     authority = create_cluster(folder / "authority", "ringrift")
-    token = make_token(folder / "authority", seeds=("10.0.0.1:7946",))
-    alice = Credentials.load(enroll(folder / "authority", "alice"))
+    token = make_token(folder / "authority", seeds=("10.0.0.1:7946",), reads=("models",))
+    alice = Credentials.load(enroll(folder / "authority", "alice", reads=("models",)))
     joined = join(token, folder / "joined")
     record = Origin().record(manifest_of(3), metadata={"board_type": "hex8", "games": 3, "quality": 0.5})
     entries = (Entry("a/b", 5000, True), Entry("c"), Entry("d", target="a/b"), Entry("e", is_folder=True))
@@ -81,6 +82,11 @@ def decoders(folder: Path) -> dict[str, Decoder]:
         head = (len(data) % 65536).to_bytes(2) + hashlib.sha256(data).digest()[:4]
         return read_token("ringgossip1_" + base64.urlsafe_b64encode(head + data).decode().rstrip("="))
 
+    def read_reader(data: bytes) -> object:
+        """Decode read rights and apply them, as a server does for every request."""
+        reader = Reader("rented", unpack_rights(data))
+        return reader.may_read("models", "alice", "prod-1/"), reader.may_use_deltas("models", "alice")
+
     def as_text(read: Callable[[str], object]) -> Callable[[bytes], object]:
         return lambda data: read(data.decode("utf-8", "replace"))
 
@@ -103,6 +109,7 @@ def decoders(folder: Path) -> dict[str, Decoder]:
         "token's body": Decoder(read_token_body, UsageError, (token_body,)),
         "gossip keys": Decoder(as_text(KeyRing.parse), UsageError, (alice.gossip_keys.text().encode(),)),
         "rights": Decoder(unpack_rights, PeerMisbehaved, (pack_rights(("games", "models:draft-*")),)),
+        "read rights": Decoder(read_reader, PeerMisbehaved, (pack_rights(("npz", "models:p*d-*")),)),
         "server name": Decoder(
             as_text(lambda name: is_known(name, alice.name_key, 0.0)),
             PeerMisbehaved,

@@ -3,10 +3,12 @@
 The simulator provides the network and the disks; the tests inject the invalid messages.
 """
 
+from pathlib import Path
 from typing import Any
 
 from artifacts import Origin, manifest_of
 
+import ringgossip
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.events import (
@@ -20,6 +22,7 @@ from ringgossip.events import (
 )
 from ringgossip.identity import Address
 from ringgossip.protocol.core import (
+    NOTICES,
     Draft,
     Effect,
     LinkId,
@@ -31,10 +34,11 @@ from ringgossip.protocol.core import (
     Tell,
     VerifyRecords,
 )
-from ringgossip.protocol.peer import PeerCore
+from ringgossip.protocol.peer import PeerCore, dispatch
 from ringgossip.protocol.replicas.replica_map import entry_of
 from ringgossip.simulation.world import World
 from ringgossip.wire.messages import (
+    MESSAGES,
     Certificates,
     GetChunks,
     GetPages,
@@ -291,3 +295,10 @@ def test_refusals_from_many_ports_of_one_host_are_reported_once():
     assert [effect.event for effect in told if isinstance(effect, Tell)] == [
         StrangerRefused("127.0.0.9:50001", "its certificate has expired")
     ]
+
+
+def test_dispatch_table_has_every_notice_and_every_message_that_is_not_the_drivers() -> None:
+    assert set(dispatch._NOTICES) == NOTICES
+    unhandled = {kind.__name__ for kind in MESSAGES.values() if kind not in dispatch._MESSAGES}
+    drivers = " ".join(path.read_text() for path in (Path(ringgossip.__file__).parent / "net").rglob("*.py"))
+    assert [name for name in unhandled if name not in drivers] == []

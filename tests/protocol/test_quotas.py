@@ -71,6 +71,17 @@ def test_origin_at_its_quota_waits_while_others_arrive_and_resumes_when_it_is_ra
     assert len(held(world)) == 5 and core(world, HUB).query.full_quotas() == []
 
 
+def test_requested_version_that_does_not_fit_is_explained_by_the_quota() -> None:
+    world = cluster(bytes_per_origin=50 * KB)
+    world.publish(ONE, "games", "a.db", size=100 * KB)
+    world.run(8.0)
+    hub = core(world, HUB)
+    record = hub.query.record(ArtifactKey("games", "one", "a.db"))
+    world.nodes[HUB].give(3, 0, hub.ask, record, "normal")
+    world.run(8.0)
+    assert held(world) == [] and "quota.bytes_per_origin" in hub.query.why_not_here(record, world.now)
+
+
 def test_new_version_counts_only_its_growth_and_a_smaller_one_makes_room() -> None:
     world = cluster(bytes_per_origin=250 * KB)
     for size in (200, 240, 260):

@@ -9,6 +9,7 @@ from statistics import fmean
 
 from ringgossip.content.record import ArtifactKey
 from ringgossip.events import ArtifactCompleted
+from ringgossip.identity.readers import Reader
 from ringgossip.protocol.core import Published
 from ringgossip.protocol.reports import troubles
 from ringgossip.simulation.checks.invariants import running
@@ -32,6 +33,7 @@ def is_lasting(spec: PeerSpec) -> bool:
 def _takes_all(spec: PeerSpec, kind: str) -> bool:
     """Return whether a peer's configuration makes it keep a copy of every artifact of a kind."""
     wants = spec.role == "training" if spec.rules.want is None else kind in spec.rules.want
+    wants = wants and Reader(spec.name, spec.reads).may_read_kind(kind)
     return wants and not refusal_of(spec, kind) and not spec.rules.keep and spec.storage_group is None
 
 

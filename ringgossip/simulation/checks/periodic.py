@@ -6,6 +6,7 @@ Full scans are too expensive to run after every step; `invariants` checks only w
 from collections import deque
 from typing import Any
 
+from ringgossip.content.record import Record
 from ringgossip.events import (
     ArtifactAnnounced,
     PeerJoined,
@@ -16,6 +17,7 @@ from ringgossip.events import (
     PeerSuspected,
     StrangerRefused,
 )
+from ringgossip.identity.certificate import allows
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.core import AcceptBody, Reserve, Send, SendChunk
 from ringgossip.protocol.membership.membership import Member
@@ -280,6 +282,16 @@ def refusal_of(spec: PeerSpec, kind: str) -> str:
     return "" if rules.state == "ready" else f"it is {rules.state}"
 
 
+def may_read(spec: PeerSpec, record: Record) -> bool:
+    """Return whether a peer's certificate allows it to read a version."""
+    return record.origin == spec.name or allows(spec.reads, record.kind, record.name)
+
+
+def may_hold(spec: PeerSpec, record: Record) -> bool:
+    """Return whether a peer's rules and read rights allow it a copy of a version."""
+    return may_read(spec, record) and not refusal_of(spec, record.kind)
+
+
 def target_problems(world: World) -> list[str]:
     """Return the artifacts with fewer copies than their target, counting one per failure domain.
 
@@ -299,7 +311,7 @@ def target_problems(world: World) -> list[str]:
             if record.origin != node.name or not node.disk.holds(record.key, record.sequence):
                 continue
             elsewhere = [other for other in there if place(other.index) != place(node.index)]
-            may = {place(one.index) for one in elsewhere if not refusal_of(specs[one.index], record.kind)}
+            may = {place(one.index) for one in elsewhere if may_hold(specs[one.index], record)}
             have = {place(one.index) for one in elsewhere if one.disk.holds(record.key, record.sequence)}
             wanted = min(specs[node.index].rules.copies_of(record.kind), len(may))
             if len(have) < wanted:
@@ -354,6 +366,10 @@ class RuleChecks:
         return self._world.now >= self._seen[node.index][1] + _GRACE_SECONDS or not self._seen[node.index][1]
 
     def _reserves(self, node: Node, effect: Reserve) -> None:
+        if not may_read(self._world.specs[node.index], effect.record):
+            self._checks.fail(
+                "S4", node, f"is about to receive {effect.record.key.text} without a read right"
+            )
         why = self.refusal(node.index, effect.record.kind)
         # Skip slowed peers: they may still be acting on decisions made under the old rules.
         if why and self._is_settled(node) and not node.service:

@@ -16,7 +16,7 @@ from ringgossip.events import (
     TransferStarted,
 )
 from ringgossip.protocol.core import AcceptBody, Persist, Published, Tell
-from ringgossip.simulation.checks.periodic import MemberChecks, refusal_of
+from ringgossip.simulation.checks.periodic import MemberChecks, may_hold
 from ringgossip.simulation.node import Node
 from ringgossip.simulation.specs import Publication
 from ringgossip.simulation.stories.workload import Requests
@@ -405,7 +405,7 @@ def _copies(
         return node.index if group is None else group
 
     here = place(origin)
-    may = {place(node) for node in there if not refusal_of(specs[node.index], record.kind)} - {here}
+    may = {place(node) for node in there if may_hold(specs[node.index], record)} - {here}
     have = {place(node) for node in holders} - {here}
     return min(specs[origin.index].rules.copies_of(record.kind), len(may | have)), len(have)
 

@@ -115,6 +115,7 @@ class PeerBlock(Block):
     max_concurrent: Annotated[Whole, Field(ge=1, le=1000)] | None = None
     version: Annotated[str, PlainValidator(word_of(DIALECTS))] = "current"
     may: Annotated[list[Text], AfterValidator(read_rights)] | None = None
+    reads: Annotated[list[Text], AfterValidator(read_rights)] | None = None
     joined: Switch = False
     stranger: Switch = False
     certified: Switch = False
