@@ -35,6 +35,7 @@ from ringgossip.node.sharing.unmatched import by_folder
 from ringgossip.node.sharing.watcher import SharedFolder
 from ringgossip.simulation.signer import Authority
 from ringgossip.storage.disk import Signature
+from ringgossip.storage.openers import has_leases
 from ringgossip.storage.store import Store
 from ringgossip.storage.tables import PublishedRow
 
@@ -70,6 +71,30 @@ def test_rename_into_place_skips_the_settle_time_but_chmod_does_not(
     (tmp_path / "whole.tmp").rename(tmp_path / "whole.pth")
     assert look(0.5) == []
     assert look(1.0) == ["whole.pth"]
+
+
+@pytest.mark.linux
+def test_closed_file_that_replaces_another_skips_the_settle_time(tmp_path: Path) -> None:
+    folder = SharedFolder(ShareFolder(kind="models", folder=tmp_path, match="*.pth"), None, None, None)
+    path, temporary = tmp_path / "a.pth", tmp_path / "a.tmp"
+
+    def two_scans() -> list[str]:
+        # As if the rename had come within the clock tick of the last write: ctime is not after mtime.
+        os.utime(path, (2**32, 2**32))
+        return [name for _ in range(2) for name in folder.finished(folder._look()[0], 0.0)]
+
+    path.write_bytes(b"first")
+    assert two_scans() == []
+    with temporary.open("wb") as file:
+        if not has_leases(file.fileno()):
+            pytest.skip("this file system does not know who writes a file")
+        temporary.rename(path)
+        assert two_scans() == []
+    temporary.write_bytes(b"third")
+    temporary.rename(path)
+    assert two_scans() == ["a.pth"]
+    path.write_bytes(b"in place")
+    assert two_scans() == []
 
 
 def test_published_file_is_published_again_only_when_it_changes() -> None:
@@ -450,7 +475,8 @@ async def names(
     if retired:
         catalog.add_certificate(Authority(CLUSTER).retire("alice"))
     share = ShareFolder(kind="models", folder=FOLDER, metadata={"board_type": "hex8"})
-    core, pools = SimpleNamespace(catalog=catalog, name="alice"), SimpleNamespace(index=Index())
+    query = SimpleNamespace(record=catalog.get, unlisted=catalog.unlisted)
+    core, pools = SimpleNamespace(query=query, name="alice"), SimpleNamespace(index=Index())
     records = ShareRecords(share, SimpleNamespace(core=core, pools=pools, store=store), None)
     found = {"a.pth": look, "b.pth": look}
     return await records.first_scan(found, dict.fromkeys(found, look.mtime), Renames())

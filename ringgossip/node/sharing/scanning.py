@@ -4,6 +4,7 @@ Symlinks are followed only within the folder, and the store checks this again wh
 (`storage.inside`).
 """
 
+import fcntl
 import os
 import stat
 from collections.abc import Callable, Iterator
@@ -19,6 +20,7 @@ from ringgossip.node.sharing.renames import Look
 from ringgossip.node.sharing.selection import Selection
 from ringgossip.node.sharing.skipped import MAX_SKIPPED
 from ringgossip.storage.disk import Signature
+from ringgossip.storage.openers import has_leases, refuses_lease
 
 _SIDECARS = ("-wal", "-shm", "-journal")
 # A rename sets the entry's ctime and its parent's mtime one after the other, from a clock that ticks every 1
@@ -119,6 +121,18 @@ def _examine(
         return None, f"it cannot be read: {reason(error)}" if matches else None
     why = None if is_folder else check_artifact_name(name)
     return (None, why) if is_folder or why else (found, None)
+
+
+def has_no_writer(path: Path) -> bool:
+    """Return True only if the kernel confirms that no process has this file open for writing."""
+    try:
+        fd = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW | os.O_CLOEXEC)
+        try:
+            return has_leases(fd) and not refuses_lease(fd, fcntl.F_RDLCK)
+        finally:
+            os.close(fd)
+    except OSError:  # It is a symlink, or belongs to another user.
+        return False
 
 
 def _sidecar(path: str) -> Look:

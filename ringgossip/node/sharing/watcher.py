@@ -1,10 +1,11 @@
 """Publish the finished files in shared folders, once per distinct content.
 
-A thread scans each folder twice a second, without opening files. A file is finished once it has been
+A thread scans each folder twice a second, without reading files. A file is finished once it has been
 unchanged for the settle time. A file that was renamed into place after its last write is finished at the
-second scan. The store checks the file again after hashing it, which catches a writer that was merely slow. A
-live database is never finished: it is published whenever it or its WAL has changed, as often as the snapshot
-pacer allows.
+second scan. File times cannot show a rename within the clock tick of that write, so a file that has replaced
+another and has no writer counts as renamed too. The store checks the file again after hashing it, which
+catches a writer that was merely slow. A live database is never finished: it is published whenever it or its
+WAL has changed, as often as the snapshot pacer allows.
 
 Matching files that cannot be published are logged, and a refused file is retried when it changes.
 
@@ -38,7 +39,7 @@ from ringgossip.node.delivery.deliveries import Deliveries
 from ringgossip.node.publisher import Outcome, Publication
 from ringgossip.node.sharing.records import ShareRecords
 from ringgossip.node.sharing.renames import Look, Renames, identity
-from ringgossip.node.sharing.scanning import reason, scan_folder
+from ringgossip.node.sharing.scanning import has_no_writer, reason, scan_folder
 from ringgossip.node.sharing.sidecars import Sidecars
 from ringgossip.node.sharing.skipped import MAX_SKIPPED, Skipped
 from ringgossip.node.sharing.whole_folders import FoundFolders
@@ -151,6 +152,7 @@ class SharedFolder:
         self._seen: dict[str, _Seen] = {}
         self._folders = FoundFolders(share) if share.folders else None
         self._renamed: dict[str, int] = {}  # inodes of the files that were renamed into place, by name
+        self._replaced: dict[str, Look] = {}  # files that replaced another one, and had no writer
         self._pacers: dict[str, SnapshotPacer] = {}
         self._skipped = skipped or Skipped()
         self._refused: dict[str, str] = {}  # name -> reason, until it is published or gone
@@ -237,6 +239,10 @@ class SharedFolder:
         is_delivered = None if self._deliveries is None else self._deliveries.knows
         scan = scan_folder(self._share, self._renamed, skipped, is_delivered)
         found = {name: look for name, look in scan if not name.endswith(self._share.sidecars)}
+        for name, look in found.items() if not self._live else ():
+            seen = self._seen.get(name)
+            if seen is not None and seen.look[3] != look[3] and has_no_writer(self._top / name):
+                self._replaced[name] = look
         if self._sidecars is not None:
             waiting = (name for name in found if name in self._seen and self._seen[name].done != found[name])
             self._described = {name for name in waiting if self._sidecars.follow(name, found[name])}
@@ -251,6 +257,7 @@ class SharedFolder:
             del self._seen[name]
             self._pacers.pop(name, None)
             self._renamed.pop(name, None)
+            self._replaced.pop(name, None)
             self._refused.pop(name, None)
         ready, settling = [], []
         for name, look in found.items():
@@ -297,7 +304,7 @@ class SharedFolder:
         _, mtime, ctime, inode, *_ = seen.look
         # A rename leaves ctime later than mtime. If they are equal, the file was written after the rename.
         renamed = ctime > mtime and self._renamed.get(name) == inode
-        marked = renamed or name in self._described
+        marked = renamed or self._replaced.get(name) == seen.look or name in self._described
         return (marked and seen.looks >= 2) or now - seen.since >= self._share.settle_seconds
 
     def _is_tiny(self, look: Look) -> bool:
