@@ -7,7 +7,9 @@ Each decoder takes bytes and may raise only its declared exception.
 
 import base64
 import contextlib
+import gzip
 import hashlib
+import io
 import json
 import sys
 import tempfile
@@ -32,6 +34,7 @@ def decoders(folder: Path) -> dict[str, Decoder]:
     from member_network import card_of
 
     from ringgossip.api.client import unpack_event
+    from ringgossip.bucket import layout, patches
     from ringgossip.content import chunks, sidecars
     from ringgossip.content.folders import Entry, Listing, read_listing
     from ringgossip.content.manifest import changed_page, page_changes
@@ -90,7 +93,30 @@ def decoders(folder: Path) -> dict[str, Decoder]:
     def as_text(read: Callable[[str], object]) -> Callable[[bytes], object]:
         return lambda data: read(data.decode("utf-8", "replace"))
 
+    patch = io.BytesIO()
+    with contextlib.closing(patches.PatchWriter(patch, len(chunk))) as writer:
+        writer.add(0, bytes(chunk), patches.page_digests(chunk), b"")
+
+    def read_patch(data: bytes) -> object:
+        return list(patches.read_patch(io.BytesIO(data), len(chunk)))
+
     found = {
+        "bucket key": Decoder(
+            as_text(layout.Stored.parse),
+            PeerMisbehaved,
+            (layout.Stored(record.key.hash, 7, record.root, layout.Form.PATCH, "0" * 16).key.encode(),),
+        ),
+        "bucket record": Decoder(
+            layout.unpack_description,
+            PeerMisbehaved,
+            (layout.Description(record, alice.certificate.der, (3, 5), 96, 10).pack(),),
+        ),
+        "bucket patch": Decoder(read_patch, PeerMisbehaved, (patch.getvalue(),)),
+        "bucket patch's pages": Decoder(
+            lambda data: read_patch(gzip.compress(data, 0)),
+            PeerMisbehaved,
+            (gzip.decompress(patch.getvalue()),),
+        ),
         "message": Decoder(
             decode, PeerMisbehaved, tuple(map(bytes.fromhex, json.loads(GOLDEN.read_text()).values()))
         ),

@@ -1,0 +1,351 @@
+"""Read one version from a bucket: its manifest, then any of its chunks.
+
+The manifest is verified against the signed record, and each chunk against the manifest. For a database, the
+patches are first applied to a sparse temporary file, which is then laid over the base chunk by chunk. If this
+node holds a version in the middle of the chain, that version takes the place of the base.
+"""
+
+import os
+import tempfile
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack
+from itertools import takewhile
+from pathlib import Path
+from typing import Final, NamedTuple, Protocol
+
+from ringgossip.bucket import layout
+from ringgossip.bucket.backend import PART_BYTES, Bytes, Missing, listing, prefetched
+from ringgossip.bucket.index import Damaged, Index
+from ringgossip.bucket.layout import Description, Form, Stored
+from ringgossip.bucket.patches import PAGE_BYTES, read_patch
+from ringgossip.content.chunks import HASH_BYTES, chunk_count, chunk_length, hash_bytes
+from ringgossip.content.folders import MAX_LISTING_BYTES, TRAILER_BYTES, Listing, read_listing
+from ringgossip.content.manifest import HASHES_PER_PAGE, Manifest
+from ringgossip.content.record import Record
+from ringgossip.errors import ArtifactRefused, PeerMisbehaved, StoreError
+from ringgossip.protocol.replicas.replica_map import entry_of
+
+CHANGE_BYTES: Final = 4 + HASH_BYTES  # one (index, hash) in the record object of a patch
+_PARTS_AT_ONCE: Final = 4
+
+
+class Content(Protocol):
+    """The part of the local store that reads content. Both methods raise `StoreError`."""
+
+    def pages(self, root: bytes, places: Iterable[tuple[int, int]]) -> list[bytes]: ...
+
+    def read_chunk(self, root: bytes, index: int) -> memoryview: ...
+
+
+def local_manifest(content: Content, record: Record) -> Manifest:
+    """Return the manifest of a version from the local store."""
+    pages = range(-(-chunk_count(record.size, record.chunk_size) // HASHES_PER_PAGE))
+    hashes = b"".join(content.pages(record.root, [(0, page) for page in pages]))
+    return Manifest(record.size, record.chunk_size, hashes)
+
+
+class Link(NamedTuple):
+    """A verified record object of a chain, with its manifest or the changes to its parent's."""
+
+    stored: Stored
+    description: Description
+    manifest: bytes
+
+
+class _Range(NamedTuple):
+    link: Link
+    key: str  # empty for a range of a folder's listing
+    start: int
+    length: int
+
+
+class Download:
+    """One version in the bucket. Any method may raise `Damaged`, after the index has learned of it."""
+
+    def __init__(self, index: Index, record: Record, scratch: Path, content: Content | None = None) -> None:
+        """Read the manifest. Without `content`, everything comes from the bucket."""
+        self.record = record
+        self._index = index
+        self._scratch = scratch
+        self._content: Content | None = None  # set if a local version serves as the base
+        self._listing: Listing | None = None
+        self.chain = index.chain(entry_of(record))
+        try:
+            self.links = self._read_links(content)
+            self._base_manifest, self.manifest = self._assemble()
+        except Damaged as damage:
+            index.condemn(self.chain, damage)
+            raise
+
+    # --- the manifest -----------------------------------------------------------------------------
+
+    def _read_links(self, content: Content | None) -> list[Link]:
+        """Return the base and then the patches, oldest first."""
+        links = []
+        needed = [stored for stored in self.chain if stored.form is not Form.SAME]
+        for link in prefetched(self._read_link, needed, self._index.threads):
+            if content is not None and (local := _held(content, link.description.record)) is not None:
+                self._content = content
+                links.append(link._replace(manifest=local.hashes))
+                break
+            links.append(link)
+        return links[::-1]
+
+    def _read_link(self, stored: Stored) -> Link:
+        description, start, first = self._index.read(stored)
+        record, length = description.record, description.manifest_bytes
+        most = chunk_count(record.size, record.chunk_size) * CHANGE_BYTES
+        too_long = length > most + (MAX_LISTING_BYTES + TRAILER_BYTES) * record.is_folder
+        if too_long or (stored.form is Form.PATCH and record.is_folder):
+            raise Damaged(f"{stored.key} has an invalid manifest", stored)
+        link = Link(stored, description, b"")
+        rest = map(self._get, _ranges(link, stored.key, start + len(first), length - len(first)))
+        return link._replace(manifest=b"".join((first[:length], *rest)))
+
+    def _assemble(self) -> tuple[Manifest, Manifest]:
+        """Return the manifests of the base and of the version."""
+        base, *patches = self.links
+        record = base.description.record
+        end = chunk_count(record.size, record.chunk_size) * HASH_BYTES
+        first = _verified(base, base.manifest[:end])
+        if record.is_folder and self._content is None:
+            try:
+                self._listing = read_listing(base.manifest[end:], record.size, record.chunk_size)
+            except ArtifactRefused as error:
+                raise Damaged(f"{base.stored.key} is invalid: {error}", base.stored) from None
+        last = first
+        if patches:
+            try:
+                last = _verified(patches[-1], _changed(first.hashes, patches))
+            except Damaged:
+                hashes = first.hashes
+                for patch in patches:  # Verify every step, to find the first wrong one.
+                    hashes = _verified(patch, _changed(hashes, [patch])).hashes
+                raise
+        if last.root != self.record.root:
+            raise Damaged(f"{self.chain[0].key} builds on other content", self.chain[0])
+        return first, last
+
+    # --- the content ------------------------------------------------------------------------------
+
+    def require_present(self) -> None:
+        """Check that every object exists with its size, without reading any."""
+        backend, (base, *patches) = self._index.backend, self.links
+        record, found = base.description.record, dict[str, int | None]()
+        if self._listing is None:
+            wanted = [(base, layout.file_key(record), record.size)]
+            found[wanted[0][1]] = backend.size(wanted[0][1])
+        else:
+            files = [entry for entry in self._listing.entries if entry.is_file]
+            wanted = [(base, layout.file_key(record, entry.path), entry.size) for entry in files]
+            found |= {one.key: one.size for one in listing(backend, layout.files_of(record))}
+        if patches:
+            wanted += [(link, _patch_key(link), link.description.patch_bytes) for link in patches]
+            after = _patch_key(patches[0]).rpartition("/")[0]
+            listed = listing(backend, after.rpartition("/")[0], after)
+            found |= {one.key: one.size for one in takewhile(lambda one: one.key <= wanted[-1][1], listed)}
+        for link, key, size in wanted:
+            if found.get(key) != size:
+                fault = "is missing" if found.get(key) is None else f"has {found[key]} bytes, not {size}"
+                damage = Damaged(f"{key} {fault}", link.stored)
+                self._index.condemn(self.chain, damage)
+                raise damage
+
+    def verify(self) -> None:
+        """Download everything and check every byte."""
+        self.fetch(range(self.manifest.chunk_count), self._matches)
+
+    def save(self, path: Path) -> None:
+        """Write the verified version to a file."""
+        with path.open("wb") as file:
+            self.fetch(
+                range(self.manifest.chunk_count),
+                lambda index, chunk: self._matches(index, chunk) and file.write(chunk) > 0,
+            )
+
+    def _matches(self, index: int, chunk: memoryview) -> bool:
+        return hash_bytes(chunk) == self.manifest.chunk_hash(index)
+
+    def fetch(self, indices: Iterable[int], accept: Callable[[int, memoryview], object]) -> None:
+        """Pass these chunks, in ascending order, to `accept`, which returns whether a chunk is right."""
+        record = self.record
+        try:
+            with ExitStack() as stack:
+                overlay = None
+                if len(self.links) > 1:
+                    self._scratch.mkdir(exist_ok=True)
+                    file = stack.enter_context(tempfile.TemporaryFile(dir=self._scratch, buffering=0))
+                    overlay = _Overlay(file.fileno(), record.size)
+                    self._apply_patches(overlay)
+                for index, old in self._base_chunks(list(indices)):
+                    length = chunk_length(index, record.size, record.chunk_size)
+                    chunk = old if overlay is None else overlay.over(old, index * record.chunk_size, length)
+                    if not accept(index, chunk):
+                        raise self._blame(index, old)
+        except Damaged as damage:
+            self._index.condemn(self.chain, damage)
+            raise
+
+    def _blame(self, index: int, old: memoryview) -> Damaged:
+        """Return the error for a chunk that failed verification."""
+        base, manifest = self.links[0], self._base_manifest
+        if len(self.links) > 1 and (not old or hash_bytes(old) == manifest.chunk_hash(index)):
+            return Damaged(
+                f"the patches up to {_patch_key(self.links[-1])} give wrong bytes", self.links[-1].stored
+            )
+        record = base.description.record
+        where = layout.files_of(record) if record.is_folder else layout.file_key(record)
+        return Damaged(f"{where} is damaged: chunk {index} is not what was signed", base.stored)
+
+    def _apply_patches(self, overlay: "_Overlay") -> None:
+        plans = [list(_ranges(link, _patch_key(link), 0, self._patch_bytes(link))) for link in self.links[1:]]
+        pieces = prefetched(self._get, (one for plan in plans for one in plan), _PARTS_AT_ONCE)
+        for link, plan in zip(self.links[1:], plans):
+            try:
+                for offset, data in read_patch(_Pieces(pieces, len(plan)), link.description.record.size):
+                    overlay.write(offset, data)
+            except PeerMisbehaved as error:
+                raise Damaged(f"{_patch_key(link)} is damaged: {error}", link.stored) from None
+
+    def _patch_bytes(self, link: Link) -> int:
+        if link.description.patch_bytes > 2 * link.description.record.size + PAGE_BYTES:
+            raise Damaged(f"{link.stored.key} names a patch that is too large", link.stored)
+        return link.description.patch_bytes
+
+    def _base_chunks(self, indices: list[int]) -> Iterator[tuple[int, memoryview]]:
+        """Yield the base's chunk for each index; an empty one past its end."""
+        base, manifest = self.links[0], self._base_manifest
+        step, count = manifest.chunk_size, manifest.chunk_count
+        inside = [index for index in indices if index < count]
+        if self._content is not None:
+            yield from ((index, self._content.read_chunk(manifest.root, index)) for index in inside)
+        else:
+            runs = _runs(inside, max(1, PART_BYTES // step))
+            spans = [(first * step, min(manifest.size, end * step) - first * step) for first, end in runs]
+            ranges = (one for span in spans for one in self._file_ranges(base, *span))
+            pieces = prefetched(self._get, ranges, _PARTS_AT_ONCE)
+            for start, length in spans:
+                parts = []
+                while length:
+                    parts.append(next(pieces))
+                    length -= len(parts[-1])
+                data = memoryview(parts[0] if len(parts) == 1 else b"".join(parts))
+                yield from (((start + at) // step, data[at : at + step]) for at in range(0, len(data), step))
+        yield from ((index, memoryview(b"")) for index in indices[len(inside) :])
+
+    def _file_ranges(self, base: Link, start: int, length: int) -> Iterator[_Range]:
+        record = base.description.record
+        if self._listing is None:
+            yield _Range(base, layout.file_key(record), start, length)
+            return
+        for part in self._listing.parts(start, length):
+            key = "" if part.file < 0 else layout.file_key(record, self._listing.entries[part.file].path)
+            yield _Range(base, key, part.offset, part.length)
+
+    def _get(self, wanted: _Range) -> Bytes:
+        if not wanted.key:
+            assert self._listing is not None
+            return self._listing.packed[wanted.start : wanted.start + wanted.length]
+        try:
+            data = self._index.backend.get(wanted.key, wanted.start, wanted.length)
+        except Missing as error:
+            raise Damaged(str(error), wanted.link.stored) from None
+        if len(data) != wanted.length:
+            raise Damaged(f"{wanted.key} is truncated", wanted.link.stored)
+        return data
+
+
+def _held(content: Content, record: Record) -> Manifest | None:
+    """Return the manifest of a version that the local store can read, else None."""
+    try:
+        content.read_chunk(record.root, 0)
+        return local_manifest(content, record)
+    except StoreError:
+        return None
+
+
+def _patch_key(link: Link) -> str:
+    return layout.patch_key(link.description.record, link.stored.parent)
+
+
+def _ranges(link: Link, key: str, start: int, length: int) -> Iterator[_Range]:
+    for at in range(start, start + length, PART_BYTES):
+        yield _Range(link, key, at, min(PART_BYTES, start + length - at))
+
+
+def _runs(indices: list[int], longest: int) -> list[tuple[int, int]]:
+    """Group ascending indices into (first, end) runs of at most `longest`."""
+    runs: list[tuple[int, int]] = []
+    for index in indices:
+        if runs and runs[-1][1] == index and index - runs[-1][0] < longest:
+            runs[-1] = runs[-1][0], index + 1
+        else:
+            runs.append((index, index + 1))
+    return runs
+
+
+def _verified(link: Link, hashes: bytes) -> Manifest:
+    record = link.description.record
+    if len(hashes) == chunk_count(record.size, record.chunk_size) * HASH_BYTES:
+        manifest = Manifest(record.size, record.chunk_size, hashes)
+        if manifest.root == record.root:
+            return manifest
+    raise Damaged(f"the manifest in {link.stored.key} is not what was signed", link.stored)
+
+
+def _changed(before: bytes, patches: list[Link]) -> bytes:
+    """Apply the patches' changes to concatenated chunk hashes. The result is not verified."""
+    hashes = bytearray(before)
+    for patch in patches:
+        record, changes = patch.description.record, patch.manifest
+        for at in range(0, len(changes), CHANGE_BYTES):
+            start = int.from_bytes(changes[at : at + 4]) * HASH_BYTES
+            hashes[start : start + HASH_BYTES] = changes[at + 4 : at + CHANGE_BYTES]  # appends past the end
+        del hashes[chunk_count(record.size, record.chunk_size) * HASH_BYTES :]
+    return bytes(hashes)
+
+
+class _Pieces:
+    """A readable file made of the next `count` pieces of an iterator."""
+
+    def __init__(self, pieces: Iterator[Bytes], count: int) -> None:
+        self._pieces = pieces
+        self._count = count
+        self._rest = memoryview(b"")
+
+    def read(self, length: int) -> bytes:
+        data = b""
+        while len(data) < length and (self._rest or self._count):
+            if not self._rest:
+                self._rest, self._count = memoryview(next(self._pieces)), self._count - 1
+            taken = length - len(data)
+            data, self._rest = data + self._rest[:taken], self._rest[taken:]
+        return data
+
+
+class _Overlay:
+    """The newest content of each page that any patch changed, at its own offset in a sparse file."""
+
+    def __init__(self, descriptor: int, size: int) -> None:
+        self._descriptor = descriptor
+        self._size = size
+        self._written = bytearray(-(-size // PAGE_BYTES))
+
+    def write(self, offset: int, data: bytes) -> None:
+        rest = memoryview(data)[: max(0, self._size - offset)]
+        first, count = offset // PAGE_BYTES, -(-len(rest) // PAGE_BYTES)
+        self._written[first : first + count] = b"\1" * count
+        while rest:  # A short write means a full disk, which the next write reports.
+            written = os.pwrite(self._descriptor, rest, offset)
+            rest, offset = rest[written:], offset + written
+
+    def over(self, old: memoryview, offset: int, length: int) -> memoryview:
+        """Return `length` bytes at `offset`: the changed pages laid over `old`."""
+        pages = self._written[offset // PAGE_BYTES : -(-(offset + length) // PAGE_BYTES)]
+        if len(old) == length and not any(pages):
+            return old
+        chunk = bytearray(old[:length]).ljust(length, b"\0")
+        for at in (page * PAGE_BYTES for page, written in enumerate(pages) if written):
+            data = os.pread(self._descriptor, min(PAGE_BYTES, length - at), offset + at)
+            chunk[at : at + len(data)] = data
+        return memoryview(chunk)

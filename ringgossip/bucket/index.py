@@ -1,0 +1,217 @@
+"""The record objects, orders and members in a bucket: everything except content.
+
+Nothing read here is trusted. A record object counts only if its key matches its record and the record's
+signature is valid. One that is found invalid, or whose content is found damaged, is skipped from then on,
+until a writer replaces it.
+"""
+
+from collections.abc import Callable, Iterator, Sequence
+from itertools import islice
+from typing import Final
+
+from ringgossip.bucket import layout
+from ringgossip.bucket.backend import PAGE, Backend, Listed, Missing, listing, prefetched
+from ringgossip.bucket.layout import Description, Form, Stored, short
+from ringgossip.content.chunks import hash_bytes
+from ringgossip.content.record import Record
+from ringgossip.errors import OperationFailed, PeerMisbehaved
+from ringgossip.kinds import KINDS
+from ringgossip.protocol.bucket.jobs import Announce, Describe, Described, Head, Scanned, StoredVersions
+from ringgossip.protocol.replicas.replica_map import entry_of
+
+_MAX_SMALL: Final = 4096  # bytes of an order or a member object
+_MAX_MEMBERS: Final = 32  # Only the most recently written member objects are read.
+_MAX_HISTORY: Final = 32  # older versions of a file that `describe` reads
+_MAX_SKIPPED: Final = 100_000
+
+
+class Damaged(OperationFailed):
+    """An object of a version is missing or invalid. `stored` is that version's record object, if any."""
+
+    def __init__(self, reason: str, stored: Stored | None = None) -> None:
+        super().__init__(reason)
+        self.stored = stored
+
+
+class Index:
+    """Finds, verifies and writes record objects. Thread-safe, with one job at a time per artifact."""
+
+    def __init__(self, backend: Backend, verify: Callable[[Record, bytes], str | None], threads: int) -> None:
+        """`verify(record, certificate)` returns why a signature is invalid, or None."""
+        self.backend = backend
+        self.threads = threads
+        self._verify = verify
+        self._skipped: dict[str, float] = {}  # key -> its modification time when it was found unusable
+        self._heads: dict[bytes, Stored] = {}  # from the last scan; saves `describe` a listing
+        self._orders: dict[str, float] = {}  # key -> its modification time when it was read
+        self._intact_orders: set[str] = set()
+        self._members: dict[Listed, tuple[bytes, bytes]] = {}
+
+    # --- the whole bucket -------------------------------------------------------------------------
+
+    def scan(self) -> Scanned:
+        """List the bucket. The cost grows with the number of artifacts, not with their histories."""
+        heads, bases, requests, after = dict[bytes, Stored](), dict[bytes, int](), 0, ""
+        while True:
+            page = self.backend.list(layout.RECORDS, after)
+            requests += 1
+            for stored in filter(None, map(self._usable, page)):
+                heads.setdefault(stored.key_hash, stored)
+                bases[stored.key_hash] = bases.get(stored.key_hash, 0) + (stored.form is Form.FILE)
+            if len(page) < PAGE or page[-1].key <= after:
+                break
+            after, last = page[-1].key, Stored.parse(page[-1].key)
+            if last is not None and last.key_hash in heads:
+                after = f"{layout.records_of(last.key_hash)}/z"
+        orders = list(listing(self.backend, layout.ORDERS))
+        members = list(listing(self.backend, layout.MEMBERS))
+        requests += 2 + len(orders) // PAGE + len(members) // PAGE
+        cards = self._read_members(members)
+        self._heads = heads
+        found = tuple(Head(stored.entry, bases[key_hash]) for key_hash, stored in heads.items())
+        return Scanned(found, self._read_orders(orders), cards, requests)
+
+    def _usable(self, listed: Listed) -> Stored | None:
+        skipped = self._skipped.get(listed.key) == listed.modified
+        return None if skipped else Stored.parse(listed.key, listed.modified)
+
+    def _read_small(self, listed: Listed) -> bytes:
+        try:
+            return bytes(self.backend.get(listed.key, 0, _MAX_SMALL))
+        except Missing:
+            return b""
+
+    def _read_orders(self, listed: list[Listed]) -> tuple[bytes, ...]:
+        new = [one for one in listed if self._orders.get(one.key) != one.modified]
+        orders = tuple(prefetched(self._read_small, new, self.threads))
+        self._orders = {one.key: one.modified for one in listed}
+        self._intact_orders &= self._orders.keys() - {one.key for one in new}
+        self._intact_orders |= {one.key for one, order in zip(new, orders) if one.key == _order_key(order)}
+        return orders
+
+    def _read_members(self, listed: list[Listed]) -> tuple[tuple[bytes, bytes], ...]:
+        newest = sorted(listed, key=lambda one: -one.modified)[:_MAX_MEMBERS]
+        new = [one for one in newest if one not in self._members]
+        read = map(layout.unpack_member, prefetched(self._read_small, new, self.threads))
+        known = self._members | dict(zip(new, read))
+        self._members = {one: known[one] for one in newest}
+        return tuple(self._members.values())
+
+    def announce(self, job: Announce, name: str) -> None:
+        """Write the orders that the last scan did not find intact, and our card unless it is empty."""
+        for order in job.orders:
+            if (key := _order_key(order)) not in self._intact_orders:
+                self.put(key, order)
+                self._intact_orders.add(key)
+        if job.card:
+            self.put(f"{layout.MEMBERS}/{name}", layout.pack_member(job.card, job.certificate))
+
+    def put(self, key: str, *data: bytes) -> None:
+        """Write an object that is in memory."""
+        self.backend.put(key, data, sum(map(len, data)))
+
+    # --- one artifact -----------------------------------------------------------------------------
+
+    def versions(self, key_hash: bytes, up_to: int | None = None) -> Iterator[Stored]:
+        """Yield an artifact's usable record objects, newest first; with `up_to`, from that sequence on."""
+        after = "" if up_to is None else Stored(key_hash, up_to, b"", Form.FILE).key.partition("-")[0]
+        return filter(None, map(self._usable, listing(self.backend, layout.records_of(key_hash), after)))
+
+    def chain(self, entry: bytes) -> list[Stored]:
+        """Return the record objects that make up a version, from its own down to a base. Raises `Damaged`."""
+        chain: list[Stored] = []
+        needed = short(entry[40:])
+        for stored in self.versions(entry[:32], int.from_bytes(entry[32:40])):
+            if not chain and stored.entry[:40] != entry[:40]:
+                break
+            if short(stored.root) != needed or stored.form is Form.WITHDRAWN:
+                continue
+            if chain and stored.form is Form.SAME:
+                continue
+            chain.append(stored)
+            if stored.form is Form.FILE:
+                return chain
+            needed = stored.parent or needed
+        self.skip(chain)
+        raise Damaged("the record of a version that it builds on is missing" if chain else "it is missing")
+
+    def read(self, stored: Stored) -> tuple[Description, int, bytes]:
+        """Return a verified description, the manifest's offset, and the part of it that was read with it."""
+        try:
+            data = bytes(self.backend.get(stored.key, 0, layout.MAX_DESCRIPTION))
+            description, start = layout.unpack_description(data)
+            record = description.record
+            if entry_of(record) != stored.entry or record.withdrawn != (stored.form is Form.WITHDRAWN):
+                raise PeerMisbehaved("it holds the record of another version")
+            if (problem := self._verify(record, description.certificate)) is not None:
+                raise PeerMisbehaved(problem)
+        except Missing as error:
+            raise Damaged(str(error), stored) from None
+        except PeerMisbehaved as error:
+            raise Damaged(f"{stored.key} is invalid: {error}", stored) from None
+        return description, start, data[start:]
+
+    def write(self, description: Description, form: Form, parent: str = "", *manifest: bytes) -> Stored:
+        """Write a record object, which completes a version."""
+        record = description.record
+        stored = Stored(record.key.hash, record.sequence, record.root, form, parent)
+        self.put(stored.key, description._replace(manifest_bytes=sum(map(len, manifest))).pack(), *manifest)
+        self._skipped.pop(stored.key, None)
+        self._heads.pop(stored.key_hash, None)
+        return stored
+
+    def skip(self, objects: Sequence[Stored]) -> None:
+        """Ignore these record objects until they are written again."""
+        if len(self._skipped) > _MAX_SKIPPED:
+            self._skipped.clear()
+        for stored in objects:
+            self._skipped[stored.key] = stored.modified
+            self._heads.pop(stored.key_hash, None)
+
+    def condemn(self, chain: Sequence[Stored], damage: Damaged) -> None:
+        """Skip the damaged link of a chain, and the newer ones that build on it."""
+        self.skip(chain[: chain.index(damage.stored) + 1] if damage.stored in chain else chain[:1])
+
+    def describe(self, job: Describe) -> Described:
+        """Read the newest valid record of each artifact, and with `history` the older ones that matter."""
+        problems: list[str] = []
+
+        def valid(objects: Iterator[Stored]) -> Iterator[Description]:
+            last = b""
+            for stored in objects:
+                try:
+                    if stored.entry != last:
+                        yield self.read(stored)[0]
+                        last = stored.entry
+                except Damaged as error:
+                    self.skip([stored])
+                    problems.append(str(error))
+
+        def read(key_hash: bytes) -> list[Description]:
+            head = None if job.history else self._heads.pop(key_hash, None)
+            if head is not None and (found := list(valid(iter([head])))):
+                return found
+            versions = valid(self.versions(key_hash))
+            found = list(islice(versions, 1))
+            if not found or not job.history or found[0].record.withdrawn:
+                return found
+            kind = KINDS.get(found[0].record.kind)
+            if kind is None or not kind.live:
+                return [*found, *islice(versions, _MAX_HISTORY)]
+            for sequence in sorted(set(found[0].kept), reverse=True):
+                exact = (
+                    one for one in islice(self.versions(key_hash, sequence), 4) if one.sequence == sequence
+                )
+                found += islice(valid(exact), 1)
+            return found
+
+        artifacts, certificates = [], dict[bytes, None]()
+        for key_hash, found in zip(job.key_hashes, prefetched(read, job.key_hashes, self.threads)):
+            records = tuple(one.record for one in found)
+            artifacts.append(StoredVersions(key_hash, records, found[0].kept if found else ()))
+            certificates |= {one.certificate: None for one in found}
+        return Described(tuple(artifacts), tuple(certificates), tuple(problems))
+
+
+def _order_key(order: bytes) -> str:
+    return f"{layout.ORDERS}/{hash_bytes(order)[:16].hex()}"

@@ -1,0 +1,148 @@
+"""The keys of the objects in a bucket, and the format of a record object.
+
+    files/KIND/NODE/NAME@SEQUENCE/ROOT/FILE            a plain file, or each file of a folder
+    patches/KIND/NODE/NAME@SEQUENCE/ROOT-PARENT.gz     a database's changes since the content PARENT
+    records/KEYHASH/COUNTDOWN-ROOT.FORM                the signed record and the manifest; written last
+    orders/HASH                                        an order of the authority
+    members/NODE                                       signed node metadata; the only object that changes
+    restore.py                                         restores a database without ringgossip
+
+Keys name their content, so two uploaders of one version write the same bytes. No artifact name ends in `@`
+and digits, so no key is the folder of another. COUNTDOWN falls as the sequence rises: a listing starts with
+the newest version, and can skip the rest of a long history.
+
+A record object is the length of its description (4 bytes), the description (msgpack), and then the chunk
+hashes and a folder's listing. For a patch it has (index, hash) of only the chunks that changed.
+"""
+
+import re
+from enum import Enum
+from typing import Final, NamedTuple
+
+import msgpack
+
+from ringgossip.content.record import MAX_SEQUENCE, Record, unpack_record
+from ringgossip.errors import PeerMisbehaved
+
+RECORDS, ORDERS, MEMBERS, SCRIPT = "records", "orders", "members", "restore.py"
+MAX_DESCRIPTION: Final = 16 * 1024
+MAX_KEPT: Final = 1000
+MAX_KEY_BYTES: Final = 1024  # S3's limit
+
+_FORMAT: Final = 1
+_LAST: Final = 10**16 - 1
+_RECORD_KEY: Final = re.compile(
+    r"records/([0-9a-f]{64})/([0-9]{16})-([0-9a-f]{64})\.(file|same|withdrawn|patch-([0-9a-f]{16}))"
+)
+
+
+class Form(Enum):
+    """How the content of a version is stored."""
+
+    FILE = "file"  # whole; for a database this is a base
+    PATCH = "patch"
+    SAME = "same"  # An older version has the same content.
+    WITHDRAWN = "withdrawn"
+
+
+class Stored(NamedTuple):
+    """A record object, as far as its key describes it. `parent` is a patch's base content, as `short`."""
+
+    key_hash: bytes
+    sequence: int
+    root: bytes
+    form: Form
+    parent: str = ""
+    modified: float = 0.0
+
+    @property
+    def key(self) -> str:
+        form = f"patch-{self.parent}" if self.form is Form.PATCH else self.form.value
+        return f"{records_of(self.key_hash)}/{_LAST - self.sequence:016}-{self.root.hex()}.{form}"
+
+    @property
+    def entry(self) -> bytes:
+        """The version's entry, as in the replica map."""
+        return self.key_hash + self.sequence.to_bytes(8) + self.root
+
+    @classmethod
+    def parse(cls, key: str, modified: float = 0.0) -> "Stored | None":
+        """Parse a key; return None if it is not that of a record object."""
+        found = _RECORD_KEY.fullmatch(key)
+        if found is None or not 1 <= (sequence := _LAST - int(found[2])) <= MAX_SEQUENCE:
+            return None
+        form = Form(found[4].partition("-")[0])
+        return cls(bytes.fromhex(found[1]), sequence, bytes.fromhex(found[3]), form, found[5] or "", modified)
+
+
+def short(root: bytes) -> str:
+    """Return the prefix of a root that keys use."""
+    return root[:8].hex()
+
+
+def records_of(key_hash: bytes) -> str:
+    """Return the folder of an artifact's record objects."""
+    return f"{RECORDS}/{key_hash.hex()}"
+
+
+def _version(record: Record) -> str:
+    return f"{record.key.text.removesuffix('/')}@{record.sequence:016}/{short(record.root)}"
+
+
+def files_of(record: Record) -> str:
+    """Return the folder of a version's plain files."""
+    return f"files/{_version(record)}"
+
+
+def file_key(record: Record, path: str = "") -> str:
+    """Return the key of a version's plain file, or of the file `path` of a folder."""
+    return f"{files_of(record)}/{path or record.name.rpartition('/')[2]}"
+
+
+def patch_key(record: Record, parent: str) -> str:
+    """Return the key of the patch that makes this version from the content `parent`."""
+    return f"patches/{_version(record)}-{parent}.gz"
+
+
+class Description(NamedTuple):
+    """The start of a record object. Only the record is signed; the rest can hide data, but not forge any."""
+
+    record: Record
+    certificate: bytes
+    # Sequences of older versions of a database that may have games which this one lacks.
+    kept: tuple[int, ...] = ()
+    manifest_bytes: int = 0  # the length of the rest of this object
+    patch_bytes: int = 0
+
+    def pack(self) -> bytes:
+        """Return the description with its length in front."""
+        packed: bytes = msgpack.packb((_FORMAT, self.record.packed, *self[1:]))
+        return len(packed).to_bytes(4) + packed
+
+
+def unpack_description(data: bytes) -> tuple[Description, int]:
+    """Parse the start of a record object; also return where its manifest begins. Raises `PeerMisbehaved`."""
+    end = 4 + int.from_bytes(data[:4])
+    if end > min(len(data), MAX_DESCRIPTION):
+        raise PeerMisbehaved("it is truncated, or is not a record object")
+    try:
+        fields = msgpack.unpackb(data[4:end], use_list=False, max_map_len=0)
+    except (ValueError, TypeError, RecursionError, msgpack.UnpackException):
+        raise PeerMisbehaved("it is not valid msgpack") from None
+    match fields:  # Later releases may append fields.
+        case (1, bytes(packed), bytes(certificate), tuple(kept), int(manifest), int(patch), *_) if len(
+            kept
+        ) <= MAX_KEPT and all(type(one) is int and one >= 0 for one in (*kept, manifest, patch)):
+            return Description(unpack_record(packed), certificate, kept, manifest, patch), end
+    raise PeerMisbehaved("it has an unknown format")
+
+
+def pack_member(card: bytes, certificate: bytes) -> bytes:
+    """Return the content of a member object."""
+    return len(card).to_bytes(2) + card + certificate
+
+
+def unpack_member(data: bytes) -> tuple[bytes, bytes]:
+    """Split a member object into card and certificate, neither of which is checked here."""
+    end = 2 + int.from_bytes(data[:2])
+    return data[2:end], data[end:]

@@ -1,0 +1,143 @@
+"""Restore a database from a ringgossip bucket. Needs only Python 3.8 or later.
+
+Copy the database's objects with any S3 tool, keeping their paths, then run this script:
+
+    aws s3 sync s3://BUCKET/PREFIX copy --exclude '*' --include restore.py --include '*/games/NODE/NAME@*'
+    python3 copy/restore.py copy                                  # lists the databases
+    python3 copy/restore.py copy games/NODE/NAME restored.db      # the newest version that is intact
+    python3 copy/restore.py copy games/NODE/NAME@17 restored.db   # version 17
+
+A base (`files/KIND/NODE/NAME@SEQUENCE/ROOT/NAME`) is an ordinary SQLite file. A patch
+(`patches/KIND/NODE/NAME@SEQUENCE/ROOT-PARENT.gz`) turns the content PARENT into the content ROOT. It holds
+`RGPATCH1`, the new size, and (offset, length, bytes) for the changed pages.
+
+The script checks the patches' checksums and SQLite's `integrity_check`, but no signatures.
+"""
+
+import gzip
+import shutil
+import sqlite3
+import struct
+import sys
+import zlib
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from typing import NamedTuple
+
+
+class Version(NamedTuple):
+    """A base (`parent` is empty) or a patch."""
+
+    sequence: int
+    root: str
+    parent: str
+    path: Path
+
+
+def versions(copy: Path) -> "dict[str, list[Version]]":
+    """Return the bases and patches of each artifact, newest first."""
+    found: dict[str, list[Version]] = {}
+    for top, pattern in (("files", "*/*"), ("patches", "*-*.gz")):
+        for folder in (copy / top).rglob("*@" + "[0-9]" * 16):
+            name, _, sequence = folder.relative_to(copy / top).as_posix().rpartition("@")
+            for path in folder.glob(pattern):
+                root, _, parent = (path.parent.name if top == "files" else path.stem).partition("-")
+                if top == "patches" or path.name == name.rpartition("/")[2]:
+                    found.setdefault(name, []).append(Version(int(sequence), root, parent, path))
+    return {name: sorted(each, key=lambda one: (-one.sequence, one.parent)) for name, each in found.items()}
+
+
+def chain_of(newest_first: "list[Version]") -> "list[Version]":
+    """Return the base and the patches that make the first version; none if one of them is missing."""
+    chain = newest_first[:1]
+    for version in newest_first:
+        if chain[-1].parent == version.root and version.sequence < chain[-1].sequence:
+            chain.append(version)
+    return [] if chain[-1].parent else chain[::-1]
+
+
+def apply(patch: Path, database: Path) -> None:
+    """Apply one patch in place."""
+    with gzip.open(patch) as changes, database.open("r+b") as file:
+        magic, size = struct.unpack(">8sQ", changes.read(16))
+        if magic != b"RGPATCH1":
+            raise ValueError("it is not a patch")
+        while header := changes.read(12):
+            offset, length = struct.unpack(">QI", header)
+            if offset + length > size:
+                raise ValueError("a page is outside the file")
+            file.seek(offset)
+            file.write(changes.read(length))
+        file.truncate(size)  # By now gzip has verified its checksum.
+
+
+def restore(chain: "list[Version]", target: Path) -> "Version | None":
+    """Build a version in `target`; return the base or patch that is damaged, or None."""
+    shutil.copyfile(chain[0].path, target)
+    for patch in chain[1:]:
+        try:
+            apply(patch.path, target)
+        except (gzip.BadGzipFile, zlib.error, EOFError, ValueError, struct.error) as error:
+            print(f"{patch.path} is damaged: {error}", file=sys.stderr)
+            return patch
+    try:
+        with closing(sqlite3.connect(f"{target.resolve().as_uri()}?immutable=1", uri=True)) as database:
+            verdict = database.execute("PRAGMA integrity_check(1)").fetchone()[0]
+    except sqlite3.DatabaseError as error:
+        verdict = str(error)
+    if verdict == "ok" and target.stat().st_size:
+        return None
+    print(f"{chain[0].path} is damaged: {' '.join(verdict.split())}", file=sys.stderr)
+    return chain[0]
+
+
+def databases(found: "dict[str, list[Version]]") -> "Iterator[str]":
+    """Yield a line for each artifact that has a SQLite file as its base."""
+    for name, each in sorted(found.items()):
+        bases = [one for one in each if not one.parent]
+        if bases:
+            with bases[0].path.open("rb") as file:
+                if file.read(16) == b"SQLite format 3\0":
+                    sequences = [one.sequence for one in bases]
+                    yield f"{name}: versions up to {each[0].sequence}, bases {sequences}"
+
+
+def main(arguments: "list[str]") -> "str | None":
+    """Run the command; return an error message, or None."""
+    if len(arguments) not in (1, 3) or not Path(arguments[0]).is_dir():
+        return __doc__
+    found = versions(Path(arguments[0]))
+    if len(arguments) == 1:
+        print("\n".join(databases(found)))
+        return None
+    name, _, exact = arguments[1].rpartition("@")
+    if not exact.isdecimal():
+        name, exact = arguments[1], ""
+    target, left = (
+        Path(arguments[2]),
+        [one for one in found.get(name, []) if one.sequence <= int(exact or 2**63)],
+    )
+    if target.exists():
+        return f"{target} exists: name a new file"
+    scratch = target.with_name(target.name + ".restoring")
+    try:
+        while left and (not exact or left[0].sequence == int(exact)):
+            chain = chain_of(left)
+            if not chain:
+                print(f"version {left[0].sequence} builds on one that is missing or damaged", file=sys.stderr)
+            damaged = restore(chain, scratch) if chain else left[0]
+            if damaged is None:
+                scratch.rename(target)
+                print(f"restored version {left[0].sequence} of {name} to {target}")
+                return None
+            left.remove(damaged)
+    except OSError as error:
+        return f"{target} cannot be restored: {error}"
+    finally:
+        scratch.unlink(missing_ok=True)
+    return f"{arguments[0]} has no intact version of {arguments[1]}"
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

@@ -1,0 +1,230 @@
+"""Write one version to a bucket: its content first, then its record object.
+
+An upload that is interrupted leaves no record object, so readers never see it. A database goes up as a patch
+to the newest stored version if that is cheaper than a new base and the chain below it is still complete.
+"""
+
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from functools import lru_cache, partial
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from ringgossip.bucket import layout
+from ringgossip.bucket.backend import PART_BYTES, Bytes, prefetched
+from ringgossip.bucket.download import Content, Download, local_manifest
+from ringgossip.bucket.index import Damaged, Index
+from ringgossip.bucket.layout import Description, Form, short
+from ringgossip.bucket.patches import DigestCache, PatchWriter, page_digests
+from ringgossip.content.folders import TRAILER_BYTES, Listing, listing_start, read_listing
+from ringgossip.content.manifest import Manifest, changed_chunks
+from ringgossip.content.record import Record
+from ringgossip.errors import ArtifactRefused
+from ringgossip.kinds import KINDS
+from ringgossip.protocol.bucket.jobs import Upload, Uploaded
+from ringgossip.protocol.replicas.inventory import why_shrunk
+from ringgossip.protocol.replicas.replica_map import entry_of
+
+# A new base is due when restoring the patches would cost more than downloading it. Each patch costs its bytes
+# and two requests, which take about as long as `_PATCH_OVERHEAD` bytes.
+_PATCH_OVERHEAD: Final = 256 * 1024
+_MIN_CHAIN_COST: Final = 16 * 2**20
+_MAX_PATCHES: Final = 10_000
+_RECHECK: Final = 3600.0  # seconds between checks that no object of a growing chain has been deleted
+_MAX_TIPS: Final = 4096
+_PIECE: Final = 2**20
+
+
+class _Tip(NamedTuple):
+    """The newest stored version of an artifact."""
+
+    record: Record
+    kept: tuple[int, ...]
+    patches: int
+    cost: int
+    checked_at: float
+    is_complete: bool = True
+    manifest: Manifest | None = None  # only if it had to be read from the bucket
+
+
+class Uploader:
+    """Uploads versions from the local store, one at a time per artifact."""
+
+    def __init__(self, index: Index, content: Content, folder: Path) -> None:
+        """`folder` holds the digest caches and temporary files."""
+        self._index = index
+        self._content = content
+        self._folder = folder
+        self._tips: dict[bytes, _Tip] = {}  # of databases, by key hash
+        self._sent: dict[bytes, set[str]] = {}  # entry -> the files of a folder that an attempt uploaded
+
+    def upload(self, job: Upload) -> Uploaded:
+        """Store a version. Raises `BucketError`, `StoreError`, `ArtifactRefused` or `OSError`."""
+        record, index = job.record, self._index
+        description = Description(record, job.certificate)
+        if record.withdrawn:
+            self._tips.pop(record.key.hash, None)
+            index.write(description, Form.WITHDRAWN)
+            return Uploaded(is_base=False)
+        is_live = KINDS[record.kind].live and not record.is_folder
+        tip, problem = self._tip(job, is_live)
+        if tip is not None and is_live:
+            shrank = tip.record.sequence < record.sequence and why_shrunk(tip.record, record) is not None
+            kept = (*tip.kept, tip.record.sequence) if shrank else tip.kept
+            description = description._replace(kept=kept[-layout.MAX_KEPT :])
+            tip = None if shrank else tip  # Within one chain the number of games never falls.
+        if job.repair or (tip is not None and not tip.is_complete):
+            tip = None
+        if tip is not None and tip.record.root == record.root:
+            if tip.record.sequence != record.sequence:
+                index.write(description, Form.SAME)
+            new: _Tip | None = tip._replace(record=record)
+        else:
+            new = self._put_patch(description, tip) if tip is not None and is_live else None
+        if is_base := new is None:
+            self._put_whole(description, is_live)
+        if is_live:
+            new = new or _Tip(record, description.kept, 0, 0, time.monotonic())
+            self._tips.pop(record.key.hash, None)
+            self._tips[record.key.hash] = new._replace(manifest=None)
+            if len(self._tips) > _MAX_TIPS:
+                self._tips.pop(next(iter(self._tips)), None)
+        return Uploaded(is_base, problem)
+
+    def _tip(self, job: Upload, is_live: bool) -> tuple[_Tip | None, str]:
+        """Return the stored version to build on, if any, and the damage that was found in it."""
+        record, index, now = job.record, self._index, time.monotonic()
+        tip = self._tips.get(record.key.hash)
+        if tip is not None and entry_of(tip.record) == job.previous and now < tip.checked_at + _RECHECK:
+            return tip, ""
+        stored = next(index.versions(record.key.hash, record.sequence), None)
+        if stored is None or stored.form is Form.WITHDRAWN or not (is_live or stored.root == record.root):
+            return None, ""
+        tip = None
+        try:
+            description = index.read(stored)[0]
+            tip = _Tip(description.record, description.kept, 0, 0, now, is_complete=False)
+            download = Download(index, description.record, self._folder)
+            download.require_present()
+        except Damaged as damage:
+            index.skip([stored])
+            return tip, str(damage)
+        costs = [link.description.patch_bytes + _PATCH_OVERHEAD for link in download.links[1:]]
+        return _Tip(tip.record, tip.kept, len(costs), sum(costs), now, True, download.manifest), ""
+
+    # --- patches ----------------------------------------------------------------------------------
+
+    def _put_patch(self, description: Description, tip: _Tip) -> _Tip | None:
+        """Store the version as a patch and return the new tip; return None if a base is the better choice."""
+        record, parent = description.record, tip.record
+        worn = tip.patches >= _MAX_PATCHES or tip.cost > max(_MIN_CHAIN_COST, record.size)
+        if worn or parent.chunk_size != record.chunk_size or parent.sequence == record.sequence:
+            return None
+        manifest = local_manifest(self._content, record)
+        with closing(DigestCache(self._folder, record)) as cache:
+            cached = cache.manifest(parent)
+            try:
+                before = cached or tip.manifest or Download(self._index, parent, self._folder).manifest
+            except Damaged:
+                return None
+            changed, digests = changed_chunks(manifest.hashes, before.hashes), []
+            with tempfile.TemporaryFile(dir=self._folder) as file:
+                with closing(PatchWriter(file, record.size)) as writer:
+                    for at in changed:
+                        chunk = self._content.read_chunk(record.root, at)
+                        digests.append(page_digests(chunk))
+                        old = cache.digests(at, before.chunk_hash(at)) if at < before.chunk_count else b""
+                        writer.add(at * record.chunk_size, chunk, digests[-1], old)
+                        if file.tell() > max(_MIN_CHAIN_COST, record.size // 2):
+                            return None
+                size = file.tell()
+                file.seek(0)
+                key = layout.patch_key(record, short(parent.root))
+                self._index.backend.put(key, iter(partial(file.read, _PIECE), b""), size)
+            changes = b"".join(at.to_bytes(4) + manifest.chunk_hash(at) for at in changed)
+            self._index.write(description._replace(patch_bytes=size), Form.PATCH, short(parent.root), changes)
+            for at, new in zip(changed, digests):
+                cache.put(at, manifest.chunk_hash(at), new)
+            if cached is None:
+                self._fill(cache, manifest)
+        return tip._replace(record=record, patches=tip.patches + 1, cost=tip.cost + size + _PATCH_OVERHEAD)
+
+    def _fill(self, cache: DigestCache, manifest: Manifest) -> None:
+        """Complete the cache after taking over another uploader's chain, so that later patches are small."""
+        cache.put_manifest(manifest)
+        for at in range(manifest.chunk_count):
+            if not cache.digests(at, manifest.chunk_hash(at)):
+                cache.put(
+                    at, manifest.chunk_hash(at), page_digests(self._content.read_chunk(manifest.root, at))
+                )
+
+    # --- whole files ------------------------------------------------------------------------------
+
+    def _put_whole(self, description: Description, is_live: bool) -> None:
+        record = description.record
+        manifest, listing = local_manifest(self._content, record), b""
+        if record.is_folder:
+            listing = self._put_folder(record).packed
+        elif is_live:
+            with closing(DigestCache(self._folder, record)) as cache:
+                self._index.backend.put(
+                    layout.file_key(record), self._remembered(manifest, cache), record.size
+                )
+        else:
+            self._index.backend.put(
+                layout.file_key(record), self._read(record, [(0, record.size)]), record.size
+            )
+        self._index.write(description, Form.FILE, "", manifest.hashes, listing)
+        self._sent.pop(entry_of(record), None)
+
+    def _remembered(self, manifest: Manifest, cache: DigestCache) -> Iterator[Bytes]:
+        """Yield a database in pieces, and remember its page digests."""
+        step = max(1, _PIECE // manifest.chunk_size)
+        for first in range(0, manifest.chunk_count, step):
+            chunks = []
+            for at in range(first, min(first + step, manifest.chunk_count)):
+                chunks.append(self._content.read_chunk(manifest.root, at))
+                cache.put(at, manifest.chunk_hash(at), page_digests(chunks[-1]))
+            yield b"".join(chunks)
+
+    def _read(self, record: Record, ranges: list[tuple[int, int]]) -> Iterator[Bytes]:
+        return _slices(partial(self._content.read_chunk, record.root), record.chunk_size, ranges)
+
+    def _put_folder(self, record: Record) -> Listing:
+        trailer = b"".join(self._read(record, [(max(0, record.size - TRAILER_BYTES), record.size)]))
+        packed = b"".join(self._read(record, [(listing_start(trailer, record.size), record.size)]))
+        listing = read_listing(packed, record.size, record.chunk_size)
+        files = [
+            (layout.file_key(record, entry.path), entry.size, ranges)
+            for entry, ranges in zip(listing.entries, listing.places())
+            if entry.is_file
+        ]
+        for key, _, _ in files:
+            if len(key.encode()) > layout.MAX_KEY_BYTES - 128:  # leaves room for the prefix in the URL
+                raise ArtifactRefused(f"the path ...{key[-60:]!r} is too long for a bucket")
+        if len(self._sent) > 16:
+            self._sent.clear()
+        sent = self._sent.setdefault(entry_of(record), set())
+        chunk = lru_cache(8)(partial(self._content.read_chunk, record.root))  # Small files share chunks.
+
+        def put(file: tuple[str, int, list[tuple[int, int]]]) -> None:
+            key, size, ranges = file
+            if key not in sent:
+                self._index.backend.put(key, _slices(chunk, record.chunk_size, ranges), size)
+                sent.add(key)
+
+        # A large file is already uploaded in parallel parts.
+        for _ in prefetched(put, (file for file in files if file[1] <= PART_BYTES), self._index.threads):
+            pass
+        for file in files:
+            put(file)
+        return listing
+
+
+def _slices(chunk: Callable[[int], memoryview], step: int, ranges: list[tuple[int, int]]) -> Iterator[Bytes]:
+    """Yield the bytes of these (start, end) ranges of a content whose chunks have `step` bytes."""
+    for start, end in ranges:
+        for index in range(start // step, -(-end // step)):
+            yield chunk(index)[max(0, start - index * step) : end - index * step]

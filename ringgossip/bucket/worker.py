@@ -1,0 +1,128 @@
+"""Run the core's jobs against a bucket, and turn every expected error into `Failed`."""
+
+import os
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final, Protocol
+from urllib.parse import unquote
+
+from ringgossip._base.bit_set import bits_of, set_of
+from ringgossip.bucket import layout
+from ringgossip.bucket.backend import PART_BYTES, Backend, BucketError
+from ringgossip.bucket.download import Content, Download
+from ringgossip.bucket.folder import FolderBackend
+from ringgossip.bucket.index import Damaged, Index
+from ringgossip.bucket.prune import Pruner
+from ringgossip.bucket.s3 import S3Backend
+from ringgossip.bucket.upload import Uploader
+from ringgossip.content.record import Record
+from ringgossip.errors import OperationFailed
+from ringgossip.protocol.bucket.jobs import (
+    Announce,
+    Cause,
+    Describe,
+    Failed,
+    FetchChunks,
+    FetchManifest,
+    Job,
+    Prune,
+    Result,
+    Scan,
+    Upload,
+    Verify,
+)
+
+_SMALL_REQUESTS_AT_ONCE: Final = 8
+_MAX_PLANNED: Final = 16
+
+
+def open_backend(url: str, endpoint: str | None, region: str | None, instance: bool) -> Backend:
+    """Return the backend for a URL; no request is made yet. Raises `BucketError`."""
+    if url.startswith("file://"):
+        return FolderBackend(Path(unquote(url.removeprefix("file://"))))
+    return S3Backend(url, endpoint, region, instance)
+
+
+class LocalStore(Content, Protocol):
+    """The part of the local store that the bucket's jobs use."""
+
+    def verify_and_write(self, root: bytes, index: int, data: memoryview, hash_: None) -> bool | None: ...
+
+
+class Worker:
+    """Runs jobs in the caller's threads. The core gives it one job at a time per artifact."""
+
+    def __init__(
+        self,
+        backend: Backend,
+        name: str,
+        store: LocalStore,
+        folder: Path,
+        verify: Callable[[Record, bytes], str | None],
+        contains: Callable[[Path, Path], bool],
+    ) -> None:
+        """`name` is this node's, and `folder` is for caches. See `Index` and `Pruner` for the callbacks."""
+        self._name = name
+        self._store = store
+        self._folder = folder
+        self._index = Index(backend, verify, _SMALL_REQUESTS_AT_ONCE)
+        self._uploader = Uploader(self._index, store, folder)
+        self._pruner = Pruner(self._index, store, folder, contains)
+        self._planned: dict[Record, Download] = {}  # between `FetchManifest` and `FetchChunks`
+
+    def run(self, job: Job, copied: Callable[[int], None] = lambda chunks: None) -> Result:
+        """Run a job. `copied` receives the bit sets of the chunks that `FetchChunks` has written."""
+        try:
+            return self._run(job, copied)
+        except BucketError as error:
+            return Failed(Cause.BUCKET, str(error))
+        except Damaged as error:
+            return Failed(Cause.OBJECT, str(error))
+        except OperationFailed as error:
+            return Failed(Cause.LOCAL, str(error))
+        except OSError as error:
+            return Failed(Cause.LOCAL, f"{self._folder} cannot be used: {os.strerror(error.errno or 0)}")
+
+    def _run(self, job: Job, copied: Callable[[int], None]) -> Result:
+        match job:
+            case Scan():
+                return self._index.scan()
+            case Describe():
+                return self._index.describe(job)
+            case Upload():
+                return self._uploader.upload(job)
+            case FetchManifest():
+                if len(self._planned) >= _MAX_PLANNED:
+                    self._planned.clear()
+                download = self._planned[job.record] = self._download(job.record)
+                return download.manifest
+            case FetchChunks():
+                self._fetch(job, copied)
+            case Announce():
+                self._index.announce(job, self._name)
+                if job.card and self._index.backend.size(layout.SCRIPT) is None:
+                    self._index.put(layout.SCRIPT, Path(__file__).with_name(layout.SCRIPT).read_bytes())
+            case Verify():
+                Download(self._index, job.record, self._folder).verify()
+            case Prune():
+                self._pruner.prune(job)
+        return None
+
+    def _download(self, record: Record) -> Download:
+        return Download(self._index, record, self._folder, self._store)
+
+    def _fetch(self, job: FetchChunks, copied: Callable[[int], None]) -> None:
+        record, written = job.record, list[int]()
+
+        def accept(index: int, chunk: memoryview) -> bool:
+            if not self._store.verify_and_write(record.root, index, chunk, None):
+                return False
+            written.append(index)
+            if len(written) * record.chunk_size >= PART_BYTES:
+                copied(set_of(written))
+                written.clear()
+            return True
+
+        (self._planned.pop(record, None) or self._download(record)).fetch(bits_of(job.chunks), accept)
+        if written:
+            copied(set_of(written))

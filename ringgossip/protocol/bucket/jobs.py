@@ -1,0 +1,146 @@
+"""The jobs that the core gives to the bucket's driver, and their results.
+
+The effect `UseBucket(ticket, job)` is answered by the input `bucket_done(ticket, result)`, where the result
+is the one that the job's docstring names, or `Failed`.
+"""
+
+from enum import Enum
+
+from ringgossip._base.frozen import frozen
+from ringgossip.content.manifest import Manifest
+from ringgossip.content.record import Record
+
+MIN_BASES = 2  # whole copies of an artifact that pruning leaves
+
+
+@frozen
+class Scan:
+    """List the bucket, and read the orders and members that are new. The result is `Scanned`."""
+
+
+@frozen
+class Announce:
+    """Store our signed node metadata with its certificate, and these orders. The result is None."""
+
+    card: bytes
+    certificate: bytes
+    orders: tuple[bytes, ...]
+
+
+@frozen
+class Describe:
+    """Read the newest valid record of these artifacts; with `history`, older ones too. Gives `Described`."""
+
+    key_hashes: tuple[bytes, ...]
+    history: bool = False
+
+
+@frozen
+class Upload:
+    """Store a version that we hold, or a withdrawal. The result is `Uploaded`.
+
+    `previous` is the entry of the newest version that the core believes to be stored, or empty. With `repair`
+    nothing that the bucket already has is relied on.
+    """
+
+    record: Record
+    certificate: bytes
+    previous: bytes = b""
+    repair: bool = False
+
+
+@frozen
+class FetchManifest:
+    """Read and verify the manifest of a version. The result is the `Manifest`."""
+
+    record: Record
+
+
+@frozen
+class FetchChunks:
+    """Download a bit set of chunks into the open partial file, reporting `chunks_copied`. Gives None."""
+
+    record: Record
+    chunks: int
+
+
+@frozen
+class Verify:
+    """Download a version and check every byte, without keeping it. The result is None."""
+
+    record: Record
+
+
+@frozen
+class Prune:
+    """Delete the superseded bases of an artifact, or with `expired` all its content. The result is None."""
+
+    record: Record
+    expired: bool
+
+
+Job = Scan | Announce | Describe | Upload | FetchManifest | FetchChunks | Verify | Prune
+
+
+@frozen
+class Head:
+    """The newest version of an artifact that a listing names. Nothing about it is verified yet."""
+
+    entry: bytes  # key hash, sequence and root, as in the replica map
+    bases: int  # a lower bound on the number of whole copies of this artifact in the bucket
+
+
+@frozen
+class Scanned:
+    """The result of `Scan`. `requests` is its cost; orders and members are not verified yet."""
+
+    heads: tuple[Head, ...]
+    orders: tuple[bytes, ...]
+    members: tuple[tuple[bytes, bytes], ...]  # (card, certificate), the most recently written first
+    requests: int
+
+
+@frozen
+class StoredVersions:
+    """Records of one artifact with valid signatures, newest first; none if the bucket has no valid one."""
+
+    key_hash: bytes
+    records: tuple[Record, ...]
+    # Sequences of older versions of a database that may have games which the newest one lacks.
+    kept: tuple[int, ...] = ()
+
+
+@frozen
+class Described:
+    """The result of `Describe`, with the certificates of the records' signers and the invalid objects."""
+
+    artifacts: tuple[StoredVersions, ...]
+    certificates: tuple[bytes, ...]
+    problems: tuple[str, ...] = ()
+
+
+@frozen
+class Uploaded:
+    """The result of `Upload`. `problem` names damage that made a new base necessary."""
+
+    is_base: bool
+    problem: str = ""
+
+
+class Cause(Enum):
+    """What is at fault for a failed job."""
+
+    BUCKET = "bucket"  # it is unreachable, or refuses us; every other job would fail too
+    OBJECT = "object"  # an object of this version is missing or damaged
+    LOCAL = "local"  # our own copy, disk or budget
+
+
+@frozen
+class Failed:
+    """The result of a job that failed. `reason` is one line for the user."""
+
+    cause: Cause
+    reason: str
+
+
+Result = Scanned | Described | Uploaded | Manifest | Failed | None

@@ -1,0 +1,147 @@
+"""The five verbs on each backend, where keys come from, and the one line that each failure gives."""
+
+import os
+import socket
+from collections.abc import Iterator
+from pathlib import Path
+
+import buckets
+import pytest
+
+from ringgossip.bucket import backend as backends
+from ringgossip.bucket.backend import PART_BYTES, Backend, BucketError, Missing, listing, prefetched
+from ringgossip.bucket.folder import FolderBackend
+from ringgossip.bucket.s3 import NO_KEYS, S3Backend, arguments_of, find_keys
+
+
+def put(backend: Backend, key: str, data: bytes = b"x") -> None:
+    backend.put(key, [data], len(data))
+
+
+def test_objects_are_written_read_and_deleted(backend: Backend) -> None:
+    key = "files/a b/100%25 #1?+é~[x]@01/net.pt"
+    put(backend, key, b"0123456789")
+    put(backend, "files/empty", b"")
+    assert [(one.key, one.size) for one in backend.list("files")] == [(key, 10), ("files/empty", 0)]
+    assert (backend.size(key), backend.size("files/none")) == (10, None)
+    assert [bytes(backend.get(key, *span)) for span in ((2, 3), (8, 100), (10, 1))] == [b"234", b"89", b""]
+    assert bytes(backend.get("files/empty", 0, 10)) == b""
+    backend.delete(key)
+    backend.delete(key)
+    with pytest.raises(Missing):
+        backend.get(key, 0, 1)
+
+
+def test_large_object_is_whole_or_absent(backend: Backend) -> None:
+    piece = os.urandom(2**20)
+
+    def pieces(fail: bool) -> Iterator[bytes]:
+        yield from [piece] * 9
+        if fail:
+            raise LookupError("the source vanished")
+
+    with pytest.raises(LookupError):
+        backend.put("files/big", pieces(True), 10 * 2**20)
+    assert backend.list("files") == []
+    backend.put("files/big", pieces(False), 9 * 2**20)
+    assert backend.get("files/big", PART_BYTES, PART_BYTES) == piece
+
+
+def test_listing_follows_pages_in_key_order(backend: Backend, monkeypatch: pytest.MonkeyPatch) -> None:
+    for module in ("backend", "folder", "s3"):
+        monkeypatch.setattr(f"ringgossip.bucket.{module}.PAGE", 4)
+    keys = [f"records/{folder}/{number}" for folder in "abc" for number in range(3)]
+    for key in keys:
+        put(backend, key)
+    assert [one.key for one in listing(backend, "records")] == keys
+    assert [one.key for one in backend.list("records", "records/a/z")] == keys[3:7]
+
+
+def test_part_size_grows_so_that_large_objects_fit_the_limit_of_parts() -> None:
+    assert backends.part_bytes(2**30) == PART_BYTES
+    assert 2**40 / backends.part_bytes(2**40) <= 10_000
+
+
+def test_prefetching_keeps_order_and_raises_in_the_consumer() -> None:
+    results = prefetched(lambda number: 12 // number, [1, 2, 3, 4, 6, 0], 3)
+    assert [next(results) for _ in range(5)] == [12, 6, 4, 3, 2]
+    with pytest.raises(ZeroDivisionError):
+        next(results)
+
+
+def test_missing_folder_is_not_created(tmp_path: Path) -> None:
+    with pytest.raises(BucketError, match="mount its disk"):
+        put(FolderBackend(tmp_path / "unmounted"), "files/a")
+    assert not (tmp_path / "unmounted").exists()
+
+
+# --- keys -----------------------------------------------------------------------------------------
+
+
+def test_environment_precedes_the_credentials_file(tmp_path: Path) -> None:
+    file = tmp_path / "credentials"
+    file.write_text("[other]\naws_access_key_id = K\naws_secret_access_key = 100%\naws_session_token=T\n")
+    environment = {"AWS_SHARED_CREDENTIALS_FILE": str(file), "AWS_PROFILE": "other"}
+    assert find_keys(environment) == {"access_key_id": "K", "secret_access_key": "100%", "session_token": "T"}
+    assert list(find_keys(environment | buckets.KEYS).values()) == [buckets.KEY, buckets.SECRET]
+
+
+def test_invalid_credentials_file_is_not_quoted(tmp_path: Path) -> None:
+    (tmp_path / "credentials").write_text(f"aws_secret_access_key = {buckets.SECRET}\n")
+    with pytest.raises(BucketError, match=r"is not a valid credentials file$"):
+        find_keys({"AWS_SHARED_CREDENTIALS_FILE": str(tmp_path / "credentials")})
+
+
+def test_client_gets_no_arguments_without_keys_unless_instance_is_asked_for(tmp_path: Path) -> None:
+    # Only the arguments are inspected: a client without keys would ask the machine's metadata service.
+    empty = {"AWS_SHARED_CREDENTIALS_FILE": str(tmp_path / "none"), "AWS_ACCESS_KEY_ID": "half"}
+    with pytest.raises(BucketError) as raised:
+        arguments_of("s3://b/p", "http://127.0.0.1:9", None, False, empty)
+    assert str(raised.value) == NO_KEYS
+    assert "access_key_id" not in arguments_of("s3://b/p", "http://127.0.0.1:9", None, True, buckets.KEYS)
+
+
+# --- failures -------------------------------------------------------------------------------------
+
+
+def test_wrong_keys_are_named(server: buckets.Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    if not server.strict:
+        pytest.skip("moto accepts any keys")
+    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "another-dummy")
+    with pytest.raises(BucketError, match=r"its keys are refused.*HTTP 403"):
+        S3Backend(**server.new_bucket(), instance=False).list("records")
+
+
+def test_missing_bucket_is_not_taken_for_a_missing_object(server: buckets.Server) -> None:
+    backend = S3Backend("s3://no-such-bucket", server.endpoint, "us-east-1", False)
+    for call in (lambda: backend.list("records"), lambda: backend.get("records/a", 0, 1)):
+        with pytest.raises(BucketError, match="it does not exist"):
+            call()
+
+
+@pytest.mark.parametrize(
+    ("status", "line"),
+    [
+        (429, "it limits the rate of requests (HTTP 429 InternalError)"),
+        (503, "it limits the rate of requests (HTTP 503 SlowDown)"),
+        (500, "its server has an error (HTTP 500 InternalError)"),
+        (403, "the keys may not write objects: check them, and the bucket's policy (HTTP 403 AccessDenied)"),
+        (buckets.HANG, "a request to write objects timed out"),
+    ],
+)
+def test_failure_gives_one_line_without_the_key(server: buckets.Server, status: int, line: str) -> None:
+    with buckets.proxy_to(server) as proxy:
+        proxy.fault = lambda method, path: status
+        patience = 0.005 if status == buckets.HANG else 1.0
+        backend = S3Backend(server.new_bucket()["url"], proxy.endpoint, "us-east-1", False, patience)
+        with pytest.raises(BucketError) as raised:
+            put(backend, "files/a")
+    assert str(raised.value) == line
+
+
+def test_closed_port_is_reported_as_unreachable(server: buckets.Server) -> None:
+    with socket.socket() as bound:
+        bound.bind(("127.0.0.1", 0))
+        backend = S3Backend("s3://b", f"http://127.0.0.1:{bound.getsockname()[1]}", "us-east-1", False)
+        with pytest.raises(BucketError, match="it cannot be reached"):
+            backend.list("records")

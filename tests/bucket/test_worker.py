@@ -1,0 +1,317 @@
+"""Uploading, fetching and pruning versions, what damage does, and the restore script."""
+
+import random
+import sqlite3
+import subprocess
+import sys
+from collections.abc import Iterable
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+from artifacts import Origin
+from checkpoints import folder_content
+from games import large_games
+from stores import content, flip, manifest_of
+
+from ringgossip.bucket import upload
+from ringgossip.bucket.backend import Backend, Counted, listing
+from ringgossip.bucket.folder import FolderBackend
+from ringgossip.bucket.worker import Worker
+from ringgossip.collecting.containment import contains_all_games
+from ringgossip.content.chunks import hash_bytes
+from ringgossip.content.manifest import Manifest
+from ringgossip.content.record import Record
+from ringgossip.errors import StoreError
+from ringgossip.protocol.bucket import jobs
+from ringgossip.protocol.bucket.jobs import Cause, Failed, Uploaded
+from ringgossip.protocol.replicas.replica_map import entry_of
+
+CHUNK = 65536
+ALICE = Origin()
+
+
+class Node:
+    """A worker on a store in memory that holds only the newest version, as a real one soon does."""
+
+    def __init__(self, backend: Backend, folder: Path) -> None:
+        self.backend = Counted(lambda: backend)
+        self.worker = Worker(
+            self.backend, "alice", self, folder, ALICE.signer.verify_record, contains_all_games
+        )
+        self.held: dict[bytes, tuple[bytes, Manifest]] = {}
+        self.last: Record | None = None
+        self._partial: tuple[bytearray, Manifest]
+
+    def _content(self, root: bytes) -> tuple[bytes, Manifest]:
+        if root not in self.held:
+            raise StoreError("not here")
+        return self.held[root]
+
+    def pages(self, root: bytes, places: Iterable[tuple[int, int]]) -> list[bytes]:
+        return [self._content(root)[1].page(*place) for place in places]
+
+    def read_chunk(self, root: bytes, index: int) -> memoryview:
+        return memoryview(self._content(root)[0])[index * CHUNK : (index + 1) * CHUNK]
+
+    def verify_and_write(self, root: bytes, index: int, data: memoryview, hash_: None) -> bool:
+        self._partial[0][index * CHUNK : index * CHUNK + len(data)] = data
+        return hash_bytes(data) == self._partial[1].chunk_hash(index)
+
+    def publish(self, data: bytes, name: str = "games.db", kind: str = "games", **more: Any) -> Record:
+        manifest, before = manifest_of(data, CHUNK), self.last
+        self.held = {manifest.root: (data, manifest)}
+        self.last = ALICE.record(manifest, name, kind, sequence=before.sequence + 1 if before else 1, **more)
+        self.result = self.worker.run(
+            jobs.Upload(self.last, ALICE.signer.certificate.der, entry_of(before) if before else b"")
+        )
+        assert isinstance(self.result, Uploaded), self.result
+        return self.last
+
+    def fetch(self, record: Record) -> bytes | Failed:
+        manifest = self.worker.run(jobs.FetchManifest(record))
+        if not isinstance(manifest, Manifest):
+            return manifest
+        self._partial, copied = (bytearray(record.size), manifest), []
+        failed = self.worker.run(jobs.FetchChunks(record, 2**manifest.chunk_count - 1), copied.append)
+        assert failed or sum(copied) == 2**manifest.chunk_count - 1
+        return failed or bytes(self._partial[0])
+
+    def newest(self, record: Record, history: bool = False) -> jobs.StoredVersions:
+        return self.worker.run(jobs.Describe((record.key.hash,), history)).artifacts[0]
+
+    def keys(self, folder: str) -> list[str]:
+        return [one.key for one in listing(self.backend, folder)]
+
+
+@pytest.fixture
+def folder(tmp_path: Path) -> Path:
+    (tmp_path / "bucket").mkdir()
+    return tmp_path / "bucket"
+
+
+def pair(backend: Backend | Path, tmp_path: Path) -> tuple[Node, Node]:
+    backend = FolderBackend(backend) if isinstance(backend, Path) else backend
+    return Node(backend, tmp_path / "writer"), Node(backend, tmp_path / "reader")
+
+
+def changed(data: bytes, page: int) -> bytes:
+    return data[: page * 4096] + content(4096, seed=page + 1) + data[(page + 1) * 4096 :]
+
+
+def play(path: Path, sql: str = "INSERT INTO games VALUES(NULL, 'completed', randomblob(9000))") -> bytes:
+    with closing(sqlite3.connect(path)) as database, database:
+        database.execute(sql)
+    return path.read_bytes()
+
+
+def test_checkpoint_is_a_plain_file_and_comes_back(backend: Backend, tmp_path: Path) -> None:
+    writer, reader = pair(backend, tmp_path)
+    data = content(9 * 2**20 + 5)
+    record = writer.publish(data, "hex8/best.pt", "models")
+    [key] = writer.keys("files")
+    assert key == f"files/models/alice/hex8/best.pt@0000000000000001/{record.root[:8].hex()}/best.pt"
+    assert backend.get(key, 0, len(data)) == data
+    assert [head.entry for head in reader.worker.run(jobs.Scan()).heads] == [entry_of(record)]
+    assert reader.newest(record).records == (record,)
+    assert reader.fetch(record) == data
+
+
+def test_folder_is_stored_as_its_files(backend: Backend, tmp_path: Path) -> None:
+    writer, reader = pair(backend, tmp_path)
+    files = {"config.json": b"{}", "empty": b"", "shards/a.bin": content(3 * CHUNK + 7), "z": content(900)}
+    data = folder_content(files, CHUNK)
+    record = writer.publish(data, "run/", "models")
+    assert {key.split("/", 5)[5]: bytes(backend.get(key, 0, 2**20)) for key in writer.keys("files")} == files
+    assert reader.fetch(record) == data
+
+
+def test_every_version_of_a_changing_file_comes_back(backend: Backend, tmp_path: Path) -> None:
+    writer, reader = pair(backend, tmp_path)
+    rng, data, versions = random.Random(5), content(5 * CHUNK), {}
+    for step in range(12):
+        size = max(512, len(data) + 512 * rng.randint(-200, 200)) if step % 3 else len(data)
+        data = (data + content(200 * 512, seed=step))[:size]
+        data = changed(data, rng.randrange(size // 4096 + 1))[:size] if step % 4 else data
+        versions[writer.publish(data, metadata={"step": step})] = data
+    assert len(writer.keys("files")) == 1
+    assert {record: reader.fetch(record) for record in versions} == versions
+
+
+def test_patch_has_only_the_changed_pages_also_after_a_takeover(folder: Path, tmp_path: Path) -> None:
+    first, second = pair(folder, tmp_path)
+    first.publish(data := content(40 * CHUNK))
+    first.publish(data := changed(data, 3))
+    second.last = first.last
+    second.publish(data := changed(data, 100))
+    second.publish(data := changed(data, 200))
+    pages = [one.size // 4096 for one in listing(first.backend, "patches")]
+    assert pages == [1, 16, 1], "only the first patch after a takeover has whole chunks"
+
+
+def test_reader_that_holds_an_older_version_downloads_only_patches(folder: Path, tmp_path: Path) -> None:
+    writer, reader = pair(folder, tmp_path)
+    writer.publish(data := content(40 * CHUNK))
+    reader.held = writer.held
+    record = writer.publish(data := changed(data, 3))
+    assert reader.fetch(record) == data
+    assert reader.backend.bytes_downloaded < CHUNK
+
+
+def test_new_metadata_and_a_repeated_upload_send_no_content(folder: Path, tmp_path: Path) -> None:
+    writer, reader = pair(folder, tmp_path)
+    writer.publish(data := content(CHUNK), "net.pt", "models")
+    record = writer.publish(data, "net.pt", "models", metadata={"elo": 1})
+    assert reader.worker.run(jobs.Upload(record, ALICE.signer.certificate.der)) == Uploaded(False)
+    assert (len(writer.keys("files")), reader.backend.requests["put"]) == (1, 0)
+    assert reader.fetch(record) == data
+
+
+def test_long_chain_gets_a_new_base_and_a_scan_skips_it(
+    folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    writer, reader = pair(folder, tmp_path)
+    data = content(2 * CHUNK)
+    records = [writer.publish(data := changed(data, step % 32) + b"x" * 512) for step in range(70)]
+    assert len(writer.keys("files")) == 2
+    for module in ("backend", "folder", "index"):
+        monkeypatch.setattr(f"ringgossip.bucket.{module}.PAGE", 5)
+    scanned = reader.worker.run(jobs.Scan())
+    assert ([head.entry for head in scanned.heads], scanned.requests) == ([entry_of(records[-1])], 4)
+    assert reader.fetch(records[-1]) == data
+
+
+# --- damage ---------------------------------------------------------------------------------------
+
+DAMAGE = {
+    "flipped": lambda path: flip(path, path.stat().st_size - 12),
+    "truncated": lambda path: path.write_bytes(path.read_bytes()[:-9]),
+    "deleted": lambda path: path.unlink(),
+}
+
+
+@pytest.mark.parametrize("damage", DAMAGE)
+@pytest.mark.parametrize(("top", "place", "intact"), [("patches", 1, 2), ("records", 1, 2), ("files", 0, 0)])
+def test_damage_is_reported_and_the_newest_intact_version_is_used(
+    folder: Path, tmp_path: Path, damage: str, top: str, place: int, intact: int
+) -> None:
+    writer, reader = pair(folder, tmp_path)
+    data, versions = content(4 * CHUNK), {}
+    for page in range(4):
+        data = changed(data, 16 * page)
+        versions[writer.publish(data)] = data
+    DAMAGE[damage](folder / writer.keys(top)[place])
+    failed = reader.fetch(writer.last)
+    assert isinstance(failed, Failed) and failed.cause is Cause.OBJECT
+    found = reader.newest(writer.last).records
+    assert [record.sequence for record in found] == [intact] * bool(intact)
+    assert all(reader.fetch(record) == versions[record] for record in found)
+
+    repair = jobs.Upload(writer.last, ALICE.signer.certificate.der, repair=True)
+    assert writer.worker.run(repair).is_base
+    assert reader.fetch(writer.last) == data
+
+
+def test_forged_record_with_a_higher_sequence_hides_nothing(folder: Path, tmp_path: Path) -> None:
+    writer, reader = pair(folder, tmp_path)
+    record = writer.publish(content(CHUNK))
+    writer.publish(content(CHUNK, 1), sign=lambda data: bytes(64))
+    reader.worker.run(jobs.Scan())
+    described = reader.worker.run(jobs.Describe((record.key.hash,)))
+    assert described.artifacts[0].records == (record,) and "is invalid" in described.problems[0]
+    assert [head.entry for head in reader.worker.run(jobs.Scan()).heads] == [entry_of(record)]
+
+
+def test_writer_notices_that_its_base_was_deleted(
+    folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    writer, reader = pair(folder, tmp_path)
+    writer.publish(data := content(4 * CHUNK))
+    (folder / writer.keys("files")[0]).unlink()
+    monkeypatch.setattr(upload, "_RECHECK", 0.0)
+    record = writer.publish(data := changed(data, 1))
+    assert writer.result.is_base and writer.result.problem.endswith("games.db is missing")
+    assert reader.fetch(record) == data
+
+
+def test_interrupted_upload_leaves_no_record(folder: Path, tmp_path: Path) -> None:
+    writer, _ = pair(folder, tmp_path)
+    record = ALICE.record(manifest_of(content(CHUNK), CHUNK))
+    assert writer.worker.run(jobs.Upload(record, b"")) == Failed(Cause.LOCAL, "not here")
+    assert writer.keys("records") == []
+
+
+def test_database_that_shrank_names_the_versions_that_have_its_games(folder: Path, tmp_path: Path) -> None:
+    writer, reader = pair(folder, tmp_path)
+    for seed, games in enumerate((5, 9, 1, 20)):
+        record = writer.publish(content(CHUNK, seed), metadata={"games_total": games})
+    found = reader.newest(record, history=True)
+    assert (found.kept, [one.sequence for one in found.records]) == ((2,), [4, 2])
+
+
+# --- pruning --------------------------------------------------------------------------------------
+
+
+def test_prune_leaves_two_bases_of_a_model_and_nothing_of_an_expired_one(
+    folder: Path, tmp_path: Path
+) -> None:
+    writer, reader = pair(folder, tmp_path)
+    records = [writer.publish(content(CHUNK, seed), "net.pt", "models") for seed in range(4)]
+    assert writer.worker.run(jobs.Prune(records[-1], expired=False)) is None
+    assert reader.newest(records[0], history=True).records == (records[3], records[2])
+    assert len(writer.keys("files")) == 2
+    writer.worker.run(jobs.Prune(records[-1], expired=True))
+    assert writer.keys("files") == writer.keys("records") == []
+
+
+def test_prune_deletes_nothing_if_the_newest_version_is_damaged(folder: Path, tmp_path: Path) -> None:
+    writer, _ = pair(folder, tmp_path)
+    records = [writer.publish(content(CHUNK, seed), "net.pt", "models") for seed in range(3)]
+    (folder / writer.keys("files")[-1]).unlink()
+    assert writer.worker.run(jobs.Prune(records[-1], expired=False)).cause is Cause.OBJECT
+    assert len(writer.keys("files")) == 2
+
+
+def test_prune_keeps_a_database_with_a_game_that_no_remaining_version_has(
+    folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    writer, reader = pair(folder, tmp_path)
+    monkeypatch.setattr(upload, "_MAX_PATCHES", 1)
+    path = large_games(tmp_path / "games.db", 3)
+    lonely = [writer.publish(play(path)) for _ in range(2)][-1]
+    play(path, "DELETE FROM games WHERE game_id = 0")  # The count does not show it: a game is added too.
+    for _ in range(6):
+        writer.publish(play(path))
+    for expired in (False, True):
+        assert writer.worker.run(jobs.Prune(writer.last, expired)) is None
+        assert [int(key.split("@")[1][:16]) for key in writer.keys("files")] == [1, 5, 7]
+    assert len(writer.keys("patches")) == 3 and isinstance(reader.fetch(lonely), bytes)
+
+
+# --- the script -----------------------------------------------------------------------------------
+
+
+def test_script_alone_restores_the_newest_intact_version(backend: Backend, tmp_path: Path) -> None:
+    writer, _ = pair(backend, tmp_path)
+    writer.worker.run(jobs.Announce(b"card", b"certificate", ()))
+    path, copy = large_games(tmp_path / "games.db", 5), tmp_path / "copy"
+    versions = [play(path) for _ in range(4)]
+    for data in versions:
+        writer.publish(data, "hex8/games.db")
+    for key in ("restore.py", *writer.keys("files"), *writer.keys("patches")):
+        (copy / key).parent.mkdir(parents=True, exist_ok=True)
+        (copy / key).write_bytes(backend.get(key, 0, 2**24))
+
+    def run(*arguments: object) -> subprocess.CompletedProcess[str]:
+        # -I -S: no site-packages, so neither ringgossip nor any dependency.
+        command = [sys.executable, "-I", "-S", copy / "restore.py", copy, *arguments]
+        return subprocess.run(command, capture_output=True, text=True, cwd=tmp_path, check=False)
+
+    name = "games/alice/hex8/games.db"
+    assert run().stdout == f"{name}: versions up to 4, bases [1]\n"
+    assert run(name, "a.db").returncode == 0 and (tmp_path / "a.db").read_bytes() == versions[3]
+    assert "exists" in run(name, "a.db").stderr
+    flip(copy / writer.keys("patches")[1], 200)
+    assert "is damaged" in run(name, "b.db").stderr and (tmp_path / "b.db").read_bytes() == versions[1]
+    assert "no intact version" in run(f"{name}@3", "c.db").stderr and not list(tmp_path.glob("c.db*"))
