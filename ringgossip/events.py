@@ -318,6 +318,18 @@ class StorageTrouble(Event):
 
 
 @frozen
+class BucketTrouble(Event):
+    """The bucket cannot be used, or an object in it is damaged. Replication between peers continues."""
+
+    reason: str
+
+
+@frozen
+class BucketRecovered(Event):
+    """The bucket can be used again."""
+
+
+@frozen
 class CertificateExpires(Event):
     """This node's certificate expires, or has expired, at `not_after` (Unix seconds).
 

@@ -15,6 +15,7 @@ from ringgossip.bucket.index import Damaged, Index
 from ringgossip.bucket.prune import Pruner
 from ringgossip.bucket.s3 import S3Backend
 from ringgossip.bucket.upload import Uploader
+from ringgossip.config.bucket import Bucket
 from ringgossip.content.record import Record
 from ringgossip.errors import OperationFailed
 from ringgossip.protocol.bucket.jobs import (
@@ -41,6 +42,12 @@ def open_backend(url: str, endpoint: str | None, region: str | None, instance: b
     if url.startswith("file://"):
         return FolderBackend(Path(unquote(url.removeprefix("file://"))))
     return S3Backend(url, endpoint, region, instance)
+
+
+def open_bucket(settings: Bucket | None) -> Backend:
+    """Return the backend for the `bucket:` block of node.yaml. Raises `BucketError`."""
+    assert settings is not None
+    return open_backend(settings.url, settings.endpoint, settings.region, settings.credentials == "instance")
 
 
 class LocalStore(Content, Protocol):

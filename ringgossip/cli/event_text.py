@@ -34,6 +34,7 @@ _INFO_EVENTS = (
     events.NodeRetired,
     events.OrphanGamesRegistered,
     events.CopiesComplete,
+    events.BucketRecovered,
     events.BulkConnectionFailed,
     events.TerminationNoticed,
     events.DrainCompleted,
@@ -66,6 +67,8 @@ _LOGGED_EVENTS = (
     events.TransferStalled,
     events.BadChunk,
     events.StorageTrouble,
+    events.BucketTrouble,
+    events.BucketRecovered,
     events.CertificateExpires,
     events.SnapshotDeferred,
     events.DataSyncFailed,
@@ -171,6 +174,10 @@ def _sentence(event: Event) -> str:
             return f"{event.name} sent a wrong chunk of {event.artifact} (number {event.index})"
         case events.CopyConfirmed():
             return f"{event.holder} has a verified copy of {_version(event)}"
+        case events.BucketTrouble():
+            return f"the bucket: {event.reason}"
+        case events.BucketRecovered():
+            return "the bucket works again"
         case events.StorageTrouble():
             return f"disk error: {event.reason}"
         case events.CertificateExpires():

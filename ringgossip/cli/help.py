@@ -30,6 +30,7 @@ TOPICS = {
     "delivering": "put artifacts and their sidecars into the folders where programs look",
     "folders": "publish a folder, such as a sharded checkpoint, as one version",
     "placement": "which node gets which artifact, and in which order",
+    "bucket": "keep a copy of everything in S3 or on a NAS, and give every machine back",
     "networks": "ports, NAT, firewalls, proxies, long-distance links",
     "members": "enroll and revoke nodes, join tokens, the threat model",
     "operation": "health, metrics, troubleshooting, services, the data folder",

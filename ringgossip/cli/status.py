@@ -12,6 +12,7 @@ import click
 
 from ringgossip._base.text import (
     bytes_text,
+    names_text,
     seconds_text,
 )
 from ringgossip.cli.options import data_option, json_option, local_client
@@ -122,6 +123,16 @@ def _summary(status: Mapping[str, Any]) -> Iterator[tuple[str, list[str]]]:
         phrase("{} of older databases", "kept bytes"),
         phrase("checking {}", "checking bytes"),
     ]  # fmt: skip
+    bucket = status.get("bucket") or {}
+    yield "bucket", [
+        phrase("{}", "bucket url"),
+        phrase("{} artifacts", "bucket artifacts", always=True),
+        phrase("{} to upload", "bucket waiting"),
+        f"written by {names_text(bucket['writers'])}" if bucket.get("writers") else "",
+        f"{sum(bucket['requests'].values())} requests" if bucket.get("url") else "",
+        phrase("{} up", "bucket bytes_uploaded"),
+        phrase("{} down", "bucket bytes_downloaded"),
+    ]  # fmt: skip
     yield "collected", [
         phrase("{} games", "collected games", always=values.get("collected enabled", False)),
         phrase("paused: {}", "collected paused"),
@@ -139,6 +150,7 @@ def _tables(status: Mapping[str, Any]) -> Iterator[tuple[Sequence[str], list[Seq
         (entry["artifact"], bytes_text(entry["size"]), entry["reason"])
         for entry in status.get("kept", {}).get("versions", ())
     ]  # fmt: skip
+    yield ("in the bucket",), [(line,) for line in (status.get("bucket") or {}).get("faults", ())]
     yield ("pinned",), [(artifact,) for artifact in status.get("pinned", ())]
     yield ("kind", "is known", "nodes"), [
         (kind, by, ", ".join(names))

@@ -11,6 +11,7 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any
 
+from ringgossip.config.bucket import Bucket
 from ringgossip.config.model import block, key, leaves, list_of, map_of, section
 from ringgossip.config.proxy import Proxy
 from ringgossip.config.values import (
@@ -574,6 +575,8 @@ class PeerConfig(Policy):
     scrub: Scrub = key(block(Scrub), "background verification of stored copies", default=Scrub())
 
     collect: Collect = key(block(Collect), "one database of all games", default=Collect())
+
+    bucket: Bucket | None = key(block(Bucket), "an object store that keeps a copy; none: off", default=None)
 
     # --- termination ------------------------------------------------------------------------------
     termination: Termination = key(

@@ -29,6 +29,7 @@ from ringgossip.net.routes import Ranking
 from ringgossip.net.sockets import Resolver
 from ringgossip.net.thread_pools import Call, Mailbox, ThreadPools
 from ringgossip.net.tls import HttpsPort
+from ringgossip.node.bucket import BucketDriver
 from ringgossip.node.disk_effects import DiskEffects
 from ringgossip.node.faults import Faults
 from ringgossip.node.gossip_keys import change_keys, keep_keys, restore_keys
@@ -69,6 +70,7 @@ from ringgossip.protocol.core import (
     Stop,
     SyncAnswered,
     Tell,
+    UseBucket,
     VerifyCopy,
     VerifyRecords,
 )
@@ -158,6 +160,7 @@ class Engine:
         self.arriving = BufferPool(_ARRIVING_BYTES)
         self.sending = BufferPool(_SENDING_BYTES)
         self._disk = DiskEffects(self, store, pools, cluster, SharedDisk(config.shared_folder, store.data))
+        self.bucket = BucketDriver(config, self, store, signer, mailbox, self.faults)
         self._links: Links | None = None
         self._perform = self._table()
 
@@ -218,7 +221,10 @@ class Engine:
             nursery.start_soon(self._resolve_seeds)
             nursery.start_soon(watch_calendar, self._core, self.perform)
             task_status.started()
-            await self._stopped.wait()
+            try:
+                await self._stopped.wait()
+            finally:
+                self.bucket.close()
             nursery.cancel_scope.cancel()
 
     async def _wake(self) -> None:
@@ -348,6 +354,7 @@ class Engine:
             SendPledges: disk.send_pledges,
             SendLocation: disk.send_location,
             CheckLocation: disk.check_location,
+            UseBucket: self.bucket.perform,
             Published: self._answer,
             PublishRefused: self._answer,
             SyncAnswered: self._synced,

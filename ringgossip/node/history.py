@@ -18,6 +18,7 @@ from ringgossip.node.engine import Engine
 from ringgossip.node.publisher import Publisher
 from ringgossip.node.results import artifact_of
 from ringgossip.node.waiting import Waiter
+from ringgossip.protocol.bucket.contents import BUCKET, BUCKET_NAME
 from ringgossip.protocol.core import Published
 from ringgossip.protocol.policy.eligibility import CODES
 from ringgossip.results import Artifact, Version
@@ -52,7 +53,11 @@ class HistoryVerbs:
                 record.sequence,
                 record.life.published_at / 1000 or None,
                 record.size,
-                tuple(sorted(map(self._core.query.name_of, holders))),
+                tuple(
+                    sorted(
+                        BUCKET_NAME if peer == BUCKET else self._core.query.name_of(peer) for peer in holders
+                    )
+                ),
             )
             for record, holders in found
         ]

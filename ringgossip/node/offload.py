@@ -11,6 +11,7 @@ from ringgossip.errors import OperationFailed, TimedOut, UsageError
 from ringgossip.kinds import KINDS
 from ringgossip.node.engine import Engine
 from ringgossip.node.publisher import Publication, Publisher
+from ringgossip.protocol.bucket.contents import BUCKET_NAME
 from ringgossip.protocol.replicas.verification import Check
 from ringgossip.storage.disk import only
 from ringgossip.storage.originals import Original
@@ -43,7 +44,10 @@ async def offload(
     life = NO_LIFE if before is None or before.withdrawn else before.life
     _require_lasting(engine, key, life, force)
     eligible = core.query.verifiers(kind, before)
-    if (disks := len({each.place for each in eligible})) < copies:
+    disks = len({each.place for each in eligible})
+    # The bucket is read back only if it is needed, because that download may cost money.
+    bucket = disks < copies and core.query.bucket_takes(kind)
+    if (disks := disks + bucket) < copies:
         raise OperationFailed(
             f"{path} is not offloaded: it needs {copies} lasting nodes with separate disks, and {disks} "
             f"can take {kind} now (nodes of 0.2.0 and older cannot verify); start more, or lower --copies"
@@ -54,7 +58,7 @@ async def offload(
         return result | {
             "deleted": False,
             "sequence": None,
-            "holders": sorted(each.name for each in eligible),
+            "holders": sorted([each.name for each in eligible] + [BUCKET_NAME] * bucket),
         }
 
     # Reuse the metadata and retention settings, so that an unchanged file stays the same version.
@@ -69,7 +73,7 @@ async def offload(
     await workers.call(original.require_unused)
     if record.is_jsonl:
         await workers.call(partial(original.require_content, record))
-    holders = await _verified_holders(engine, record, copies, deadline)
+    holders = await _verified_holders(engine, record, copies, bucket, deadline)
     _require_lasting(engine, key, record.life, force)
     await workers.call(original.delete)
     return result | {"deleted": True, "sequence": record.sequence, "holders": holders}
@@ -96,10 +100,17 @@ def _require_lasting(engine: Engine, key: ArtifactKey, life: Life, force: bool) 
         )
 
 
-async def _verified_holders(engine: Engine, record: Record, copies: int, deadline: float) -> list[str]:
-    core, check = engine.core, Check(record, copies)
+async def _verified_holders(
+    engine: Engine, record: Record, copies: int, bucket: bool, deadline: float
+) -> list[str]:
+    core, check = engine.core, Check(record, copies - bucket)
+
+    def holders() -> list[str]:
+        in_bucket = bucket and core.query.is_verified_in_bucket(record, trio.current_time())
+        return [holder.name for holder in core.query.verified(check)] + [BUCKET_NAME] * in_bucket
+
     try:
-        while len(verified := core.query.verified(check)) < copies:
+        while len(verified := holders()) < copies:
             if core.query.record(record.key) != record:
                 break
             if trio.current_time() >= deadline:
@@ -108,9 +119,11 @@ async def _verified_holders(engine: Engine, record: Record, copies: int, deadlin
                     "verified a copy in time, so the file stays; offload it again to continue"
                 )
             engine.perform(core.verify_copies(check, trio.current_time()))
+            if bucket:
+                engine.perform(core.verify_in_bucket(record, trio.current_time()))
             await trio.sleep(_POLL)
     finally:
         core.end_check(check)
     if core.query.record(record.key) != record:
         raise OperationFailed(f"{record.key.text} changed meanwhile: offload it again")
-    return sorted(holder.name for holder in verified)
+    return sorted(verified)

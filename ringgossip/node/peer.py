@@ -874,6 +874,7 @@ class Peer:
             "delivered": self.deliveries.to_json(),
             "collected": self._collector.shape(),
             "kept": self.predecessors.to_json(),
+            "bucket": engine.bucket.to_json(),
             "disk": self.forecast.to_json(self.config.disk),
             # Peers whose chunks go over TLS because the bulk connection failed, each with the reason.
             "chunks_over_tls": {
@@ -889,6 +890,10 @@ class Peer:
             "faults": {"count": engine.faults.count, "last": engine.faults.last},
             "counters": counters,
         }
+
+    def bucket_problem(self) -> str:
+        """Return what is wrong with the bucket; empty if nothing is."""
+        return self._engine.bucket.problem()
 
     def _missing(self) -> int:
         return self._engine.core.query.missing()

@@ -120,6 +120,9 @@ class Waiter:
         """After startup, wait until our catalog is synchronised with a member's: it may be stale."""
         core, quiet = self._engine.core, 0
         end = min(deadline, self._engine.started_at + FIRST_EXCHANGE)
+        while core.query.is_bucket_loading() and trio.current_time() < end:
+            self._still_open()
+            await trio.sleep_until(min(end, trio.current_time() + _EXCHANGE_POLL))
         while not self._caught_up and core.query.seeds() and trio.current_time() < end:
             self._still_open()
             # Require two settled polls in a row, because the Merkle roots for folder artifacts and for token

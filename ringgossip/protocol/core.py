@@ -36,6 +36,7 @@ results of slow effects come back as inputs of `PeerCore`:
     SendPledges(peer, copies)    (the driver checks the files, and sends the Pledged messages itself)
     CheckLocation(record, place, peer)  looked(record, path or None, reason, now)
     VerifyCopy(record)           copy_verified(record, intact, now)
+    UseBucket(ticket, job)       bucket_done(ticket, result, now); see `bucket/jobs.py`
     SendLocation(peer, entry, ...)  (the driver sends the Placed message itself)
 
 User commands are answered by effects that carry the command's ticket:
@@ -62,6 +63,7 @@ from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import NO_LIFE, ArtifactKey, Life, Record
 from ringgossip.events import Event
 from ringgossip.identity import Address, PeerId
+from ringgossip.protocol.bucket.jobs import Job
 from ringgossip.protocol.policy.eligibility import DiskUse
 from ringgossip.protocol.requests.answers import DrainReport, SyncReport
 from ringgossip.strategies import NEVER as NEVER
@@ -306,6 +308,14 @@ class CheckLocation:
 
 
 @frozen
+class UseBucket:
+    """Run a job against the bucket."""
+
+    ticket: int
+    job: Job
+
+
+@frozen
 class Published:
     """The result of publication `ticket`: `record` is durable and announced, or was `unchanged`."""
 
@@ -420,6 +430,7 @@ Effect = (
     | SendPledges
     | SendLocation
     | CheckLocation
+    | UseBucket
     | Published
     | PublishRefused
     | Remember
@@ -581,6 +592,39 @@ class UnreadableHere:
     asked: bool
 
 
+@frozen
+class BucketNeeded:
+    """A download needs this bit set of chunks from the bucket or, if it is empty, the manifest."""
+
+    record: Record
+    chunks: int
+
+
+@frozen
+class BucketRead:
+    """Unverified certificates, orders, records and (card, certificate) pairs were read from the bucket."""
+
+    certificates: tuple[bytes, ...]
+    records: tuple[Record, ...]
+    members: tuple[tuple[bytes, bytes], ...]
+
+
+@frozen
+class BucketChanged:
+    """We know more about an artifact in the bucket. With `is_new`, its newest entry is no longer `before`."""
+
+    key_hash: bytes
+    before: bytes
+    is_new: bool = False
+
+
+@frozen
+class BucketVersionsNeeded:
+    """The records of an artifact's versions in the bucket are needed."""
+
+    key: ArtifactKey
+
+
 Notice = (
     NeedLink
     | MemberUp
@@ -599,6 +643,10 @@ Notice = (
     | LimitHit
     | ReadableHere
     | UnreadableHere
+    | BucketNeeded
+    | BucketRead
+    | BucketChanged
+    | BucketVersionsNeeded
 )
 
 # For the hot path: looking up an item's exact type is the cheapest test for a notice.

@@ -13,6 +13,7 @@ from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import OperationFailed
 from ringgossip.identity import PeerId
 from ringgossip.protocol.breakers import Breakers
+from ringgossip.protocol.bucket.contents import BUCKET_NAME
 from ringgossip.protocol.connections import Dialing
 from ringgossip.protocol.core import BY_DIALLING, NEVER
 from ringgossip.protocol.download.pull import ASKING, Pull
@@ -77,6 +78,7 @@ class Explainer:
         own, origin, name = peer == self._me, record.origin, candidate.name
         holders = [*self._replica_map.holders(record), *([self._me] if self._inventory.holds(record) else [])]
         held = peer in holders
+        stored = self._placement.bucket.has_exactly(record)
         ended = self._catalog.unlisted(record)
         verdict = self._verdict(record, peer)
         wanted = not ended and (bool(verdict) or name == origin)
@@ -106,8 +108,10 @@ class Explainer:
                 said.append(f"But {name} is gone ({left}): its copy is unavailable.")
             said.append(self._transfer.progress_of(key, now) if own and not all_gone else "")
             said += [held_back, all_gone or self._other_holders(record, holders, peer)]
-            said.append(self._survivor(record))
-            said.append(_copies(origin, self._confirmed(record, self._placement.living(holders)), copies))
+            said += [self._in_bucket(record), self._survivor(record)]
+            said.append(
+                _copies(origin, stored + self._confirmed(record, self._placement.living(holders)), copies)
+            )
             if spent:
                 said.append(f"This node sends it only if it is asked for as critical: {spent}.")
             elif not own and not left and (held or wanted):
@@ -123,7 +127,7 @@ class Explainer:
             code,
             wanted,
             held,
-            tuple(sorted({self._name_of(holder) for holder in self._placement.living(holders)})),
+            tuple(sorted({*map(self._name_of, self._placement.living(holders)), *[BUCKET_NAME] * stored})),
             copies,
             self._rules.plan(record.kind).name if origin == self._rules.myself().name else "",
             push_weight(candidate).value,
@@ -236,6 +240,20 @@ class Explainer:
             f"Version {record.sequence} is{also} on {names_text(names)}." if names else "No others have it."
         )
 
+    def _in_bucket(self, record: Record) -> str:
+        """Describe what the bucket has of an artifact, and who moves it; empty if there is no bucket."""
+        bucket = self._placement.bucket
+        if bucket.has_exactly(record):
+            readers = bucket.key_holders.ranked(record, writes=False)
+            if not readers:
+                return "The bucket has it, but no live member can read the bucket."
+            return f"The bucket has it; {self._name_of(readers[0])} fetches it if no member does."
+        has = f"The bucket has version {sequence}" if (sequence := bucket.sequence(record.key)) else ""
+        writers = bucket.key_holders.ranked(record, writes=True)
+        if not writers:
+            return f"{has}." if has else ""
+        return f"{has or 'The bucket lacks it'}; {self._name_of(writers[0])} uploads this one."
+
     def _survivor(self, record: Record) -> str:
         """Describe the fallback for a version that no live member holds; empty if one does."""
         current = self._placement.current(record)
@@ -271,7 +289,7 @@ class Explainer:
         """Return a sentence if all holders of a version have left or are lost; otherwise empty."""
         holders = self._placement.sources(record)
         names = [f"{self._name_of(peer)} ({self._gone(peer)})" for peer in holders if self._gone(peer)]
-        if not names or len(names) < len(holders):
+        if not names or len(names) < len(holders) or self._placement.bucket.serves(record):
             return ""
         return f"All nodes that have it are gone: {names_text(sorted(names))}."
 

@@ -15,6 +15,7 @@ from functools import cache
 from types import NoneType, UnionType
 from typing import Annotated, Any, NamedTuple, get_args, get_origin, get_type_hints
 
+from ringgossip.config.bucket import Bucket
 from ringgossip.config.checks import did_you_mean, read_size, unquoted
 from ringgossip.config.model import Type, keys_of, section
 from ringgossip.config.settings import PeerConfig, Policy
@@ -277,6 +278,7 @@ class RuleSettings(Policy):
     interval: Seconds | None = None  # time between replication cycles; None uses the strategy's default
     ephemeral_interval: Seconds | None = None
     collects: bool = False  # the local collector reads every database that arrives
+    bucket: Bucket | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -323,6 +325,7 @@ def rules_of(config: PeerConfig) -> RuleSettings:
         interval=_changed(config.interval_seconds, PLANS["hybrid"].interval),
         ephemeral_interval=_changed(config.ephemeral_interval_seconds, PLANS["ephemeral"].interval),
         collects=config.collect.enabled,
+        bucket=config.bucket,
     )
 
 

@@ -8,6 +8,7 @@ from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import ArtifactKey, Record, Scalar
 from ringgossip.identity import PeerId
 from ringgossip.protocol.breakers import Breakers, BreakerView
+from ringgossip.protocol.bucket.contents import BUCKET_NAME
 from ringgossip.protocol.download.transfer import Transfer
 from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.replicas.inventory import Inventory
@@ -99,6 +100,8 @@ class Views:
         holders = set(map(self._name_of, self._placement.living(self._replica_map.holders(record))))
         if complete:
             holders.add(self._name)
+        if self._placement.bucket.has_exactly(record) and not record.withdrawn:
+            holders.add(BUCKET_NAME)
         current = self._placement.current(record)
         view = ArtifactView(
             record,
@@ -118,6 +121,8 @@ class Views:
         """Return the living members that confirmed a copy of this or a later version."""
         living = self._placement.living(self._replica_map.confirmed(record))
         holders = {self._name_of(peer) for peer in living if peer != self._me}
+        if self._placement.bucket.has(record):
+            holders.add(BUCKET_NAME)
         return ReceiptView(record, tuple(sorted(holders)))
 
     def breaker_views(self, now: float) -> list[tuple[str, BreakerView]]:
@@ -135,7 +140,7 @@ class Views:
                     pull.record.key.text,
                     pull.record.sequence,
                     pull.phase.value,
-                    sources,
+                    (BUCKET_NAME, *sources) if pull.from_bucket else sources,
                     done,
                     pull.record.size,
                     rate,

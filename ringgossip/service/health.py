@@ -90,6 +90,7 @@ class Facts:
     only_here: tuple[int, str, float] | None = None
     membership: str = ""  # a problem with our address, or a token that is about to end
     collecting: str = ""  # why games are not being collected
+    bucket: str = ""  # what is wrong with the bucket
     delivering: str = ""  # the first problem of `deliver:`
 
 
@@ -144,6 +145,8 @@ def judge(facts: Facts) -> Judgement:
             f"{what} had no other copy for {seconds / 60:.0f} min although a member could hold one; "
             f"`ringgossip explain {artifact} NODE` says why",
         )
+    if facts.bucket:
+        return Judgement(DEGRADED, facts.bucket)
     if facts.collecting or facts.delivering:
         return Judgement(DEGRADED, facts.collecting or facts.delivering)
     quiet = facts.now - (facts.started if facts.last_completed is None else facts.last_completed)
@@ -326,6 +329,7 @@ class Watch:
             quotas=peer.full_quotas(),
             only_here=peer.only_here(),
             membership=next(iter(peer.membership_problems()), ""),
+            bucket=peer.bucket_problem(),
             collecting=peer.collecting_problem(),
             delivering=peer.deliveries.problem(),
             storage=None if tally.storage is None else (tally.storage.text, tally.storage.at),

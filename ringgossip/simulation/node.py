@@ -7,7 +7,7 @@ that overflow the socket buffer. Disk effects are delegated to `DiskEffects`.
 
 from collections import deque
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Protocol
 
 from ringgossip.content.record import Record
@@ -39,8 +39,10 @@ from ringgossip.protocol.core import (
     Stop,
     SyncAnswered,
     Tell,
+    UseBucket,
 )
 from ringgossip.protocol.peer import PeerCore
+from ringgossip.simulation.bucket import BucketJobs, SimulatedBucket
 from ringgossip.simulation.disk import Disk
 from ringgossip.simulation.disk_effects import DISK_EFFECTS, Bodies, DiskEffects
 from ringgossip.simulation.kernel import ALARM, OTHER, STREAM, TOLD, Clock, Kernel
@@ -86,6 +88,10 @@ class Shared:
     lies: bool = False  # A Byzantine peer exists, so malformed messages are expected.
     published: Callable[["Node", Published | PublishRefused], None] = lambda node, answer: None
     look: Callable[["Node", Record, str], str] = lambda node, record, place: "nothing is there"
+    bucket: SimulatedBucket = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.bucket = SimulatedBucket(lambda: self.kernel.now)
 
 
 class Node:
@@ -102,6 +108,7 @@ class Node:
         "_woken_at",
         "answers",
         "bodies",
+        "bucket_jobs",
         "catching",
         "caught",
         "clock",
@@ -200,6 +207,7 @@ class Node:
         self._forget_process()
         self._booted_at = self.kernel.now
         self.core = make_core(self.clock())
+        self.bucket_jobs = BucketJobs(self.shared.bucket, self.disk_effects, self.core)
         self.shared.network.listen(self.index, self._datagram)
         self._step(OTHER, 1, self.core.start)
 
@@ -554,6 +562,7 @@ PERFORM: dict[type, Callable[[Node, Any], None]] = {
     SendChunk: lambda node, effect: node.bodies.read(effect),
     AcceptBody: lambda node, effect: node.bodies.accept(effect),
     DiscardBody: _nothing,
+    UseBucket: lambda node, effect: node.bucket_jobs.perform(effect),
     ChangeKeys: Node._change_keys,
     Tell: Node._tell,
     Stop: Node._stop,

@@ -698,6 +698,70 @@ class NoChunks(Message):
 EXCLUDED_FROM = "you are excluded from "
 
 
+# The bucket. These are sent only to members that advertise access to one, or that have sent one of them.
+
+STORE, HURRY, FETCH, VERIFY = range(4)  # the actions of `BucketWanted`
+MAX_BUCKET_VERSIONS = 64
+
+_BucketEntries = Annotated[bytes, Bytes(72 * 1000, multiple=72)]
+
+
+@frozen
+class BucketWanted(Message):
+    """Asks a member with keys to upload a version, to do so at once, to fetch it, or to read it back."""
+
+    action: Count
+    entry: Annotated[bytes, Bytes(72, 72)]
+
+
+@frozen
+class BucketNews(Message):
+    """What the sender has learned first-hand about the bucket. `verified` answers the action `VERIFY`."""
+
+    stored: _BucketEntries
+    removed: _BucketEntries
+    damaged: _BucketEntries = b""
+    verified: Annotated[bytes, Bytes(72, multiple=72)] = b""
+
+
+@frozen
+class BucketListWanted(Message):
+    """Requests the bucket's newest entries, unless the XOR of their hashes equals `digest`."""
+
+    digest: Annotated[bytes, Bytes(16, 16)]
+
+
+@frozen
+class BucketList(Message):
+    """One part of the answer to `BucketListWanted`. A last part without a first: nothing differs."""
+
+    entries: _BucketEntries
+    first: bool
+    last: bool
+
+
+@frozen
+class BucketVersionsWanted(Message):
+    """Requests the records of the versions that the bucket has of one artifact."""
+
+    key_hash: Hash
+
+
+@frozen
+class BucketVersions(Message):
+    """The answer to `BucketVersionsWanted`, newest first."""
+
+    key_hash: Hash
+    records: Annotated[tuple[Packed, ...], Items(MAX_BUCKET_VERSIONS)]
+
+
+@frozen
+class BucketBusy(Message):
+    """The artifacts that the sender has been uploading or fetching for a while; replaces its last list."""
+
+    key_hashes: Annotated[bytes, Bytes(32 * 64, multiple=32)]
+
+
 def merged(first: Message, second: Message) -> Message | None:
     """Merge two messages into one if possible, so that many small files need few messages."""
     if isinstance(first, News) and isinstance(second, News) and len(first.records + second.records) <= 64:
@@ -774,6 +838,13 @@ MESSAGES: dict[int, type[Message]] = {
     90: StreamsWanted,
     91: SegmentsReceived,
     92: RoundTrip,
+    100: BucketWanted,
+    101: BucketNews,
+    102: BucketListWanted,
+    103: BucketList,
+    104: BucketVersionsWanted,
+    105: BucketVersions,
+    106: BucketBusy,
 }
 
 TAGS: dict[type[Message], int] = {message: tag for tag, message in MESSAGES.items()}

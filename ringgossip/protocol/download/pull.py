@@ -82,6 +82,7 @@ class Pull:
     expected: Sequence[PeerId] = ()  # other peers expected to download it under the rules, sorted
     referrals: dict[PeerId, Referral] = field(default_factory=dict)  # by the holder that redirected us
     newer: Record | None = None
+    from_bucket: bool = False  # The manifest and the chunks come from the bucket, as if copied locally.
     search_at: float = -NEVER  # when to search for more holders
     last_progress: float = 0.0
     asked_last: float = -NEVER

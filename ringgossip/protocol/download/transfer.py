@@ -42,6 +42,7 @@ from ringgossip.protocol.core import (
     Abandon,
     AcceptBody,
     BeginPartial,
+    BucketNeeded,
     DiscardBody,
     Draw,
     Finalise,
@@ -136,6 +137,10 @@ class Transfer:
         self.quotas = quotas or Quotas(rules)
         # Maps a version that no living member holds to the one to download instead (see `survivors`).
         self.substitute: Callable[[Record], Record | None] = lambda record: record
+        # Whether to fetch a version from the bucket, and the trigger of that decision (`bucket/fetches.py`).
+        self.from_bucket: Callable[[Record], bool] = lambda record: False
+        self.in_bucket: Callable[[Record], bool] = lambda record: False
+        self.on_unserved: Callable[[ArtifactKey, float], None] = lambda key, now: None
         self._hopeless: dict[bytes, str] = {}  # record hash -> why its content was rejected
         self._active: dict[str, int] = {}
         self._ranks: Counter[int] = Counter()  # active downloads per rank
@@ -244,9 +249,16 @@ class Transfer:
             return []
         return self._drop(pull, keep=True, now=now)
 
+    def _sources(self, record: Record) -> list[PeerId]:
+        """Return the peers to try. If the bucket has the version, a linked origin without it is not one."""
+        holders = list(self._holders(record))
+        return (
+            [peer for peer in holders if self._is_likely(peer, record)] if self.in_bucket(record) else holders
+        )
+
     def _enqueue(self, record: Record, now: float) -> None:
         self.quotas.leave(record.key)
-        holders = list(self._holders(record))
+        holders = self._sources(record)
         if not self._is_served(record, holders, now):
             self._queued.leave(record.key)
             self._await_source(record, holders, now)
@@ -285,7 +297,7 @@ class Transfer:
             while self._queued.first_rank(kind) is not None and self._has_slot(kind) and len(postponed) < 64:
                 entry = self._queued.take(kind)
                 record = entry[-1]
-                if not self._is_served(record, holders := list(self._holders(record)), now):
+                if not self._is_served(record, holders := self._sources(record), now):
                     self._await_source(record, holders, now)
                     continue
                 if isinstance(full := self.quotas.verdict(record), No):
@@ -311,6 +323,7 @@ class Transfer:
 
     def _start(self, record: Record, urgency: float, now: float) -> Out:
         pull = Pull(record, self._rules.rank(record), now, urgency, last_progress=now)
+        pull.from_bucket = self.from_bucket(record)
         self._pulls[record.root] = pull
         self._keys[record.key] = pull
         self._ranks[pull.rank] += 1
@@ -370,7 +383,7 @@ class Transfer:
 
     def _is_served(self, record: Record, holders: list[PeerId], now: float) -> bool:
         """Return whether a download could make progress now."""
-        if any(self._may_serve(peer, now, record) for peer in holders):
+        if self.from_bucket(record) or any(self._may_serve(peer, now, record) for peer in holders):
             return True
         return not record.size or self._inventory.complete(record.root) is not None
 
@@ -400,6 +413,7 @@ class Transfer:
         if record.origin not in map(self._name_of, self._holders(record)):
             names.append(record.origin)  # Wait for the origin too, although it is not a known member yet.
         self.unserved.put(record, since, names, self._refusals(holders, record))
+        self.on_unserved(record.key, now)
         for peer in holders:
             if peer in self.scheduler.sources or self._alive(peer):
                 self.unserved.watch(peer, now + self._settings.look_interval)
@@ -484,6 +498,8 @@ class Transfer:
             return self._refuse(pull, "its size does not match its root hash", True, now)
         if manifest is not None and pull.vouches is None:
             return self._prepare(pull, manifest)
+        if pull.from_bucket and record.size:
+            return [BucketNeeded(record, 0)]
         pull.builder = ManifestBuilder(record.root, record.size, record.chunk_size)
         if pull.builder.complete:  # an empty file has no pages
             return self._prepare(pull, pull.builder.build())
@@ -495,6 +511,14 @@ class Transfer:
         """Handle a failed space reservation by scheduling a retry."""
         pull = self._pulls.get(root)
         return [] if pull is None else self._park(pull, reason, now)
+
+    def bucket_failed(self, record: Record, now: float) -> Out:
+        """Stop a fetch from the bucket, keep its chunks, and let it wait for any source."""
+        pull = self._keys.get(record.key)
+        if pull is None or pull.record != record or not pull.from_bucket or pull.phase is Phase.FINISHING:
+            return []
+        pull.newer = pull.newer or record
+        return self._drop(pull, keep=True, now=now)
 
     def _park(self, pull: Pull, reason: str, now: float) -> Out:
         key, record = pull.record.key, pull.newer or pull.record
@@ -527,7 +551,10 @@ class Transfer:
         self._inventory.elsewhere[root] = pull.holders
         missing = pull.count - pull.have.count
         out: Out = [Tell(TransferStarted(record.key.text, record.sequence, record.size, missing))]
-        if not pull.complete:
+        if pull.from_bucket and pull.needed:
+            out.append(BucketNeeded(record, pull.needed))
+            pull.copying, pull.needed = pull.copying | pull.needed, 0
+        elif not pull.complete:
             # Now that we can track which chunks each holder has, ask the holders for their chunk sets.
             pull.search_at = now
             out += self._search.tell(pull)
@@ -708,7 +735,7 @@ class Transfer:
         return [] if others or pull.asked else self._report_stall(pull)
 
     def _report_stall(self, pull: Pull) -> Out:
-        if pull.stall_told:
+        if pull.stall_told or (pull.from_bucket and pull.copying):  # The bucket has its own timeouts.
             return []
         pull.stall_told = True
         return [Tell(TransferStalled(pull.record.key.text, pull.record.sequence, self._why_stalled(pull)))]
@@ -1036,7 +1063,7 @@ class Transfer:
         """Describe a wanted artifact's progress and estimated time; empty if it is not wanted."""
         pull = self._keys.get(key)
         if pull is not None:
-            names = names_text(sorted(self._name_of(peer) for peer in pull.holders))
+            names = "the bucket" if pull.from_bucket else names_text(sorted(map(self._name_of, pull.holders)))
             share = 100 * pull.bytes_done() // max(pull.record.size, 1)
             done = f"{bytes_text(pull.bytes_done())} of {bytes_text(pull.record.size)} ({share} %) are here"
             refused = f" But {self.refusals(pull)}." if self.refusals(pull) else ""

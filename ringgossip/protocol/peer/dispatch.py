@@ -14,6 +14,10 @@ from ringgossip.events import (
 )
 from ringgossip.identity import Address, PeerId
 from ringgossip.protocol.core import (
+    BucketChanged,
+    BucketNeeded,
+    BucketRead,
+    BucketVersionsNeeded,
     CardChanged,
     CertificateReceived,
     Effect,
@@ -36,7 +40,7 @@ from ringgossip.protocol.core import (
     UnreadableHere,
     WantChanged,
 )
-from ringgossip.protocol.peer import on_certificates, on_copies, on_links, on_members, on_records
+from ringgossip.protocol.peer import on_bucket, on_certificates, on_copies, on_links, on_members, on_records
 from ringgossip.protocol.peer.machines import Machines
 from ringgossip.protocol.peer.schedule import ALL, MEMBERSHIP, TRANSFERS, Scope
 from ringgossip.protocol.replicas.replica_map import entry_of
@@ -123,6 +127,7 @@ _MESSAGES: dict[type, _Row] = {
     **_message(
         [wire.Placed], lambda m, x, peer, _, now: m.shared_storage.placed(peer, x.entry, x.place, now)
     ),
+    **_message(_tagged(100, 109), lambda m, x, peer, _, now: m.bucket.receive(x, peer, now)),
     # Requests.
     **_message([wire.Offer], lambda m, x, peer, _, now: m.offers.heard(x, peer, now)),
     **_message([wire.OfferAnswered], on_copies.offer_answered),
@@ -151,6 +156,10 @@ _NOTICES: dict[type, _Row] = {
     **_notice(RemoveCopy, on_copies.remove),
     **_notice(ReadableHere, lambda m, x, now: m.requests.answered(m.me, entry_of(x.record), "present", now)),
     **_notice(UnreadableHere, on_copies.unreadable_here),
+    **_notice(BucketNeeded, lambda m, x, now: m.bucket.fetches.needed(x, now)),
+    **_notice(BucketVersionsNeeded, lambda m, x, now: m.bucket.discovery.describe(x.key.hash, now)),
+    **_notice(BucketRead, on_bucket.read),
+    **_notice(BucketChanged, on_bucket.changed),
 }
 
 # TLS authenticates the sender on a link, but a datagram proves only cluster membership. Datagrams may

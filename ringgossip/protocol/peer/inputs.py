@@ -19,6 +19,7 @@ from ringgossip.events import (
 )
 from ringgossip.identity import Address, PeerId
 from ringgossip.identity.certificate import NodeCertificate
+from ringgossip.protocol.bucket.jobs import Result
 from ringgossip.protocol.core import (
     BY_BULK,
     Choose,
@@ -40,7 +41,15 @@ from ringgossip.protocol.membership.node_metadata import (
     Card,
     MemberFacts,
 )
-from ringgossip.protocol.peer import dispatch, on_certificates, on_copies, on_links, on_members, on_records
+from ringgossip.protocol.peer import (
+    dispatch,
+    on_bucket,
+    on_certificates,
+    on_copies,
+    on_links,
+    on_members,
+    on_records,
+)
 from ringgossip.protocol.peer.dispatch import finish
 from ringgossip.protocol.peer.machines import Machines
 from ringgossip.protocol.peer.queries import Queries
@@ -104,6 +113,7 @@ class PeerCore:
         """Join the cluster, and start downloading the wanted versions that we lack."""
         m = self.machines
         m.retention_rules.changed(None, now)
+        m.bucket.start(now)
         proof = m.catalog.ended(m.signer.certificate)
         out: Out = [] if proof is None else on_certificates.ours_ended(m, proof)
         out += [PersistCertificate(m.signer.certificate.der), *m.membership.start(now)]
@@ -237,6 +247,17 @@ class PeerCore:
         m = self.machines
         return finish(m, m.verification.advance(check, now), now)
 
+    def verify_in_bucket(self, record: Record, now: float) -> list[Effect]:
+        """Have our version uploaded and read back; repeat the call until `query.is_verified_in_bucket`."""
+        m = self.machines
+        return finish(m, m.bucket.verify(record, now), now)
+
+    def bucket_done(self, ticket: int, result: Result, now: float) -> list[Effect]:
+        """Handle the result of `UseBucket`."""
+        m = self.machines
+        effects = finish(m, on_bucket.done(m, ticket, result, now), now)
+        return effects + finish(m, m.repair.continue_drain(now), now)  # The copies are counted by now.
+
     def end_check(self, check: Check) -> None:
         """Stop listening for the answers to `verify_copies`."""
         self.machines.verification.end(check)
@@ -278,7 +299,7 @@ class PeerCore:
     def drain(self, ticket: int, seconds: float, now: float) -> list[Effect]:
         """Replicate our data for up to `seconds`; `DrainAnswered` lists what still lacks copies."""
         m = self.machines
-        return finish(m, m.repair.drain(ticket, seconds, now), now)
+        return finish(m, m.bucket.drain(now) + m.repair.drain(ticket, seconds, now), now)
 
     def signal(self, told: Signal, now: float) -> list[Effect]:
         """Handle an application's signal about a node, and forward it to that node."""

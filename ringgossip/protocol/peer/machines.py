@@ -13,6 +13,7 @@ from ringgossip.identity.certificate import NodeCertificate
 from ringgossip.identity.readers import Reader
 from ringgossip.kinds import FIRST_KINDS
 from ringgossip.protocol.breakers import Breakers
+from ringgossip.protocol.bucket.bucket import BucketMachine
 from ringgossip.protocol.catalog.admission import Admission
 from ringgossip.protocol.catalog.anti_entropy import AntiEntropy
 from ringgossip.protocol.catalog.authorship import Authorship
@@ -201,7 +202,9 @@ class Machines:
             catalog.set_of,
         )
         self.anti_entropy = AntiEntropy(settings.anti_entropy, catalog, rng, now, self._shared_sets)
-        self.history = History(catalog, membership, dialing, unsent, rules, versions, replica_map, transfer)
+        self.history = History(
+            catalog, membership, dialing, unsent, rules, versions, replica_map, transfer, placement.bucket
+        )
         self.admission = Admission(catalog, self.history.awaits)
         self.authorship = authorship = Authorship(
             cluster,
@@ -210,7 +213,7 @@ class Machines:
             restored.fresh,
             catalog,
             inventory,
-            lambda: len(membership.alive()) <= 1,
+            lambda: len(membership.alive()) <= 1 and not self.bucket.is_loading(),
             now,
             self.clock.wall,
         )
@@ -271,6 +274,15 @@ class Machines:
             settings.replicas.compare_interval,
         )
 
+        self.bucket: BucketMachine = BucketMachine(
+            settings.rules.bucket, signer, catalog, membership, dialing, unsent, rules, flags, versions,
+            placement, transfer, self.history, rng,
+            orders=self._orders,
+            is_held=self.survivors.is_held_by_member,
+            is_caught_up=lambda: self.anti_entropy.exchanges > 0 or not membership.seeds(),
+        )  # fmt: skip
+        self.repair.is_uploading = self.bucket.uploads.is_uploading
+
         # Requests from users and other nodes.
         self.fetching = fetching = Fetching(membership, rules, flags, placement, transfer, shared_storage)
         self.pending_offers = pending_offers = PendingOffers(restored.flags)
@@ -323,9 +335,9 @@ class Machines:
             breakers, dialing, self.overlay, rules, serving, replica_map, transfer, self.rumors,
             self.anti_entropy, authorship, self.requests, self.pushes, self.repair, self.retention,
             self.relaying, shared_storage, self.key_rotation, self.expiry, self.retention_rules,
-            self.refusal_summary, self.history, self.survivors, self.remembered,
+            self.refusal_summary, self.history, self.survivors, self.bucket, self.remembered,
         )  # fmt: skip
-        of_transfers = (breakers, dialing, serving, transfer, self.survivors)
+        of_transfers = (breakers, dialing, serving, transfer, self.survivors, self.bucket)
         self.schedule = Schedule(membership, timed, of_transfers, versions.next_wakeup)
         self._restore(restored)
 
@@ -371,6 +383,10 @@ class Machines:
     def _reader_on_link(self, peer: PeerId) -> Reader | None:
         """Return what a linked peer may read: nothing, should its certificate be unknown."""
         return self.rules.reader(peer) if self.catalog.certificate(peer) else Reader("", reads=())
+
+    def _orders(self) -> list[bytes]:
+        """Return the orders that end credentials. Those that rotate the gossip key are secret."""
+        return [one.der for one in self.catalog.certificates() if one.retires or one.generation > 1]
 
     def _shared_sets(self, peer: PeerId) -> list[str]:
         """Return the optional catalog sets that both this node and the member support."""

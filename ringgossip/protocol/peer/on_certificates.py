@@ -72,6 +72,8 @@ def arrived(m: Machines, certificate: NodeCertificate, now: float) -> Out:
     out: Out = [PersistCertificate(certificate.der)]
     out += m.membership.certificate_arrived(certificate, now)
     out += m.admission.certificate_arrived(certificate)
+    if certificate.retires or certificate.generation > 1:
+        m.bucket.discovery.orders_changed(now)
     if catalog.retired(name) != retired:
         out.append(Tell(NodeRetired(name, certificate.generation)))
         # A token's name is not an origin, so revoking a token requires checking every record.

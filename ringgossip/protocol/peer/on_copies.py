@@ -67,6 +67,8 @@ def became_visible(m: Machines, record: Record, now: float) -> Out:
         kept_as = f"{record.name}@{before.sequence}"
         out.append(Tell(ArtifactShrank(record.key.text, record.sequence, kept_as, shrank)))
     m.offers.here(record.key)
+    m.bucket.uploads.changed(record, now)
+    m.bucket.fetches.check(record.key, now)
     out += m.requests.held(m.me, record.key.hash, record.sequence, now)
     m.expiry.check(record.key, now)
     m.relaying.held(record, now)

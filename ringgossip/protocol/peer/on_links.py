@@ -64,6 +64,7 @@ def opened(
     m.shared_storage.expedite(now)
     out += m.unsent.link_opened(peer)
     out += m.offers.link_opened(peer)
+    out += m.bucket.link_opened(peer, now)
     out += m.requests.link_opened(peer, now)
     return out
 

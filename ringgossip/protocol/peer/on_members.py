@@ -36,7 +36,9 @@ def up(m: Machines, notice: MemberUp, now: float) -> Out:
     m.transfer.member_up(notice.peer, now)
     m.remembered.members_changed(now)
     m.survivors.members_changed(now)
-    return try_again(m, notice.peer, now)
+    m.bucket.discovery.member_changed(notice.peer)
+    m.bucket.fetches.member_up(now)
+    return try_again(m, notice.peer, now) + access_changed(m, notice.peer, now)
 
 
 def down(m: Machines, notice: MemberDown, now: float) -> Out:
@@ -47,14 +49,24 @@ def down(m: Machines, notice: MemberDown, now: float) -> Out:
     m.rules.member_down(notice.peer, notice.left, now)
     m.survivors.member_down(notice.peer, now)
     m.remembered.members_changed(now)
-    return []
+    m.bucket.discovery.member_changed(notice.peer)
+    m.bucket.discovery.member_down(now)
+    return access_changed(m, notice.peer, now)
 
 
 def metadata_changed(m: Machines, notice: CardChanged, now: float) -> Out:
     """Re-evaluate what depends on a member's metadata."""
     m.rules.members_changed(now)
     m.serving.limits_changed(notice.peer, now)
-    return []
+    return access_changed(m, notice.peer, now)
+
+
+def access_changed(m: Machines, peer: PeerId, now: float) -> Out:
+    """Check whether a member has gained or lost access to the bucket, which changes what survives."""
+    out = m.bucket.member_changed(peer, now)
+    if out is not None:
+        m.survivors.members_changed(now)
+    return out or []
 
 
 def facts_changed(m: Machines, before: MemberFacts, now: float) -> Out:

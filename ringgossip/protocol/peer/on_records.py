@@ -100,6 +100,7 @@ def admitted(m: Machines, record: Record, before: Record | None, sender: PeerId 
     was_listed = before is not None and not m.catalog.unlisted(before)
     out = m.expiry.admitted(record, now)
     m.retention_rules.changed(record, now)
+    m.bucket.uploads.changed(record, now)
     if before is not None:
         m.history.replaced(before, record)
     unlisted = m.catalog.unlisted(record)

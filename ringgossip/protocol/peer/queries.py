@@ -120,6 +120,12 @@ class Queries(MemberQueries):
         self.listed_here = views.listed_here
         self.search = search.find
 
+        # The bucket.
+        self.bucket = m.bucket.view
+        self.bucket_takes = m.placement.bucket.takes
+        self.is_bucket_loading = m.bucket.is_loading
+        self.is_verified_in_bucket = m.bucket.is_verified
+
         # Policy.
         self.wanting = m.rules.wanting
         self.wanting_of = m.rules.wanting_of

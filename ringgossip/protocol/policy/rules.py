@@ -122,6 +122,7 @@ class Rules:
         # Returns whether `keep:` would evict a version as soon as it arrived (see `keep_rules`).
         self.would_evict: Callable[[Record], bool] = lambda record: False
         self._short: dict[ArtifactKey, int] = {}  # under-replicated versions wanted despite `keep:`
+        self.bucket_ability = ""  # advertises our access to the bucket; see `bucket/key_holders.py`
         self._refused: dict[tuple[PeerId, str], str] = {}  # last reported refusal code per (peer, kind)
         self._settled_at = now + timing.first_choice
         self._unsettled_since = now
@@ -174,7 +175,7 @@ class Rules:
             state=self.settings.state,
             refuses=tuple((kind, refuses[kind]) for kind in kinds if kind in refuses),
             wants=tuple(kind for kind in KINDS if kind in kinds and kind in wanted_kinds(me)),
-            abilities=with_filters(self._facts.abilities, me.filters),
+            abilities=with_filters(self._facts.abilities | ({self.bucket_ability} - {""}), me.filters),
         )
 
     def change_facts(self, facts: MemberFacts) -> None:

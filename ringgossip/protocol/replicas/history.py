@@ -17,8 +17,17 @@ from ringgossip.config.settings import PRIORITIES
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.identity import PeerId
+from ringgossip.protocol.bucket.contents import BUCKET, Contents
 from ringgossip.protocol.connections import Dialing, Unsent
-from ringgossip.protocol.core import LINK, NEVER, OlderVersionKnown, Out, Send, WantChanged
+from ringgossip.protocol.core import (
+    LINK,
+    NEVER,
+    BucketVersionsNeeded,
+    OlderVersionKnown,
+    Out,
+    Send,
+    WantChanged,
+)
 from ringgossip.protocol.download.transfer import Transfer
 from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.membership.node_metadata import LIFECYCLE
@@ -59,7 +68,9 @@ class History:
         versions: Versions,
         replica_map: ReplicaMap,
         transfer: Transfer,
+        bucket: Contents,
     ) -> None:
+        self._bucket = bucket
         self._catalog = catalog
         self._membership = membership
         self._dialing = dialing
@@ -87,6 +98,7 @@ class History:
         holders = self._holders(key)
         for entry, record in self._known(key).items():
             peers = [*holders.get(entry, ()), *([self._membership.me] if record in held else ())]
+            peers += [BUCKET] if self._bucket.serves(record) else []
             if peers:
                 found.append((record, peers))
         return sorted(found, key=lambda version: -version[0].sequence)
@@ -109,7 +121,7 @@ class History:
             return {}
         older = [
             record
-            for record in (*self._cache.get(key, ()), *self._versions.held(key))
+            for record in (*self._cache.get(key, ()), *self._versions.held(key), *self._bucket.records(key))
             # An older version's own lifetime does not count: the newest record decides on expiry.
             if not record.withdrawn and self._catalog.unlisted(record) in ("", "expired")
             if record.sequence < newest.sequence
@@ -163,10 +175,13 @@ class History:
 
     def request(self, key: ArtifactKey, now: float) -> Out:
         """Query peers for the records that `available` lacks; `OlderVersionKnown` follows for each."""
-        return [] if key in self._queries else self._query(key, _Query(), now)
+        stored: Out = [BucketVersionsNeeded(key)] if self._bucket.is_source_of(key) else []
+        return stored + ([] if key in self._queries else self._query(key, _Query(), now))
 
     def is_pending(self, key: ArtifactKey, sequence: int | None = None) -> bool:
         """Return whether a query under way may still add a version, or this one, to `available`."""
+        if key.hash in self._bucket.describing:
+            return True
         if key not in self._queries:
             return False
         return sequence is None or any(version_of(entry)[0] == sequence for entry in self._missing(key))

@@ -35,6 +35,8 @@ class Inventory:
     partial: dict[bytes, tuple[Record, BitSet]] = field(default_factory=dict)
     # For the roots in `partial`: the chunks that each other peer is known to have, as a bit set.
     elsewhere: dict[bytes, Mapping[PeerId, int]] = field(default_factory=dict)
+    # The versions that a job of the bucket is reading, by artifact. They are neither dropped nor evicted.
+    retained: dict[ArtifactKey, Record] = field(default_factory=dict)
     # Called with a version and whether it is now held, whenever that changes.
     on_change: Callable[[Record, bool], None] = lambda record, is_held: None
 
@@ -120,6 +122,7 @@ class Versions:
         self._unsettled: dict[ArtifactKey, None] = {}  # artifacts with a superseded version to check
         self._leases: dict[Record, float] = {}  # record -> expiry time, earliest first
         self._alone: dict[ArtifactKey, None] = {}  # artifacts whose visible version was lost
+        self._to_pin: dict[ArtifactKey, Record] = {}  # see `pin_when_superseded`
         self._check_at = NEVER
 
     def restore(self, holdings: tuple[Record, ...], unpinned: Container[Record] = ()) -> None:
@@ -148,6 +151,22 @@ class Versions:
     def pinned(self) -> list[Record]:
         """Return the older versions that are kept because their successor may lack some of their data."""
         return [record for records in self._pinned.values() for record in records]
+
+    def pinned_of(self, key: ArtifactKey) -> list[Record]:
+        """Like `pinned`, for one artifact."""
+        return list(self._pinned.get(key, ()))
+
+    def pin_when_superseded(self, record: Record) -> None:
+        """Pin a version whatever its successor is, because a version between the two lacked some games."""
+        self._to_pin[record.key] = record
+
+    def retain(self, record: Record) -> None:
+        """Keep a version until `release`, even if it is superseded."""
+        self._inventory.retained[record.key] = record
+
+    def release(self, record: Record) -> None:
+        """Undo `retain`."""
+        self._inventory.retained.pop(record.key, None)
 
     def kept(self) -> list[Record]:
         """Return the older versions kept as pinned or as history, except those that are leased."""
@@ -195,7 +214,11 @@ class Versions:
     def shrinks(self, record: Record) -> str | None:
         """Return why this version may lack data of the visible one, or None."""
         before = self._visible.get(record.key)
-        return None if before is None or before.sequence > record.sequence else why_shrunk(before, record)
+        if before is None or before.sequence > record.sequence:
+            return None
+        if before != record and self._to_pin.get(record.key) == before:
+            return "a version between the two had fewer games"
+        return why_shrunk(before, record)
 
     def replaced_by(self, record: Record) -> list[Record]:
         """Return the versions that take no space of their own any more once this one is complete."""
@@ -224,6 +247,8 @@ class Versions:
         if record.key in self._alone:
             del self._alone[record.key]
             self._check(record.key, now)
+        if before is not None and self._to_pin.get(record.key) == before:
+            del self._to_pin[record.key]
         if before is not None and before.sequence == record.sequence:
             self._inventory.remove(before)
             return before
@@ -273,6 +298,7 @@ class Versions:
             held = self.held(key)
             passing = [record for record in self._superseded.get(key, ()) if record not in held]
             pulled = [record for record in passing if self._is_pulled(record.root)][-MAX_SUPERSEDED:]
+            pulled += [record for record in passing if record == self._inventory.retained.get(key)]
             gone += [record for record in passing if record not in pulled]
             if pulled:
                 self._check(key, now + _RECHECK)

@@ -12,6 +12,8 @@ from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
+from ringgossip.protocol.bucket.contents import BUCKET, Contents
+from ringgossip.protocol.bucket.key_holders import KeyHolders
 from ringgossip.protocol.connections import Dialing, Unsent
 from ringgossip.protocol.core import Draw, Out
 from ringgossip.protocol.membership.membership import Membership
@@ -51,6 +53,7 @@ class Placement:
         self._versions = versions
         self._replica_map = replica_map
         self._rng = rng
+        self.bucket = Contents(catalog, KeyHolders(membership, rules))  # counts as one lasting copy
         self.leaving = False  # draining: this node accepts nothing new, and its own copies do not count
         self.spares_spots = True  # False during a drain, when an ephemeral holder is better than none
         # Artifacts whose newest version no live member holds (see `survivors`), each with its fallback
@@ -97,7 +100,7 @@ class Placement:
 
     def _places(self, record: Record) -> dict[object, None]:
         """Return the failure domains whose copies count."""
-        places: dict[object, None] = {}
+        places: dict[object, None] = {BUCKET: None} if self.bucket.has(record) else {}
         there = self._membership.alive()
         for peer in self._replica_map.confirmed(record):
             candidate = self._rules.candidate(peer)
@@ -137,10 +140,12 @@ class Placement:
             if not holder.ephemeral:
                 return True
             places[holder.place] = None
-        return len(places) >= 2
+        return len(places) >= 2 or self.bucket.has(record)
 
     def wanted(self, record: Record) -> int:
         """Return the target number of copies in other failure domains."""
+        if self.leaving and self.bucket.has(record):
+            return 0  # The last node of a cluster can leave, too.
         copies = self._rules.settings.copies_of(record.kind)
         if record.origin == self._name:
             copies = max(copies, self._rules.plan(record.kind).copies)
@@ -169,6 +174,8 @@ class Placement:
         places = self._places(record)
         for candidate in self._receivers(record):
             places[candidate.place] = None
+        if self.bucket.takes(record.kind):
+            places[BUCKET] = None
         return min(self.wanted(record), len(places))
 
     def max_copies(self, kind: str) -> int:
@@ -185,7 +192,7 @@ class Placement:
             # A peer with a full disk counts, so that it raises the alarm; one excluded by a rule does not.
             if verdict or (isinstance(verdict, No) and verdict.code == "disk"):
                 places[candidate.place] = None
-        return len(places)
+        return len(places) + self.bucket.takes(kind)
 
     def enough(self, record: Record, holders: Iterable[PeerId]) -> bool:
         """Return whether these holders cover enough failure domains for our copy to be evicted."""

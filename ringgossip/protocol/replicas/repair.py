@@ -1,6 +1,6 @@
 """Make more copies of what this peer holds: repair, drain, and tracking of a strategy's initial pushes."""
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 
 from ringgossip.content.record import ArtifactKey, Record
@@ -101,6 +101,7 @@ class Repair:
         self._items: dict[ArtifactKey, _Item] = {}
         self._alarmed: dict[str, int] = {}  # kind -> the number of copies that clears the alarm
         self._drain: _Drain | None = None
+        self.is_uploading: Callable[[], bool] = lambda: False  # to the bucket; a drain waits for that too
         self._scan: Iterator[Record] | None = None
         self._scan_at = now + settings.first_offers
 
@@ -113,7 +114,7 @@ class Repair:
             return []
         missing = self._rules.plan(record.kind).copies - item.copies
         out = self._placement.offer(record, missing, item.tried, insist=True) if missing > 0 else []
-        return out + self._continue_drain(now)
+        return out + self.continue_drain(now)
 
     def copied(self, key: ArtifactKey, now: float) -> Out:
         """Handle a peer's confirmation of a copy."""
@@ -122,7 +123,7 @@ class Repair:
             return []
         item.copied_at = now
         self._recount(item.record, now)
-        return self._clear_alarm(item.record.kind) + self._continue_drain(now)
+        return self._clear_alarm(item.record.kind) + self.continue_drain(now)
 
     def refused(self, key: ArtifactKey, peer: PeerId, now: float) -> Out:
         """Handle a declined offer: offer to the next peer now if draining, else in the next cycle.
@@ -174,7 +175,7 @@ class Repair:
         out: Out = []
         if now >= self._scan_at:
             out += self._cycle(now)
-        return out + self._continue_drain(now)
+        return out + self.continue_drain(now)
 
     def _cycle(self, now: float) -> Out:
         if self._scan is None:
@@ -311,14 +312,15 @@ class Repair:
         self._drain = self._drain or _Drain(now)
         self._drain.deadlines[ticket] = now + seconds
         self._placement.leaving = True
-        return self._continue_drain(now)
+        return self.continue_drain(now)
 
     @property
     def draining(self) -> bool:
         """Whether a drain is under way."""
         return self._drain is not None
 
-    def _continue_drain(self, now: float) -> Out:
+    def continue_drain(self, now: float) -> Out:
+        """Make the next offers of a drain, or end it; does nothing if there is none."""
         drain = self._drain
         if drain is None:
             return []
@@ -333,7 +335,7 @@ class Repair:
         bare = sum(not item.copies for item in drain.window.values()) if drain.bare_left else _DRAIN_ITEMS
         if min(len(drain.window), bare) < _DRAIN_ITEMS // 2:
             self._refill(drain)
-            if not drain.window:
+            if not drain.window and not self.is_uploading():
                 return self._end_drain(now)
         drain.look_at = NEVER
         window = self._in_order(drain.began, drain.window.values())

@@ -148,7 +148,16 @@ class Survivors:
 
     # --- deciding ---------------------------------------------------------------------------------
 
+    def is_held_by_member(self, record: Record) -> bool:
+        """Return whether a living member holds, or may hold, this very version."""
+        if self._catalog.get(record.key) == record:
+            return self._member_has(record)
+        return bool(self._placement.living(self._replica_map.holders(record)))
+
     def _is_held(self, record: Record) -> bool:
+        return self._placement.bucket.serves(record) or self._member_has(record)
+
+    def _member_has(self, record: Record) -> bool:
         """Return whether a living member holds, or may hold, this or a later version."""
         if not record.size or self._inventory.complete(record.root) is not None:
             return True
@@ -179,17 +188,21 @@ class Survivors:
             self._seen.add(key.hash)
             self._reset(key)
             return [] if before == newest else self._want(newest, now)
-        if self._membership.seeds() and len(self._membership.members()) == 1:
+        in_bucket = self._placement.bucket.is_source_of(key)
+        if self._membership.seeds() and len(self._membership.members()) == 1 and not in_bucket:
             return []  # We have not joined yet, so we know nothing about holders.
         out: Out = []
         fallback = None
-        if self._has_any_holder(key):
+        if in_bucket or self._has_any_holder(key):
             if key not in self._queried:
                 out += self._history.request(key, now)
             fallback = next((record for record, _ in self._history.available(key)), None)
         # A record that is still being requested may be a better choice, and partial copies of the newest
         # version may add up to a whole one.
-        if self._history.is_pending(key) or self._transfer.is_progressing(newest, now):
+        is_unread = (
+            in_bucket and key not in self._queried and self._placement.bucket.described(key.hash) is None
+        )
+        if is_unread or self._history.is_pending(key) or self._transfer.is_progressing(newest, now):
             self._queried.add(key)
             self._suspects.setdefault(key, now + GRACE)
             return out
@@ -198,7 +211,8 @@ class Survivors:
             return out
         self._fallbacks[key] = fallback
         if fallback is None:
-            if key.hash in self._seen:
+            # What the bucket has is out of reach for now, but not lost.
+            if key.hash in self._seen and not self._placement.bucket.sequence(key):
                 self._seen.remove(key.hash)
                 out.append(Tell(ArtifactLost(key.text, newest.sequence)))
             return out + self._transfer.unwant(key, now)

@@ -556,7 +556,9 @@ class Serving:
         return 0 if requester is None else requester.sent.get(root, 0)
 
     def is_pulled(self, root: bytes) -> bool:
-        """Return whether a linked peer is downloading this root."""
+        """Return whether a linked peer is downloading this root, or it is being uploaded to the bucket."""
+        if any(record.root == root for record in self._inventory.retained.values()):
+            return True
         return root in self._progress or any(
             wanted.root == root for requester in self._waiting.values() for wanted in requester.queue
         )

@@ -23,6 +23,7 @@ from ringgossip.events import (
 )
 from ringgossip.identity import Address, PeerId
 from ringgossip.kinds import FIRST_KINDS
+from ringgossip.protocol.bucket.contents import BUCKET_NAME
 from ringgossip.protocol.core import (
     Drop,
     Effect,
@@ -189,6 +190,11 @@ class Checks:
 
     def _copy_confirmed(self, node: Node, event: CopyConfirmed) -> None:
         """Check S6: a confirmed copy is verified, synced and visible at its holder."""
+        if event.holder == BUCKET_NAME:
+            stored = [(record.key.text, record.sequence) for _, record in node.shared.bucket.uploads]
+            if (event.artifact, event.sequence) not in stored:
+                self.fail("S6", node, f"counts a copy of {event.artifact} that the bucket never had")
+            return
         holder = self.node_named(event.holder)
         key, disk = ArtifactKey.parse(event.artifact), holder.disk
         # Skip Byzantine holders, and copies that a fault has destroyed since they were confirmed.

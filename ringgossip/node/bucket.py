@@ -1,0 +1,146 @@
+"""The driver of the bucket: runs the core's jobs in threads of their own, and reports to `status`.
+
+Nothing here shares a thread pool with replication, so a bucket that hangs delays nothing else.
+"""
+
+import queue
+import threading
+from functools import cached_property, partial
+from typing import Any, Final
+
+import trio
+
+from ringgossip._base.text import printable
+from ringgossip.bucket.backend import BucketError, Counted
+from ringgossip.bucket.s3 import NO_KEYS
+from ringgossip.bucket.worker import Worker, open_bucket
+from ringgossip.collecting.containment import contains_all_games
+from ringgossip.config import PeerConfig
+from ringgossip.content.record import Record, verify_record
+from ringgossip.errors import PeerGone, PeerMisbehaved
+from ringgossip.net.thread_pools import Mailbox, Workers
+from ringgossip.node.disk_effects import DiskHost
+from ringgossip.node.faults import Faults
+from ringgossip.protocol.bucket.jobs import Cause, Failed, FetchChunks, Result
+from ringgossip.protocol.core import NEVER, Signer, UseBucket
+from ringgossip.storage.store import Store
+
+_THREADS: Final = 20  # more than the core ever runs jobs; they start on demand
+_STOP_POLL: Final = 0.5
+_BUDGET_SPENT: Final = "this node's send budget is used up: raise `budget:`, or wait for the next day"
+
+
+class BucketDriver:
+    """Performs `UseBucket`. On a node without `bucket:` it is only asked for the status."""
+
+    def __init__(
+        self,
+        config: PeerConfig,
+        host: DiskHost,
+        store: Store,
+        signer: Signer,
+        mailbox: Mailbox,
+        faults: Faults,
+    ) -> None:
+        self._config = config
+        self._settings = host.core.query.settings.rules.bucket
+        self._host = host
+        self._store = store
+        self._signer = signer
+        self._mailbox = mailbox
+        self._faults = faults
+        self._threads = Workers("bucket", _THREADS, mailbox)
+        self._stopped = threading.Event()
+        self._backend = Counted(partial(open_bucket, self._settings), self._pace)
+
+    @cached_property
+    def _worker(self) -> Worker:
+        folder = self._store.data / "bucket"
+        return Worker(self._backend, self._config.node, self._store, folder, self._verify, contains_all_games)
+
+    def perform(self, effect: UseBucket) -> None:
+        """Start a job; its result becomes an input of the core."""
+        core, job = self._host.core, effect.job
+
+        def done(result: Result) -> None:
+            self._host.perform(core.bucket_done(effect.ticket, result, trio.current_time()))
+
+        def failed(error: Exception) -> None:
+            self._faults.note(f"the bucket's job {type(job).__name__}", error)
+            done(Failed(Cause.LOCAL, f"{type(error).__name__} in ringgossip; its log has the traceback"))
+
+        def copied(chunks: int) -> None:
+            assert isinstance(job, FetchChunks)
+            if self._stopped.is_set():
+                raise PeerGone("this peer was closed")
+            root = job.record.root
+            self._mailbox.post(
+                lambda: self._host.perform(core.chunks_copied(root, chunks, 0, trio.current_time()))
+            )
+
+        self._threads.submit(partial(self._worker.run, job, copied), done, failed)
+
+    def close(self) -> None:
+        """End the running transfers. A request that hangs is not waited for."""
+        self._stopped.set()
+        self._threads.close()
+
+    def _verify(self, record: Record, der: bytes) -> str | None:
+        try:
+            return verify_record(record, self._config.cluster, self._signer.read_certificate(der))
+        except PeerMisbehaved as error:
+            return str(error)
+
+    def _pace(self, length: int) -> None:
+        """Block an uploading thread until `bandwidth:` allows more, and charge the bytes to the budgets."""
+        answers: queue.SimpleQueue[float] = queue.SimpleQueue()
+
+        def charge() -> None:
+            core, now = self._host.core, trio.current_time()
+            wait = core.query.may_send(now)
+            answers.put(wait)
+            if wait != NEVER:
+                self._host.perform(core.sent(length, now))
+
+        self._mailbox.post(charge)
+        while not self._stopped.is_set():
+            try:
+                wait = answers.get(timeout=_STOP_POLL)
+            except queue.Empty:
+                continue
+            if wait == NEVER:
+                raise BucketError(_BUDGET_SPENT)
+            if not self._stopped.wait(wait):
+                return
+        raise PeerGone("this peer was closed")
+
+    # --- status -----------------------------------------------------------------------------------
+
+    def problem(self) -> str:
+        """Return the one line about the bucket that degrades this peer's health; empty if there is none."""
+        settings, view = self._settings, self._host.core.query.bucket(trio.current_time())
+        if settings is None:
+            return ""
+        # One node.yaml may serve all nodes, so lacking keys is fine while another member has them.
+        problem = "" if view.problem == NO_KEYS and view.readers else view.problem
+        problem = problem or next(iter(view.faults), "")
+        return printable(f"the bucket {settings.url}: {problem}") if problem else ""
+
+    def to_json(self) -> dict[str, Any] | None:
+        """Return the `bucket` section of `status`; None if no member has a bucket."""
+        settings, view = self._settings, self._host.core.query.bucket(trio.current_time())
+        if settings is None and not view.readers and not view.artifacts:
+            return None
+        return {
+            "url": None if settings is None else settings.url,
+            "access": view.access,
+            "problem": self.problem() or None,
+            "faults": [printable(line) for line in view.faults],
+            "readers": list(view.readers),
+            "writers": list(view.writers),
+            "artifacts": view.artifacts,
+            "waiting": view.waiting,
+            "requests": dict(self._backend.requests),
+            "bytes_uploaded": self._backend.bytes_uploaded,
+            "bytes_downloaded": self._backend.bytes_downloaded,
+        }

@@ -1,0 +1,110 @@
+"""This node's own use of the bucket: its running jobs, and backoff while reading or writing fails.
+
+Reading and writing fail separately, because keys may be read-only. While one of them fails, only its probe
+runs: a scan, or the announcement of our address. Other members are told after a few failures, so that they
+take
+over.
+"""
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Final
+
+from ringgossip._base.backoff import Backoff
+from ringgossip.events import BucketRecovered, BucketTrouble
+from ringgossip.protocol.bucket.jobs import Announce, Cause, Failed, Job, Prune, Result, Scan, Upload
+from ringgossip.protocol.bucket.key_holders import FAILS, READS, WRITES
+from ringgossip.protocol.core import NEVER, Draw, Out, Tell, UseBucket
+
+_FIRST_RETRY: Final = 2.0
+_LONGEST_RETRY: Final = 300.0
+_TOLERATED: Final = 3  # consecutive failures before other members take over
+_MAX_FAULTS: Final = 20
+_FAULT_SHOWN: Final = 86400.0
+
+
+@dataclass(slots=True)
+class Health:
+    """Whether reading, or writing, works."""
+
+    works: bool = False
+    has_worked: bool = False
+    problem: str = ""
+    retry_at: float = NEVER  # when the probe is due
+    failed_job: type | None = None
+    backoff: Backoff = field(default_factory=lambda: Backoff(_FIRST_RETRY, _LONGEST_RETRY))
+
+    @property
+    def is_advertised(self) -> bool:
+        """Whether other members should rely on us."""
+        return self.works or (self.has_worked and self.backoff.failures <= _TOLERATED)
+
+
+class Access:
+    """Issues jobs to the driver, and keeps track of their results."""
+
+    def __init__(self, rng: Draw) -> None:
+        self._rng = rng
+        self.reading = Health()
+        self.writing = Health()
+        self.running: dict[int, tuple[Job, float]] = {}  # ticket -> (job, start time)
+        self._ticket = 0
+        self._faults: dict[bytes, tuple[str, float]] = {}  # key hash -> (what is wrong with it, since when)
+
+    @property
+    def mode(self) -> str:
+        """The mode to advertise; empty until the bucket has answered once."""
+        if not self.reading.is_advertised:
+            return FAILS if self.reading.has_worked else ""
+        return WRITES if self.writing.is_advertised else READS
+
+    def run(self, job: Job, now: float) -> Out:
+        """Start a job."""
+        self._ticket += 1
+        self.running[self._ticket] = job, now
+        return [UseBucket(self._ticket, job)]
+
+    def count(self, matches: Callable[[Job], bool]) -> int:
+        """Return the number of running jobs that match."""
+        return sum(matches(job) for job, _ in self.running.values())
+
+    def done(self, job: Job, result: Result, now: float) -> Out:
+        """Update the health of reading or writing with the result of a job."""
+        health = self.writing if isinstance(job, Announce | Upload | Prune) else self.reading
+        is_probe, before = isinstance(job, Scan | Announce), health.problem
+        if isinstance(result, Failed) and (result.cause is Cause.BUCKET or is_probe):
+            if health.works or is_probe:  # Jobs that ran at the same time count as one failure.
+                health.retry_at = now + health.backoff.failed(self._rng)
+                health.failed_job = health.failed_job or type(job)
+            health.works, health.problem = False, result.reason
+            return [] if result.reason == before else [Tell(BucketTrouble(result.reason))]
+        if isinstance(result, Failed) or not (health.works or is_probe):
+            return []
+        # If the probe works but large uploads time out, the pauses keep growing.
+        if health.failed_job in (type(job), Scan, Announce):
+            health.backoff.reset()
+            health.failed_job = None
+        health.works = health.has_worked = True
+        health.problem, health.retry_at = "", NEVER
+        return [Tell(BucketRecovered())] if before and not self.problem else []
+
+    @property
+    def problem(self) -> str:
+        """Why the bucket cannot be used; empty if it can."""
+        return self.reading.problem or self.writing.problem
+
+    def fault(self, key_hash: bytes, line: str, now: float) -> Out:
+        """Report a problem with one artifact. `status` shows it for a day, or until `fixed`."""
+        before = self._faults.pop(key_hash, ("", 0.0))[0]
+        self._faults[key_hash] = line, now
+        if len(self._faults) > _MAX_FAULTS:
+            del self._faults[next(iter(self._faults))]
+        return [] if line == before else [Tell(BucketTrouble(line))]
+
+    def fixed(self, key_hash: bytes) -> None:
+        """Forget an artifact's problem, because its newest version has been stored."""
+        self._faults.pop(key_hash, None)
+
+    def faults(self, now: float) -> list[str]:
+        """Return the current problems with single artifacts, the latest first."""
+        return [line for line, at in reversed(self._faults.values()) if now < at + _FAULT_SHOWN]

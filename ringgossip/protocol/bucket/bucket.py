@@ -1,0 +1,282 @@
+"""`BucketMachine`: connects the state machines of this package, and routes their jobs and messages.
+
+Without a bucket in the cluster it has no deadline, sends nothing, and draws no random number.
+"""
+
+from collections.abc import Callable, Iterable
+from typing import Any, Final, NamedTuple
+
+from ringgossip.config.bucket import Bucket
+from ringgossip.content.catalog import Catalog
+from ringgossip.content.record import Record
+from ringgossip.identity import PeerId
+from ringgossip.kinds import KINDS
+from ringgossip.protocol.bucket import jobs
+from ringgossip.protocol.bucket.access import Access
+from ringgossip.protocol.bucket.claims import Claims
+from ringgossip.protocol.bucket.contents import Contents
+from ringgossip.protocol.bucket.discovery import SCAN_INTERVAL, Discovery
+from ringgossip.protocol.bucket.fetches import Fetches
+from ringgossip.protocol.bucket.key_holders import READS, WRITES, ability, bucket_id
+from ringgossip.protocol.bucket.uploads import Uploads
+from ringgossip.protocol.connections import Dialing, Unsent
+from ringgossip.protocol.core import LINK, NEVER, Draw, Out, Send, Signer
+from ringgossip.protocol.download.transfer import Transfer
+from ringgossip.protocol.membership.membership import Membership
+from ringgossip.protocol.policy.persisted_flags import PersistedFlags
+from ringgossip.protocol.policy.rules import Rules
+from ringgossip.protocol.replicas.history import History
+from ringgossip.protocol.replicas.inventory import Versions
+from ringgossip.protocol.replicas.placement import Placement
+from ringgossip.protocol.replicas.replica_map import entry_of
+from ringgossip.wire import messages as wire
+
+_ASK_AGAIN: Final = 5.0  # seconds between the requests of a caller that waits for a verification
+
+
+class BucketView(NamedTuple):
+    """The bucket as one node sees it."""
+
+    access: str  # this node's: write, read or none
+    problem: str  # why this node cannot use it
+    faults: tuple[str, ...]  # problems with single artifacts
+    readers: tuple[str, ...]
+    writers: tuple[str, ...]
+    artifacts: int
+    waiting: int  # artifacts whose upload this node performs or waits for
+
+
+class BucketMachine:
+    """The bucket, as the rest of the core sees it."""
+
+    def __init__(
+        self,
+        settings: Bucket | None,
+        signer: Signer,
+        catalog: Catalog,
+        membership: Membership,
+        dialing: Dialing,
+        unsent: Unsent,
+        rules: Rules,
+        flags: PersistedFlags,
+        versions: Versions,
+        placement: Placement,
+        transfer: Transfer,
+        history: History,
+        rng: Draw,
+        *,
+        orders: Callable[[], Iterable[bytes]],
+        is_held: Callable[[Record], bool],
+        is_caught_up: Callable[[], bool],
+    ) -> None:
+        """`settings` is None on a node that has no bucket configured. The parts describe the callbacks."""
+        self._settings = settings
+        self._name = signer.certificate.name
+        self._catalog = catalog
+        self._membership = membership
+        self._unsent = unsent
+        self._rules = rules
+        self.contents: Contents = placement.bucket
+        contents = self.contents
+        self._holders = contents.key_holders
+        self.access = access = Access(rng)
+        self._claims = claims = Claims(rules.me, self._holders, access, unsent)
+        writes = settings is not None and settings.write
+        self.discovery = discovery = Discovery(
+            writes, signer, catalog, membership, dialing, unsent, contents, access, orders, rng
+        )
+        self.uploads = Uploads(
+            settings, self._name, catalog, unsent, rules, flags, versions, placement, transfer, contents,
+            access, discovery, claims, is_caught_up,
+        )  # fmt: skip
+        self.fetches = Fetches(
+            catalog, dialing, unsent, rules, versions, placement, transfer, history, contents, access,
+            discovery, claims, is_held,
+        )  # fmt: skip
+        transfer.from_bucket, transfer.on_unserved = self.fetches.is_fetching, self.fetches.check
+        transfer.in_bucket = contents.serves
+        self._is_used = False  # whether we have a bucket, or have seen a member that has one
+        self._due = NEVER
+        self._verified: dict[bytes, float] = {}  # entry -> when it was read back and found intact
+        self._verifying: dict[bytes, dict[PeerId, None]] = {}  # entry -> the members that wait for that
+        self._asked_at: dict[bytes, float] = {}
+
+    def start(self, now: float) -> None:
+        """Begin to use the configured bucket, if there is one."""
+        if self._settings is not None:
+            self._is_used = True
+            self.discovery.start(now)
+
+    def ability(self) -> str:
+        """Return the word that advertises our access; empty until the bucket has answered."""
+        settings, mode = self._settings, self.access.mode
+        if settings is None or not mode or not self.discovery.is_loaded:
+            return ""
+        kinds = tuple(KINDS) if settings.kinds is None else settings.kinds
+        return ability(bucket_id(settings.url, self._name), mode, kinds, self._rules.facts().abilities)
+
+    def is_loading(self) -> bool:
+        """Return whether the bucket may be about to add records to our catalog."""
+        return self._settings is not None and not self.discovery.is_loaded and not self.access.problem
+
+    def drain(self, now: float) -> Out:
+        """Hurry the uploads of everything that we hold."""
+        self._due = now
+        return self.uploads.drain(now)
+
+    def view(self, now: float) -> BucketView:
+        """Return the state of the bucket, for `status`."""
+        name_of, access = self._membership.name_of, self.access
+        stuck = [
+            f"{record.key.text} cannot be uploaded, because no node that writes to it may receive "
+            f"{record.kind}: see `receive:`, `disk:` and the read rights of this node"
+            for record in self.uploads.stuck(now)[:1]
+        ]
+        return BucketView(
+            {WRITES: "write", READS: "read"}.get(access.mode if access.reading.works else "", "none"),
+            access.problem,
+            (*stuck, *access.faults(now)),
+            tuple(sorted(map(name_of, self._holders.readers()))),
+            tuple(sorted(map(name_of, self._holders.writers()))),
+            len(self.contents.newest),
+            self.uploads.waiting(),
+        )
+
+    # --- members ----------------------------------------------------------------------------------
+
+    def member_changed(self, peer: PeerId, now: float) -> Out | None:
+        """Handle new metadata or a new state of a member; return None unless its access has changed."""
+        if not self._holders.update(peer):
+            return None
+        self._is_used, self._due = True, now
+        self._claims.holders_changed(peer, now)
+        self.uploads.rescan()
+        self.fetches.readers_changed(now)
+        return self.discovery.holders_changed(peer, now)
+
+    def link_opened(self, peer: PeerId, now: float) -> Out:
+        """Repeat to a member with keys what it may have missed."""
+        return self.discovery.holders_changed(peer, now) if peer in self._holders.ours else []
+
+    def receive(self, message: wire.Message, sender: PeerId, now: float) -> Out:
+        """Handle a message about the bucket."""
+        discovery, self._due = self.discovery, now
+        match message:
+            case wire.BucketNews():
+                if self._holders.is_believed(sender) and message.verified in self._asked_at:
+                    self._verified[message.verified] = now
+                return discovery.news_received(message, sender, now)
+            case wire.BucketList():
+                return discovery.list_received(message, sender, now)
+            case wire.BucketVersions():
+                return discovery.versions_received(message, sender)
+            case wire.BucketBusy():
+                self._claims.received(message, sender, now)
+            case wire.BucketListWanted() if discovery.has_keys:
+                return discovery.list_wanted(message, sender, now)
+            case wire.BucketVersionsWanted() if discovery.has_keys:
+                return discovery.versions_wanted(message, sender, now)
+            case wire.BucketWanted() if discovery.has_keys:
+                discovery.watch(sender)
+                return self._wanted(message, sender, now)
+        return []
+
+    def _wanted(self, message: wire.BucketWanted, sender: PeerId, now: float) -> Out:
+        entry, newest = message.entry, self._catalog.with_key_hash(message.entry[:32])
+        if newest is None:
+            return []
+        stored, out = self.contents.newest.get(entry[:32], b""), Out()
+        if message.action == wire.FETCH:
+            out += self.fetches.requested(entry, sender, now)
+        elif message.action == wire.VERIFY and self._membership.name_of(sender) == newest.origin:
+            out += self._read_back(newest, sender, now) if stored == entry == entry_of(newest) else []
+        elif message.action == wire.HURRY:
+            self.uploads.changed(newest, now, urgent=True)
+        # The sender's belief about the bucket may be out of date.
+        believes_stored = message.action in (wire.FETCH, wire.VERIFY)
+        if believes_stored and stored < entry:
+            out.append(Send(sender, wire.BucketNews(stored, entry), LINK))
+        elif not believes_stored and stored >= entry:
+            out.append(Send(sender, wire.BucketNews(stored, b""), LINK))
+        return out
+
+    # --- verification, for `offload` --------------------------------------------------------------
+
+    def verify(self, record: Record, now: float) -> Out:
+        """Have our newest version uploaded and read back. The caller repeats this until `is_verified`."""
+        entry = entry_of(record)
+        self._asked_at = {one: at for one, at in self._asked_at.items() if now < at + SCAN_INTERVAL}
+        if self.is_verified(record, now) or now < self._asked_at.get(entry, -NEVER) + _ASK_AGAIN:
+            return []
+        if not self.contents.has_exactly(record):
+            self.uploads.changed(record, now, urgent=True)
+            self._asked_at[entry] = now - 0.8 * _ASK_AGAIN
+            return []
+        self._asked_at[entry] = now
+        readers = self._holders.ranked(record, writes=False)
+        if self._rules.me in readers:
+            return self._read_back(record, self._rules.me, now)
+        return self._unsent.say(readers[0], wire.BucketWanted(wire.VERIFY, entry)) if readers else []
+
+    def is_verified(self, record: Record, now: float) -> bool:
+        """Return whether every byte of a version was recently read back from the bucket."""
+        at = self._verified.get(entry_of(record), -NEVER)
+        return now < at + SCAN_INTERVAL and self.contents.has_exactly(record)
+
+    def _read_back(self, record: Record, requester: PeerId, now: float) -> Out:
+        entry = entry_of(record)
+        if self.is_verified(record, now):
+            return self._confirm(entry, [requester])
+        is_new = entry not in self._verifying
+        if is_new and (not self.access.reading.works or len(self._verifying) >= 2):
+            return []
+        self._verifying.setdefault(entry, {})[requester] = None
+        return self.access.run(jobs.Verify(record), now) if is_new else []
+
+    def _confirm(self, entry: bytes, peers: Iterable[PeerId]) -> Out:
+        news = wire.BucketNews(entry, b"", verified=entry)
+        return [each for peer in peers if peer != self._rules.me for each in self._unsent.say(peer, news)]
+
+    def _read(self, record: Record, failed: jobs.Failed | None, now: float) -> Out:
+        entry = entry_of(record)
+        waiting = self._verifying.pop(entry)
+        if failed is not None:
+            is_damaged = failed.cause is jobs.Cause.OBJECT
+            return self.discovery.found_damaged(record, failed.reason, now) if is_damaged else []
+        self._verified = {one: at for one, at in self._verified.items() if now < at + SCAN_INTERVAL}
+        self._verified[entry] = now
+        return self._confirm(entry, waiting)
+
+    # --- jobs and time ----------------------------------------------------------------------------
+
+    def done(self, ticket: int, result: Any, now: float) -> Out:
+        """Handle the result of a job, whose type `jobs.py` names."""
+        job, _ = self.access.running.pop(ticket)
+        out = self.access.done(job, result, now)
+        match job:
+            case jobs.Scan():
+                out += self.discovery.scanned(result, now)
+                self.uploads.listed(result.heads if isinstance(result, jobs.Scanned) else ())
+            case jobs.Describe():
+                out += self.discovery.described(job, result, now)
+            case jobs.Upload() | jobs.Prune():
+                out += self.uploads.done(job, result, now)
+            case jobs.FetchManifest() | jobs.FetchChunks():
+                out += self.fetches.done(job, result, now)
+            case jobs.Verify():
+                out += self._read(job.record, result, now)
+        self._due = now  # Start more only after the notices in `out` have been handled.
+        return out
+
+    def wake(self, now: float) -> Out:
+        """Start whatever is due, or has become possible."""
+        self._due = NEVER
+        out = self.discovery.advance(now) + self.uploads.advance(now) + self.fetches.advance(now)
+        return out + self._claims.advance(now)
+
+    def next_wakeup(self) -> float:
+        """Return the nearest deadline."""
+        if not self._is_used:
+            return NEVER
+        parts = self.discovery, self.uploads, self.fetches, self._claims
+        return min(self._due, *(part.next_wakeup() for part in parts))

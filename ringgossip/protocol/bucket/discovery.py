@@ -1,0 +1,418 @@
+"""Keep `Contents` current, and use the bucket as a meeting point.
+
+A node with keys scans the bucket at startup, often while it is alone, and otherwise every ten minutes; a scan
+that costs more requests is repeated less often. It reports what it learns first-hand to the linked members
+that have keys or have asked. Reports are never forwarded, so none can circulate; a missed one costs at most a
+listing. A node without keys copies the table of one member that has them.
+"""
+
+from collections.abc import Callable, Iterable
+from itertools import islice
+from typing import Final
+
+from ringgossip._base.backoff import Backoff
+from ringgossip.content.catalog import Catalog
+from ringgossip.content.record import Record, record_signed_bytes, signer_problem, unpack_record
+from ringgossip.identity import Address, PeerId
+from ringgossip.protocol.bucket.access import Access
+from ringgossip.protocol.bucket.contents import Contents
+from ringgossip.protocol.bucket.jobs import (
+    Announce,
+    Describe,
+    Described,
+    Failed,
+    Scan,
+    Scanned,
+    StoredVersions,
+)
+from ringgossip.protocol.connections import Dialing, Unsent
+from ringgossip.protocol.core import LINK, NEVER, BucketChanged, BucketRead, Draw, Out, Send, Signer
+from ringgossip.protocol.membership.membership import Membership
+from ringgossip.protocol.replicas.replica_map import LIST_PAUSE, PART, entries_of, entry_of, version_of
+from ringgossip.wire.messages import (
+    MAX_BUCKET_VERSIONS,
+    BucketList,
+    BucketListWanted,
+    BucketNews,
+    BucketVersions,
+    BucketVersionsWanted,
+)
+
+SCAN_INTERVAL: Final = 600.0
+_SCAN_REQUESTS: Final = 5  # A scan of up to this many requests keeps that interval: 30 requests an hour.
+_FIRST_RESCAN: Final = 3.0  # for a node that is alone; doubles up to `SCAN_INTERVAL`
+_ANNOUNCE_INTERVAL: Final = 86400.0  # keeps our member object among the most recently written
+_LIST_RETRY: Final = 20.0
+_DESCRIBE_TIMEOUT: Final = 30.0
+_BATCH: Final = 64  # records per job
+_MAX_DESCRIBING: Final = 256
+_MAX_DAMAGED: Final = 1000
+_MAX_ENTRIES: Final = 2_000_000
+
+
+class Discovery:
+    """The state machine for scans, announcements, and the exchange of what the bucket has."""
+
+    def __init__(
+        self,
+        writes: bool,
+        signer: Signer,
+        catalog: Catalog,
+        membership: Membership,
+        dialing: Dialing,
+        unsent: Unsent,
+        contents: Contents,
+        access: Access,
+        orders: Callable[[], Iterable[bytes]],
+        rng: Draw,
+    ) -> None:
+        """`orders` returns the authority's orders that a writer stores."""
+        self._writes = writes
+        self._signer = signer
+        self._catalog = catalog
+        self._membership = membership
+        self._dialing = dialing
+        self._unsent = unsent
+        self._contents = contents
+        self._holders = contents.key_holders
+        self._access = access
+        self._orders = orders
+        self._rng = rng
+        self.is_loaded = False  # whether the records of the first scan have been read
+        self._scan_at = self._announce_at = self._list_at = NEVER
+        self._scan_began = self._scanned_at = -NEVER
+        self._alone = Backoff(_FIRST_RESCAN, SCAN_INTERVAL)
+        self._announced: tuple[tuple[Address, ...], float] = (), -NEVER
+        self._unread: dict[bytes, None] = {}  # key hashes whose newest record we must read
+        self._histories: dict[bytes, None] = {}  # the same, with older versions
+        self._foreign: set[bytes] = set()  # entries of kinds that we do not know
+        self._reported_at: dict[bytes, float] = {}  # key hash -> time of the last first-hand news
+        self.damaged: dict[bytes, bytes] = {}  # key hash -> a stored entry that cannot be fetched
+        self._watchers: dict[PeerId, float] = {}  # members that asked us -> when we last sent them our table
+        self._askers: dict[bytes, dict[PeerId, None]] = {}  # key hash -> members that await its versions
+        self._gateway: PeerId | None = None  # the member whose table we copy
+        self._arriving: list[bytes] = []
+
+    @property
+    def has_keys(self) -> bool:
+        """Whether the bucket has ever answered this node."""
+        return self._access.reading.has_worked
+
+    def start(self, now: float) -> None:
+        """Schedule the first scan; only for a node that has a bucket configured."""
+        self._scan_at = now
+
+    # --- scanning ---------------------------------------------------------------------------------
+
+    def scanned(self, result: Scanned | Failed, now: float) -> Out:
+        """Handle a scan: take the entries that the catalog vouches for, and read the other records."""
+        if isinstance(result, Failed):
+            return []
+        self._scanned_at = now
+        delay = self._alone.failed() if len(self._membership.alive()) <= 1 else SCAN_INTERVAL
+        self._scan_at = now + delay * max(1.0, result.requests / _SCAN_REQUESTS) * (
+            1 + self._rng.random() / 10
+        )
+        entries = []
+        for head in result.heads:
+            key_hash, known = head.entry[:32], self._catalog.with_key_hash(head.entry[:32])
+            is_new = known is None or (
+                known.sequence <= version_of(head.entry)[0] and entry_of(known) != head.entry
+            )
+            if is_new and head.entry not in self._foreign:
+                self._unread[key_hash] = None
+            unusable = is_new or self.damaged.get(key_hash) == head.entry
+            entries.append(self._contents.newest.get(key_hash, b"") if unusable else head.entry)
+        self.orders_changed(now)
+        self.is_loaded |= not self._unread
+        return [
+            BucketRead(result.orders, (), result.members),
+            *self._replace(entries, self._scan_began, True),
+        ]
+
+    def _replace(self, entries: Iterable[bytes], since: float, report: bool) -> Out:
+        """Replace the table, except for artifacts with news after `since`."""
+        self._reported_at = {key: at for key, at in self._reported_at.items() if at >= since}
+        table = dict.fromkeys(self._contents.newest, b"") | {entry[:32]: entry for entry in entries if entry}
+        return self._change({key: one for key, one in table.items() if key not in self._reported_at}, report)
+
+    def _change(self, table: dict[bytes, bytes], report: bool) -> Out:
+        """Set the newest entries of some artifacts; with `report`, tell the members that watch us."""
+        out: Out = []
+        stored, removed = [], []
+        for key_hash, entry in table.items():
+            if (before := self._contents.put(key_hash, entry)) != entry:
+                out.append(BucketChanged(key_hash, before, is_new=True))
+                stored += [entry] if entry else []
+                removed += [before] if version_of(before)[0] > version_of(entry)[0] else []
+        for at in range(0, max(len(stored), len(removed)) if report else 0, PART):
+            out += self._report(
+                BucketNews(b"".join(stored[at : at + PART]), b"".join(removed[at : at + PART]))
+            )
+        return out
+
+    def _report(self, news: BucketNews) -> Out:
+        peers = [
+            peer for peer in self._dialing.peers() if peer in self._watchers or peer in self._holders.ours
+        ]
+        return [Send(peer, news, LINK) for peer in peers]
+
+    def member_down(self, now: float) -> None:
+        """Scan soon if the last other member has gone."""
+        if self.has_keys and len(self._membership.alive()) <= 1:
+            self._alone.reset()
+            self._scan_at = min(self._scan_at, max(now, self._scanned_at + SCAN_INTERVAL / 10))
+
+    def orders_changed(self, now: float) -> None:
+        """Schedule the upload of any order that the bucket lacks."""
+        if self._writes and self.has_keys:
+            self._announce_at = now
+
+    def _announce(self, now: float) -> Out:
+        member = self._membership.member(self._membership.me)
+        addresses = () if member is None else member.facts.addresses
+        is_due = addresses != self._announced[0] or now >= self._announced[1] + _ANNOUNCE_INTERVAL
+        card = self._membership.own_card if is_due or not self._access.writing.works else b""
+        if card:
+            self._announced = addresses, now
+        return self._access.run(Announce(card, self._signer.certificate.der, tuple(self._orders())), now)
+
+    # --- records ----------------------------------------------------------------------------------
+
+    def describe(self, key_hash: bytes, now: float) -> Out:
+        """Find the records of an artifact's stored versions; `BucketChanged` follows, also on a timeout."""
+        contents = self._contents
+        is_known = key_hash not in contents.newest or contents.described(key_hash) is not None
+        if is_known or key_hash in contents.describing or len(contents.describing) >= _MAX_DESCRIBING:
+            return []
+        if self._access.reading.works:
+            self._histories[key_hash] = None
+        elif not (readers := [peer for peer in self._holders.readers() if peer != self._membership.me]):
+            return []
+        contents.describing[key_hash] = now + _DESCRIBE_TIMEOUT
+        if self._access.reading.works:
+            return self._read_more(now)
+        return self._unsent.say(self._gateway or readers[0], BucketVersionsWanted(key_hash))
+
+    def _read_more(self, now: float) -> Out:
+        """Start the next `Describe`, if none is running."""
+        if not self._access.reading.works or self._access.count(lambda job: isinstance(job, Describe)):
+            return []
+        queue = self._histories or self._unread
+        if not queue:
+            return []
+        return self._access.run(Describe(tuple(islice(queue, _BATCH)), queue is self._histories), now)
+
+    def described(self, job: Describe, result: Described | Failed, now: float) -> Out:
+        """Handle the records that a job read."""
+        if isinstance(result, Failed) and not self._access.reading.works:
+            return []  # They are read when the bucket is back.
+        for key_hash in job.key_hashes:
+            (self._histories if job.history else self._unread).pop(key_hash, None)
+        if isinstance(result, Failed):
+            self.is_loaded |= not self._unread
+            return self._access.fault(b"", f"its records cannot be read: {result.reason}", now)
+        newest = [one.records[0] for one in result.artifacts if one.records]
+        self._foreign |= {entry_of(record) for record in newest if record.kind not in self._catalog.kinds}
+        out: Out = [BucketRead(result.certificates, tuple(newest), ())]
+        for problem in result.problems[:1]:
+            more = f" (and {len(result.problems) - 1} more)" if len(result.problems) > 1 else ""
+            out += self._access.fault(b"", f"{problem}{more}; it is ignored", now)
+        table = {}
+        for one in result.artifacts:
+            entry = next((entry_of(each) for each in one.records if entry_of(each) not in self._foreign), b"")
+            is_newer = version_of(entry)[0] >= version_of(self._contents.newest.get(one.key_hash, b""))[0]
+            if self.damaged.get(one.key_hash) != entry and (
+                is_newer or one.key_hash not in self._reported_at
+            ):
+                table[one.key_hash] = entry
+        out += self._change(table, True)
+        for one in result.artifacts if job.history else ():
+            out += self._learn(one)
+        self.is_loaded |= not self._unread
+        return out
+
+    def _learn(self, versions: StoredVersions) -> Out:
+        key_hash = versions.key_hash
+        self._contents.describing.pop(key_hash, None)
+        self._contents.describe(versions)
+        out: Out = [BucketChanged(key_hash, b"")]
+        for peer in self._askers.pop(key_hash, ()):
+            out += self._send_versions(peer, versions)
+        return out
+
+    def _send_versions(self, peer: PeerId, versions: StoredVersions) -> Out:
+        records = tuple(record.packed for record in versions.records[:MAX_BUCKET_VERSIONS])
+        return self._unsent.say(peer, BucketVersions(versions.key_hash, records))
+
+    # --- first-hand news --------------------------------------------------------------------------
+
+    def uploaded(self, record: Record, now: float) -> Out:
+        """Handle a version that we have stored."""
+        return self._stored([entry_of(record)], now) + self._report(BucketNews(entry_of(record), b""))
+
+    def _stored(self, entries: Iterable[bytes], now: float) -> Out:
+        table = {}
+        for entry in entries:
+            key_hash, sequence = entry[:32], version_of(entry)[0]
+            if sequence >= version_of(self.damaged.get(key_hash, b""))[0]:
+                self.damaged.pop(key_hash, None)
+                self._access.fixed(key_hash)
+            if sequence >= version_of(self._contents.newest.get(key_hash, b""))[0]:
+                table[key_hash], self._reported_at[key_hash] = entry, now
+        return self._change(table if len(self._contents.newest) < _MAX_ENTRIES else {}, False)
+
+    def found_damaged(self, record: Record, reason: str, now: float) -> Out:
+        """Handle a stored version that cannot be fetched: report it, and look for an older one."""
+        key_hash, entry = record.key.hash, entry_of(record)
+        out = self._access.fault(key_hash, f"{record.key.text}@{record.sequence} is damaged: {reason}", now)
+        out += self._damaged([entry]) + self._report(BucketNews(b"", b"", entry))
+        self._contents.describing[key_hash] = now + _DESCRIBE_TIMEOUT
+        self._histories[key_hash] = None
+        return out
+
+    def _damaged(self, entries: list[bytes]) -> Out:
+        for entry in entries:
+            self._contents.forget_description(entry[:32])
+            if self._contents.newest.get(entry[:32]) == entry:
+                self.damaged[entry[:32]] = max(entry, self.damaged.get(entry[:32], b""))
+        while len(self.damaged) > _MAX_DAMAGED:
+            del self.damaged[next(iter(self.damaged))]
+        return self._removed(entries)
+
+    def _removed(self, entries: Iterable[bytes]) -> Out:
+        return self._change(
+            {one[:32]: b"" for one in entries if self._contents.newest.get(one[:32]) == one}, False
+        )
+
+    # --- other members ----------------------------------------------------------------------------
+
+    def watch(self, peer: PeerId) -> None:
+        """Report changes to a member from now on; it has shown that it knows the messages."""
+        self._watchers.setdefault(peer, -NEVER)
+
+    def member_changed(self, peer: PeerId) -> None:
+        """Forget a member that has gone or restarted, possibly with an older release."""
+        self._watchers.pop(peer, None)
+
+    def holders_changed(self, peer: PeerId, now: float) -> Out:
+        """Handle a change in a member's access, or a new link to a member with keys."""
+        if not self.has_keys and (peer == self._gateway or self._gateway not in self._holders.readers()):
+            self._list_at = now
+        if self.has_keys and self.damaged and peer in self._holders.ours and self._dialing.linked(peer):
+            return [Send(peer, BucketNews(b"", b"", b"".join(self.damaged.values())), LINK)]
+        return []
+
+    def _request_list(self, now: float) -> Out:
+        readers = [] if self.has_keys else self._holders.readers()
+        linked = [peer for peer in readers if self._dialing.linked(peer)] or readers
+        if not readers:
+            self._gateway, self._list_at = None, NEVER
+            return []
+        if self._gateway not in linked or not self._dialing.linked(self._gateway):
+            self._gateway = linked[int(self._rng.random() * len(linked))]
+        self._list_at = now + _LIST_RETRY
+        return self._unsent.say(self._gateway, BucketListWanted(self._contents.digest.to_bytes(16)))
+
+    def list_wanted(self, message: BucketListWanted, sender: PeerId, now: float) -> Out:
+        """Send our table, unless the member has the same."""
+        self.watch(sender)
+        if int.from_bytes(message.digest) == self._contents.digest:
+            return [Send(sender, BucketList(b"", first=False, last=True), LINK)]
+        if now < self._watchers[sender] + LIST_PAUSE:
+            return []
+        self._watchers[sender] = now
+        entries = list(self._contents.newest.values())
+        return [
+            Send(
+                sender,
+                BucketList(b"".join(entries[at : at + PART]), at == 0, at + PART >= len(entries)),
+                LINK,
+            )
+            for at in range(0, len(entries) or 1, PART)
+        ]
+
+    def list_received(self, message: BucketList, sender: PeerId, now: float) -> Out:
+        """Collect the parts of our gateway's table. A last part without a first means that ours is equal."""
+        if sender != self._gateway or self.has_keys:
+            return []
+        if message.first:
+            self._arriving = [b""]
+        if self._arriving and len(self._arriving) < _MAX_ENTRIES:
+            self._arriving += entries_of(message.entries)
+        if not message.last:
+            return []
+        entries, self._arriving, self._list_at = self._arriving, [], now + SCAN_INTERVAL
+        # Another uploader's news may not have reached the gateway before its next scan.
+        return self._replace(entries, now - 2 * SCAN_INTERVAL, False) if entries else []
+
+    def news_received(self, news: BucketNews, sender: PeerId, now: float) -> Out:
+        """Apply a report from a member with keys."""
+        if not self._holders.is_believed(sender):
+            return []
+        out = self._damaged(list(entries_of(news.damaged))) + self._removed(entries_of(news.removed))
+        return out + self._stored(entries_of(news.stored), now)
+
+    def versions_wanted(self, message: BucketVersionsWanted, sender: PeerId, now: float) -> Out:
+        """Answer a member that has no keys with the records of an artifact's stored versions."""
+        self.watch(sender)
+        key_hash = message.key_hash
+        out = self.describe(key_hash, now) if self._access.reading.works else []
+        if key_hash in self._contents.describing:
+            self._askers.setdefault(key_hash, {})[sender] = None
+            return out
+        return out + self._send_versions(
+            sender, self._contents.described(key_hash) or StoredVersions(key_hash, ())
+        )
+
+    def versions_received(self, message: BucketVersions, sender: PeerId) -> Out:
+        """Handle the answer to `BucketVersionsWanted`. Raises `PeerMisbehaved` for a malformed record."""
+        if message.key_hash not in self._contents.describing or not self._holders.is_believed(sender):
+            return []
+        records = [
+            record for record in map(unpack_record, message.records) if record.key.hash == message.key_hash
+        ]
+        return self._learn(StoredVersions(message.key_hash, tuple(filter(self._is_signed, records))))
+
+    def _is_signed(self, record: Record) -> bool:
+        certificate, cluster = self._catalog.certificate(record.signer), self._catalog.cluster
+        if certificate is None or signer_problem(record, cluster, certificate) is not None:
+            return False
+        return self._signer.verify(certificate, record.signature, record_signed_bytes(cluster, record.body))
+
+    # --- time -------------------------------------------------------------------------------------
+
+    def advance(self, now: float) -> Out:
+        """Start whatever is due."""
+        access, out = self._access, Out()
+        if now >= self._next_scan():
+            self._scan_began, self._scan_at = now, NEVER
+            out += access.run(Scan(), now)
+        if now >= self._next_announcement():
+            self._announce_at = NEVER
+            out += self._announce(now)
+        if now >= self._list_at:
+            out += self._request_list(now)
+        for key_hash in [key for key, until in self._contents.describing.items() if now >= until]:
+            del self._contents.describing[key_hash]
+            self._askers.pop(key_hash, None)
+            out.append(BucketChanged(key_hash, b""))
+        return out + self._read_more(now)
+
+    def _next_scan(self) -> float:
+        reading = self._access.reading
+        due = reading.retry_at if reading.problem else self._scan_at
+        return NEVER if due == NEVER or self._access.count(lambda job: isinstance(job, Scan)) else due
+
+    def _next_announcement(self) -> float:
+        writing = self._access.writing
+        due = writing.retry_at if writing.problem else self._announce_at
+        if due == NEVER or not self._access.reading.works:
+            return NEVER
+        return NEVER if self._access.count(lambda job: isinstance(job, Announce)) else due
+
+    def next_wakeup(self) -> float:
+        """Return the nearest deadline."""
+        return min(
+            self._next_scan(), self._next_announcement(), self._list_at, *self._contents.describing.values()
+        )

@@ -1,0 +1,143 @@
+"""The live members that have keys to the bucket, and which of them is responsible for an artifact.
+
+A node advertises the ability `bucket:ID:MODE:KINDS` once the bucket has answered it. MODE is `w` (reads and
+writes), `r` (reads) or `-` (the bucket fails for it), and KINDS is a bit mask over the kinds that it knows.
+Every peer ranks these members the same way from their metadata, so no election is needed; when a node dies or
+loses access, its artifacts pass to the next one.
+
+Token nodes run on other people's machines. They count only while no enrolled member can do the job, so that a
+false claim cannot stop uploads.
+"""
+
+import re
+from collections.abc import Iterable
+from typing import Final, NamedTuple
+
+from ringgossip.content.chunks import hash_bytes
+from ringgossip.content.record import Record
+from ringgossip.identity import PeerId
+from ringgossip.protocol.membership.membership import Membership
+from ringgossip.protocol.membership.node_metadata import JOINED, kinds_of
+from ringgossip.protocol.policy.rules import Rules
+from ringgossip.protocol.policy.wanting import rendezvous
+
+WRITES, READS, FAILS = "w", "r", "-"
+
+_WORD: Final = re.compile(r"bucket:([0-9a-f]{8}):([wr-]):([0-9a-f]{1,8})")
+
+
+def bucket_id(url: str, node: str) -> str:
+    """Return the id by which nodes recognise one bucket. Equal paths on two machines may be two disks."""
+    return hash_bytes(f"{url.rstrip('/')} {node if url.startswith('file:') else ''}".encode())[:4].hex()
+
+
+def ability(id_: str, mode: str, kinds: Iterable[str], abilities: Iterable[str]) -> str:
+    """Return the word that advertises our access, given our other abilities."""
+    mask = sum(1 << place for place, kind in enumerate(kinds_of(abilities)) if kind in kinds)
+    return f"bucket:{id_}:{mode}:{mask:x}"
+
+
+class _Access(NamedTuple):
+    bucket: str
+    mode: str
+    kinds: tuple[str, ...]
+    joined: bool
+
+
+def _access_of(abilities: frozenset[str]) -> _Access | None:
+    for word in sorted(word for word in abilities if word.startswith("bucket:")):
+        if found := _WORD.fullmatch(word):
+            mask = int(found[3], 16)
+            kinds = tuple(kind for place, kind in enumerate(kinds_of(abilities)) if mask >> place & 1)
+            return _Access(found[1], found[2], kinds, JOINED in abilities)
+    return None
+
+
+class KeyHolders:
+    """The members with keys to our bucket or, if we have no keys, to the one that we follow."""
+
+    def __init__(self, membership: Membership, rules: Rules) -> None:
+        self._membership = membership
+        self._rules = rules
+        self._all: dict[PeerId, _Access] = {}
+        self.ours: dict[PeerId, _Access] = {}  # sorted by peer id
+        self._able: dict[tuple[str, bool], list[PeerId]] = {}  # cache: (kind, writes) -> members
+
+    def update(self, peer: PeerId) -> bool:
+        """Read a member's metadata again; return whether its access has changed."""
+        member = self._membership.member(peer)
+        is_live = member is not None and member.state in ("alive", "suspect")
+        access = _access_of(member.facts.abilities) if member is not None and is_live else None
+        if access == self._all.get(peer):
+            return False
+        if access is None:
+            del self._all[peer]
+        else:
+            self._all[peer] = access
+        best = min(
+            self._all.values(), key=lambda one: (one.joined, one.mode != WRITES, one.bucket), default=None
+        )
+        followed = self._all.get(self._membership.me, best)
+        self.ours = {
+            peer: one for peer, one in sorted(self._all.items()) if followed and one.bucket == followed.bucket
+        }
+        self._able.clear()
+        return True
+
+    def _members(self, kind: str, writes: bool) -> list[PeerId]:
+        """Return the members that can read or write a kind; any kind, if it is empty."""
+        if (kind, writes) not in self._able:
+            modes = (WRITES,) if writes else (WRITES, READS)
+            able = [peer for peer, one in self.ours.items() if one.mode in modes and kind in (*one.kinds, "")]
+            self._able[kind, writes] = [peer for peer in able if not self.ours[peer].joined] or able
+        return self._able[kind, writes]
+
+    def can_read(self, kind: str) -> bool:
+        """Return whether any live member can fetch this kind."""
+        return bool(self.ours and self._members(kind, False))
+
+    def can_write(self, kind: str) -> bool:
+        """Return whether any live member can upload this kind."""
+        return bool(self.ours and self._members(kind, True))
+
+    def readers(self) -> list[PeerId]:
+        """Return the members that can read any kind."""
+        return self._members("", False)
+
+    def writers(self) -> list[PeerId]:
+        """Return the members that can write any kind."""
+        return self._members("", True)
+
+    def is_believed(self, peer: PeerId) -> bool:
+        """Return whether we accept a member's reports about the bucket."""
+        access = self.ours.get(peer)
+        return access is not None and (
+            not access.joined
+            or any(peer in self._members(kind, writes) for kind in access.kinds for writes in (False, True))
+        )
+
+    def ranked(self, record: Record, writes: bool) -> list[PeerId]:
+        """Return the members that can upload or fetch a version, the responsible one first.
+
+        An origin uploads its own versions. Otherwise members that want the version anyway come first, then
+        those that may receive it, and lasting nodes before ephemeral ones.
+        """
+
+        def rank(peer: PeerId) -> tuple[int, bool, float]:
+            member = self._membership.member(peer)
+            assert member is not None
+            if writes and member.name == record.origin:
+                fit = 0
+            elif getattr(self._rules.wanting_of(peer, record), "why", "") == "role":
+                fit = 1
+            else:
+                fit = 2 if self.may_receive(peer, record) else 3
+            return fit, member.facts.ephemeral, -rendezvous(record.key.hash, peer, 1.0)
+
+        members = self._members(record.kind, writes)
+        return sorted(members, key=rank) if len(members) > 1 else members
+
+    def may_receive(self, peer: PeerId, record: Record) -> bool:
+        """Return whether a member's rights and settings let it have a version."""
+        verdict = self._rules.wanting_of(peer, record, asked=True)
+        return bool(verdict) or getattr(verdict, "code", "") == "storage_group"

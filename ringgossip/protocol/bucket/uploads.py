@@ -1,0 +1,382 @@
+"""Decide what this node uploads to the bucket, and when; and when it prunes.
+
+The responsible writer (see `key_holders`) uploads the current version of an artifact, and first pulls it from
+the other members if it has to. A database goes up at most once per `interval_seconds`, unless a drain or an
+offload is waiting for it. Another writer that holds a version steps in if the responsible one has failed to
+get it for a long time. An origin without keys asks the responsible writer, which is how it learns of the
+copy.
+"""
+
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from itertools import islice
+from typing import Final
+
+from ringgossip._base.backoff import Backoff
+from ringgossip.config.bucket import Bucket
+from ringgossip.content.catalog import Catalog
+from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.identity import PeerId
+from ringgossip.kinds import KINDS, kinds_by_rank
+from ringgossip.protocol.bucket.access import Access
+from ringgossip.protocol.bucket.claims import Claims
+from ringgossip.protocol.bucket.contents import Contents
+from ringgossip.protocol.bucket.discovery import Discovery
+from ringgossip.protocol.bucket.jobs import MIN_BASES, Cause, Failed, Head, Prune, Upload, Uploaded
+from ringgossip.protocol.connections import Unsent
+from ringgossip.protocol.core import NEVER, Out
+from ringgossip.protocol.download.transfer import Transfer
+from ringgossip.protocol.policy.persisted_flags import PersistedFlags
+from ringgossip.protocol.policy.rules import Rules
+from ringgossip.protocol.replicas.inventory import Versions
+from ringgossip.protocol.replicas.placement import Placement
+from ringgossip.protocol.replicas.replica_map import entry_of
+from ringgossip.protocol.timers import Deadlines
+from ringgossip.wire.messages import HURRY, STORE, BucketWanted
+
+TAKEOVER: Final = (
+    900.0  # seconds per rank; longer than a scan interval, so that missed news cause no takeover
+)
+_RECHECK: Final = Backoff(15.0, 600.0)
+_AT_ONCE: Final = 4
+_LARGE_AT_ONCE: Final = 3  # per kind, so that a new checkpoint never waits behind the bases of databases
+_LARGE: Final = 8 * 2**20
+_BATCH: Final = 200
+_PAUSE: Final = 0.01
+
+
+@dataclass(slots=True)
+class _Pending:
+    """An artifact whose current version the bucket lacks."""
+
+    since: float  # when the bucket last received any version of it, or we began to wait
+    is_urgent: bool = False
+    attempts: int = 0
+    not_before: float = -NEVER  # after a failure
+
+
+class Uploads:
+    """The state machine for uploads. It also runs on nodes without keys, for their requests."""
+
+    def __init__(
+        self,
+        settings: Bucket | None,
+        name: str,
+        catalog: Catalog,
+        unsent: Unsent,
+        rules: Rules,
+        flags: PersistedFlags,
+        versions: Versions,
+        placement: Placement,
+        transfer: Transfer,
+        contents: Contents,
+        access: Access,
+        discovery: Discovery,
+        claims: Claims,
+        is_caught_up: Callable[[], bool],
+    ) -> None:
+        """`is_caught_up` returns whether our catalog has been compared with another member's."""
+        self._is_caught_up = is_caught_up
+        self._settings = settings
+        self._me = rules.me
+        self._name = name
+        self._catalog = catalog
+        self._unsent = unsent
+        self._rules = rules
+        self._flags = flags
+        self._versions = versions
+        self._placement = placement
+        self._transfer = transfer
+        self._contents = contents
+        self._holders = contents.key_holders
+        self._access = access
+        self._discovery = discovery
+        self._claims = claims
+        self._pending: dict[bytes, _Pending] = {}  # by key hash
+        self._deadlines = Deadlines()
+        self._ready: dict[str, dict[bytes, None]] = {kind: {} for kind in kinds_by_rank()}
+        self._running: dict[bytes, Upload | Prune] = {}
+        self._began: dict[bytes, float] = {}  # database -> when its last upload began; the oldest first
+        self._to_prune: dict[bytes, None] = {}
+        self._pruned: dict[bytes, Head] = {}  # what each artifact looked like when we last pruned it
+        self._scan: Iterator[Record] | None = None
+        self._next_at = -NEVER
+
+    # --- inputs -----------------------------------------------------------------------------------
+
+    def changed(self, record: Record, now: float, urgent: bool = False) -> None:
+        """Check an artifact, because its record, our copy or the bucket's has changed."""
+        key_hash = record.key.hash
+        if not self._holders.can_write(record.kind):
+            self._forget(record.key)
+        elif urgent or record.origin == self._name or self._is_writer() or key_hash in self._pending:
+            self._pending.setdefault(key_hash, _Pending(now)).is_urgent |= urgent
+            self._deadlines.set(("", key_hash), now)
+
+    def progressed(self, record: Record, now: float) -> None:
+        """Handle a change of the bucket's newest version of an artifact."""
+        if (pending := self._pending.get(record.key.hash)) is not None:
+            pending.since, pending.attempts = now, 0
+        if pending is not None or not self._contents.has(record):
+            self.changed(record, now)
+
+    def rescan(self) -> None:
+        """Check every artifact, because the writers have changed."""
+        self._scan = iter(list(self._catalog.records())) if self._holders.ours or self._pending else None
+
+    def drain(self, now: float) -> Out:
+        """Hurry everything that we hold and the bucket lacks."""
+        out: Out = []
+        for record in self._versions.all_visible() if self._holders.ours else ():
+            if not self._contents.has(record) and self._holders.can_write(record.kind):
+                self._pending.setdefault(record.key.hash, _Pending(now)).is_urgent = True
+                out += self._decide(record.key.hash, now)
+        return out
+
+    def listed(self, heads: tuple[Head, ...]) -> None:
+        """Look for artifacts to prune in the result of a scan."""
+        if self._settings is not None and self._settings.prune:
+            self._pruned = {
+                head.entry[:32]: head for head in heads if self._pruned.get(head.entry[:32]) == head
+            }
+            for head in heads:
+                record = self._catalog.with_key_hash(head.entry[:32])
+                if record is None or record.key.hash in self._pruned:
+                    continue
+                if head.bases > (0 if self._is_expired(record) else max(MIN_BASES, record.life.versions)):
+                    self._pruned[record.key.hash], self._to_prune[record.key.hash] = head, None
+
+    def done(self, job: Upload | Prune, result: Uploaded | Failed | None, now: float) -> Out:
+        """Handle the end of a job."""
+        record, out = job.record, Out()
+        key_hash, text = record.key.hash, f"{record.key.text}@{record.sequence}"
+        del self._running[key_hash]
+        self._versions.release(record)
+        if isinstance(result, Uploaded):
+            out += self._discovery.uploaded(record, now)
+            if result.problem:
+                out += self._access.fault(key_hash, f"{result.problem}; {text} was uploaded whole", now)
+            if result.is_base and record.sequence > MIN_BASES and self._settings and self._settings.prune:
+                self._to_prune[key_hash] = None
+        elif isinstance(result, Failed):
+            self._began.pop(key_hash, None)
+            out += self._failed(job, result, now)
+        self.changed(record, now)
+        return out
+
+    def _failed(self, job: Upload | Prune, failed: Failed, now: float) -> Out:
+        record, key_hash = job.record, job.record.key.hash
+        if isinstance(job, Prune):
+            self._pruned.pop(key_hash, None)  # The next scan finds it again.
+        if failed.cause is Cause.OBJECT:
+            return self._discovery.found_damaged(record, failed.reason, now)
+        # A user's file that was overwritten during its upload is no fault: the next version follows.
+        is_replaced = not record.withdrawn and record not in self._versions.held(record.key)
+        if failed.cause is Cause.BUCKET or (is_replaced and isinstance(job, Upload)):
+            return []
+        if isinstance(job, Upload) and (pending := self._pending.get(key_hash)) is not None:
+            pending.attempts += 1
+            pending.not_before = now + _RECHECK.delay(pending.attempts)
+        verb = "pruned" if isinstance(job, Prune) else "uploaded"
+        line = f"{record.key.text}@{record.sequence} cannot be {verb}: {failed.reason}"
+        return self._access.fault(key_hash, line, now)
+
+    # --- deciding ---------------------------------------------------------------------------------
+
+    def _is_writer(self) -> bool:
+        return self._me in self._holders.writers()
+
+    def _is_expired(self, record: Record) -> bool:
+        return not KINDS[record.kind].live and self._catalog.unlisted(record) == "expired"
+
+    def _forget(self, key: ArtifactKey) -> None:
+        self._pending.pop(key.hash, None)
+        self._ready.get(key.kind, {}).pop(key.hash, None)
+
+    def _lacking(self, newest: Record) -> Record | None:
+        """Return the version or withdrawal that the bucket should have and lacks, if any."""
+        stored = self._contents.sequence(newest.key)
+        if self._catalog.unlisted(newest):
+            # Without the withdrawal, a cluster that starts from the bucket would list the artifact again.
+            return newest if newest.withdrawn and 0 < stored < newest.sequence else None
+        current = self._placement.current(newest)
+        if current is None or stored > current.sequence or self._contents.has(current):
+            return None
+        return current
+
+    def _uploadable(self, lacking: Record) -> Record | None:
+        """Return the version that we can upload next. Kept versions of a database go first."""
+        if lacking.withdrawn:
+            return lacking
+        after = max(self._contents.sequence(lacking.key), lacking.life.since)
+        visible = self._versions.visible(lacking.key)
+        kept = self._versions.pinned_of(lacking.key) if KINDS[lacking.kind].live else []
+        held = [
+            one for one in (*kept, visible) if one is not None and (one.sequence > after or one == lacking)
+        ]
+        return min(held, key=lambda one: one.sequence, default=None)
+
+    def _decide(self, key_hash: bytes, now: float) -> Out:
+        """Queue an artifact for upload, pull it, ask its writer, or set a time to look again."""
+        newest, pending = self._catalog.with_key_hash(key_hash), self._pending.get(key_hash)
+        if newest is None or pending is None:
+            self._pending.pop(key_hash, None)
+            return []
+        lacking = self._lacking(newest)
+        writers = [] if lacking is None else self._holders.ranked(lacking, writes=True)
+        if lacking is None or not writers:
+            self._forget(newest.key)
+            return []
+        self._ready[newest.kind].pop(key_hash, None)
+        if key_hash in self._running:
+            return []
+        record, out = self._uploadable(lacking), Out()
+        due = NEVER if record is None or self._me not in writers else self._due(record, pending, writers)
+        if now >= due and self._claims.claimant(key_hash, now) is None:
+            self._ready[newest.kind][key_hash] = None
+            return []
+        if writers[0] == self._me:
+            if record is None and not self._placement.leaving:
+                out += self._pull(lacking, now)
+        elif record is not None and (pending.is_urgent or newest.origin == self._name):
+            out += self._unsent.say(
+                writers[0], BucketWanted(HURRY if pending.is_urgent else STORE, entry_of(record))
+            )
+        if not now < due < NEVER:
+            pending.attempts += 1
+            due = now + _RECHECK.delay(pending.attempts)
+        self._deadlines.set(("", key_hash), due)
+        return out
+
+    def _due(self, record: Record, pending: _Pending, writers: list[PeerId]) -> float:
+        """Return when we should upload a version that we hold."""
+        assert self._settings is not None
+        interval = (
+            self._settings.interval_seconds if KINDS[record.kind].live and not record.withdrawn else 0.0
+        )
+        if writers[0] == self._me:
+            paced = -NEVER if pending.is_urgent else self._began.get(record.key.hash, -NEVER) + interval
+            return max(paced, pending.not_before)
+        if writers[0] in self._placement.holders(record) and not record.withdrawn:
+            return NEVER  # It has the version, and would not advertise itself if the bucket failed it.
+        return max(pending.since + interval + TAKEOVER * writers.index(self._me), pending.not_before)
+
+    def _pull(self, record: Record, now: float) -> Out:
+        if not self._holders.may_receive(self._me, record):
+            return []
+        if not self._rules.wanting(record):
+            self._rules.ask(record.key, record.sequence)
+        return self._transfer.want(record, now)
+
+    def _start(self, now: float) -> Out:
+        """Start uploads while slots are free, checkpoints first; prune when there is nothing to upload."""
+        out: Out = []
+        if not (self._access.writing.works and self._discovery.is_loaded):
+            return out
+        for ready in self._ready.values():
+            for key_hash in list(islice(ready, _BATCH if len(self._running) < _AT_ONCE else 0)):
+                if len(self._running) >= _AT_ONCE:
+                    return out
+                newest = self._catalog.with_key_hash(key_hash)
+                lacking = None if newest is None else self._lacking(newest)
+                record = None if lacking is None else self._uploadable(lacking)
+                if record is None:
+                    out += self._decide(key_hash, now)
+                    ready.pop(key_hash, None)
+                elif self._has_slot(record):
+                    del ready[key_hash]
+                    out += self._upload(record, now)
+        while self._to_prune and not self._access.count(lambda job: isinstance(job, Prune)):
+            if (key_hash := next(iter(self._to_prune))) in self._running:
+                break
+            del self._to_prune[key_hash]
+            out += self._prune(key_hash, now)
+        return out
+
+    def _has_slot(self, record: Record) -> bool:
+        large = [
+            job
+            for job in self._running.values()
+            if job.record.kind == record.kind and job.record.size > _LARGE
+        ]
+        return record.size <= _LARGE or len(large) < _LARGE_AT_ONCE
+
+    def _upload(self, record: Record, now: float) -> Out:
+        assert self._settings is not None
+        key_hash, certificate = record.key.hash, self._catalog.certificate(record.signer)
+        assert certificate is not None
+        if KINDS[record.kind].live:
+            self._began.pop(key_hash, None)
+            self._began[key_hash] = now
+            while now > self._began[oldest := next(iter(self._began))] + self._settings.interval_seconds:
+                del self._began[oldest]
+        if record == self._catalog.get(record.key):
+            self._pending[key_hash].is_urgent = False
+        previous = self._contents.newest.get(key_hash, b"")
+        return self._run(Upload(record, certificate.der, previous, key_hash in self._discovery.damaged), now)
+
+    def _prune(self, key_hash: bytes, now: float) -> Out:
+        newest, entry = self._catalog.with_key_hash(key_hash), self._contents.newest.get(key_hash)
+        if newest is None or newest.life.pinned or self._flags.is_pinned(newest.key):
+            return []
+        if self._holders.ranked(newest, writes=True)[:1] != [self._me]:
+            return []
+        if self._is_expired(newest) and self._is_caught_up():  # Else its author may have pinned it since.
+            return self._run(Prune(newest, expired=True), now)
+        if entry == entry_of(newest) and not self._catalog.unlisted(newest):
+            return self._run(Prune(newest, expired=False), now)
+        self._pruned.pop(key_hash, None)
+        return []
+
+    def _run(self, job: Upload | Prune, now: float) -> Out:
+        self._running[job.record.key.hash] = job
+        self._versions.retain(job.record)
+        return self._access.run(job, now)
+
+    # --- queries and time -------------------------------------------------------------------------
+
+    def is_uploading(self) -> bool:
+        """Return whether we have an upload to finish, which a drain waits for."""
+        if any(isinstance(job, Upload) for job in self._running.values()):
+            return True
+        return any(self._ready.values()) and self._access.writing.is_advertised
+
+    def waiting(self) -> int:
+        """Return how many artifacts that we track are newer than the bucket's."""
+        return len(self._pending)
+
+    def stuck(self, now: float) -> list[Record]:
+        """Return the versions that we should upload, but that no setting or right lets this node receive."""
+        old = (key_hash for key_hash, one in self._pending.items() if one.attempts and now > one.since + 60)
+        records = filter(None, map(self._catalog.with_key_hash, islice(old, _BATCH)))
+        return [
+            record
+            for record in records
+            if self._versions.visible(record.key) is None
+            and self._holders.ranked(record, writes=True)[:1] == [self._me]
+            and not self._holders.may_receive(self._me, record)
+        ]
+
+    def advance(self, now: float) -> Out:
+        """Decide about the artifacts that are due, in batches, and start what can start."""
+        out: Out = []
+        if now >= self._next_at:
+            work = 0
+            if self._scan is not None:
+                batch = list(islice(self._scan, 5 * _BATCH))
+                self._scan, work = self._scan if batch else None, _BATCH
+                for record in batch:
+                    if not self._contents.has(record):
+                        self.changed(record, now)
+            for _ in range(_BATCH):
+                if (name := self._deadlines.pop_due(now)) is None:
+                    break
+                assert isinstance(name[1], bytes)
+                out += self._decide(name[1], now)
+                work += 1
+            self._next_at = now + _PAUSE if work >= _BATCH else now
+        return out + self._start(now)
+
+    def next_wakeup(self) -> float:
+        """Return the nearest deadline."""
+        return self._next_at if self._scan is not None else max(self._next_at, self._deadlines.next())

@@ -1,0 +1,70 @@
+"""Reactions to the bucket: what was read from it, changes of what it has, and who has access to it."""
+
+from collections.abc import Iterator
+
+from ringgossip.errors import PeerMisbehaved
+from ringgossip.events import CopyConfirmed
+from ringgossip.identity import Address
+from ringgossip.identity.certificate import expired
+from ringgossip.protocol.bucket.contents import BUCKET, BUCKET_NAME
+from ringgossip.protocol.bucket.jobs import Result
+from ringgossip.protocol.core import BucketChanged, BucketRead, Out, Tell
+from ringgossip.protocol.membership.node_metadata import fault_of, read_card
+from ringgossip.protocol.peer import on_certificates, on_members
+from ringgossip.protocol.peer.machines import Machines
+from ringgossip.protocol.replicas.replica_map import entry_of
+
+
+def done(m: Machines, ticket: int, result: Result, now: float) -> Out:
+    """Handle the result of a job, and advertise our access if it has changed."""
+    out = m.bucket.done(ticket, result, now)
+    if (ability := m.bucket.ability()) != m.rules.bucket_ability:
+        before, m.rules.bucket_ability = m.rules.facts(), ability
+        out += on_members.facts_changed(m, before, now) + on_members.access_changed(m, m.me, now)
+    return out
+
+
+def read(m: Machines, notice: BucketRead, now: float) -> Out:
+    """Admit certificates, orders and records from the bucket like a member's, and dial its members."""
+    out: Out = []
+    for der in notice.certificates:
+        try:
+            out += on_certificates.arrived(m, m.signer.read_certificate(der), now)
+        except PeerMisbehaved as error:
+            out += m.bucket.access.fault(b"", f"an order in it is invalid, and is ignored: {error}", now)
+    signed = tuple(record.packed for record in notice.records if m.catalog.certificate(record.signer))
+    out += m.admission.offer(signed, BUCKET).effects
+    if notice.members:
+        out += m.membership.set_seeds("bucket", tuple(_addresses(m, notice.members, now)), now)
+    return out
+
+
+def _addresses(m: Machines, members: tuple[tuple[bytes, bytes], ...], now: float) -> Iterator[Address]:
+    """Yield the addresses of those members whose metadata is validly signed, and that we do not see."""
+    for packed, der in members:
+        try:
+            card, certificate = read_card(packed), m.signer.read_certificate(der)
+        except PeerMisbehaved:
+            continue
+        is_over = m.catalog.ended(certificate) or expired(certificate, m.clock.wall(now))
+        is_known = card.name == m.name or card.peer in m.membership.alive()
+        if not (is_over or is_known) and fault_of(card, certificate, m.signer, m.catalog.cluster) is None:
+            yield from card.facts.addresses
+
+
+def changed(m: Machines, notice: BucketChanged, now: float) -> Out:
+    """Handle a change of what the bucket has of one artifact."""
+    newest = m.catalog.with_key_hash(notice.key_hash)
+    if newest is None:
+        return []
+    key, out = newest.key, Out()
+    own = m.versions.visible(key) if key.origin == m.name else None
+    if own is not None and notice.is_new and m.bucket.contents.newest.get(key.hash) == entry_of(own):
+        out.append(Tell(CopyConfirmed(key.text, own.sequence, BUCKET_NAME)))
+    if notice.before:
+        m.survivors.copy_dropped(notice.before, now)
+    m.bucket.uploads.progressed(newest, now)
+    m.bucket.fetches.check(key, now)
+    m.retention_rules.changed(newest, now)
+    out += m.survivors.copy_found(key, now) if notice.is_new else m.survivors.older_version_known(key, now)
+    return out + m.repair.copied(key, now)

@@ -1,0 +1,294 @@
+"""Who uploads to the bucket and who fetches from it, in simulated clusters with every promise checked."""
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+from cores import core, drain, holders, told
+
+from ringgossip.bucket import layout
+from ringgossip.config.bucket import Bucket
+from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.events import ArtifactLost, BucketRecovered, BucketTrouble
+from ringgossip.protocol.bucket.contents import BUCKET
+from ringgossip.protocol.replicas.replica_map import entry_of
+from ringgossip.protocol.settings import RuleSettings
+from ringgossip.simulation.bucket import SimulatedBucket
+from ringgossip.simulation.specs import PeerSpec
+from ringgossip.simulation.world import World
+
+KEYS = Bucket(url="s3://bucket")
+MB = 1_000_000
+
+
+def spec(
+    name: str, bucket: Bucket | None = None, want: tuple[str, ...] = ("games", "models"), **more: Any
+) -> PeerSpec:
+    return PeerSpec(name, rules=RuleSettings(bucket=bucket, want=want, copies=more.pop("copies", 0)), **more)
+
+
+def started(*specs: PeerSpec, first: int | None = None, seeds: tuple[int, ...] = (0,)) -> World:
+    """Start the `first` peers, or all."""
+    world = World(specs, seed=3, wire="real", seeds=seeds)
+    world.start(*range(first or len(specs)))
+    world.run(15.0)
+    return world
+
+
+def bucket_of(world: World) -> SimulatedBucket:
+    return world.nodes[0].shared.bucket
+
+
+def publish(world: World, index: int, kind: str, name: str, wait: float = 5.0, **more: Any) -> Record:
+    ticket = world.publish(index, kind, name, **more)
+    world.run(wait)
+    record = world.publications[ticket].record
+    assert record is not None
+    return record
+
+
+def uploads(world: World) -> list[tuple[str, str, int]]:
+    return [(node, record.name, record.sequence) for node, record in bucket_of(world).uploads]
+
+
+def give_back(world: World, *indices: int) -> None:
+    for index in indices:
+        world.crash(index, machine=True)
+        world.wipe(index)
+        world.gone[index] = None
+
+
+def receipt(world: World, index: int, record: Record) -> tuple[str, ...]:
+    return core(world, index).query.receipt(record.key, record).holders
+
+
+# --- uploading ------------------------------------------------------------------------------------
+
+
+def test_one_writer_uploads_for_a_node_without_keys_and_its_receipt_counts_the_bucket() -> None:
+    world = started(*(spec(f"w{n}", KEYS, want=()) for n in range(3)), spec("rented", joined=True, want=()))
+    record = publish(world, 3, "models", "net.pt", wait=3000.0)
+    [(writer, _, _)] = uploads(world)
+    assert receipt(world, 3, record) == ("(bucket)", writer)
+    assert "The bucket has it" in str(core(world, 3).query.explain(record.key, "rented", world.now))
+
+
+def test_database_is_uploaded_once_per_interval_and_at_once_for_a_drain() -> None:
+    world = started(spec("alice", KEYS, copies=2))
+    for _ in range(30):
+        record = publish(world, 0, "games", "games.db", changed=0.1)
+    assert len(uploads(world)) == 3, "in 150 s"
+    report = drain(world, 0, 5.0)
+    assert (report.below, uploads(world)[-1][2]) == ((), record.sequence)
+
+
+def test_last_node_without_keys_drains_through_a_writer() -> None:
+    world = started(spec("writer", KEYS, want=()), spec("rented", copies=3, want=()))
+    for _ in range(2):
+        record = publish(world, 1, "games", "games.db", changed=0.1)
+    assert not bucket_of(world).has(record)
+    assert drain(world, 1, 8.0).below == () and bucket_of(world).has(record)
+
+
+def test_version_is_kept_during_a_long_upload_and_not_uploaded_twice_when_a_writer_joins() -> None:
+    world = started(spec("rented"), *(spec(f"w{n}", KEYS) for n in range(6)), first=2)
+    bucket_of(world).bytes_per_second = 10_000
+    first = publish(world, 0, "games", "games.db", wait=10.0)
+    world.start(*range(2, 7))
+    for _ in range(3):
+        publish(world, 0, "games", "games.db", changed=0.05)
+    world.run(400.0)
+    assert uploads(world)[0] == ("w0", "games.db", first.sequence)
+    assert [sequence for _, _, sequence in uploads(world)] == [1, 4]
+
+
+def test_kinds_and_write_limit_what_is_uploaded() -> None:
+    world = started(spec("a", replace(KEYS, kinds=("models",))), spec("b", replace(KEYS, write=False)))
+    publish(world, 1, "games", "games.db")
+    publish(world, 1, "models", "net.pt", wait=2000.0)
+    assert uploads(world) == [("a", "net.pt", 1)]
+    assert [key for key in bucket_of(world).objects if key.startswith("members/")] == ["members/a"]
+
+
+def test_token_node_cannot_take_uploads_from_an_enrolled_writer() -> None:
+    world = started(spec("home", KEYS, want=()), spec("rented", KEYS, joined=True))
+    publish(world, 1, "models", "net.pt")
+    assert uploads(world) == [("home", "net.pt", 1)]
+
+
+def test_writer_that_may_not_receive_a_kind_says_so() -> None:
+    world = started(spec("boss", KEYS, want=(), role="coordinator"), spec("rented"))
+    publish(world, 1, "games", "games.db", wait=100.0)
+    assert "no node that writes to it may receive games" in core(world, 0).query.bucket(world.now).faults[0]
+
+
+# --- fetching -------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("with_keys", [1, 9])
+def test_nine_new_nodes_cost_one_download(with_keys: int) -> None:
+    new = [spec(f"n{n}", KEYS if n < with_keys else None, want=("models",) * (n > 0)) for n in range(9)]
+    world = started(spec("old", KEYS), *new, first=1, seeds=() if with_keys == 9 else (1,))
+    publish(world, 0, "models", "net.pt", size=40 * MB)
+    give_back(world, 0)
+    world.start(*range(1, 10))
+    world.run(60.0)
+    assert holders(world, "models", "old", "net.pt") >= {f"n{n}" for n in range(1, 9)}
+    assert bucket_of(world).bytes_downloaded == 40 * MB
+
+
+def test_nothing_is_fetched_while_a_member_holds_it() -> None:
+    world = started(spec("holder"), spec("old", KEYS), spec("new", KEYS), first=2)
+    publish(world, 1, "models", "net.pt")
+    give_back(world, 1)
+    world.start(2)
+    world.run(300.0)
+    assert "new" in holders(world, "models", "old", "net.pt") and not bucket_of(world).bytes_downloaded
+
+
+def test_version_in_the_bucket_is_used_when_the_newest_died_with_its_author() -> None:
+    world = started(
+        spec("reader", replace(KEYS, write=False), want=()), spec("old", KEYS), spec("new"), first=2
+    )
+    for _ in range(2):
+        publish(world, 1, "games", "games.db", changed=0.1)
+    give_back(world, 1)
+    world.start(2)
+    world.run(120.0)
+    assert "new" in holders(world, "games", "old", "games.db", sequence=1)
+    assert not told(world, 0, ArtifactLost)
+
+
+def test_damaged_version_gives_way_to_an_older_one_until_a_holder_repairs_it() -> None:
+    world = started(spec("old", KEYS), spec("new", KEYS), first=1, seeds=())
+    records = [publish(world, 0, "models", "net.pt") for _ in range(2)]
+    world.crash(0)
+    del bucket_of(world).objects[layout.file_key(records[1])]
+    world.start(1)
+    world.run(60.0)
+    assert "new" in holders(world, "models", "old", "net.pt", sequence=1)
+    assert "net.pt@2 is damaged" in core(world, 1).query.bucket(world.now).faults[0]
+    world.restart(0)
+    world.run(60.0)
+    assert bucket_of(world).has(records[1]) and not core(world, 1).query.bucket(world.now).faults
+
+
+def test_games_from_before_a_database_shrank_come_back_too() -> None:
+    world = started(spec("old", KEYS), spec("new", KEYS), first=1, seeds=())
+    for games in (10, 100, 5, 200):  # Version 2 lives for less than the upload interval.
+        publish(
+            world,
+            0,
+            "games",
+            "games.db",
+            wait=5.0 if games in (10, 100) else 130.0,
+            metadata={"games_total": games},
+        )
+    give_back(world, 0)
+    world.start(1)
+    world.run(60.0)
+    held = core(world, 1).query.held_of(ArtifactKey("games", "old", "games.db"))
+    assert [record.metadata["games_total"] for record in held] == [200, 100]
+
+
+def test_node_without_keys_lists_and_gets_an_older_version() -> None:
+    world = started(spec("writer", KEYS), spec("rented"))
+    first, _ = (publish(world, 0, "models", "net.pt") for _ in range(2))
+    node, peer = world.nodes[1], core(world, 1)
+    node.give(3, 0, peer.find_versions, first.key)
+    world.run(2.0)
+    assert peer.query.available_versions(first.key)[-1] == (first, [BUCKET])
+    for _ in range(20):
+        node.give(3, 0, peer.fetch_version, first)
+        world.run(1.0)
+    assert peer.query.holds(first)
+
+
+def test_node_without_read_rights_causes_no_fetch() -> None:
+    world = started(
+        spec("reader", KEYS, want=()), spec("old", KEYS), spec("rented", reads=("models",)), first=2
+    )
+    record = publish(world, 1, "games", "games.db")
+    give_back(world, 1)
+    world.start(2)
+    world.run(60.0)
+    fetches = core(world, 0).machines.bucket.fetches
+    assert fetches.requested(entry_of(record), core(world, 2).me, world.now) == []
+    world.run(60.0)
+    assert not bucket_of(world).bytes_downloaded
+
+
+def test_withdrawals_and_retirements_survive_in_the_bucket() -> None:
+    world = started(spec("a", KEYS), spec("b"), spec("new", KEYS), first=2)
+    for index, name in ((0, "withdrawn.pt"), (0, "stays.pt"), (1, "retired.pt")):
+        publish(world, index, "models", name)
+    world.withdraw(0, "models", "withdrawn.pt")
+    world.retire("b", by=0)
+    world.run(5.0)
+    assert len(uploads(world)) == 3 and all(bucket_of(world).has(one) for _, one in bucket_of(world).uploads)
+    give_back(world, 0, 1)
+    world.start(2)
+    world.run(30.0)
+    assert [record.name for record in core(world, 2).query.listed()] == ["stays.pt"]
+
+
+def test_node_with_a_new_data_folder_continues_its_sequence() -> None:
+    world = started(spec("alice", KEYS), seeds=())
+    for _ in range(3):
+        publish(world, 0, "models", "net.pt")
+    world.crash(0)
+    world.wipe(0)
+    bucket_of(world).latency = 8.0
+    world.restart(0)
+    assert publish(world, 0, "models", "net.pt", wait=70.0).sequence == 4
+
+
+# --- meeting, failing, idling ---------------------------------------------------------------------
+
+
+def test_nodes_without_seeds_meet_and_then_make_few_requests() -> None:
+    world = started(*(spec(f"n{n}", KEYS) for n in range(4)), seeds=())
+    assert all(len(core(world, index).query.alive()) == 4 for index in range(4))
+    publish(world, 0, "games", "games.db", wait=60.0)
+    before = [sum(node.bucket_jobs.backend.requests.values()) for node in world.nodes[:4]]
+    world.run(3600.0)
+    after = [sum(node.bucket_jobs.backend.requests.values()) for node in world.nodes[:4]]
+    assert all(0 < new - old <= 20 for old, new in zip(before, after, strict=True))
+
+
+def test_outage_is_reported_once_retried_with_backoff_and_caught_up() -> None:
+    world = started(spec("a", KEYS), spec("b"))
+    bucket_of(world).outage = "its server has an error"
+    before = sum(world.nodes[0].bucket_jobs.backend.requests.values())
+    record = publish(world, 1, "models", "net.pt")
+    assert receipt(world, 1, record) == ("a",)
+    world.run(3600.0)
+    assert sum(world.nodes[0].bucket_jobs.backend.requests.values()) - before < 40
+    assert core(world, 0).query.bucket(world.now).problem == "its server has an error"
+    bucket_of(world).outage = ""
+    world.run(400.0)
+    assert receipt(world, 1, record) == ("(bucket)", "a")
+    assert len(told(world, 0, BucketTrouble)) <= 2 and len(told(world, 0, BucketRecovered)) == 1
+
+
+def test_another_writer_takes_over_from_one_whose_keys_fail() -> None:
+    world = started(spec("a", KEYS), spec("b", KEYS))
+    world.nodes[0].bucket_jobs.outage = "its keys are refused"
+    record = publish(world, 0, "models", "net.pt", wait=40.0)
+    assert uploads(world) == [("b", "net.pt", 1)] and "(bucket)" in receipt(world, 0, record)
+
+
+def test_objects_that_vanish_are_uploaded_again() -> None:
+    world = started(spec("a", KEYS), spec("b"))
+    record = publish(world, 1, "models", "net.pt")
+    bucket_of(world).objects.clear()
+    world.run(1400.0)
+    assert bucket_of(world).has(record)
+
+
+@pytest.mark.parametrize(("prune", "left"), [(False, 5), (True, 2)])
+def test_only_prune_deletes(prune: bool, left: int) -> None:
+    world = started(spec("a", replace(KEYS, prune=prune)))
+    records = [publish(world, 0, "models", "net.pt") for _ in range(5)]
+    world.run(1400.0)
+    assert list(filter(bucket_of(world).has, records)) == records[-left:]
