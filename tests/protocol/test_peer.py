@@ -300,5 +300,6 @@ def test_refusals_from_many_ports_of_one_host_are_reported_once():
 def test_dispatch_table_has_every_notice_and_every_message_that_is_not_the_drivers() -> None:
     assert set(dispatch._NOTICES) == NOTICES
     unhandled = {kind.__name__ for kind in MESSAGES.values() if kind not in dispatch._MESSAGES}
-    drivers = " ".join(path.read_text() for path in (Path(ringgossip.__file__).parent / "net").rglob("*.py"))
+    package = Path(ringgossip.__file__).parent
+    drivers = " ".join(path.read_text() for path in (*package.glob("net/**/*.py"), package / "wire/proof.py"))
     assert [name for name in unhandled if name not in drivers] == []
