@@ -108,6 +108,14 @@ class StrangerRefused(Event):
 
 
 @frozen
+class TokenExtended(Event):
+    """The authority extended a join token until `not_after` (Unix seconds)."""
+
+    token: str
+    not_after: int
+
+
+@frozen
 class GossipKeysRefused(Event):
     """A member that we dialled accepts none of our gossip keys."""
 

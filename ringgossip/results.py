@@ -187,6 +187,17 @@ class Retired(tuple[str, int]):
 # --- dicts with attributes ------------------------------------------------------------------------
 
 
+class Extended(Result):
+    """The result of `extend`: a token's name, and its end in Unix seconds.
+
+    `too_old` names the members whose release knows no extensions.
+    """
+
+    token: str
+    not_after: int
+    too_old: list[str]
+
+
 class RetiredDict(Result):
     """The result of `retire` on a client. One type cannot unpack both as a dict and as `Retired` does."""
 

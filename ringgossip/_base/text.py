@@ -1,5 +1,6 @@
 """Format sizes, rates, durations, lists and untrusted names for display."""
 
+import datetime as dt
 from collections.abc import Sequence
 
 # --- untrusted text -------------------------------------------------------------------------------
@@ -79,3 +80,8 @@ def names_text(names: Sequence[str], most: int = 5) -> str:
     """Format names for a sentence: `a`, `a, b and c`, `a, b, c, d, e and 4 more`."""
     named = [*names[:most], *([f"{len(names) - most} more"] if len(names) > most else [])]
     return " and ".join([", ".join(named[:-1]), named[-1]] if len(named) > 1 else named)
+
+
+def utc_text(seconds: float) -> str:
+    """Format a Unix time, such as `2026-03-01 14:05 UTC`."""
+    return dt.datetime.fromtimestamp(seconds, dt.UTC).strftime("%Y-%m-%d %H:%M UTC")

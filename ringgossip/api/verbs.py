@@ -17,6 +17,7 @@ from ringgossip.results import (
     BreakerShape,
     DrainResult,
     Explanation,
+    Extended,
     Health,
     Member,
     Receipt,
@@ -254,6 +255,13 @@ class Verbs:
         """Submit the authority's signed order to retire a node. It is gossiped to every peer.
 
         Raises `UsageError` for an invalid order.
+        """
+
+    @immediate()
+    def extend(self, order: bytes) -> Extended:
+        """Submit the authority's signed order to extend a join token. It is gossiped to every peer.
+
+        Raises `UsageError` for an invalid order, and for a token that was revoked.
         """
 
     @immediate(key="waits_for")

@@ -17,6 +17,7 @@ COMMANDS = {
     "init": ("ringgossip.cli.authority", "create a cluster: its authority and gossip key"),
     "enroll": ("ringgossip.cli.authority", "write the credentials of one node"),
     "token": ("ringgossip.cli.authority", "print a token with which machines can join"),
+    "extend": ("ringgossip.cli.extend", "move the end of a token, without touching its machines"),
     "join": ("ringgossip.cli.peer", "join a cluster with a token, and run the peer"),
     "peer": ("ringgossip.cli.peer", "run this node's peer until SIGTERM"),
     "publish": ("ringgossip.cli.artifacts", "publish a file, and optionally wait for copies"),

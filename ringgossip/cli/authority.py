@@ -1,14 +1,14 @@
 """The commands that use the cluster's authority: init, enroll, token, retire, revoke and rotate-keys."""
 
+import difflib
 import shlex
 import sys
-import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
 
-from ringgossip._base.text import bytes_text, names_text
+from ringgossip._base.text import bytes_text, names_text, utc_text
 from ringgossip.cli.options import (
     configured_data,
     data_option,
@@ -216,7 +216,8 @@ def token_command(
     """Print a join token, signed by the authority in DIR. Machines use it with `ringgossip join`.
 
     Keep the token secret: anyone who has it can start peers until it expires. When it expires, all of those
-    peers leave the cluster. One token serves many machines; each generates its own key.
+    peers leave the cluster, unless you `extend` it. One token serves many machines; each generates its own
+    key.
     """
     from ringgossip.identity.certificate import read_rights
     from ringgossip.identity.tokens import make_token
@@ -231,7 +232,7 @@ def token_command(
         may=read_rights(may),
         reads=_read_rights(reads),
     )
-    ends = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(token.grant.not_after))
+    ends = utc_text(token.grant.not_after)
     name = token.grant.token
     if output is not None:
         _write_token(output, token.text())
@@ -247,6 +248,7 @@ def token_command(
     if not as_json:
         rights = f"publish {_rights_text(token.grant.may)}, and read {_rights_text(token.grant.reads)}"
         note(f"{name} admits {token.names} until {ends}; they may {rights}.")
+        note(f"To extend it: ringgossip extend {folder} {name} --expires 30d")
         note(f"To revoke it: ringgossip revoke {folder} {name}")
     if output is None or as_json:
         emit(result, as_json, token.text)
@@ -339,6 +341,8 @@ def retire_command(
 
 def deliver(order: bytes, node: str, output: Path | None, data: Path | None, as_json: bool) -> None:
     """Write an order to `output`, submit it to the peer in `data`, or both; print the result."""
+    from ringgossip.identity.certificate import TOKEN_NAMES
+
     if output is None and data is None:
         data = configured_data()
         if data is None:
@@ -354,10 +358,16 @@ def deliver(order: bytes, node: str, output: Path | None, data: Path | None, as_
         result["order"] = str(output.absolute())
     if data is not None:
         with local_client(data) as client:
-            before = client.artifacts()
+            before = client.artifacts(unlisted=True)
+            names = {member["name"] for member in client.members()} | {one.origin for one in before}
             result |= {**client.retire(order), "handed": True}
             retired = {one.text for one in client.artifacts(unlisted=True) if one.unlisted == "retired"}
-            result["hidden"] = _hidden([one for one in before if one.text in retired])
+            result["hidden"] = _hidden([one for one in before if one.text in retired and not one.unlisted])
+        result["known"] = result["node"] in names or result["node"].startswith(TOKEN_NAMES)
+        if not result["known"]:
+            close = difflib.get_close_matches(result["node"], sorted(names), n=1, cutoff=0.8)
+            hint = f"did you mean {close[0]}?" if close else "`ringgossip members` lists them"
+            note(f"warning: no member is named {result['node']}; {hint}")
     emit(result, as_json, lambda: _retirement_text(result))
 
 
@@ -408,6 +418,8 @@ def _hidden_text(opening: str, hidden: list[dict[str, Any]]) -> str:
 
 
 def _retirement_text(result: dict[str, Any]) -> str:
+    if result["handed"] and not result["known"]:
+        return f"The order was submitted, and applies if {result['node']} ever connects."
     if result["handed"]:
         return (
             f"{result['node']} is shut out: all nodes reject it, and its artifacts are unlisted; "
@@ -449,11 +461,17 @@ def revoke_command(
     machine. No file is moved or deleted on any node. To readmit NODE, enroll it again.
     """
     from ringgossip.identity.authority import retire
+
+    name = name_of_token(name)
+    deliver(retire(authority, name, replaced=replaced)[0], name, output, data, as_json)
+
+
+def name_of_token(given: str) -> str:
+    """Return the name of the token in `given`, or on standard input for `-`; return other names unchanged."""
     from ringgossip.identity.tokens import is_token, read_token
 
-    name = sys.stdin.read().strip() if name == "-" else name
-    name = read_token(name).grant.token if is_token(name) else name
-    deliver(retire(authority, name, replaced=replaced)[0], name, output, data, as_json)
+    text = sys.stdin.read().strip() if given == "-" else given
+    return read_token(text).grant.token if is_token(text) else text
 
 
 # --- rotate-keys ------------------------------------------------------------------------------

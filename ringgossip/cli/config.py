@@ -117,7 +117,7 @@ def import_hosts(
     if cluster is None and credentials is not None:
         from ringgossip.identity.credentials import Credentials
 
-        cluster = Credentials.load(Path(credentials)).cluster
+        cluster = Credentials.load(Path(credentials), extendable=True).cluster
     elif cluster is None:
         examples.insert(0, "cluster")
     text = node_yaml(
@@ -145,7 +145,7 @@ def _credentials_problem(config: PeerConfig) -> str | None:
     from ringgossip.identity.credentials import Credentials
 
     try:
-        credentials = Credentials.load(config.credentials)
+        credentials = Credentials.load(config.credentials, extendable=True)
     except CredentialsError as error:
         return str(error)
     theirs, ours = (credentials.cluster, credentials.certificate.name), (config.cluster, config.node)

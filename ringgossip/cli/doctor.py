@@ -34,8 +34,8 @@ from ringgossip.net.routes.direct import DirectRoute
 from ringgossip.net.routes.proxy import ProxyRoute
 from ringgossip.net.sockets import look_up
 from ringgossip.net.tls import Handshaker, Refused
-from ringgossip.node.housekeeping import CERTIFICATE_WARNING, TOKEN_WARNING, expiry
-from ringgossip.node.membership_problems import address_taken
+from ringgossip.node.housekeeping import CERTIFICATE_WARNING, expiry
+from ringgossip.node.membership_problems import TOKEN_WARNING, address_taken
 from ringgossip.node.seed_names import addresses_of
 from ringgossip.node.shared_disk import mount_of
 from ringgossip.protocol.core import Dial
@@ -101,11 +101,14 @@ def check_variables(config: PeerConfig, environment: Mapping[str, str]) -> list[
     return [*found, well("variables", "; ".join(counts) or "none is set here")]
 
 
-def check_credentials(config: PeerConfig) -> list[Finding]:
-    """Check that the certificate and keys are intact, belong to this node, are private and not expiring."""
+def check_credentials(config: PeerConfig, not_after: int = 0) -> list[Finding]:
+    """Check that the certificate and keys are intact, belong to this node, are private and not expiring.
+
+    `not_after` is the certificate's end according to the running peer, which knows of token extensions.
+    """
     folder = config.credentials
     try:
-        credentials = Credentials.load(folder)
+        credentials = Credentials.load(folder, extendable=True)
     except CredentialsError as error:
         text, _, do = str(error).partition(": ")
         return [wrong("credentials", text, do or "copy what `ringgossip enroll` wrote")]
@@ -134,11 +137,15 @@ def check_credentials(config: PeerConfig) -> list[Finding]:
             )
         )
     certificate = credentials.certificate
-    left = certificate.not_after - time.time()
-    if left <= (CERTIFICATE_WARNING if certificate.grant is None else TOKEN_WARNING):
+    known = bool(not_after) or certificate.grant is None
+    not_after = not_after or certificate.not_after
+    left = not_after - time.time()
+    if left <= 0 and not known:
+        found.append(unknown("credentials", "the token has ended, unless it was extended: the peer will ask"))
+    elif left <= (CERTIFICATE_WARNING if certificate.grant is None else TOKEN_WARNING):
         text, _, do = expiry(certificate, left, folder).partition("; ")
         found.append(wrong("credentials", text, do))
-    ends = time.strftime("%Y-%m-%d", time.gmtime(certificate.not_after))
+    ends = time.strftime("%Y-%m-%d", time.gmtime(not_after))
     exposed = "; this volume ignores chmod, so all its users can read the secrets" if open_to_others else ""
     return found or [well("credentials", f"{theirs[1]} of {theirs[0]}, valid until {ends}{exposed}")]
 
@@ -445,7 +452,7 @@ def check_seeds(config: PeerConfig) -> list[Finding]:
     if not seeds:
         return waits
     try:
-        credentials = Credentials.load(config.credentials)
+        credentials = Credentials.load(config.credentials, extendable=True)
     except CredentialsError:
         return [unknown("seeds", "they cannot be tested without valid credentials")]
     answers: dict[Address, tuple[bool, str]] = {}
@@ -548,7 +555,7 @@ def doctor_command(config_path: Path | None, as_json: bool, **beside: str | None
         if report.status is not None:
             # Use the actual address: the configured port may be 0.
             config = replace(config, listen=Address.parse(str(report.status["address"])))
-        found += _check_machine(config, runs=report.status is not None)
+        found += _check_machine(config, report.status)
     found += _check_cluster(config, report)
     healthy = all(finding.ok is not False for finding in found)
     shown = {
@@ -620,10 +627,11 @@ def _ask_peer(data: Path | None) -> _PeerReport:
         return _PeerReport(silence=str(error))
 
 
-def _check_machine(config: PeerConfig, runs: bool) -> list[Finding]:
+def _check_machine(config: PeerConfig, status: Status | None) -> list[Finding]:
+    runs = status is not None
     found = [
         *check_variables(config, os.environ),
-        *check_credentials(config),
+        *check_credentials(config, 0 if status is None else status.get("certificate_ends", 0)),
         *check_data(config),
         *check_updates(config),
         *check_disk(config),

@@ -1,7 +1,7 @@
 """Format each event as one line of text, for the peer's log and for `ringgossip watch`."""
 
 from ringgossip import events
-from ringgossip._base.text import bytes_text, names_text, printable, seconds_text
+from ringgossip._base.text import bytes_text, names_text, printable, seconds_text, utc_text
 from ringgossip.events import Event
 
 
@@ -24,6 +24,7 @@ def level(event: Event) -> str:
 
 # Logged by default, but at level info.
 _INFO_EVENTS = (
+    events.TokenExtended,
     events.PeerJoined,
     events.PeerRecovered,
     events.PeerRestarted,
@@ -41,6 +42,7 @@ _INFO_EVENTS = (
 )
 
 _LOGGED_EVENTS = (
+    events.TokenExtended,
     events.PeerJoined,
     events.PeerRecovered,
     events.PeerRestarted,
@@ -114,6 +116,8 @@ def _sentence(event: Event) -> str:
                 f"refused unauthenticated peers, {event.count} times from {hosts}, "
                 f"most recently {event.address}: {event.reason}"
             )
+        case events.TokenExtended():
+            return f"{event.token} was extended until {utc_text(event.not_after)}"
         case events.GossipKeysRefused():
             return f"{event.name}{_at(event.address)} rejects this node: {event.reason}"
         case events.PeerProtocolError():

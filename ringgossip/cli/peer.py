@@ -1,5 +1,6 @@
 """The commands `peer` and `join`: run a standalone peer until a signal stops it."""
 
+import contextlib
 import json
 import logging
 import os
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
 
     from ringgossip.config import PeerConfig
     from ringgossip.node.event_listeners import Listener
+    from ringgossip.node.joining import Joining
     from ringgossip.node.peer import Peer
 
 # --- logging --------------------------------------------------------------------------------------
@@ -131,16 +133,16 @@ def peer_command(
     from ringgossip.node.joining import Joining
 
     joining = Joining(token_in_environment(), config_path, starts=True, **beside)
-    return run(joining.load, Journal(log_format), as_json, verbose)
+    return run(joining, Journal(log_format), as_json, verbose)
 
 
 def run(
-    load: "Callable[[Callable[..., PeerConfig]], PeerConfig]",
+    joining: "Joining",
     journal: Journal,
     as_json: bool = False,
     verbose: bool = False,
 ) -> int:
-    """Run a peer until it is signalled to stop. `load` is called with the configuration loader to use."""
+    """Run a peer until it is signalled to stop."""
     import trio
 
     from ringgossip.config import load_config
@@ -153,14 +155,14 @@ def run(
         nonlocal started
         # Load the configuration in a forked child only at startup. By the time of a reload this process has
         # threads, which makes forking unsafe.
-        config = load(load_config if started else load_config_apart)
+        config = joining.load(load_config if started else load_config_apart)
         started = True
         for notice in config.notices:
             journal.tell(f"notice: {notice}", "warning")
         return config
 
     try:
-        trio.run(_PeerRunner(load_now, journal, as_json, verbose).run)
+        trio.run(_PeerRunner(load_now, joining, journal, as_json, verbose).run)
     except (RinggossipError, BaseExceptionGroup) as group:
         error = only_error(group)
         if not journal.as_json or not isinstance(error, RinggossipError):
@@ -179,11 +181,17 @@ class _PeerRunner:
     """One run of the peer, from loading the configuration to leaving the cluster."""
 
     def __init__(
-        self, load: "Callable[[], PeerConfig]", journal: Journal, as_json: bool, verbose: bool
+        self,
+        load: "Callable[[], PeerConfig]",
+        joining: "Joining",
+        journal: Journal,
+        as_json: bool,
+        verbose: bool,
     ) -> None:
         import trio
 
         self._load = load
+        self._joining = joining
         self._config = load()
         self._journal = journal
         self._manager = ServiceManager()
@@ -208,7 +216,11 @@ class _PeerRunner:
                 nursery.start_soon(self._handle_signals, signals)
                 nursery.start_soon(self._cancel_start_on_stop, start)
                 with start:
-                    await self._live()
+                    while await self._live():
+                        self._events_written = trio.Event()
+                        # The new token may name other seeds. A broken node.yaml must not stop the peer.
+                        with contextlib.suppress(RinggossipError):
+                            self._config = self._load()
                 nursery.cancel_scope.cancel()
 
     async def _handle_signals(self, signals: "AsyncIterator[int]") -> None:
@@ -223,7 +235,8 @@ class _PeerRunner:
         if not self._ready:
             start.cancel()
 
-    async def _live(self) -> None:
+    async def _live(self) -> bool:
+        """Run the peer until it is told to stop; return True instead if it must reopen with a new token."""
         import trio
 
         from ringgossip._base.scheduling import tune_for_peer
@@ -237,9 +250,11 @@ class _PeerRunner:
                 nursery.start_soon(self._write_events, events)
                 nursery.start_soon(self._reload, peer)
                 nursery.start_soon(self._warn_if_alone, peer)
-                await self._stop_requested.wait()
-                self._manager.tell("STOPPING=1", "STATUS=leaving")
-                if self._config.drains_on_stop:
+                await self._await_stop_or_token()
+                stops = self._stop_requested.is_set()
+                if stops:
+                    self._manager.tell("STOPPING=1", "STATUS=leaving")
+                if stops and self._config.drains_on_stop:
                     # `drain_seconds` may have been raised beyond the unit's `TimeoutStopSec`.
                     extension = round((self._config.drain_seconds + _STOP_MARGIN) * 1e6)
                     self._manager.tell(f"EXTEND_TIMEOUT_USEC={extension}")
@@ -249,6 +264,20 @@ class _PeerRunner:
                 with trio.move_on_after(_FLUSH_TIMEOUT):
                     await self._events_written.wait()
                 nursery.cancel_scope.cancel()
+        # After a stop request that came just now, reopen too: the peer must still drain.
+        return not stops
+
+    async def _await_stop_or_token(self) -> None:
+        import trio
+
+        async def await_token() -> None:
+            self._journal.tell(f"rejoining with the new token {await self._joining.new_token()}")
+            nursery.cancel_scope.cancel()
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(await_token)
+            await self._stop_requested.wait()
+            nursery.cancel_scope.cancel()
 
     async def _warn_if_alone(self, peer: "Peer") -> None:
         """Warn if no seed answers. On a rented machine the log may be all that the user can see."""
@@ -344,4 +373,4 @@ def join_command(
     from ringgossip.node.joining import Joining
 
     joining = Joining(sys.stdin.read() if token == "-" else token, config_path, data)
-    return run(joining.load, Journal(log_format), as_json, verbose)
+    return run(joining, Journal(log_format), as_json, verbose)

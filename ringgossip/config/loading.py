@@ -282,7 +282,11 @@ def _load_hosts(
     if "cluster" not in merged:
         from ringgossip.identity.credentials import Credentials
 
-        put("cluster", Credentials.load(Path(merged["credentials"]).expanduser()).cluster, "the certificate")
+        put(
+            "cluster",
+            Credentials.load(Path(merged["credentials"]).expanduser(), extendable=True).cluster,
+            "the certificate",
+        )
     settings, mistakes = _build(path, merged, outside.keys())
     if settings is None:
         sources = [origins.get(dotted(each.path[:1]), path.name) for each in mistakes]

@@ -214,7 +214,10 @@ class Attachment:
         if process is not None:
             process.wait()
         self.stop_reason = read_stop_reason(self._data)
-        if not self.stop_reason:
+        if process is not None and process.has_new_token:
+            self._ending = "the peer is restarting with a new token; repeat the call"
+            threading.Thread(target=self._auto_restart, args=(generation,), daemon=True).start()
+        elif not self.stop_reason:
             how = "ended" if process is None else process.ending
             then = _STANDALONE if self.about["standalone"] else _RESTARTED
             self._ending = f"the peer's process {self.about['pid']} {how}; {then}"

@@ -13,6 +13,7 @@ import sys
 from base64 import b64decode
 from pathlib import Path
 
+NEW_TOKEN_EXIT = 75  # exit code of a peer that must be started again, with the new token in its file
 _MAX_ORDER_BYTES = 64 * 1024 * 1024  # more than any configuration needs
 
 
@@ -48,7 +49,8 @@ def main() -> None:
     sys.path.pop(0)
     gc.freeze()
     gc.enable()
-    serve(order, parent, settings)
+    if serve(order, parent, settings):
+        sys.exit(NEW_TOKEN_EXIT)
 
 
 if __name__ == "__main__":

@@ -52,6 +52,7 @@ class Process:
     def __init__(self, process: "subprocess.Popen[bytes]", errors: IO[bytes]) -> None:
         self.ending = "runs"  # how the process exited, with the last line of its stderr
         self.crashed = False
+        self.has_new_token = False  # It exited in order to be started again.
         self._process = process
         self._waiting = threading.Thread(
             target=self._wait, args=(errors,), name="ringgossip process", daemon=True
@@ -60,7 +61,8 @@ class Process:
 
     def _wait(self, errors: IO[bytes]) -> None:
         code = self._process.wait()
-        self.crashed = code != 0
+        self.has_new_token = code == child.NEW_TOKEN_EXIT
+        self.crashed = code != 0 and not self.has_new_token
         how = f"was ended by {signal.Signals(-code).name}" if code < 0 else f"ended with exit code {code}"
         with errors:
             errors.seek(max(0, errors.seek(0, os.SEEK_END) - 4096))

@@ -47,24 +47,26 @@ def serve(
     begun: Callable[[], PeerConfig] | None = None,
     *,
     own_process: bool = True,
-) -> None:
+) -> bool:
     """Run the peer described by the start request `order`; `parent` is a socket to the parent program.
 
     `begun` returns the configuration, if loading has already started. With `own_process=False` this
     runs in a thread of the program, and does not touch the program's signal handlers or logging.
+
+    Returns whether the peer ended to take a new token, so that the program must start it again.
     """
     records = _collect_log(order["level"]) if own_process else None
     attachments, turn = Attachments(records, order["version"]), ExitStack()
     try:
-        settings, load = _settings(order, begun, own_process)
+        settings, joining = _settings(order, begun, own_process)
         _wait_for_turn(settings, turn)
         if _is_served(settings.data):
             _answer(parent, _opened(settings, joined=True))
-            return
+            return False
         if own_process:
             _leave_core_of_parent()
             tune_for_peer()
-        trio.run(_run_peer, settings, load, order, parent, attachments, own_process, turn)
+        return trio.run(_run_peer, settings, joining, order, parent, attachments, own_process, turn)
     except RinggossipError as error:
         _fail(parent, records, error)
     except Exception as error:
@@ -73,22 +75,22 @@ def serve(
     finally:
         turn.close()
         attachments.end()
+    return False
 
 
 def _settings(
     order: Mapping[str, Any], begun: Callable[[], PeerConfig] | None, own_process: bool
-) -> tuple[PeerConfig, Callable[[], PeerConfig] | None]:
-    """Return the configuration and a function that reloads it (None if the program passed a `PeerConfig`)."""
+) -> tuple[PeerConfig, Joining | None]:
+    """Return the configuration and what reloads it (None if the program passed a `PeerConfig`)."""
     if order["settings"]:
         return pickle.loads(b64decode(order["settings"])), None
     joining = Joining(order["token"], Path(order["config"]) if order["config"] else None)
-    load = partial(joining.load, load_config)
     if begun is not None:
         # If the early load failed, load again below with the credentials of an earlier token join, if any.
         with contextlib.suppress(ConfigError):
-            return begun(), load
+            return begun(), joining
     # Loading in a forked child is safe only in our own process, which has no threads yet.
-    return joining.load(load_config_apart if own_process else load_config), load
+    return joining.load(load_config_apart if own_process else load_config), joining
 
 
 def _opened(settings: PeerConfig, joined: bool) -> Mapping[str, Any]:
@@ -161,13 +163,19 @@ def _is_served(data: Path) -> bool:
 
 async def _run_peer(
     settings: PeerConfig,
-    load: Callable[[], PeerConfig] | None,
+    joining: Joining | None,
     order: Mapping[str, Any],
     parent: socket.socket,
     attachments: Attachments,
     own_process: bool,
     turn: ExitStack,
-) -> None:
+) -> bool:
+    load = None if joining is None else partial(joining.load, load_config)
+
+    async def await_token(joining: Joining) -> None:
+        log.info("rejoining with the new token %s", await joining.new_token())
+        nursery.cancel_scope.cancel()
+
     attachments.attach(order["program"])
     async with open_peer(settings, embedded=not own_process, attachments=attachments) as peer:
         turn.close()
@@ -176,10 +184,15 @@ async def _run_peer(
             nursery.start_soon(_wait_for_parent, parent, attachments, order["program"])
             if own_process:
                 nursery.start_soon(_handle_signals, peer, load, attachments)
+            if own_process and joining is not None:
+                nursery.start_soon(await_token, joining)
             await attachments.all_detached.wait()
             nursery.cancel_scope.cancel()
+        if not attachments.all_detached.is_set():
+            return True
         if peer.config.drains_on_stop:
             await peer.drain()
+    return False
 
 
 async def _wait_for_parent(parent: socket.socket, attachments: Attachments, program: str) -> None:

@@ -9,7 +9,7 @@ never repeat one. The ledger is signed, so corruption is detected.
 
 `retire` signs an order that retires a name. `sign_grant` signs the grant inside a join token, which admits
 nodes without enrolling them (`identity/tokens.py`). Token names are in the ledger too and are retired in the
-same way.
+same way. `extend_token` signs an order that moves the end of a token.
 """
 
 import base64
@@ -50,6 +50,7 @@ from ringgossip.identity.certificate import (
     Rights,
     pack_rights,
 )
+from ringgossip.identity.extension import Extension
 from ringgossip.identity.files import (
     PRIVATE,
     PUBLIC,
@@ -74,6 +75,7 @@ DAY = 86400.0
 # Certificates are backdated so that a node with a slow clock accepts a newly enrolled peer.
 EARLIER = 7 * DAY
 NODE_VALIDITY = 2 * 365 * DAY
+MAX_TOKEN_VALIDITY = 90 * DAY
 AUTHORITY_VALIDITY = 20 * 365 * DAY
 
 _TOKEN_NODE_SUFFIX = re.compile(f"[a-z2-7]{{{NAME_HASH_CHARACTERS}}}$")  # suffix of a token node's name
@@ -157,7 +159,7 @@ def retire(folder: Path, node: str, *, replaced: bool = False) -> tuple[bytes, i
         with _authority(folder) as authority:
             generation = authority.generations.get(node)
             close = difflib.get_close_matches(node, authority.generations, n=1)
-            if generation is None and not close and not replaced and _TOKEN_NODE_SUFFIX.search(node):
+            if generation is None and not replaced and _is_token_node(node, close):
                 generation = MAX_GENERATION
             if generation is None:
                 hint = f"; did you mean {close[0]!r}?" if close else ""
@@ -171,6 +173,13 @@ def retire(folder: Path, node: str, *, replaced: bool = False) -> tuple[bytes, i
             return order, generation
     except OSError as error:
         raise CredentialsError(f"cannot retire {node} with {folder}: {error.strerror}") from error
+
+
+def _is_token_node(name: str, similar: list[str]) -> bool:
+    """Return whether `name` ends in a key's hash, and is not just a typo of the enrolled names `similar`."""
+    endings = [each[-NAME_HASH_CHARACTERS:] for each in similar]
+    suffix = _TOKEN_NODE_SUFFIX.search(name)
+    return suffix is not None and not difflib.get_close_matches(suffix[0], endings, cutoff=0.75)
 
 
 def order_gossip_key(folder: Path) -> KeyOrder:
@@ -197,6 +206,31 @@ def keep_gossip_key(folder: Path, order: KeyOrder) -> None:
         raise CredentialsError(f"{folder / GOSSIP_KEYS} is damaged: restore it from a backup") from error
     except OSError as error:
         raise CredentialsError(f"cannot write the new gossip key into {folder}: {error.strerror}") from error
+
+
+def extend_token(folder: Path, token: str, validity: float) -> Extension:
+    """Sign an order that keeps the token of this name valid for `validity` seconds from now.
+
+    Raises `UsageError` for an invalid validity, and `CredentialsError` if the authority made no such token.
+    """
+    check_token_validity(validity)
+    with _authority(folder) as authority:
+        tokens = [name for name in authority.generations if name.startswith(TOKEN_NAMES)]
+        if token not in tokens:
+            close = difflib.get_close_matches(token, tokens, n=1, cutoff=0.8)
+            hint = (
+                f"did you mean {close[0]!r}?" if close else "give the token itself, or its name (token-...)"
+            )
+            raise CredentialsError(f"{folder} made no token named {token[:64]!r}; {hint}")
+        end = int(time.time() + validity)
+        return Extension.sign(authority.certificate.cluster, token, end, authority.key.sign)
+
+
+def check_token_validity(seconds: float) -> None:
+    """Raise `UsageError` unless a token may be valid for this long from now."""
+    if not 0 < seconds <= MAX_TOKEN_VALIDITY:
+        days = MAX_TOKEN_VALIDITY / DAY
+        raise UsageError(f"a token is valid for at most {days:.0f} days: use a shorter --expires")
 
 
 def sign_grant(

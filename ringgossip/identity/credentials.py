@@ -25,6 +25,7 @@ from ringgossip.errors import CredentialsError, PeerMisbehaved, UsageError
 from ringgossip.identity import PeerId
 from ringgossip.identity.authority import AUTHORITY_CERTIFICATE, GOSSIP_KEYS, NODE_CERTIFICATE, NODE_KEY
 from ringgossip.identity.certificate import AuthorityCertificate, NodeCertificate, expired
+from ringgossip.identity.extension import Extension
 from ringgossip.identity.files import first_pem, not_accessible, private_key_from_pem, read_file
 from ringgossip.identity.keyring import KeyRing
 
@@ -71,6 +72,9 @@ def _label(key: bytes, month: int) -> str:
 ALPN = "ringgossip/1"
 _NO_SECRET = b"ringgossip joined by a token 1\0"
 
+# X509_V_FLAG_NO_CHECK_TIME, for which `ssl` has no name. Source: OpenSSL, X509_VERIFY_PARAM_set_flags(3).
+_NO_CHECK_TIME = 0x200000
+
 _T = TypeVar("_T")
 
 
@@ -99,9 +103,12 @@ class Credentials:
         return self.certificate.peer_id
 
     @classmethod
-    def load(cls, folder: Path, wall: Callable[[], float] = time.time) -> "Credentials":
+    def load(
+        cls, folder: Path, wall: Callable[[], float] = time.time, *, extendable: bool = False
+    ) -> "Credentials":
         """Load a folder written by `enroll` or by joining with a token.
 
+        With `extendable`, an expired token is accepted, and the caller finds out whether it was extended.
         Raises `CredentialsError` with a one-line message that says how to fix the problem.
         """
         again = "copy here all files that `ringgossip enroll` wrote for this node on the authority's machine"
@@ -123,8 +130,8 @@ class Credentials:
             reason = "it is a retirement order, not a node certificate"
         if reason is not None:
             raise CredentialsError(f"{folder / NODE_CERTIFICATE}: {reason}: {again}")
-        if expired(certificate, wall()):
-            early = wall() < certificate.not_before
+        early = wall() < certificate.not_before
+        if early or (expired(certificate, wall()) and not (extendable and certificate.grant is not None)):
             state = "is not valid yet (is this machine's clock right?)" if early else "has expired"
             raise CredentialsError(f"{folder / NODE_CERTIFICATE} {state}: {again}")
         key_path = folder / NODE_KEY
@@ -165,12 +172,9 @@ class Credentials:
         """Return the shared TLS context for inbound (`server`) or outbound links."""
         return self._server if server else self._client
 
-    def peer_certificate(
-        self, tls: ssl.SSLSocket | ssl.SSLObject, wall_now: float | None = None
-    ) -> NodeCertificate:
-        """Return the verified certificate of the peer on an established link.
+    def peer_certificate(self, tls: ssl.SSLSocket | ssl.SSLObject) -> NodeCertificate:
+        """Return the certificate of the peer on an established link, verified like `member_certificate`.
 
-        Checks authority, cluster, name, validity period and ALPN protocol again instead of relying on TLS.
         Raises `PeerMisbehaved` with the reason.
         """
         der = tls.getpeercert(binary_form=True)
@@ -178,19 +182,31 @@ class Credentials:
             raise PeerMisbehaved("showed no certificate")
         if tls.selected_alpn_protocol() != ALPN:
             raise PeerMisbehaved(f"does not speak {ALPN}")
-        return self.member_certificate(der, wall_now)
+        return self.member_certificate(der)
 
-    def member_certificate(self, der: bytes, wall_now: float | None = None) -> NodeCertificate:
-        """Parse and verify a certificate. Raises `PeerMisbehaved` unless it is a current member's."""
+    def read_extension(self, packed: bytes) -> Extension:
+        """Parse an order that extends a token; raise `PeerMisbehaved` unless our authority signed it."""
+        return Extension.read(packed, self.cluster, self.authority.verify_signature)
+
+    def member_certificate(self, der: bytes) -> NodeCertificate:
+        """Parse a certificate, and check its authority, cluster and name instead of relying on TLS.
+
+        The caller must check the validity period, which an extension may prolong. Raises `PeerMisbehaved`.
+        """
         certificate = NodeCertificate.parse(der)
         reason = self.authority.verify(certificate)
         if reason is not None:
             raise PeerMisbehaved(reason)
         if certificate.retires:
             raise PeerMisbehaved("presented a retirement order instead of a node certificate")
-        if expired(certificate, time.time() if wall_now is None else wall_now):
-            raise PeerMisbehaved(f"certificate of {certificate.name!r} has expired, or begins in the future")
         return certificate
+
+
+def why_out_of_date(certificate: NodeCertificate, wall: float) -> str | None:
+    """Return why a peer's certificate is not valid at time `wall`, for the log; None if it is valid."""
+    if wall < certificate.not_before:
+        return "its certificate is not valid yet (is a clock wrong?)"
+    return "its certificate has expired" if wall > certificate.not_after else None
 
 
 def why_refused(error: Exception, joined: bool = False) -> str:
@@ -199,8 +215,7 @@ def why_refused(error: Exception, joined: bool = False) -> str:
     `joined` is true if this node is a token node.
     """
     if isinstance(error, ssl.SSLCertVerificationError):
-        foreign = f"its certificate is not of this cluster ({error.verify_message})"
-        return _VERIFY_CODES.get(error.verify_code, foreign)
+        return f"its certificate is not of this cluster ({error.verify_message})"
     if isinstance(error, ssl.SSLEOFError | ConnectionError | socket.timeout):
         return "it ended the connection during the handshake"
     if rejected_server_name(error):
@@ -218,11 +233,6 @@ def rejected_server_name(error: Exception) -> bool:
     """Return whether the server rejected our server name, and therefore sent no certificate."""
     return "UNRECOGNIZED_NAME" in str(getattr(error, "reason", "")).upper().replace(" ", "_")
 
-
-_VERIFY_CODES = {
-    9: "its certificate is not valid yet (is a clock wrong?)",
-    10: "its certificate has expired",
-}
 
 _TLS_REASONS = {
     "CALLBACK_FAILED": "it did not show that it knows this cluster: it is not a member, "
@@ -256,6 +266,12 @@ def _certificate(parse: Callable[[bytes], _T], path: Path, remedy: str) -> _T:
         raise CredentialsError(f"{path} is damaged: {remedy}") from error
 
 
+def trust(context: ssl.SSLContext, authority: AuthorityCertificate) -> None:
+    """Make `context` accept the authority's certificates, whatever their dates: TLS knows no extensions."""
+    context.load_verify_locations(cadata=authority.anchor)
+    context.verify_flags |= _NO_CHECK_TIME
+
+
 def _context(folder: Path, authority: AuthorityCertificate, server: bool) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if server else ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False  # a peer is identified by its certificate, not its address
@@ -266,7 +282,7 @@ def _context(folder: Path, authority: AuthorityCertificate, server: bool) -> ssl
     if server:
         # Links are long-lived, and a resumed session would skip the certificate check.
         context.num_tickets = 0
-    context.load_verify_locations(cadata=authority.anchor)
+    trust(context, authority)
     # A password-protected key must fail here instead of prompting on an unattended terminal.
     context.load_cert_chain(folder / NODE_CERTIFICATE, folder / NODE_KEY, password=lambda: b"")
     context.set_alpn_protocols([ALPN])

@@ -29,6 +29,7 @@ from ringgossip.identity.authority import (
     NODE_CERTIFICATE,
     NODE_KEY,
     certificate_builder,
+    check_token_validity,
     sign_grant,
 )
 from ringgossip.identity.certificate import (
@@ -65,7 +66,6 @@ from ringgossip.identity.files import (
 DEFAULT_NAMES = "node-*"
 DEFAULT_RIGHTS: Rights = ("games", "npz")
 DEFAULT_VALIDITY = 7 * DAY  # Pass a longer validity for an autoscaler image that is used for longer.
-MAX_VALIDITY = 90 * DAY
 
 _PREFIX = "ringgossip1_"
 _ANY_VERSION_PREFIX = re.compile(r"ringgossip\d+_")
@@ -123,10 +123,7 @@ def make_token(
     Raises `UsageError` for invalid arguments, and `CredentialsError` if `folder` holds no authority.
     """
     prefix = _prefix_of(names)
-    if not 0 < validity <= MAX_VALIDITY:
-        raise UsageError(
-            f"a token is valid for at most {MAX_VALIDITY / DAY:.0f} days: use a shorter --expires"
-        )
+    check_token_validity(validity)
     if not seeds:
         raise UsageError("a token needs seed addresses: name running peers with --seeds HOST:PORT,HOST:PORT")
     for seed in seeds:
@@ -249,11 +246,14 @@ class _Held:
     certificate: NodeCertificate | None
 
 
-def join(token: Token, folder: Path, wall: float | None = None) -> NodeCertificate:
+def join(
+    token: Token, folder: Path, wall: float | None = None, *, extendable: bool = False
+) -> NodeCertificate:
     """Write credentials for this token to `folder`, unless it has some from the same or a newer token.
 
-    `wall` is the time in Unix seconds (default: now). Raises `CredentialsError` with a one-line message that
-    says what is wrong and what to do.
+    `wall` is the time in Unix seconds (default: now). With `extendable`, an expired token is accepted, and
+    the caller finds out whether it was extended. Raises `CredentialsError` with a one-line message that says
+    what is wrong and what to do.
     """
     wall = time.time() if wall is None else wall
     try:
@@ -263,11 +263,12 @@ def join(token: Token, folder: Path, wall: float | None = None) -> NodeCertifica
         if last is not None:
             _refuse_foreign(last, token, held.key, folder)
             if last.grant is not None and last.grant.not_before >= token.grant.not_before:
-                _check_validity(last.grant, wall)
+                _check_validity(last.grant, wall, extendable)
                 if not (folder / _TERMS).exists():
                     _write_terms(token, folder)
                 return last
-        _check_validity(token.grant, wall)
+        # Never replace valid credentials with expired ones.
+        _check_validity(token.grant, wall, extendable and (last is None or wall > last.not_after))
         # The generation must increase even if the clock was set back.
         generation = max(int(wall), 0 if last is None else last.generation + 1)
         der = _certificate(token, held.key, min(generation, MAX_GENERATION))
@@ -339,14 +340,20 @@ def _refuse_foreign(last: NodeCertificate, token: Token, key: Ed25519PrivateKey,
         )
 
 
-def _check_validity(grant: Grant, wall: float) -> None:
-    """Raise `CredentialsError` unless the grant is valid at time `wall`."""
+def why_expired(token: str, not_after: float, wall: float) -> str:
+    """Return the error message for a token that has expired at time `wall`."""
+    return (
+        f"{token} expired on {_day(not_after)}, and this machine's clock says {_day(wall)}: make a new token "
+        "with `ringgossip token`, or run `ringgossip extend` and make sure that a seed answers; or set the "
+        "clock if it is wrong"
+    )
+
+
+def _check_validity(grant: Grant, wall: float, extendable: bool) -> None:
+    """Raise `CredentialsError` unless the grant is valid at time `wall`, or may have been extended."""
     now = f"this machine's clock says {_day(wall)}"
-    if wall > grant.not_after:
-        raise CredentialsError(
-            f"{grant.token} expired on {_day(grant.not_after)}, and {now}: make a new token with "
-            "`ringgossip token`, or set the clock if it is wrong"
-        )
+    if wall > grant.not_after and not extendable:
+        raise CredentialsError(why_expired(grant.token, grant.not_after, wall))
     if wall < grant.not_before:
         raise CredentialsError(
             f"{grant.token} was made on {_day(grant.not_before + EARLIER)}, and {now}: set the clock"

@@ -28,6 +28,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from ringgossip.errors import CredentialsError
 from ringgossip.identity.certificate import AuthorityCertificate
+from ringgossip.identity.credentials import trust
 from ringgossip.identity.files import PRIVATE, PUBLIC, read_file, write_atomic
 
 FOLDER = "https"
@@ -73,7 +74,7 @@ def load_web_identity(data: Path, authority: AuthorityCertificate, names: Sequen
     context.verify_mode = ssl.CERT_OPTIONAL  # members may authenticate with their certificates
     context.options |= ssl.OP_NO_TICKET
     context.num_tickets = 0
-    context.load_verify_locations(cadata=authority.anchor)
+    trust(context, authority)
     context.set_alpn_protocols(["http/1.1"])
     try:
         context.load_cert_chain(folder / CERTIFICATE, folder / KEY, password=lambda: b"")

@@ -6,6 +6,7 @@ from typing import Protocol
 
 from ringgossip.identity import Address, PeerId
 from ringgossip.identity.certificate import NodeCertificate
+from ringgossip.identity.extension import Extension
 from ringgossip.protocol.core import Effect, LinkId
 from ringgossip.wire.messages import Message
 
@@ -14,6 +15,10 @@ class LinkQueries(Protocol):
     """The queries of `PeerCore` that links use."""
 
     def hides_names(self) -> bool: ...
+
+    def extended(self, certificate: NodeCertificate) -> NodeCertificate: ...
+
+    def extension_of(self, certificate: NodeCertificate) -> Extension | None: ...
 
     def max_streams(self, peer: PeerId) -> int: ...
 
@@ -31,6 +36,8 @@ class LinkInputs(Protocol):
 
     @property
     def query(self) -> LinkQueries: ...
+
+    def extension_found(self, order: bytes, now: float) -> list[Effect]: ...
 
     def link_opened(
         self,

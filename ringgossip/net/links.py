@@ -183,7 +183,9 @@ class Links:
         streams: Streams | None = None,
         black_holes: BlackHoles | None = None,
     ) -> None:
-        self._handshaker = Handshaker(credentials, lambda: host.core.query.hides_names())
+        self._handshaker = Handshaker(
+            credentials, lambda: host.core.query.hides_names(), lambda one: host.core.query.extension_of(one)
+        )
         self._host = host
         self._black_holes = black_holes or BlackHoles()
         self._direct = DirectRoute(resolver, self._black_holes)
@@ -513,6 +515,8 @@ class Links:
         self._last += 1
         number = LinkId(self._last)
         certificate = opened.certificate
+        if opened.extension is not None:
+            self._host.perform(self._host.core.extension_found(opened.extension.packed, trio.current_time()))
         outbox = partial(
             Outbox, self._reader, self._readers, self._sending, compressed=self._inbox.compressed
         )
@@ -561,7 +565,7 @@ class Links:
                 except Exception as error:
                     self._host.contain(f"the link to {link.certificate.name}", error)
                     link.abort("a bug in ringgossip ended it")
-                if expired(link.certificate, wall):
+                if expired(self._host.core.query.extended(link.certificate), wall):
                     reason = f"the certificate of {link.certificate.name!r} has expired (is a clock wrong?)"
                     self._host.perform(self._host.core.outsider_refused(str(link.address), reason, now))
                     link.abort(reason)

@@ -23,20 +23,22 @@ import trio
 from ringgossip._base.processes import close_in_children
 from ringgossip.errors import PeerMisbehaved
 from ringgossip.identity import Address
-from ringgossip.identity.certificate import NodeCertificate
+from ringgossip.identity.certificate import NodeCertificate, expired
 from ringgossip.identity.credentials import (
     ALPN,
     Credentials,
     is_known,
     rejected_server_name,
     server_name,
+    why_out_of_date,
     why_refused,
 )
+from ringgossip.identity.extension import Extension, extended
 from ringgossip.identity.web import WebIdentity
 from ringgossip.net.path import handshake_lost_packets
 from ringgossip.net.tcp import tune
 from ringgossip.wire.codec import MAX_FRAME_BYTES, FrameReader, UnknownMessage, decode, encode, pack_frame
-from ringgossip.wire.messages import Message
+from ringgossip.wire.messages import Extensions, Message, OutOfDate
 from ringgossip.wire.proof import NONCE_BYTES, KeyHandshake, KeysUnknown, NoSharedKey
 
 # --- the stream ----------------------------------------------------------------------------
@@ -194,22 +196,32 @@ class Refused:
     lost_packets: bool = False
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Verified:
     """An authenticated connection, with the data already received on it."""
 
     stream: TlsStream
     reader: FrameReader
     certificate: NodeCertificate
+    extension: Extension | None = None  # the order that the peer presented for its token
 
 
 class Handshaker:
     """Performs the handshake on dialled and accepted connections."""
 
-    def __init__(self, credentials: Credentials, hides_names: Callable[[], bool]) -> None:
-        """`hides_names` returns whether to show our certificate only to clients that know the cluster."""
+    def __init__(
+        self,
+        credentials: Credentials,
+        hides_names: Callable[[], bool],
+        extension_of: Callable[[NodeCertificate], Extension | None] = lambda certificate: None,
+    ) -> None:
+        """`hides_names` returns whether to show our certificate only to clients that know the cluster.
+
+        `extension_of` returns the known order that extends a certificate's token.
+        """
         self._credentials = credentials
         self._hides_names = hides_names
+        self._extension_of = extension_of
         credentials.ssl_context(server=True).sni_callback = self._check_name
 
     def _check_name(self, tls: ssl.SSLObject, name: str | None, context: ssl.SSLContext) -> int | None:
@@ -280,7 +292,7 @@ class Handshaker:
         return Verified(stream, FrameReader(_MAX_HANDSHAKE_FRAME), certificate)
 
     async def _exchange_proofs(self, verified: Verified, server: bool) -> Verified | Refused:
-        """Prove to each other that we share a gossip key.
+        """Check the dates of the peer's certificate, and prove to each other that we share a gossip key.
 
         In TLS 1.3 the client finishes before the server has checked its certificate, so the server's reply to
         the offer also confirms that the certificate was accepted.
@@ -291,15 +303,19 @@ class Handshaker:
         talk = KeyHandshake(cluster, keys, ours.der, theirs.der, nonce)
         try:
             with trio.fail_after(HANDSHAKE_TIMEOUT):
+                if expired(ours, time.time()) and (extension := self._extension_of(ours)) is not None:
+                    await _say(verified, Extensions((extension.packed,)))
                 if server:
-                    await _say(verified, talk.prove(await _hear(verified)))
+                    await _say(verified, talk.prove(await self._hear_first(verified)))
                     talk.check(await _hear(verified))
                 else:
                     await _say(verified, talk.offer())
-                    await _say(verified, talk.answer(await _hear(verified)))
+                    await _say(verified, talk.answer(await self._hear_first(verified)))
+        except _OutOfDate as error:
+            return Refused(str(error), stranger=True, foreign=True)
         except NoSharedKey:
             with trio.move_on_after(HANDSHAKE_TIMEOUT):
-                await _part(verified)
+                await _part(verified, KeysUnknown())
             return Refused(_keyless(theirs.name, server), stranger=True, keyless=theirs.name)
         except trio.TooSlowError:
             lost = handshake_lost_packets(verified.stream.socket)
@@ -313,15 +329,39 @@ class Handshaker:
         verified.reader.limit = MAX_FRAME_BYTES
         return verified
 
+    async def _hear_first(self, verified: Verified) -> Message:
+        """Return the peer's first message after any extension order, and check its certificate's dates."""
+        try:
+            message = await _hear(verified)
+            if isinstance(message, Extensions) and len(message.orders) == 1:
+                verified.extension = self._credentials.read_extension(message.orders[0])
+                message = await _hear(verified)
+        except PeerMisbehaved:
+            if (reason := self._why_out_of_date(verified)) is None:
+                raise
+            raise _OutOfDate(reason) from None
+        if (reason := self._why_out_of_date(verified)) is not None:
+            await _part(verified, OutOfDate())
+            raise _OutOfDate(reason)
+        return message
+
+    def _why_out_of_date(self, verified: Verified) -> str | None:
+        certificate = extended(verified.certificate, self._extension_of(verified.certificate))
+        return why_out_of_date(extended(certificate, verified.extension), time.time())
+
+
+class _OutOfDate(Exception):
+    """The peer's certificate has expired, or is not valid yet."""
+
 
 class _Ended(Exception):
     """The other side closed the connection."""
 
 
-async def _part(verified: Verified) -> None:
-    """Send `KeysUnknown`, so that the peer knows why the connection ends."""
+async def _part(verified: Verified, reason: KeysUnknown | OutOfDate) -> None:
+    """Send the peer the reason why the connection ends."""
     try:
-        await _say(verified, KeysUnknown())
+        await _say(verified, reason)
         verified.stream.send_close_notify()
     except OSError:
         pass  # The peer already knows, or is gone.
@@ -341,6 +381,10 @@ async def _hear(verified: Verified) -> Message:
     message = decode(frame)
     if isinstance(message, UnknownMessage):
         raise PeerMisbehaved("sent an unknown first message")
+    if isinstance(message, OutOfDate):
+        raise PeerMisbehaved(
+            "it says that our certificate has expired, or is not valid yet (is a clock wrong?)"
+        )
     return message
 
 
@@ -384,7 +428,10 @@ class HttpsPort:
         web.context.sni_callback = self._choose
 
     def member(self, stream: TlsStream) -> NodeCertificate | None:
-        """Return an HTTP client's member certificate, or None if it sent none; raises `PeerMisbehaved`."""
+        """Return an HTTP client's member certificate, or None if it sent none.
+
+        The caller must check its dates. Raises `PeerMisbehaved`.
+        """
         der = stream.socket.getpeercert(binary_form=True)
         return self._credentials.member_certificate(der) if der else None
 

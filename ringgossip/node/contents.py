@@ -10,7 +10,7 @@ import trio
 
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import OperationFailed
-from ringgossip.identity.certificate import NodeCertificate
+from ringgossip.identity.certificate import NodeCertificate, expired
 from ringgossip.identity.readers import Reader
 from ringgossip.net.tls import HttpsPort
 from ringgossip.node.engine import Engine
@@ -78,9 +78,14 @@ class Contents:
             return ()
         return core.query.artifact(record).holders
 
-    def ended(self, certificate: NodeCertificate) -> bool:
-        """Return whether the authority has retired this certificate's node, or replaced the certificate."""
-        return self._engine.core.query.revocation(certificate) is not None
+    def why_refused(self, certificate: NodeCertificate) -> str | None:
+        """Return why the holder of a verified certificate is no member now; None if it is one."""
+        query = self._engine.core.query
+        if query.revocation(certificate) is not None:
+            return f"the certificate of {certificate.name} was replaced or retired"
+        if expired(query.extended(certificate), time.time()):
+            return f"the certificate of {certificate.name} has expired, or is not valid yet"
+        return None
 
     def reader_of(self, certificate: NodeCertificate) -> Reader | None:
         """Return what restricts the reads of a member; None if it may read everything."""

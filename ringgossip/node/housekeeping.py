@@ -27,6 +27,7 @@ from ringgossip.identity.certificate import NodeCertificate
 from ringgossip.net.core_host import CoreHost
 from ringgossip.net.thread_pools import Workers
 from ringgossip.node.engine import Engine
+from ringgossip.node.membership_problems import TOKEN_WARNING
 from ringgossip.protocol.core import Effect, Tell
 from ringgossip.protocol.policy.eligibility import DiskUse
 from ringgossip.storage.store import Store
@@ -42,7 +43,6 @@ BUSY_SHARE = 0.1  # fraction of the scrub rate that is used during transfers
 FOLDER_INTERVAL = 30.0
 CERTIFICATE_INTERVAL = 3600.0
 CERTIFICATE_WARNING = 30 * 86400.0
-TOKEN_WARNING = 86400.0
 _WARN_INTERVAL = 86400.0
 _STARTUP_DELAY = 0.5  # gives the program that opened this peer time to start listening for events
 
@@ -130,12 +130,13 @@ class Housekeeping:
         warning = CERTIFICATE_WARNING if self._certificate.grant is None else TOKEN_WARNING
         while True:
             # Reread the wall clock each time: the machine may suspend, and clocks get set.
-            left, now = self._certificate.not_after - time.time(), trio.current_time()
+            not_after = self._host.core.query.extended(self._certificate).not_after
+            left, now = not_after - time.time(), trio.current_time()
             over = left <= 0
             if left <= warning and (over != was_over or now >= warned_at + _WARN_INTERVAL):
                 warned_at, was_over = now, over
                 reason = expiry(self._certificate, left, self._credentials)
-                self._host.perform([Tell(CertificateExpires(self._certificate.not_after, reason))])
+                self._host.perform([Tell(CertificateExpires(not_after, reason))])
             await trio.sleep(
                 CERTIFICATE_INTERVAL if over else min(CERTIFICATE_INTERVAL, left + _STARTUP_DELAY)
             )
@@ -162,7 +163,10 @@ def expiry(certificate: NodeCertificate, left: float, folder: Path) -> str:
     state = f"expires in {_days(left)}" if left > 0 else "has expired: other peers now refuse this one"
     remedy = f"run `ringgossip enroll DIR --node {certificate.name} -o {folder}` and restart this peer"
     if certificate.grant is not None:
-        remedy = "make a new token with `ringgossip token`, and start this peer again with it"
+        remedy = (
+            "make a new token with `ringgossip token`, and start this peer again with it, or run "
+            f"`ringgossip extend AUTHORITY {certificate.grant.token} --expires 30d`"
+        )
     return f"the certificate of {certificate.name} {state}; {remedy}"
 
 

@@ -1,13 +1,34 @@
 """Describe the membership problems that `status`, `top` and `doctor` report, each with its remedy."""
 
+from ringgossip._base.text import utc_text
 from ringgossip.identity import Address
 from ringgossip.protocol.peer import PeerCore
 
+TOKEN_WARNING = 86_400.0  # A token is reported for this many seconds before its end, and after it.
+_CLOCK_SKEW = 60.0  # A node that was lost less than this long before its token's end was probably cut off.
 
-def membership_problems(core: PeerCore) -> list[str]:
-    """Return the current problems, the most urgent first."""
+
+def membership_problems(core: PeerCore, wall: float, now: float) -> list[str]:
+    """Return the current problems, the most urgent first. `wall` is `now` in Unix seconds."""
     usurper = core.query.usurper()
-    return [] if usurper is None else [address_taken(*usurper)]
+    in_use: dict[str, int] = {}
+    for certificate, died_at in core.query.token_nodes():
+        end, died = certificate.not_after, died_at - now + wall
+        affected = died > wall or (wall > end and died > end - _CLOCK_SKEW)
+        if certificate.grant is not None and affected and abs(end - wall) <= TOKEN_WARNING:
+            in_use[certificate.grant.token] = end
+    problems = [] if usurper is None else [address_taken(*usurper)]
+    return problems + [
+        token_ends(token, in_use[token], wall) for token in sorted(in_use, key=in_use.__getitem__)
+    ]
+
+
+def token_ends(token: str, end: int, wall: float) -> str:
+    """Return the message for a token in use that ends soon, or has ended. All members word it alike."""
+    state = f"ends at {utc_text(end)}, and its nodes will be cut off"
+    if wall > end:
+        state = f"ended at {utc_text(end)}, and its nodes are cut off"
+    return f"{token} {state}; run `ringgossip extend AUTHORITY {token} --expires 30d`"
 
 
 def address_taken(address: Address, name: str) -> str:

@@ -33,6 +33,7 @@ from ringgossip.node.housekeeping import Housekeeping, watch_sources
 from ringgossip.node.peer import Peer
 from ringgossip.node.settings import own_addresses
 from ringgossip.node.termination import watch_termination
+from ringgossip.node.token_start import await_extension
 from ringgossip.protocol.core import Tell
 from ringgossip.storage.store import Store
 
@@ -102,7 +103,7 @@ async def open_runtime_peer(config: PeerConfig | str | Path, *, embedded: bool =
 @asynccontextmanager
 async def _opened(config: PeerConfig | str | Path, embedded: bool) -> AsyncIterator[Peer]:
     settings = config if isinstance(config, PeerConfig) else load_config(Path(config))
-    credentials = Credentials.load(settings.credentials)
+    credentials = Credentials.load(settings.credentials, extendable=True)
     _check_identity(settings, credentials)
     ports = open_ports(settings.listen)
     try:
@@ -148,6 +149,7 @@ async def _opened(config: PeerConfig | str | Path, embedded: bool) -> AsyncItera
             async with trio.open_nursery() as nursery:
                 await nursery.start(_guard, engine, peer, failure, nursery.cancel_scope)
                 reports.connect(engine)
+                await await_extension(engine.core, credentials.certificate)
                 chores = Housekeeping(
                     settings, credentials.certificate, store, pools.chores, engine, engine.core.disk_changed
                 )

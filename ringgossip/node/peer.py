@@ -93,6 +93,7 @@ from ringgossip.results import (
     Artifact,
     BreakerShape,
     DrainResult,
+    Extended,
     Health,
     Member,
     Receipt,
@@ -558,6 +559,15 @@ class Peer:
         self._engine.perform(effects)
         return Retired((taken.name, taken.generation))
 
+    def extend(self, order: bytes) -> Extended:
+        """Submit the cluster authority's signed order to extend a join token."""
+        self._still_open()
+        core = self._engine.core
+        extension, effects = core.extend(order, trio.current_time())
+        self._engine.perform(effects)
+        not_after = max(extension.not_after, core.query.token_end(extension.token))
+        return Extended(extension.token, not_after, core.query.too_old_for_extensions())
+
     def new_gossip_key(self, order: bytes) -> list[str]:
         """Submit the cluster authority's signed order to rotate the gossip key."""
         self._still_open()
@@ -686,7 +696,7 @@ class Peer:
         """When our certificate expires, in Unix seconds."""
         ours = self._engine.core.query.certificate(self._engine.core.me)
         assert ours is not None
-        return ours.not_after
+        return self._engine.core.query.extended(ours).not_after
 
     @property
     def is_token_node(self) -> bool:
@@ -705,7 +715,7 @@ class Peer:
 
     def membership_problems(self) -> list[str]:
         """Return the problems with this node's address and with the tokens in use, each with its remedy."""
-        return membership_problems(self._engine.core)
+        return membership_problems(self._engine.core, time.time(), trio.current_time())
 
     def collecting_problem(self) -> str:
         """Return why games are not being collected; empty if they are, or if this peer does not collect."""
@@ -884,9 +894,11 @@ class Peer:
             "trouble": outcomes.last_trouble,
             "warnings": [
                 *sum((one.warnings() for one in self._share_records.values()), self._warnings[:]),
+                *(text for text in self.membership_problems() if text != health.message),
                 *self.forecast.warnings(self.config.disk),
             ],
             "awaits_seeds": self.other_seeds > 0 and len(core.query.members()) == 1,
+            "certificate_ends": self.certificate_ends,
             "faults": {"count": engine.faults.count, "last": engine.faults.last},
             "counters": counters,
         }

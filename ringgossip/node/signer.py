@@ -3,6 +3,7 @@
 from ringgossip.errors import PeerMisbehaved
 from ringgossip.identity.certificate import NodeCertificate
 from ringgossip.identity.credentials import Credentials
+from ringgossip.identity.extension import Extension
 from ringgossip.identity.keyring import KeyOrder
 
 
@@ -32,6 +33,10 @@ class CredentialsSigner:
     def read_key_order(self, packed: bytes) -> KeyOrder:
         """Parse a key rotation order; raise `PeerMisbehaved` unless our authority signed it."""
         return KeyOrder.read(packed, self._credentials.cluster, self._credentials.authority.verify_signature)
+
+    def read_extension(self, packed: bytes) -> Extension:
+        """Parse an order that extends a token; raise `PeerMisbehaved` unless our authority signed it."""
+        return self._credentials.read_extension(packed)
 
     def verify(self, certificate: NodeCertificate, signature: bytes, data: bytes) -> bool:
         """Return whether the holder of `certificate` signed `data`."""

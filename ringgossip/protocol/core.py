@@ -71,6 +71,7 @@ from ringgossip.wire.messages import Message
 
 if TYPE_CHECKING:
     from ringgossip.identity.certificate import NodeCertificate
+    from ringgossip.identity.extension import Extension
     from ringgossip.identity.keyring import KeyOrder
 
 LinkId = NewType("LinkId", int)  # assigned by the driver; unique within one boot
@@ -673,6 +674,10 @@ class Signer(Protocol):
         ...
 
     def read_key_order(self, packed: bytes) -> "KeyOrder":
+        """Return an order that our authority signed for our cluster, or raise `PeerMisbehaved`."""
+        ...
+
+    def read_extension(self, packed: bytes) -> "Extension":
         """Return an order that our authority signed for our cluster, or raise `PeerMisbehaved`."""
         ...
 

@@ -10,6 +10,7 @@ from ringgossip._base.text import bytes_text, estimate_text, names_text
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import Record
 from ringgossip.identity import PeerId
+from ringgossip.identity.certificate import TOKEN_NAMES
 from ringgossip.identity.member import MemberFacts
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.connections import Dialing
@@ -434,9 +435,13 @@ def troubles(nodes: Sequence[NodeView]) -> list[tuple[str, str]]:
     retire = "lost; start it again, or `ringgossip retire` it if it will never return"
     keep = "lost; start it again if you can. What it published stays available from its other holders"
     lost = [node for node in nodes if node.state == "dead" and not node.facts.ephemeral]
+    found = [(node.name, node.trouble) for node in nodes if node.here and node.trouble]
+    # Every member reports a token that ends, in the same words: list it once, under the token's name.
+    tokens = {text: text.partition(" ")[0] for _, text in found if text.startswith(TOKEN_NAMES)}
     return [
+        *((token, text) for text, token in tokens.items()),
         *((node.name, keep if node.has_listed else retire) for node in lost),
-        *((node.name, node.trouble) for node in nodes if node.here and node.trouble),
+        *((name, text) for name, text in found if text not in tokens),
     ]
 
 

@@ -353,7 +353,9 @@ class Watch:
 
     def _certificate(self) -> tuple[str, bool] | None:
         note = self.tally.certificate
-        return None if note is None else (note[0], note[1] <= time.time())
+        if note is None or 0 < note[1] < self._peer.certificate_ends:  # The token was extended since.
+            return None
+        return note[0], note[1] <= time.time()
 
     def _seed_refused(self) -> tuple[str, str] | None:
         """Return (seed, reason) for the latest refused handshake with a seed, unless that is stale."""

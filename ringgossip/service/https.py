@@ -298,6 +298,7 @@ def _range_of(text: str, size: int) -> tuple[int, int] | None:
 # --- authentication -------------------------------------------------------------------------------
 
 MAX_CONNECTIONS = 64
+_RECHECK_SECONDS = 1.0
 _CONNECTION_SECONDS = 3600.0  # A connection older than this accepts no further requests.
 
 
@@ -317,18 +318,34 @@ class HttpsFiles:
             member, refusal = self._check_certificate(stream)
 
             async def answer(request: h11.Request) -> Page | Download:
-                if member is None:
-                    page = refusal or self._check_token(request)
-                    if page is not None:
-                        self._contents.count_refused()
-                        return page
+                page = refusal or (
+                    self._check_token(request) if member is None else self._check_member(member)
+                )
+                if page is not None:
+                    self._contents.count_refused()
+                    return page
                 return await self._files.answer(
                     request, None if member is None else self._contents.reader_of(member)
                 )
 
-            await converse(_Stream(stream), answer, trio.current_time() + _CONNECTION_SECONDS, _nothing)
+            async with trio.open_nursery() as nursery:
+                if member is not None:
+                    nursery.start_soon(self._close_when_refused, member, nursery.cancel_scope)
+                await converse(_Stream(stream), answer, trio.current_time() + _CONNECTION_SECONDS, _nothing)
+                nursery.cancel_scope.cancel()
         finally:
             self._busy -= 1
+
+    async def _close_when_refused(self, member: NodeCertificate, connection: trio.CancelScope) -> None:
+        """End a connection, even in the middle of a download, once its client is revoked or expires."""
+        while self._contents.why_refused(member) is None:
+            await trio.sleep(_RECHECK_SECONDS)
+        connection.cancel()
+
+    def _check_member(self, member: NodeCertificate) -> Page | None:
+        """Return an error page unless the holder of this certificate is a member now."""
+        reason = self._contents.why_refused(member)
+        return None if reason is None else text_page(reason, 403)
 
     def _check_certificate(self, stream: TlsStream) -> tuple[NodeCertificate | None, Page | None]:
         """Check the client's certificate, and return (the member, error page).
@@ -341,8 +358,8 @@ class HttpsFiles:
             member = self._port.member(stream)
         except PeerMisbehaved as error:
             return None, text_page(f"your certificate is not accepted: {error}", 403)
-        if member is not None and self._contents.ended(member):
-            return None, text_page(f"the certificate of {member.name} was replaced or retired", 403)
+        if member is not None and (page := self._check_member(member)) is not None:
+            return None, page
         return member, None
 
     def _check_token(self, request: h11.Request) -> Page | None:

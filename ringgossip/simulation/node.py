@@ -250,7 +250,7 @@ class Node:
             return
         kernel, links, wall = self.kernel, self.shared.links, self.clock.wall()
         for end in list(links.ends[self.index].values()):
-            if end.peer is not None and expired(end.peer, wall):
+            if end.peer is not None and self._has_expired(end.peer):
                 links.reset(end)
         self.give(OTHER, 3, self.core.clock_read, wall)
         when = kernel.now + _CALENDAR_INTERVAL
@@ -374,7 +374,12 @@ class Node:
             self.signer.read_certificate(certificate.der)
         except PeerMisbehaved as error:
             return str(error)
-        return "its certificate has expired" if expired(certificate, self.clock.wall()) else None
+        return "its certificate has expired" if self._has_expired(certificate) else None
+
+    def _has_expired(self, certificate: NodeCertificate) -> bool:
+        if certificate.grant is not None and self.core is not None:
+            certificate = self.core.query.extended(certificate)
+        return expired(certificate, self.clock.wall())
 
     def link_refused(self, address: Address, reason: str) -> None:
         if self.core is not None:

@@ -11,6 +11,7 @@ from functools import lru_cache
 from ringgossip.content.record import Record, record_signed_bytes, signer_problem
 from ringgossip.errors import PeerMisbehaved
 from ringgossip.identity.certificate import RETIRED, Grant, NodeCertificate, Rights, fingerprint_prefix
+from ringgossip.identity.extension import Extension
 from ringgossip.identity.keyring import KeyOrder
 
 _MARK = b"simulated certificate\0"
@@ -79,6 +80,14 @@ class Authority:
     def read_key_order(self, packed: bytes) -> KeyOrder:
         """Return an order that this authority signed, or raise `PeerMisbehaved`."""
         return KeyOrder.read(packed, self.cluster, lambda mark, data: _keyed(self._key, data, 64) == mark)
+
+    def extend(self, not_after: int, token: str = "token-simulated") -> Extension:
+        """Sign the order that extends a token, by default the one that simulated token nodes use."""
+        return Extension.sign(self.cluster, token, not_after, lambda data: _keyed(self._key, data, 64))
+
+    def read_extension(self, packed: bytes) -> Extension:
+        """Return an order that this authority signed, or raise `PeerMisbehaved`."""
+        return Extension.read(packed, self.cluster, lambda mark, data: _keyed(self._key, data, 64) == mark)
 
     def read(self, der: bytes) -> NodeCertificate:
         """Return the certificate in `der`, or raise `PeerMisbehaved` if this authority has not signed it."""
@@ -151,6 +160,10 @@ class FakeSigner:
     def read_key_order(self, packed: bytes) -> KeyOrder:
         """Return an order of our authority, or raise `PeerMisbehaved`."""
         return self._authority.read_key_order(packed)
+
+    def read_extension(self, packed: bytes) -> Extension:
+        """Return an order of our authority, or raise `PeerMisbehaved`."""
+        return self._authority.read_extension(packed)
 
     def verify(self, certificate: NodeCertificate, signature: bytes, data: bytes) -> bool:
         """Return whether the holder of `certificate` signed `data`."""

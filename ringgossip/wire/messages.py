@@ -12,6 +12,7 @@ tag. Peers skip and count unknown tags, and ignore unknown trailing fields.
 from typing import Annotated
 
 from ringgossip._base.frozen import frozen
+from ringgossip.identity.extension import MAX_EXTENSION_BYTES
 from ringgossip.identity.keyring import MAX_ORDER_BYTES
 from ringgossip.wire.fields import Bytes as Bytes
 from ringgossip.wire.fields import Card as Card
@@ -219,6 +220,25 @@ class NewGossipKey(Message):
     """The authority's order for a new gossip key. Sent only to enrolled members that support it."""
 
     order: Annotated[bytes, Bytes(MAX_ORDER_BYTES)]
+
+
+MAX_EXTENSIONS = 200
+
+
+@frozen
+class Extensions(Message):
+    """The authority's orders that extend tokens. Sent only to members that support them.
+
+    A token node past its original end also sends its own order first in a handshake, which older releases
+    abort before that.
+    """
+
+    orders: Annotated[tuple[Annotated[bytes, Bytes(MAX_EXTENSION_BYTES)], ...], Items(MAX_EXTENSIONS)]
+
+
+@frozen
+class OutOfDate(Message):
+    """Ends a handshake: by the sender's clock, the receiver's certificate has expired or is not valid yet."""
 
 
 @frozen
@@ -845,6 +865,8 @@ MESSAGES: dict[int, type[Message]] = {
     104: BucketVersionsWanted,
     105: BucketVersions,
     106: BucketBusy,
+    110: Extensions,
+    111: OutOfDate,
 }
 
 TAGS: dict[type[Message], int] = {message: tag for tag, message in MESSAGES.items()}

@@ -27,7 +27,8 @@ from ringgossip.client import Client
 from ringgossip.config import load_config
 from ringgossip.embedded.peer import BackgroundPeer, Peer
 from ringgossip.errors import OperationFailed
-from ringgossip.identity.authority import order_gossip_key, retire
+from ringgossip.identity.authority import extend_token, order_gossip_key, retire
+from ringgossip.identity.tokens import make_token
 from ringgossip.node.peer import Peer as Implementation
 from ringgossip.results import RetiredDict
 
@@ -104,6 +105,10 @@ def alice(tmp_path_factory: pytest.TempPathFactory, released: object) -> Iterato
         peer.kill()
 
 
+def extension_of(authority: Path) -> bytes:
+    return extend_token(authority, make_token(authority, seeds=("10.0.0.1:1",)).grant.token, 60.0).packed
+
+
 def arguments_of(name: str, alice: PeerProcess, entry: str) -> tuple[Any, ...]:
     """Publish two versions of a file for this test alone; return the arguments that a verb requires."""
     folder = alice.config.parent
@@ -121,6 +126,7 @@ def arguments_of(name: str, alice: PeerProcess, entry: str) -> tuple[Any, ...]:
         "explain": lambda: (text, "alice"),
         "notify": lambda: ("TRAINING_COMPLETED",),
         "retire": lambda: (retire(folder / "authority", "gone")[0],),
+        "extend": lambda: (extension_of(folder / "authority"),),
         "new_gossip_key": lambda: (order_gossip_key(folder / "authority").packed,),
         "reload": lambda: (load_config(alice.config),),
         "drain": lambda: (0.01,),

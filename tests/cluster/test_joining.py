@@ -13,6 +13,7 @@ from games import large_games
 from releases import python_of
 from waiting import until
 
+import ringgossip
 from ringgossip.errors import OperationFailed
 from ringgossip.identity.authority import GOSSIP_KEYS
 from ringgossip.identity.keyring import MAX_KEYS, KeyRing
@@ -206,3 +207,18 @@ def test_token_nodes_survive_any_number_of_key_rotations(cluster: Cluster, tmp_p
     cluster.meet(*nodes)
     everywhere(nodes, late.client.publish("models", model(tmp_path, "late.pth")).artifact)
     everywhere(nodes, nodes[-1].client.publish("models", model(tmp_path, "new.pth")).artifact)
+
+
+def test_new_token_in_the_file_is_taken_by_the_same_process(cluster: Cluster, tmp_path: Path) -> None:
+    one, file = cluster.node("one").start(), tmp_path / "token"
+    old = token_of(cluster, one, output=str(file))
+    machine = Machine(cluster, f"@{file}").start()
+    cluster.meet(one, machine)
+    file.write_text(file.read_text()[:100])
+    until(lambda: machine.logs("is not used: the end of this token is missing"), "the warning")
+    token_of(cluster, one, output=str(file), may="models")
+    until(lambda: len(machine.events("Ready")) == 2, "the peer to rejoin")
+    assert machine.alive and machine.events("Ready")[1]["name"] == machine.name
+    command("revoke", cluster.authority, old["name"], "--data", one.data)
+    with ringgossip.connect(machine.data) as client:
+        assert client.publish("models", model(tmp_path, "best.pth"), copies=1, timeout=60).copies == 1

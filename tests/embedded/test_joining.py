@@ -1,8 +1,10 @@
 """An embedded peer joins with only a token, from an environment variable or an argument."""
 
+import contextlib
 import os
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -12,9 +14,10 @@ from waiting import TIMEOUT, until
 
 import ringgossip
 from ringgossip.config import environment
-from ringgossip.errors import UsageError
+from ringgossip.errors import PeerGone, UsageError
 from ringgossip.facade import SyncFacade
-from ringgossip.identity.tokens import make_token
+from ringgossip.identity.authority import DAY, EARLIER
+from ringgossip.identity.tokens import make_token, read_token
 
 
 @pytest.fixture
@@ -107,3 +110,24 @@ def test_the_facade_joins_too(token: str) -> None:
         assert "RINGGOSSIP_JOIN" not in os.environ
     finally:
         SyncFacade.reset_instance()
+
+
+def test_new_token_in_the_file_is_taken_while_the_program_runs(
+    seed: PeerProcess, token: str, tmp_path: Path
+) -> None:
+    file = tmp_path / "token"
+    file.write_text(token)
+    with ringgossip.run_in_thread(join=f"@{file}") as peer:
+        name, first = peer.name, read_token(token).grant
+        until(lambda: time.time() >= first.not_before + EARLIER + 1, "the next second")
+        new = make_token(tmp_path / "authority", "spot-*", validity=30 * DAY, seeds=(str(seed.address),))
+        file.write_text(new.text())
+        until(restarted, "the peer to rejoin")
+        assert (peer.status()["node"], peer.status()["certificate_ends"]) == (name, new.grant.not_after)
+
+
+def restarted() -> bool:
+    """Return whether the peer runs with the new token, which no call of its program has caused."""
+    with contextlib.suppress(PeerGone), ringgossip.connect(os.environ["RINGGOSSIP_DATA"]) as client:
+        return client.status()["certificate_ends"] > time.time() + 20 * DAY
+    return False

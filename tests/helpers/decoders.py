@@ -50,6 +50,7 @@ def decoders(folder: Path) -> dict[str, Decoder]:
         unpack_rights,
     )
     from ringgossip.identity.credentials import Credentials, is_known, server_name
+    from ringgossip.identity.extension import Extension
     from ringgossip.identity.keyring import KeyOrder, KeyRing
     from ringgossip.identity.readers import Reader
     from ringgossip.identity.tokens import join, make_token, read_token
@@ -130,6 +131,11 @@ def decoders(folder: Path) -> dict[str, Decoder]:
             lambda data: KeyOrder.read(data, "ringrift", lambda signature, signed: True),
             PeerMisbehaved,
             (order_gossip_key(folder / "authority").packed,),
+        ),
+        "token extension": Decoder(
+            lambda data: Extension.read(data, "ringrift", lambda signature, signed: True),
+            PeerMisbehaved,
+            (Extension.sign("ringrift", "token-abcdefgh", 2**31, alice.sign).packed,),
         ),
         "token": Decoder(as_text(read_token), UsageError, (text.encode(),)),
         "token's body": Decoder(read_token_body, UsageError, (token_body,)),

@@ -100,6 +100,12 @@ class RecordingCore:
     def link_broken(self, link: LinkId, reason: str, now: float) -> list[Effect]:
         return self._note("link_broken", link, reason)
 
+    def extended(self, certificate):
+        return certificate
+
+    def extension_of(self, certificate) -> None:
+        return None
+
     def hides_names(self) -> bool:
         return self.strict
 

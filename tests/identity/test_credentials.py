@@ -18,7 +18,6 @@ from waiting import TIMEOUT
 
 from ringgossip.errors import CredentialsError, PeerMisbehaved
 from ringgossip.identity.authority import create_cluster, enroll
-from ringgossip.identity.certificate import NodeCertificate
 from ringgossip.identity.credentials import Credentials, why_refused
 from ringgossip.identity.files import private_pem
 
@@ -225,15 +224,6 @@ def test_client_of_another_cluster_is_rejected(cluster, tmp_path: Path) -> None:
     assert "another cluster" in why_refused(dialled)
 
 
-def test_client_with_an_expired_certificate_is_rejected(cluster, tmp_path: Path) -> None:
-    old = enroll(cluster.folder, "veteran", tmp_path / "veteran", validity=-60)
-    alice = Credentials.load(cluster.alice)
-    served, dialled = run_handshake(alice.ssl_context(server=True), dial(with_credentials(old)))
-    assert isinstance(served, ssl.SSLCertVerificationError)
-    assert why_refused(served) == "its certificate has expired"
-    assert isinstance(dialled, OSError)
-
-
 def test_client_without_a_certificate_is_rejected(cluster) -> None:
     alice = Credentials.load(cluster.alice)
     served, dialled = run_handshake(alice.ssl_context(server=True), dial(anonymous()))
@@ -310,16 +300,3 @@ def test_a_member_that_speaks_another_protocol_is_refused(cluster) -> None:
     served, _ = run_handshake(alice.ssl_context(server=True), dial(context), alice.peer_certificate)
     assert isinstance(served, PeerMisbehaved)
     assert "ringgossip/1" in str(served)
-
-
-def test_link_is_refused_once_its_certificate_expires(cluster) -> None:
-    alice, bob = Credentials.load(cluster.alice), Credentials.load(cluster.bob)
-    later: NodeCertificate = bob.certificate
-
-    served, _ = run_handshake(
-        alice.ssl_context(server=True),
-        dial(bob.ssl_context(server=False)),
-        lambda tls: alice.peer_certificate(tls, wall_now=later.not_after + 1.0),
-    )
-    assert isinstance(served, PeerMisbehaved)
-    assert "has expired" in str(served)

@@ -85,6 +85,7 @@ class MemberStates:
         "_cluster",
         "_complained_at",
         "_deadlines",
+        "_extended",
         "_learned",
         "_member_table",
         "_read",
@@ -113,7 +114,9 @@ class MemberStates:
         certificates: Callable[[PeerId], NodeCertificate | None],
         rng: Draw,
         ended: Callable[[NodeCertificate], NodeCertificate | None],
+        extended: Callable[[NodeCertificate], NodeCertificate],
     ) -> None:
+        self._extended = extended
         self.ended = ended  # returns the certificate that revoked the given one, or None if it is valid
         self._cluster = cluster
         self._signer = signer
@@ -343,8 +346,16 @@ class MemberStates:
     # --- certificates ---------------------------------------------------------------------
 
     def certificate_of(self, peer: PeerId) -> NodeCertificate | None:
-        """Return the peer's verified certificate, if known."""
-        return self._certificates(peer) or self._learned.get(peer)
+        """Return the peer's verified certificate, if known, with the end that is in force."""
+        certificate = self._certificates(peer) or self._learned.get(peer)
+        return certificate and self._extended(certificate)
+
+    def outlives_token(self, peer: PeerId) -> bool:
+        """Return whether a member is valid only because its token was extended."""
+        signed = self._certificates(peer)
+        if signed is None or self.wall is None or self.ended(signed) is not None:
+            return False
+        return signed.not_after < self.wall <= self._extended(signed).not_after
 
     def certificate_arrived(self, certificate: NodeCertificate, now: float) -> Out:
         """Store a verified certificate, and admit any metadata that was waiting for it."""

@@ -21,7 +21,7 @@ from typing import Final
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import ArtifactKey
 from ringgossip.identity import PeerId
-from ringgossip.identity.certificate import expired
+from ringgossip.identity.certificate import NodeCertificate, expired
 from ringgossip.identity.member import Member
 from ringgossip.protocol.core import Draw, Out, Remember
 from ringgossip.protocol.membership.node_metadata import Card
@@ -320,8 +320,10 @@ class Rollout:
         catalog: Catalog,
         members: Callable[[], Iterable[Member]],
         flags: Iterable[tuple[ArtifactKey, str, int]],
+        extended: Callable[[NodeCertificate], NodeCertificate],
     ) -> None:
-        """`flags` are the persisted flags from earlier calls of `look`."""
+        """`flags` are the persisted flags from earlier calls of `look`. `extended` applies extensions."""
+        self._extended = extended
         self.complete = False
         self._ability = ability
         self._flag = f"can {ability}"
@@ -335,7 +337,11 @@ class Rollout:
         valid = {
             certificate.peer_id: None
             for certificate in catalog.certificates()
-            if not (certificate.retires or expired(certificate, wall) or catalog.ended(certificate))
+            if not (
+                certificate.retires
+                or expired(self._extended(certificate), wall)
+                or catalog.ended(certificate)
+            )
         }
         out: Out = []
         all_can = True

@@ -121,10 +121,12 @@ class Membership:
         rng: Draw,
         certificates: "Callable[[PeerId], NodeCertificate | None]",
         ended: "Callable[[NodeCertificate], NodeCertificate | None]" = lambda certificate: None,
+        extended: "Callable[[NodeCertificate], NodeCertificate]" = lambda certificate: certificate,
     ) -> None:
         """Raise `UsageError` if `facts` is invalid or too large for the node metadata.
 
-        `ended` returns the certificate that revoked a given one, or None if it is valid.
+        `ended` returns the certificate that revoked a given one, or None if it is valid. `extended` returns a
+        certificate with the end that is in force.
         """
         card = make_card(signer, cluster, facts, boot, nonce, 1)
         me = standing_of(card, 0, ALIVE)
@@ -149,7 +151,7 @@ class Membership:
         )
         self._states = MemberStates(
             cluster, signer, self._member_table, self._routes, self._broadcaster, self._deadlines, settings,
-            certificates, rng, ended,
+            certificates, rng, ended, extended,
         )  # fmt: skip
         self._local_node = LocalNode(
             cluster, signer, self._member_table, self._broadcaster, self._health, self._deadlines,
@@ -245,6 +247,16 @@ class Membership:
         certificate = self._certificates(peer)
         return certificate is not None and self._states.ended(certificate) is not None
 
+    def token_nodes(self) -> "list[tuple[NodeCertificate, float]]":
+        """Return each token node that has neither left nor been revoked, and when it died (or `NEVER`)."""
+        return [
+            (certificate, self._member_table.fallen.get(key, NEVER))
+            for key, standing in self._table.items()
+            if standing.card.joined and standing.state != LEFT
+            if (certificate := self._states.certificate_of(standing.card.peer)) is not None
+            if self._states.ended(certificate) is None
+        ]
+
     def alive(self) -> tuple[PeerId, ...]:
         """Return all alive and suspect members, starting with this node unless it has left."""
         if self._alive is None:
@@ -309,8 +321,8 @@ class Membership:
         """Check certificates for expiry; `wall` is the current time in Unix seconds."""
         return self._finish(self._expiry.clock_read(wall, now), now)
 
-    def credentials_ended(self, now: float) -> Out:
-        """Recheck certificates after a revocation, and remove the revoked members."""
+    def credentials_changed(self, now: float) -> Out:
+        """Recheck certificates after a revocation or an extension, and mute or unmute members."""
         return self._finish(self._expiry.look(now), now)
 
     def catalog_changed(self, root: Callable[[], bytes]) -> None:

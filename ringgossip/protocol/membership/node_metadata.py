@@ -53,6 +53,7 @@ from ringgossip.protocol.core import Signer
 # leaf             Uses relays, but does not act as one.
 # reports          Answers requests for a status report.
 # lifecycle        Supports expiry and older versions, and the related messages.
+# extend           Accepts the orders that extend tokens.
 # streams:<count>  Accepts chunks in segments, on up to <count> bulk connections.
 # want:<filter>    Downloads the part of a kind that this filter selects (see `filters.py`).
 # https:<port>     Has an HTTPS port, which also accepts links.
@@ -71,6 +72,7 @@ LEAF = "leaf"
 FOLDERS = "folders"
 JSONL = "jsonl"
 LIFECYCLE = "lifecycle"
+EXTENSIONS = "extend"
 _KIND = "kind:"
 _HTTPS = "https:"
 _STREAMS = "streams:"
@@ -84,7 +86,7 @@ def our_abilities(
     `joined` marks a token node, `https` is its HTTPS port, and `streams` is its limit of bulk connections per
     peer.
     """
-    others = (JOINED if joined else HEARS_KEYS, REFERRALS, f"{_STREAMS}{streams}")
+    others = (JOINED if joined else HEARS_KEYS, REFERRALS, EXTENSIONS, f"{_STREAMS}{streams}")
     words = (TOKENS, SHOWS_ITSELF, REPORTS, KNOCKS, BRIDGES, FOLDERS, JSONL, LIFECYCLE, *others)
     optional: tuple[str, ...] = (COMPRESSION,) if can_compress() else ()
     optional += () if https is None else (f"{_HTTPS}{https}",)

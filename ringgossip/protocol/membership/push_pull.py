@@ -25,6 +25,7 @@ from ringgossip.protocol.membership.member_states import MemberStates, Origin, S
 from ringgossip.protocol.membership.member_table import (
     ALIVE,
     DEAD,
+    LEFT,
     SUSPECT,
     UPDATE_BYTES,
     MemberTable,
@@ -32,7 +33,7 @@ from ringgossip.protocol.membership.member_table import (
     Update,
     read_updates,
 )
-from ringgossip.protocol.membership.node_metadata import Card, read_card
+from ringgossip.protocol.membership.node_metadata import EXTENSIONS, Card, read_card
 from ringgossip.protocol.membership.routes import Routes
 from ringgossip.protocol.settings import MembershipSettings
 from ringgossip.protocol.timers import Deadlines
@@ -268,6 +269,11 @@ class PushPull:
                 # Reply to the accuser directly, even if we refuted before: it may have missed that.
                 return [answer(sender, source, Gossip(self._broadcaster.me.pack(), (), ()))]
             return []
+        if state == LEFT and standing.card.joined and self._states.outlives_token(standing.card.peer):
+            # An older release keeps concluding that this member has left, because it knows no extensions.
+            reporter = self._card_of(sender)
+            if key != sender[:8] and (reporter is None or EXTENSIONS not in reporter.facts.abilities):
+                return []
         out = self._states.hear(standing, (boot, incarnation, state), accuser, now)
         return out + self.echo(standing)
 

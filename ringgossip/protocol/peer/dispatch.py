@@ -97,6 +97,7 @@ _MESSAGES: dict[type, _Row] = {
     **_message([wire.DialMe], on_members.dial_requested),
     **_message([wire.SignalTold], on_members.signal_received),
     **_message([wire.Certificates], on_certificates.received),
+    **_message([wire.Extensions], on_certificates.extensions_received),
     **_message([wire.NewGossipKey], lambda m, x, peer, _, now: m.key_rotation.ordered(x.order, peer, now)),
     **_message(_DIAL_BACK, lambda m, x, peer, source, now: m.reachability.receive(x, peer, source, now)),
     **_message([wire.ReportWanted], lambda m, x, peer, _, now: m.reports.receive(x, peer, now)),

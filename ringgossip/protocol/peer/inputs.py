@@ -19,6 +19,7 @@ from ringgossip.events import (
 )
 from ringgossip.identity import Address, PeerId
 from ringgossip.identity.certificate import NodeCertificate
+from ringgossip.identity.extension import Extension
 from ringgossip.protocol.bucket.jobs import Result
 from ringgossip.protocol.core import (
     BY_BULK,
@@ -474,6 +475,25 @@ class PeerCore:
         except PeerMisbehaved as error:
             raise UsageError(str(error)) from None
         return m.too_old_for_keys(), finish(m, out, now)
+
+    def extend(self, order: bytes, now: float) -> tuple[Extension, list[Effect]]:
+        """Apply and spread the authority's order to extend a token.
+
+        Raise `UsageError` if the order is not from our cluster's authority, or if the token was revoked.
+        """
+        m = self.machines
+        try:
+            extension = m.signer.read_extension(order)
+        except PeerMisbehaved as error:
+            raise UsageError(str(error)) from None
+        if m.catalog.retired(extension.token):
+            raise UsageError(f"{extension.token} was revoked, and cannot be extended: make a new token")
+        return extension, self.extension_found(order, now)
+
+    def extension_found(self, order: bytes, now: float) -> list[Effect]:
+        """Apply and spread an extension order from a handshake or a bucket. An invalid one is ignored."""
+        m = self.machines
+        return finish(m, on_certificates.extend(m, [order], None, now)[0], now)
 
     def record_persisted(self, record: Record, now: float) -> list[Effect]:
         """Handle a persisted record. If it is our own, admit and announce it."""

@@ -35,6 +35,7 @@ from ringgossip.protocol.key_rotation import KeyRotation
 from ringgossip.protocol.membership.member_table import Rollout
 from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.membership.node_metadata import (
+    EXTENSIONS,
     FOLDERS,
     HEARS_KEYS,
     JSONL,
@@ -66,6 +67,7 @@ from ringgossip.protocol.reports import Reports
 from ringgossip.protocol.requests.offers import Fetching, Offers, PendingOffers
 from ringgossip.protocol.requests.requests import Requests, Signals
 from ringgossip.protocol.settings import ProtocolSettings
+from ringgossip.protocol.token_extensions import TokenExtensions
 from ringgossip.protocol.upload.budget import Forwarding
 from ringgossip.protocol.upload.serving import Serving
 
@@ -104,6 +106,10 @@ class Machines:
         self.inventory = inventory = Inventory()
         self.flags = flags = PersistedFlags(restored.flags)
 
+        self.extensions = TokenExtensions(
+            signer, restored.flags, lambda: self.dialing.peers(), self.knows_extensions
+        )
+
         # Membership and policy. They depend on each other, so some callbacks are late-bound through `self`.
         self.rules = rules = Rules(
             settings.rules,
@@ -134,6 +140,7 @@ class Machines:
             rng,
             catalog.certificate,
             catalog.ended,
+            self.extensions.extended,
         )
 
         # The state machines that open and maintain links to other peers.
@@ -328,7 +335,9 @@ class Machines:
             membership, self._is_revoked, self.clock.wall, restored.flags, now
         )
 
-        self.name_hiding = Rollout(SHOWS_ITSELF, catalog, membership.members, restored.flags)
+        self.name_hiding = Rollout(
+            SHOWS_ITSELF, catalog, membership.members, restored.flags, self.extensions.extended
+        )
 
         # The state machines with timers, in the order in which they are woken. Membership runs first.
         timed: tuple[Machine, ...] = (
@@ -411,6 +420,11 @@ class Machines:
         enrolled = [peer for peer in others if (one := self.catalog.certificate(peer)) and one.grant is None]
         return [self.membership.name_of(peer) for peer in enrolled if not self._hears_keys(peer)]
 
+    def knows_extensions(self, peer: PeerId) -> bool:
+        """Return whether a member may be sent the orders that extend tokens."""
+        member = self.membership.member(peer)
+        return member is not None and EXTENSIONS in member.facts.abilities
+
     def is_alive(self, peer: PeerId) -> bool:
         """Return whether a peer is a member that is neither suspected nor gone."""
         member = self.membership.member(peer)
@@ -420,6 +434,13 @@ class Machines:
         """Return when a peer may next be dialled. Its breaker does not apply if it is suspect or dead."""
         if self.signer.certificate.grant is not None and not self.knows_set(peer, JOINED[CERTIFICATES]):
             return NEVER  # We are a token node, and this peer's release would reject our certificate.
+        ours = self.signer.certificate
+        if (
+            ours.grant is not None
+            and self.clock.wall(now) > ours.not_after
+            and not self.knows_extensions(peer)
+        ):
+            return NEVER  # Our token's original end has passed, which is all that this peer's release checks.
         until = self.breakers.held_until(peer, BY_DIALLING, now)
         if now < until and self._is_awaited(peer):
             longest = self.settings.links.longest_retry

@@ -1,4 +1,6 @@
-"""Reactions to certificates: storing new ones, and acting on revocations."""
+"""Reactions to certificates: storing new ones, and acting on revocations and extensions."""
+
+from collections.abc import Iterable
 
 from ringgossip.errors import PeerMisbehaved
 from ringgossip.events import (
@@ -26,6 +28,7 @@ from ringgossip.protocol.peer.machines import Machines
 from ringgossip.wire.messages import (
     Certificates,
     CertificatesWanted,
+    Extensions,
 )
 
 
@@ -87,6 +90,18 @@ def arrived(m: Machines, certificate: NodeCertificate, now: float) -> Out:
     return out
 
 
+def extend(m: Machines, orders: Iterable[bytes], sender: PeerId | None, now: float) -> tuple[Out, str]:
+    """Apply orders that extend tokens. Return the effects, and what is wrong with an order, if any."""
+    out, problem = m.extensions.received(orders, sender)
+    return out + m.membership.credentials_changed(now) if out else out, problem
+
+
+def extensions_received(m: Machines, message: Extensions, sender: PeerId, source: Source, now: float) -> Out:
+    """Apply the orders that a member sent."""
+    out, problem = extend(m, message.orders, sender, now)
+    return [*out, *on_members.misbehaved(m, sender, problem, now)] if problem else out
+
+
 def token_full(m: Machines, certificate: NodeCertificate) -> Out:
     """Report that this node's join token has reached its admission limit."""
     return [] if certificate.grant is None else [LimitHit(certificate.grant.token, TOO_MANY)]
@@ -99,7 +114,7 @@ def _is_known(m: Machines, peer: PeerId) -> bool:
 
 def _credentials_ended(m: Machines, now: float) -> Out:
     """Handle a revocation: send the revoked peers the proof, and close their links."""
-    out = m.membership.credentials_ended(now)
+    out = m.membership.credentials_changed(now)
     for peer in m.dialing.peers():
         certificate = m.catalog.certificate(peer)
         proof = None if certificate is None else m.catalog.ended(certificate)

@@ -98,6 +98,7 @@ def greeted(m: Machines, hello: Hello, sender: PeerId, source: Source, now: floa
         raise PeerMisbehaved(f"speaks protocol version {hello.version}")
     m.dialing.greeted(sender)
     out = m.membership.card_heard(hello.card, sender, now) + m.clock.greeted(sender, now)
+    out += m.extensions.greeted(sender, m.clock.wall(now))
     return out + m.anti_entropy.greeted(sender) + m.key_rotation.greeted(sender)
 
 

@@ -69,6 +69,10 @@ class Queries(MemberQueries):
         self.retired = m.catalog.retired
         self.recent_members = m.survivors.recent_members
         self.linked_peers = m.dialing.peers
+        self.extended = m.extensions.extended
+        self.extension_of = m.extensions.order_for
+        self.extension_orders = m.extensions.orders
+        self.token_nodes = m.membership.token_nodes
         self.usurper = m.membership.usurper
         self.breakers = views.breaker_views
         self.limits_hit = m.limits_hit.latest
@@ -163,6 +167,20 @@ class Queries(MemberQueries):
     def catalog_root(self) -> bytes:
         """Return the digest of the sets that every release knows; `set_root` gives the others."""
         return self._m.catalog.root
+
+    def token_end(self, token: str) -> int:
+        """Return the end that is in force for a token's nodes; 0 if no node is known to have used it."""
+        used = (one for one in self._m.catalog.certificates() if one.grant and one.grant.token == token)
+        return next((self.extended(one).not_after for one in used), 0)
+
+    def too_old_for_extensions(self) -> list[str]:
+        """Return the names of the members, live or lost, whose release knows no token extensions."""
+        members = (one for one in self.members() if one.state != "left")
+        return [one.name for one in members if not self._m.knows_extensions(one.peer)]
+
+    def join_failed(self) -> bool:
+        """Return whether every seed and every remembered member was dialled in vain."""
+        return self._m.membership.seeds_failed() and self._m.remembered.all_failed()
 
     def rule_settings(self) -> RuleSettings:
         """Return the rules of node.yaml that are in effect."""

@@ -1,0 +1,105 @@
+"""The command `extend`: sign, write or submit the order that moves the end of a join token."""
+
+import sys
+from pathlib import Path
+from typing import Any
+
+import click
+
+from ringgossip._base.text import names_text, utc_text
+from ringgossip.cli.authority import name_of_token
+from ringgossip.cli.options import configured_data, data_option, duration, json_option, local_client
+from ringgossip.cli.output import emit
+from ringgossip.errors import PeerMisbehaved, UsageError
+
+_MAX_FILE_BYTES = 4096
+
+
+@click.command("extend")
+@click.argument("place", metavar="AUTHORITY|FILE", type=click.Path(path_type=Path))
+@click.argument("token", metavar="[TOKEN]", required=False)
+@click.option("--expires", metavar="TIME", help="The new end, counted from now, such as 30d; at most 90d.")
+@click.option(
+    "-o", "--output", metavar="FILE", type=click.Path(path_type=Path), help="Write the signed order to FILE."
+)
+@data_option
+@json_option
+def extend_command(
+    place: Path, token: str | None, expires: str | None, output: Path | None, data: Path | None, as_json: bool
+) -> None:
+    """Move the end of a join token to a later date, without touching the machines that use it.
+
+    AUTHORITY is the folder that `ringgossip init` created. TOKEN is the token's name (`token-...`), the token
+    itself, or - to read it from standard input. A token that has already ended can be extended too.
+
+    With --data the order is sent to the local peer, which forwards it to all members. With -o it is written
+    to a file, for `ringgossip extend FILE --data DIR` on another machine. FILE may be - for a pipe.
+    """
+    from ringgossip.identity.authority import extend_token
+    from ringgossip.identity.extension import claimed_by
+
+    if token is None and expires is None and not place.is_dir():
+        order = _read_order(place)
+    elif token is None or expires is None:
+        raise UsageError("give the token and its new end: `ringgossip extend AUTHORITY TOKEN --expires 30d`")
+    else:
+        order = extend_token(place, name_of_token(token), duration(expires)).packed
+    if output is None and (data := data or configured_data()) is None:
+        raise UsageError("the order has no destination: give a peer with --data DIR, or use -o FILE")
+    name, asked = claimed_by(order)
+    end = asked
+    result: dict[str, Any] = {"token": name, "order": None, "handed": False, "too_old": []}
+    if data is not None:
+        with local_client(data) as client:
+            answer = client.extend(order)
+        end = answer.not_after
+        result |= {"handed": True, "too_old": answer.too_old}
+    if str(output) == "-":
+        click.echo(order.hex())
+        return
+    if output is not None:
+        _write_order(output, order)
+        result["order"] = str(output.absolute())
+    result["expires"] = utc_text(end)
+    emit(result, as_json, lambda: _text(result, changed=end == asked))
+
+
+def _read_order(file: Path) -> bytes:
+    from ringgossip.identity.extension import claimed_by
+
+    try:
+        with sys.stdin.buffer if str(file) == "-" else file.open("rb") as opened:
+            order = bytes.fromhex(opened.read(_MAX_FILE_BYTES).decode("ascii"))
+        claimed_by(order)
+    except OSError as error:
+        raise UsageError(f"{file} cannot be read: {error.strerror}") from None
+    except (ValueError, PeerMisbehaved):
+        how = "`ringgossip extend AUTHORITY TOKEN --expires 30d -o FILE` writes one"
+        raise UsageError(f"{file} is not an order that extends a token: {how}") from None
+    return order
+
+
+def _write_order(file: Path, order: bytes) -> None:
+    from ringgossip.identity.files import PUBLIC, write_atomic
+
+    try:
+        file.absolute().parent.mkdir(parents=True, exist_ok=True)
+        write_atomic(file.absolute(), f"{order.hex()}\n".encode(), PUBLIC)
+    except OSError as error:
+        raise UsageError(f"{file} cannot be written: {error.strerror}") from None
+
+
+def _text(result: dict[str, Any], changed: bool) -> str:
+    token, end, file = result["token"], result["expires"], result["order"]
+    if not result["handed"]:
+        return (
+            f"The order that extends {token} until {end} is in {file}.\n"
+            f"Give it to a peer:\n  ringgossip extend {file} --data DIR"
+        )
+    text = f"{token} is valid until {end}; the order is being sent to all members."
+    if not changed:
+        text = f"{token} was already valid until {end}. To end it sooner, revoke it."
+    if old := result["too_old"]:
+        names = names_text(old, len(old))
+        text += f"\nThese members run an older release, which keeps the original end; upgrade them: {names}"
+    return text

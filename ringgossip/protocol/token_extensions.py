@@ -1,0 +1,98 @@
+"""Spread and store the authority's orders that extend join tokens (`identity/extension.py`).
+
+A new order is flooded over the links, and every new link carries the orders in force, so members that were
+offline catch up. Only members with the ability `EXTENSIONS` are sent any. Orders are persisted as flags.
+"""
+
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+
+from ringgossip.content.record import ArtifactKey
+from ringgossip.errors import PeerMisbehaved
+from ringgossip.events import TokenExtended
+from ringgossip.identity import PeerId
+from ringgossip.identity.certificate import NodeCertificate
+from ringgossip.identity.extension import Extension, claimed_by, extended
+from ringgossip.protocol.core import LINK, Out, Remember, Send, Signer, Tell
+from ringgossip.protocol.membership.member_states import LENIENT
+from ringgossip.wire.messages import MAX_EXTENSIONS, Extensions
+
+_FLAG = "extension"
+
+
+class TokenExtensions:
+    """The latest order for each token; beyond `MAX_EXTENSIONS`, the order that ends first is dropped."""
+
+    def __init__(
+        self,
+        signer: Signer,
+        flags: Iterable[tuple[ArtifactKey, str, int]],
+        links: Callable[[], Sequence[PeerId]],
+        supports: Callable[[PeerId], bool],
+    ) -> None:
+        """`flags` are the persisted flags of earlier runs. `supports` says who may be sent an order."""
+        self._signer = signer
+        self._links = links
+        self._supports = supports
+        self._orders: dict[str, Extension] = {}
+        for key, flag, _ in flags:
+            if flag == _FLAG:
+                with suppress(ValueError, PeerMisbehaved):  # Other members send a damaged order again.
+                    self._add(bytes.fromhex(key.name))
+
+    def order_for(self, certificate: NodeCertificate) -> Extension | None:
+        """Return the order that extends the token of this certificate, if there is one."""
+        return None if certificate.grant is None else self._orders.get(certificate.grant.token)
+
+    def extended(self, certificate: NodeCertificate) -> NodeCertificate:
+        """Return `certificate` with the end that is in force."""
+        return (
+            certificate if certificate.grant is None else extended(certificate, self.order_for(certificate))
+        )
+
+    def orders(self) -> list[bytes]:
+        """Return the packed orders."""
+        return [order.packed for order in self._orders.values()]
+
+    def received(self, orders: Iterable[bytes], sender: PeerId | None) -> tuple[Out, str]:
+        """Store and forward the new orders. Return the effects, and what is wrong with an order, if any."""
+        before, problem = dict(self._orders), ""
+        try:
+            for packed in orders:
+                self._add(packed)
+        except PeerMisbehaved as error:
+            problem = str(error)
+        new = [order for token, order in self._orders.items() if before.get(token) is not order]
+        if not new:
+            return [], problem
+        out: Out = [Remember(_key(order), _FLAG, 1) for order in new]
+        out += [
+            Remember(_key(old), _FLAG, 0) for old in before.values() if self._orders.get(old.token) is not old
+        ]
+        out += [Tell(TokenExtended(order.token, order.not_after)) for order in new]
+        message = Extensions(tuple(order.packed for order in new))
+        out += [
+            Send(peer, message, LINK) for peer in self._links() if peer != sender and self._supports(peer)
+        ]
+        return out, problem
+
+    def greeted(self, peer: PeerId, wall: float) -> Out:
+        """Send a newly linked member the orders that have not ended by any member's clock."""
+        orders = tuple(one.packed for one in self._orders.values() if one.not_after + LENIENT > wall)
+        return [Send(peer, Extensions(orders), LINK)] if orders and self._supports(peer) else []
+
+    def _add(self, packed: bytes) -> None:
+        # Verify only an order that would be stored, so that known ones cost no signature check.
+        token, not_after = claimed_by(packed)
+        rival = self._orders.get(token)
+        if rival is None and len(self._orders) >= MAX_EXTENSIONS:
+            rival = min(self._orders.values(), key=lambda order: order.not_after)
+        if rival is None or rival.not_after < not_after:
+            order = self._signer.read_extension(packed)
+            if rival is not None:
+                del self._orders[rival.token]
+            self._orders[token] = order
+
+
+def _key(order: Extension) -> ArtifactKey:
+    return ArtifactKey("", "", order.packed.hex())
