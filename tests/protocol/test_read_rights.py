@@ -5,6 +5,7 @@ from dataclasses import replace
 import pytest
 from cores import KB, core, drain, holders, rows, sync, told, world_of
 
+from ringgossip.config.bucket import Bucket
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.events import TransferStalled
 from ringgossip.identity.readers import Reader
@@ -154,3 +155,20 @@ def test_requests_to_a_node_that_may_not_read_carry_no_hashes() -> None:
     world.run(20.0)
     assert any(request.bases for request in requests[OWNER])
     assert requests[RENTED] and not any(request.bases for request in requests[RENTED])
+
+
+def test_bucket_restores_what_a_restricted_node_published() -> None:
+    rules = replace(ALL, bucket=Bucket(url="s3://bucket"))
+    specs = [PeerSpec("owner", rules=replace(rules, want=())), PeerSpec("hub", rules=rules)]
+    world = world_of(*specs, PeerSpec("rented", rules=ALL, reads=("models",)))
+    world.publish(RENTED, "games", "own.db", size=300 * KB)
+    world.run(30.0)
+    record = newest(world, "games", "rented", "own.db")
+    for index in (RENTED, HUB, OWNER):
+        world.crash(index, machine=True)
+        world.wipe(index)
+    world.gone[RENTED] = None
+    for index in (OWNER, HUB):
+        world.restart(index)
+    world.run(600.0)
+    assert core(world, HUB).query.holds(record)

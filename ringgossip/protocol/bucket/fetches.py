@@ -143,7 +143,7 @@ class Fetches:
         """Handle the end of a job."""
         record, key = job.record, job.record.key
         if isinstance(result, Manifest):
-            return self._transfer.reserved(record.root, result, now)
+            return self._transfer.bucket_manifest(record, result, now)
         if result is None:
             self._failures.pop(key, None)
             return []

@@ -512,6 +512,12 @@ class Transfer:
         pull = self._pulls.get(root)
         return [] if pull is None else self._park(pull, reason, now)
 
+    def bucket_manifest(self, record: Record, manifest: Manifest, now: float) -> Out:
+        """Handle a manifest from the bucket. It is stored with this very record, which is proof enough."""
+        if (pull := self._pulls.get(record.root)) is not None and pull.record == record:
+            pull.vouches = None
+        return self.reserved(record.root, manifest, now)
+
     def bucket_failed(self, record: Record, now: float) -> Out:
         """Stop a fetch from the bucket, keep its chunks, and let it wait for any source."""
         pull = self._keys.get(record.key)
@@ -1049,7 +1055,7 @@ class Transfer:
         """Yield every wanted version that is incomplete, with its remaining bytes."""
         for pull in self._pulls.values():
             yield pull.record, pull.record.size - pull.bytes_done()
-        for record in (*self._queued.records(), *self._backoff.records()):
+        for record in (*self._queued.records(), *self._backoff.records(), *self.quotas.waiting()):
             yield record, record.size
         for parked in self.unserved:
             yield parked.record, parked.record.size

@@ -202,6 +202,10 @@ class Quotas:
     def _limit_of(self, account: Account, waiting: _Waiting) -> float:
         return dict(self._limits(next(iter(waiting.records.values())))).get(account, float("inf"))
 
+    def waiting(self) -> list[Record]:
+        """Return the versions that wait for room."""
+        return [record for waiting in self._waiting.values() for record in waiting.records.values()]
+
     def full(self) -> list[FullAccount]:
         """Return the accounts for which versions are waiting."""
         return [
