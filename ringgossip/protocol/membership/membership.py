@@ -554,6 +554,11 @@ class Membership:
 
     # --- timers -----------------------------------------------------------------------------------
 
+    def measure_lag(self, now: float) -> None:
+        """Note how late our timers fire, to give probes more time on a busy node. Call before `wake`."""
+        if (due := self.next_wakeup()) <= now:
+            self._health.woken(now - due)
+
     def wake(self, now: float) -> Out:
         """Run the timers that are due."""
         out: Out = []

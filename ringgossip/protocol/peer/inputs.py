@@ -95,6 +95,7 @@ class PeerCore:
     def wake(self, now: float) -> list[Effect]:
         """Run the timers that are due."""
         m = self.machines
+        m.membership.measure_lag(now)
         out, scope = m.schedule.wake(now)
         if scope is ALL:
             dropped, gone = m.versions.drop_unpulled(now)
