@@ -111,3 +111,19 @@ def test_long_list_of_seeds_is_dialled_in_batches() -> None:
     batches = [seeds.wake(now) for now in (0.0, 0.5, 1.0)]
     assert [len(batch) for batch in batches] == [8, 8, 4]
     assert {dial.address for batch in batches for dial in batch} == set(addresses)
+
+
+def test_groups_that_formed_separately_after_a_restart_merge() -> None:
+    world = formed(4)
+    for index in range(4):
+        world.crash(index, machine=True)
+    world.move(0)
+    for index in (1, 2, 3):
+        world.restart(index)
+    for index, other in ((1, 0), (3, 2)):
+        node = world.nodes[index]
+        node.give(0, 0, node.core.set_seeds, "config", [world.network.addresses[other]])
+    world.run(0.9)
+    assert [alive(world, index) for index in range(4)] == [2, 2, 2, 2]
+    world.run(30)
+    assert [alive(world, index) for index in range(4)] == [4, 4, 4, 4]

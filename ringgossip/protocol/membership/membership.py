@@ -398,6 +398,8 @@ class Membership:
         """Handle a failed dial; seeds are retried with backoff."""
         if peer is None:
             self._seeds.failed(address, now)
+            if address in self._table[self._key].card.facts.addresses and len(self.alive()) > 1:
+                self._seeds.drop(address)  # It is ours, behind a NAT that does not loop connections back.
             self._schedule_seeds()
         return []
 

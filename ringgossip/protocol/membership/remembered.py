@@ -26,6 +26,9 @@ MAX_MEMBERS = 64
 MAX_ADDRESSES = 3  # per member
 FORGET_AFTER_DAYS = 7
 HEAD_START = 1.0  # seconds in which only the seeds are dialled
+# The same for a node with company. After a mass restart it learns the other members within this time, and
+# further handshakes would only slow that down.
+HEAD_START_IN_COMPANY = 15.0
 
 _FLAG = "member"
 _EPHEMERAL = "ephemeral"
@@ -71,8 +74,8 @@ class RememberedMembers:
             with suppress(ValueError, UsageError):  # The next step deletes a damaged entry.
                 addresses = tuple(map(Address.parse, key.name.split()))
                 self._entries[PeerId(bytes.fromhex(key.origin))] = _Entry(addresses, bool(key.kind), day)
-        self._dial_from = now + HEAD_START
-        self._due = self._dial_from if self._stored else NEVER
+        self._started_at = now
+        self._due = now + HEAD_START if self._stored else NEVER
         self._stepped_at = -NEVER
         self._day = 0
 
@@ -165,7 +168,8 @@ class RememberedMembers:
             return []
         # An address that a live member advertises, perhaps this node, is no longer the absent member's.
         taken = {each for one in membership.members() if one.peer in alive for each in one.facts.addresses}
-        due = [entry for entry in absent if max(entry.retry_at, self._dial_from) <= now]
+        dial_from = self._started_at + (HEAD_START if alone else HEAD_START_IN_COMPANY)
+        due = [entry for entry in absent if max(entry.retry_at, dial_from) <= now]
         first: dict[Address, None] = {}
         for entry in sorted(due, key=lambda entry: entry.tries)[:_BATCH]:
             entry.tries += 1
@@ -175,7 +179,7 @@ class RememberedMembers:
             ]
             entry.failed |= not entry.untried
             first |= dict.fromkeys(entry.untried[:1])
-        self._due = max(now + _STEP, min(entry.retry_at for entry in absent))
+        self._due = max(now + _STEP, dial_from, min(entry.retry_at for entry in absent))
         return [Dial(address, None) for address in first]
 
     def _today(self, now: float) -> int:
