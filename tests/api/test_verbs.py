@@ -116,14 +116,10 @@ def arguments_of(name: str, alice: PeerProcess, entry: str) -> tuple[Any, ...]:
     for content in (b"one", b"two"):
         file.write_bytes(content)
         text = alice.client.publish("models", file, keep_versions=2).artifact.text
-    required = {
-        "publish": lambda: ("models", file),
+    special = {
         "publish_source": lambda: ("models", file, file.name, {"step": 3}),
-        "offload": lambda: ("models", file),
-        "artifact": lambda: ("models", "alice", file.name),
         "rollback": lambda: ("models", file.name, 2),
         "collected": lambda: ("hex8", 2),
-        "explain": lambda: (text, "alice"),
         "notify": lambda: ("TRAINING_COMPLETED",),
         "retire": lambda: (retire(folder / "authority", "gone")[0],),
         "extend": lambda: (extension_of(folder / "authority"),),
@@ -131,10 +127,25 @@ def arguments_of(name: str, alice: PeerProcess, entry: str) -> tuple[Any, ...]:
         "reload": lambda: (load_config(alice.config),),
         "drain": lambda: (0.01,),
         "termination_noticed": lambda: ("a test", 0.01),
-        **dict.fromkeys(("wait_for", "versions"), lambda: ("models", file.name)),
-        **dict.fromkeys(("withdraw", "pin", "unpin"), lambda: (text,)),
     }
-    return required.get(name, tuple)()
+    if name in special:
+        return special[name]()
+    # A new verb needs no entry above if its required parameters have these names.
+    usual = {
+        "kind": "models",
+        "name": file.name,
+        "path": file,
+        "artifact": text,
+        "origin": "alice",
+        "node": "alice",
+    }
+    required = [
+        parameter
+        for parameter, kind, default in (parameters(getattr(Verbs, name)) if name in METHODS else ())
+        if default is inspect.Parameter.empty and kind is not inspect.Parameter.VAR_KEYWORD
+    ]
+    assert usual.keys() >= set(required), f"add the arguments of {name} to `special`"
+    return tuple(usual[parameter] for parameter in required)
 
 
 KEYWORDS = {"notify": {"node_id": "alice"}, "offload": {"copies": 1, "timeout": 0.1}}
