@@ -1,7 +1,8 @@
 """Select artifacts by name and metadata: the one rule behind `want:`, `deliver:`, `sync` and `artifacts`.
 
 An artifact's board and player count come from the first of these that states them: its metadata `board_type`
-and `num_players`; `board_configs`, which lists those of a database's games; its name (`best_hex8_2p.pth`).
+and `num_players`, or `config_key`; `board_configs`, which lists those of a database's games; its name
+(`best_hex8_2p.pth`).
 Names are read when a filter is applied, so they also work for artifacts of older releases.
 
 Client programs import this module too, so keep its imports cheap.
@@ -90,13 +91,14 @@ def meets(name: str, metadata: Mapping[str, object], conditions: Mapping[str, ob
 
 def configs_of(name: str, metadata: Mapping[str, object]) -> list[Config]:
     """Return the boards and player counts that an artifact may have, the likeliest first; at least one."""
-    listed = metadata.get(CONFIGS)
+    # The `metadata:` of a shared folder is published as written, so it may have a config key or a number.
+    listed = metadata.get("config_key", metadata.get(CONFIGS))
     found: list[Config] = []
     if not isinstance(listed, str):
         found = _configs_in_name(name)
     elif listed != ANY_CONFIG:
         found = read_configs(listed)
-    board, players = metadata.get("board_type"), metadata.get("num_players")
+    board, players = _text(metadata.get("board_type")), metadata.get("num_players")
     return [
         (board if isinstance(board, str) else has_board, players if type(players) is int else has_players)
         for has_board, has_players in found or [(None, None)]
@@ -127,7 +129,12 @@ def _configs_in_name(name: str) -> list[Config]:
     return found
 
 
+def _text(board: object) -> object:
+    return str(board) if type(board) is int else board
+
+
 def _board(board: object) -> object:
+    board = _text(board)
     return BOARD_ALIASES.get(board, board) if isinstance(board, str) else board
 
 
@@ -137,7 +144,7 @@ def _same(one: object, other: object) -> bool:
         return one == other and isinstance(one, bool) == isinstance(other, bool)
     text, value = (one, other) if isinstance(one, str) else (other, one)
     if isinstance(value, bool):
-        return text == str(value).lower()
+        return str(text).lower() == str(value).lower()
     try:
         return isinstance(value, int | float) and type(value)(str(text)) == value
     except ValueError:

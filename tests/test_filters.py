@@ -23,6 +23,9 @@ MIXED = {"board_configs": "hex8_2p,square8_4p"}
         ("best.pth", {}, None, 2, False),
         ("hex8_2p.pth", {"board_type": "go19"}, "hex8", None, False),  # Metadata has precedence.
         ("hex8_2p.pth", {"board_type": "go19"}, "go19", 2, True),
+        ("hex8_2p.pth", {"board_type": 19}, "19", 2, True),
+        ("best.pth", {"board_type": "19"}, 19, None, True),
+        ("hex8_2p.pth", {"config_key": "go19_3p"}, "go19", 3, True),
         ("go19_2p.db", MIXED, "go19", None, False),
         ("all.db", MIXED, "square8", 4, True),
         ("all.db", MIXED, None, 2, True),
@@ -41,6 +44,7 @@ def test_board_and_players(name: str, metadata: dict, board: str, players: int, 
     [
         (7, 7.0, True), (7, "7", True), ("7", 7, True), (0.001, "1e-3", True), (True, "true", True),
         ("007", "7", False), (True, 1, False), (None, "None", False), (7, "seven", False), (None, 0, False),
+        (True, "True", True), (False, "true", False),
     ],
 )  # fmt: skip
 def test_text_equals_the_value_that_it_spells(has: object, wanted: object, expected: bool) -> None:

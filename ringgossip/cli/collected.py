@@ -52,10 +52,10 @@ def collected_command(
                 f"--since needs one database: select it with --board-type and --num-players ({names})"
             )
         shown["since"] = [game._asdict() for game in found[0].since(since)]
-    emit(shown, as_json, lambda: _text(shown, since is not None))
+    emit(shown, as_json, lambda: _text(shown, since is not None, len(collected["databases"])))
 
 
-def _text(shown: "Mapping[str, Any]", is_listed: bool) -> str:
+def _text(shown: "Mapping[str, Any]", is_listed: bool, unfiltered: int) -> str:
     if is_listed:
         rows = [tuple(game.values()) for game in shown["since"]]
         if not rows:
@@ -78,6 +78,8 @@ def _text(shown: "Mapping[str, Any]", is_listed: bool) -> str:
                 right=("games", "last number"),
             )
         )
+    elif unfiltered:
+        parts.append("No collected database matches these filters.")
     else:
         parts.append("No finished game is here yet.")
     if shown["paused"]:

@@ -300,7 +300,7 @@ class _PeerRunner:
                     self._journal.tell(f"not reloaded: {line}", "error")
                 continue
             self._config = peer.config
-            self._journal.tell(f"reloaded: {', '.join(changed) or 'nothing has changed'}")
+            self._journal.tell(f"reloaded: {', '.join(changed) or 'no reloadable key has changed'}")
             if waiting:
                 self._journal.tell(f"restart required for: {', '.join(waiting)}")
 

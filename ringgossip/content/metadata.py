@@ -121,6 +121,7 @@ _MAX_WITH_CONFIGS = 400
 _MAX_BOARD_LENGTH = 64
 _MAX_PLAYERS = 10**9 - 1
 
+_SURROGATE = re.compile("[\ud800-\udfff]")  # how Python passes on the invalid bytes of an argument
 _CONFIG_KEY = re.compile(r"(.+)_([0-9]{1,9})p\Z")
 
 
@@ -204,6 +205,8 @@ def _checked(key: str, value: Any) -> Value:
         return check_num_players(value)
     if key == "quality":
         return check_quality(value)
+    if isinstance(value, str) and _SURROGATE.search(value):
+        raise UsageError(f"metadata {key!r} is not valid UTF-8: check the encoding of {value!r:.80}")
     if isinstance(value, str) or (isinstance(value, int) and -(2**63) <= value < 2**64):
         return value
     if isinstance(value, float) and math.isfinite(value):

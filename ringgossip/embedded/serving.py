@@ -230,6 +230,6 @@ async def _reload(peer: "Peer", load: Callable[[], PeerConfig] | None) -> None:
     except RinggossipError as error:
         log.warning("not reloaded: %s", error)
         return
-    log.info("reloaded: %s", ", ".join(changed) or "nothing has changed")
+    log.info("reloaded: %s", ", ".join(changed) or "no reloadable key has changed")
     if waiting:
         log.warning("restart required for: %s", ", ".join(waiting))

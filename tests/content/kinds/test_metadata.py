@@ -65,6 +65,7 @@ def test_any_keys_are_accepted_and_the_standard_ones_are_checked() -> None:
         ({"loss": math.nan}, "must be text, a finite"),
         ({"n": 2**64}, "must be text, a finite"),
         ({"tags": ["a"]}, "must be text, a finite"),
+        ({"note": "caf\udce9"}, "not valid UTF-8"),
         ({"": 1}, "is not a metadata key"),
         ({3: 1}, "is not a metadata key"),
         ({"note": "x" * 500}, "at most 464 are allowed"),
