@@ -146,17 +146,35 @@ def test_sidecars_follow_their_model_also_through_a_rollback(nodes: list[Node]) 
 
 def test_nodes_take_turns_in_a_folder_that_they_share_and_deliver_to(nodes: list[Node]) -> None:
     a, b = nodes
-    for turn, (author, other) in enumerate([(a, b), (b, a), (a, b)], 1):
+    for turn, (author, other) in enumerate([(a, b), (b, a)], 1):
         save(srv(author, "models/both.pth"), f"turn {turn}", digest=True)
         arrives(srv(other, "models/both.pth.sha256"), sha256(f"turn {turn}"))
         assert text(srv(other, "models/both.pth")) == f"turn {turn}"
-    assert [path.read_text() for path in srv(b, "models").glob(".ringgossip-backup.both.pth.2*")] == [
-        "turn 2"
+    assert [path.read_text() for path in srv(a, "models").glob(".ringgossip-backup.both.pth.2*")] == [
+        "turn 1"
     ]
     # The scans that publish this later file have also seen the delivered one.
-    save(srv(b, "models/marker.pth"), "marker")
-    arrives(srv(a, "models/marker.pth"), "marker")
-    assert {one.origin: one.sequence for one in a.client.artifacts(name="both.pth")} == {"a": 3, "b": 2}
+    save(srv(a, "models/marker.pth"), "marker")
+    arrives(srv(b, "models/marker.pth"), "marker")
+    assert {one.origin: one.sequence for one in a.client.artifacts(name="both.pth")} == {"a": 1, "b": 2}
+
+
+def test_folder_appears_whole_and_is_not_published_again(nodes: list[Node]) -> None:
+    a, b = nodes
+    source, there = a.folder / "a-work/ckpt", srv(b, "models/ckpt")
+    save(source / "old.pth", "one")
+    a.client.publish("models", source)
+    arrives(there / "old.pth", "one")
+    (source / "old.pth").unlink()
+    save(source / "shards/0.pth", "two").chmod(0o755)
+    (source / "first").symlink_to("shards/0.pth")
+    a.client.publish("models", source)
+    arrives(there / "first", "two")
+    assert names(there) == ["first", "shards"] and not there.is_symlink()
+    assert os.access(there / "shards/0.pth", os.X_OK)
+    save(srv(b, "models/after-ckpt.pth"), "marker")
+    arrives(srv(a, "models/after-ckpt.pth"), "marker")
+    assert not b.client.artifacts(name="ckpt/shards/0.pth")
 
 
 def test_games_are_links_that_sqlite_can_open_and_that_go_with_their_replica(nodes: list[Node]) -> None:

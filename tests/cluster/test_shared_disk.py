@@ -22,6 +22,7 @@ def nodes(shared_cluster: Cluster) -> Iterator[dict[str, Node]]:
         mount = shared_cluster.folder / f"mount-of-{name}"
         mount.symlink_to(disk)
         shared = {"storage_group": "nfs", "shared_folder": str(mount), "data": str(disk / name)}
+        shared["deliver"] = [{"kind": "models", "folder": str(shared_cluster.folder / f"{name}-models")}]
         shared_cluster.node(name, **shared).data = disk / name
     found = shared_cluster.nodes
     for node in found.values():
@@ -47,6 +48,8 @@ def test_one_node_downloads_and_the_other_reads_the_same_file(nodes: dict[str, N
     assert shown.path is not None and f"mount-of-{other.name}/{puller.name}/replicas" in shown.path
     assert Path(shown.path).read_bytes() == model.read_bytes()
     assert Path(shown.path).stat().st_ino == Path(puller.catalog()[artifact.text].path or "").stat().st_ino
+    delivered = Path(other.event("ArtifactDelivered")["path"])
+    assert delivered.read_bytes() == model.read_bytes()
     # The other node downloaded nothing and does not count as a copy.
     assert other.counter("chunk_bytes_received") == before == 0
     assert not other.holds(artifact)

@@ -1,0 +1,73 @@
+"""Which version a delivered path should hold, on the cores of simulated clusters."""
+
+from dataclasses import replace
+
+from cores import KB, core, world_of
+
+from ringgossip.config import RetentionRule
+from ringgossip.config.settings import Keep
+from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.node.delivery.choice import Otherwise, Slot, choose
+from ringgossip.protocol.settings import RuleSettings
+from ringgossip.simulation.world import PeerSpec, World
+from ringgossip.storage.delivery.contents import Content
+from ringgossip.storage.delivery.ledger import Entry
+
+USUAL = RuleSettings(want=("models",), copies=1)
+SLOT = Slot("models", "", "best")
+READER = 2
+
+
+def cluster(author: RuleSettings = USUAL, reader: RuleSettings = USUAL) -> World:
+    return world_of(*[PeerSpec(f"n{index}", rules=one) for index, one in enumerate((author, USUAL, reader))])
+
+
+def publish(world: World, index: int, name: str = "best", size: int = 100 * KB) -> None:
+    world.publish(index, "models", name, size=size)
+    world.run(3.0)
+
+
+def chosen(world: World, entry: Entry | None = None) -> Record | Otherwise:
+    return choose(core(world, READER).query, "n2", SLOT, entry)
+
+
+def delivered(record: Record, link: bool = False) -> Entry:
+    content = Content(target="/replica") if link else Content.of(record)
+    return Entry(record.key, record.sequence, record.stamp, (content,))
+
+
+def test_older_author_is_used_only_once_the_newer_one_is_lost() -> None:
+    world = cluster(replace(USUAL, bandwidth=replace(USUAL.bandwidth, send_bytes_per_second=1e6)))
+    publish(world, 1)
+    older = chosen(world)
+    publish(world, 0, size=50_000 * KB)
+    assert chosen(world) is chosen(world, delivered(older)) is Otherwise.LEAVE
+    world.crash(0)
+    assert world.run_until(lambda: chosen(world) == older, 200.0) is not None
+
+
+def test_eviction_removes_a_link_and_keeps_a_copy() -> None:
+    world = cluster(reader=replace(USUAL, keep=(Keep(kind="models", newest=1),)))
+    publish(world, 0)
+    record = chosen(world)
+    publish(world, 0, "other")
+    world.run(200.0)
+    assert chosen(world, delivered(record)) is Otherwise.LEAVE
+    assert chosen(world, delivered(record, link=True)) is Otherwise.REMOVE
+
+
+def test_copy_that_outlived_its_replica_is_not_replaced_by_a_fallback() -> None:
+    world = cluster()
+    publish(world, 0)
+    record = chosen(world)
+    assert chosen(world, delivered(record)._replace(sequence=2)) is Otherwise.LEAVE
+
+
+def test_expiry_removes_a_file_unless_it_is_pinned_here() -> None:
+    world = cluster(replace(USUAL, retention=(RetentionRule(kind="models", seconds=100),)))
+    publish(world, 0)
+    entry, key = delivered(chosen(world)), ArtifactKey("models", "n0", "best")
+    for pinned, outcome in ((True, Otherwise.LEAVE), (False, Otherwise.REMOVE)):
+        world.nodes[READER].give(3, 0, core(world, READER).pin, 0, key, pinned)
+        world.run(200.0)
+        assert chosen(world, entry) is outcome
