@@ -20,6 +20,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import NameOID
 
+from ringgossip._base.text import utc_text
 from ringgossip.errors import CredentialsError, PeerMisbehaved, UsageError
 from ringgossip.identity import Address, check_node_name
 from ringgossip.identity.authority import (
@@ -343,9 +344,9 @@ def _refuse_foreign(last: NodeCertificate, token: Token, key: Ed25519PrivateKey,
 def why_expired(token: str, not_after: float, wall: float) -> str:
     """Return the error message for a token that has expired at time `wall`."""
     return (
-        f"{token} expired on {_day(not_after)}, and this machine's clock says {_day(wall)}: make a new token "
-        "with `ringgossip token`, or run `ringgossip extend` and make sure that a seed answers; or set the "
-        "clock if it is wrong"
+        f"{token} expired on {utc_text(not_after)}, and this machine's clock says {utc_text(wall)}: make a "
+        "new token with `ringgossip token`, or run `ringgossip extend` and make sure that a seed answers; or "
+        "set the clock if it is wrong"
     )
 
 

@@ -6,43 +6,21 @@ from pathlib import Path
 
 import pytest
 import trio
+from peer_configs import config as config
 from waiting import TIMEOUT, until_async
 
-from ringgossip.config import PeerConfig
 from ringgossip.config.settings import DiskRules, Scrub
 from ringgossip.errors import CredentialsError
 from ringgossip.events import CertificateExpires, Event, ReceivingChanged, StorageTrouble
-from ringgossip.identity import Address
 from ringgossip.identity.authority import enroll
 from ringgossip.identity.credentials import Credentials
 from ringgossip.identity.tokens import join, make_token
-from ringgossip.kinds import KINDS
 from ringgossip.node import housekeeping
 from ringgossip.node.opening import open_runtime_peer
 from ringgossip.node.peer import Peer
 from ringgossip.protocol.policy.eligibility import DiskUse
 
 pytestmark = pytest.mark.trio
-
-
-@pytest.fixture
-def config(nodes, tmp_path):
-    def make(name: str, *seeds: Address, **more) -> PeerConfig:
-        return PeerConfig(
-            **{
-                "cluster": "ringrift",
-                "node": name,
-                "data": tmp_path / "data" / name,
-                "credentials": getattr(nodes, name),
-                "listen": Address("127.0.0.1", 0),
-                "seeds": seeds,
-                "want": tuple(KINDS),
-                "disk": DiskRules(stop_percent=100),
-                **more,
-            }
-        )
-
-    return make
 
 
 async def gather(peer: Peer, heard: list[Event], task_status=trio.TASK_STATUS_IGNORED) -> None:
