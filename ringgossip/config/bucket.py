@@ -7,7 +7,8 @@ from ringgossip.config.values import DAY, KIND_LIST, SWITCH, TEXT, one_of, secon
 from ringgossip.errors import UsageError
 
 
-def _bucket_url(url: str) -> str:
+def check_url(url: str) -> str:
+    """Return a valid `bucket.url`, else raise `ValueError`."""
     if not re.fullmatch(r"s3://[\w.-]{3,255}(/[^/\\?#]+)*/?|file:///.+", url) or "/../" in f"{url}/":
         # The URL is not repeated, because it may contain keys.
         raise ValueError("write it as s3://BUCKET, s3://BUCKET/PREFIX or file:///FOLDER, without keys")
@@ -24,7 +25,7 @@ def _endpoint(url: str) -> str:
 class Bucket:
     """An object store that keeps a copy of everything, and through which nodes find each other."""
 
-    url: str = key(TEXT.then(_bucket_url), "s3://BUCKET/PREFIX or file:///FOLDER")
+    url: str = key(TEXT.then(check_url), "s3://BUCKET/PREFIX or file:///FOLDER")
     endpoint: str | None = key(TEXT.then(_endpoint), "the server's URL; none: Amazon S3", default=None)
     region: str | None = key(TEXT, "none: AWS_REGION, else us-east-1", default=None)
     credentials: str = key(

@@ -299,6 +299,11 @@ def _load_hosts(
             f"{path.name} has no `share:`, so this peer publishes no file by itself; "
             f"`ringgossip config import {path} --node {found.node} --folders` prints a node.yaml that does"
         )
+    if found.bucket:
+        notices.append(
+            f"{path.name}: sync_routing.s3: this peer does not use the bucket; "
+            f"`ringgossip config import {path} --node {found.node}` prints a node.yaml that does"
+        )
     return replace(settings, origins=origins, notices=tuple(notices))
 
 

@@ -2,30 +2,21 @@
 
 Each derived setting remembers the line that it came from. `ringgossip config import` prints these settings,
 and `ringgossip peer --config distributed_hosts.yaml --node NAME` uses the same list directly, so what is
-printed is what runs.
+printed is what runs. The exceptions are in `folders.py` and `bucket.py`.
 """
 
 import difflib
 from dataclasses import dataclass
 from typing import Any
 
+from ringgossip.config.hosts_file.bucket import bucket_notices, bucket_settings
 from ringgossip.config.hosts_file.folders import DEFAULT_PATH, suggest_deliver, suggest_share
-from ringgossip.config.hosts_file.rules import ClusterRules, HostRules, Notice
+from ringgossip.config.hosts_file.rules import ClusterRules, HostRules, Notice, Setting
 from ringgossip.config.settings import Bandwidth, peer_limit
 from ringgossip.errors import ConfigError
 
 # The older sync daemon's per-provider limits in MB/s, which apply to every hosts file.
 PROVIDERS = {"runpod": 100, "nebius": 100, "vast": 50, "vultr": 75, "hetzner": 25}
-
-
-@dataclass(frozen=True, slots=True)
-class Setting:
-    """One node.yaml setting. `line` is its source line in the hosts file; if None, `why` names the source."""
-
-    key: str  # The node.yaml key; a key inside a block is written `block.key`.
-    value: Any  # a plain YAML value
-    line: int | None
-    why: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,6 +28,7 @@ class NodeRules:
     settings: tuple[Setting, ...]
     notices: tuple[Notice, ...]
     suggestions: tuple[Setting, ...]  # `share` and `deliver`, which apply only if the user asks for them
+    bucket: tuple[Setting, ...] = ()  # printed, but not applied to a peer that runs from the hosts file
 
 
 def rules_for(rules: ClusterRules, node: str) -> NodeRules:
@@ -48,9 +40,9 @@ def rules_for(rules: ClusterRules, node: str) -> NodeRules:
         raise ConfigError(f"{rules.file}: hosts: there is no host {node!r}{hint}")
     writer = _Writer(rules, host)
     writer.write()
-    return NodeRules(
-        node, rules.file, tuple(writer.settings), tuple(writer.notices), _suggestions(rules, host)
-    )
+    notices = (*writer.notices, *bucket_notices(rules, host))
+    suggestions, bucket = _suggestions(rules, host), bucket_settings(rules, host)
+    return NodeRules(node, rules.file, tuple(writer.settings), notices, suggestions, bucket)
 
 
 def _suggestions(rules: ClusterRules, host: HostRules) -> tuple[Setting, ...]:

@@ -6,7 +6,8 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
-from ringgossip.config.hosts_file.deriving import NodeRules, Setting
+from ringgossip.config.hosts_file.deriving import NodeRules
+from ringgossip.config.hosts_file.rules import Setting
 from ringgossip.kinds import KINDS
 
 _BARE = re.compile(r"[A-Za-z][A-Za-z0-9._/-]*\Z")
@@ -28,7 +29,7 @@ def node_yaml(
     ):
         lines.append(f"{key}: {_flow(value)}  # {why}")
     block = ""
-    for setting in node.settings:
+    for setting in (*node.settings, *node.bucket):
         top, _, inner = setting.key.partition(".")
         if inner and block != top:
             lines.append(f"{top}:")

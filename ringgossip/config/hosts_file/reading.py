@@ -13,8 +13,17 @@ from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from ringgossip.config.bucket import check_url
 from ringgossip.config.checks import text, truth, unquoted
-from ringgossip.config.hosts_file.rules import ClusterRules, ExternalStorage, HostRules, Notice, role_of
+from ringgossip.config.hosts_file.bucket import S3_KINDS, bucket_url
+from ringgossip.config.hosts_file.rules import (
+    ClusterRules,
+    ExternalStorage,
+    HostRules,
+    Notice,
+    S3Rules,
+    role_of,
+)
 from ringgossip.config.settings import STATES
 from ringgossip.config.values import DEFAULT_PORT
 from ringgossip.errors import ConfigError, UsageError
@@ -134,6 +143,16 @@ def _paths(value: Any) -> dict[str, str]:
     return {str(kind): str(folder) for kind, folder in value.items()}
 
 
+def _bucket(value: Any) -> str:
+    if "/" in text(value):
+        raise ValueError("must be the name of a bucket")
+    return str(value)
+
+
+def _prefix(value: Any) -> str:
+    return "" if value == "" else text(value)
+
+
 # --- known keys -----------------------------------------------------------------------------------
 
 # Key in the file -> (field of `ClusterRules`, check).
@@ -158,6 +177,18 @@ SYNC_ROUTING: dict[str, tuple[str, Check]] = {
     "excluded_hosts": ("excluded_hosts", _excluded),
     "priority_hosts": ("priority_hosts", _names),
     "allowed_external_storage": ("external_storage", _external),
+}
+S3: dict[str, tuple[str, Check]] = {
+    "enabled": ("enabled", truth),
+    "bucket": ("bucket", _bucket),
+    "prefix": ("prefix", _prefix),
+    "region": ("region", text),
+    "push_enabled_hosts": ("writers", _names),
+    "sync_interval": ("interval_seconds", _between(0, 86400)),
+    "pull_games": ("pull_games", truth),
+    "pull_models": ("pull_models", truth),
+    "pull_training_npz": ("pull_npz", truth),
+    **{f"primary_for_{kind}": (f"push_{kind}", truth) for kind in S3_KINDS},
 }
 CONSOLIDATION: dict[str, tuple[str, Check]] = {
     "enabled": ("collect", truth),
@@ -245,6 +276,7 @@ class _Reader:
         excluded = {name: barred[name] for name in known} | dict.fromkeys(never, tuple(KINDS))
         first = found.pop("priority_hosts", ())
         found["priority_hosts"] = self._nodes(first, ("sync_routing", "priority_hosts"), hosts)
+        found["s3"] = self._s3(hosts)
         self._check_disk(found)
         if self._problems:
             raise refusal(str(self._path), self._problems)
@@ -280,6 +312,8 @@ class _Reader:
             path: KeyPath = (name, key)
             if name == "consolidation" and key in CONSOLIDATION_SILENT:
                 self._silence(key, path, CONSOLIDATION_SILENT[key])
+            elif path == ("sync_routing", "s3"):
+                continue  # read by `_s3`
             elif key not in table:
                 self._unknown(path, table)
             elif value is not None:
@@ -296,6 +330,39 @@ class _Reader:
                     elif key not in (known, *receives()):
                         self._unknown(path, (known, *receives()))
         return found
+
+    def _s3(self, hosts: Mapping[str, HostRules]) -> S3Rules | None:
+        """Read `sync_routing.s3`. A mistake in it is only a notice, since a peer runs without the block."""
+        block: KeyPath = ("sync_routing", "s3")
+        routing, found, where = self._document.value.get(block[0]), {}, block
+        given = routing.get(block[1]) if isinstance(routing, dict) else None
+        if given is None:
+            return None
+        self._lines["s3"] = self._line(block)
+        try:
+            if not isinstance(given, dict):
+                raise ValueError("must be a block of keys and values")
+            for key, value in given.items():
+                where = (*block, key)
+                if key not in S3:
+                    self._unknown(where, S3)
+                elif value is not None:
+                    field, check = S3[key]
+                    found[field], self._lines[f"s3.{field}"] = check(value), self._line(where)
+            where = block
+            if not found.pop("enabled", True):
+                return None
+            if "bucket" not in found:
+                raise ValueError("it names no `bucket`")
+            pushed = tuple(kind for kind in S3_KINDS if found.pop(f"push_{kind}", True))
+            pulled = tuple(kind for kind in S3_KINDS if found.pop(f"pull_{kind}", True))
+            s3 = S3Rules(**found, pushed=pushed, pulled=pulled)
+            check_url(bucket_url(s3.bucket, s3.prefix))
+        except ValueError as error:
+            self._notice(where, f"the bucket is left out: {error}")
+            return None
+        self._nodes(s3.writers, (*block, "push_enabled_hosts"), hosts)
+        return s3
 
     def _mapping(self, path: "KeyPath") -> dict[str, Any]:
         value: Any = self._document.value

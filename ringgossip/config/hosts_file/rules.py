@@ -21,6 +21,16 @@ class Notice:
         return f"line {self.line}: {self.key}: {self.text}"
 
 
+@dataclass(frozen=True, slots=True)
+class Setting:
+    """One node.yaml setting. `line` is its source line in the hosts file; if None, `why` names the source."""
+
+    key: str  # The node.yaml key; a key inside a block is written `block.key`.
+    value: Any  # a plain YAML value
+    line: int | None
+    why: str = ""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HostRules:
     """One host of the file."""
@@ -58,6 +68,19 @@ class ExternalStorage:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class S3Rules:
+    """An enabled `sync_routing.s3` block, with the sync daemon's defaults."""
+
+    bucket: str
+    prefix: str = "consolidated"
+    region: str = "us-east-1"
+    writers: tuple[str, ...] = ()  # If empty, every host uploads.
+    interval_seconds: float = 300.0
+    pushed: tuple[str, ...]  # the kinds that writers upload
+    pulled: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class ClusterRules:
     """The parsed file. `lines` maps each field that the file sets to its line; the others are defaults."""
 
@@ -79,6 +102,7 @@ class ClusterRules:
     excluded: Mapping[str, tuple[str, ...]] = field(default_factory=dict, hash=False)
     priority_hosts: tuple[str, ...] = ()
     external_storage: tuple[ExternalStorage, ...] = ()
+    s3: S3Rules | None = None
     collect: bool = False  # Whether the file enables collecting games (`consolidation.enabled`).
     collect_free_bytes: int | None = None
     collect_roles: tuple[str, ...] = ("training",)
@@ -97,6 +121,13 @@ class ClusterRules:
         return name not in self.collect_excluded and bool(
             {host.role, host.their_role.lower()} & wanted or host.role in map(role_of, wanted)
         )
+
+    def receives(self, host: HostRules, kind: str) -> bool:
+        """Return whether the file lets a host receive this kind."""
+        if not host.receives or kind in self.excluded.get(host.name, ()):
+            return False
+        allowed = any(each.host == host.name and kind in each.kinds for each in self.external_storage)
+        return host.role != "coordinator" or (allowed and host.external_storage is not False)
 
     def storage_group(self, name: str) -> str | None:
         """Return the name of the group of hosts that share a disk with `name`, or None.
