@@ -31,28 +31,36 @@ def _free_ports(number: int) -> list[int]:
         return [each.getsockname()[1] for each in sockets]
 
 
-def _program(name: str) -> str | None:
-    return shutil.which(
-        name, path=os.pathsep.join((os.environ.get("PATH", ""), str(Path(sys.executable).parent)))
-    )
+def _program(name: str, variable: str) -> str | None:
+    path = os.pathsep.join((os.environ.get("PATH", ""), str(Path(sys.executable).parent)))
+    return os.environ.get(variable) or shutil.which(name, path=path)
+
+
+def _programs() -> tuple[str | None, str | None]:
+    """Return the paths of SeaweedFS and moto. `.ci/run` sets one of the variables."""
+    return _program("weed", "RINGGOSSIP_WEED"), _program("moto_server", "RINGGOSSIP_MOTO")
 
 
 def installed() -> bool:
     """Whether any server can be started."""
-    return bool(os.environ.get("RINGGOSSIP_WEED") or _program("weed") or _program("moto_server"))
+    return any(_programs())
 
 
 class Server:
-    """A running server. `strict` means that it checks signatures, which moto does not."""
+    """A running server. `strict` means that it checks signatures, which moto does not.
+
+    SeaweedFS 4.18 delays all but tiny writes until 15 s after its start.
+    """
 
     def __init__(self) -> None:
         self._folder = Path(tempfile.mkdtemp(prefix="s3-"))
         self.port, *others = _free_ports(8)
         self.endpoint = f"http://127.0.0.1:{self.port}"
         self._numbers = count()
-        weed = os.environ.get("RINGGOSSIP_WEED") or _program("weed")
+        self._ports = others
+        weed, moto = _programs()
         self.strict = bool(weed)
-        command = [_program("moto_server") or "", "-H", "127.0.0.1", "-p", str(self.port)]
+        command = [moto or "", "-H", "127.0.0.1", "-p", str(self.port)]
         if weed:
             flags = [f"{part}.port{grpc}" for part in ("master", "volume", "filer") for grpc in ("", ".grpc")]
             command = [weed, "server", f"-dir={self._folder}", "-ip=127.0.0.1", "-ip.bind=127.0.0.1"]
@@ -115,6 +123,9 @@ class Server:
         self._process.kill()
         self._process.wait()
         shutil.rmtree(self._folder, ignore_errors=True)
+        while self._ports:  # SeaweedFS has no flag for the folder of these sockets.
+            for path in Path("/tmp").glob(f"seaweedfs-*-grpc-{self._ports.pop()}.sock"):
+                path.unlink(missing_ok=True)
 
 
 @cache
