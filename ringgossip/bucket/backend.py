@@ -25,6 +25,10 @@ class BucketError(OperationFailed):
     """The bucket is unreachable or refuses a request. The message never contains a credential."""
 
 
+class Refused(OperationFailed):
+    """The bucket works, but does not take this object, for example because of its name or size."""
+
+
 class Missing(OperationFailed):
     """The bucket works, but has no object with this key."""
 

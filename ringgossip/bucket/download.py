@@ -68,7 +68,7 @@ class Download:
         self._index = index
         self._scratch = scratch
         self._content: Content | None = None  # set if a local version serves as the base
-        self._listing: Listing | None = None
+        self.listing: Listing | None = None
         self.chain = index.chain(entry_of(record))
         try:
             self.links = self._read_links(content)
@@ -110,7 +110,7 @@ class Download:
         first = _verified(base, base.manifest[:end])
         if record.is_folder and self._content is None:
             try:
-                self._listing = read_listing(base.manifest[end:], record.size, record.chunk_size)
+                self.listing = read_listing(base.manifest[end:], record.size, record.chunk_size)
             except ArtifactRefused as error:
                 raise Damaged(f"{base.stored.key} is invalid: {error}", base.stored) from None
         last = first
@@ -127,29 +127,6 @@ class Download:
         return first, last
 
     # --- the content ------------------------------------------------------------------------------
-
-    def require_present(self) -> None:
-        """Check that every object exists with its size, without reading any."""
-        backend, (base, *patches) = self._index.backend, self.links
-        record, found = base.description.record, dict[str, int | None]()
-        if self._listing is None:
-            wanted = [(base, layout.file_key(record), record.size)]
-            found[wanted[0][1]] = backend.size(wanted[0][1])
-        else:
-            files = [entry for entry in self._listing.entries if entry.is_file]
-            wanted = [(base, layout.file_key(record, entry.path), entry.size) for entry in files]
-            found |= {one.key: one.size for one in listing(backend, layout.files_of(record))}
-        if patches:
-            wanted += [(link, _patch_key(link), link.description.patch_bytes) for link in patches]
-            after = _patch_key(patches[0]).rpartition("/")[0]
-            listed = listing(backend, after.rpartition("/")[0], after)
-            found |= {one.key: one.size for one in takewhile(lambda one: one.key <= wanted[-1][1], listed)}
-        for link, key, size in wanted:
-            if found.get(key) != size:
-                fault = "is missing" if found.get(key) is None else f"has {found[key]} bytes, not {size}"
-                damage = Damaged(f"{key} {fault}", link.stored)
-                self._index.condemn(self.chain, damage)
-                raise damage
 
     def verify(self) -> None:
         """Download everything and check every byte."""
@@ -235,17 +212,17 @@ class Download:
 
     def _file_ranges(self, base: Link, start: int, length: int) -> Iterator[_Range]:
         record = base.description.record
-        if self._listing is None:
+        if self.listing is None:
             yield _Range(base, layout.file_key(record), start, length)
             return
-        for part in self._listing.parts(start, length):
-            key = "" if part.file < 0 else layout.file_key(record, self._listing.entries[part.file].path)
+        for part in self.listing.parts(start, length):
+            key = "" if part.file < 0 else layout.file_key(record, self.listing.entries[part.file].path)
             yield _Range(base, key, part.offset, part.length)
 
     def _get(self, wanted: _Range) -> Bytes:
         if not wanted.key:
-            assert self._listing is not None
-            return self._listing.packed[wanted.start : wanted.start + wanted.length]
+            assert self.listing is not None
+            return self.listing.packed[wanted.start : wanted.start + wanted.length]
         try:
             data = self._index.backend.get(wanted.key, wanted.start, wanted.length)
         except Missing as error:
@@ -253,6 +230,42 @@ class Download:
         if len(data) != wanted.length:
             raise Damaged(f"{wanted.key} is truncated", wanted.link.stored)
         return data
+
+
+def require_present(index: Index, record: Record) -> list[int]:
+    """Check that every object of a version exists, and return the sizes of its patches. Raises `Damaged`.
+
+    Only listings and the base's record are read, so a chain of 10,000 patches takes about 20 requests.
+    """
+    backend, chain = index.backend, index.chain(entry_of(record))
+    patches = {layout.patch_key(record.key, one): one for one in reversed(chain) if one.form is Form.PATCH}
+    try:
+        base = index.read(chain[-1])[0].record
+        if base.is_folder and (folder := Download(index, base, Path()).listing) is not None:
+            sizes = {
+                layout.file_key(base, entry.path): entry.size for entry in folder.entries if entry.is_file
+            }
+            found: dict[str, int | None] = {
+                one.key: one.size for one in listing(backend, layout.files_of(base))
+            }
+        else:
+            sizes = {layout.file_key(base): base.size}
+            found = {key: backend.size(key) for key in sizes}
+        for key, size in sizes.items():
+            if found.get(key) != size:
+                fault = "is missing" if found.get(key) is None else f"has {found[key]} bytes, not {size}"
+                raise Damaged(f"{key} {fault}", chain[-1])
+        if patches:
+            after, last = min(patches).rpartition("/")[0], max(patches)
+            listed = takewhile(lambda one: one.key <= last, listing(backend, after.rpartition("/")[0], after))
+            sizes = {one.key: one.size for one in listed}
+        for key, stored in patches.items():
+            if key not in sizes:
+                raise Damaged(f"{key} is missing", stored)
+    except Damaged as damage:
+        index.condemn(chain, damage)
+        raise
+    return [sizes[key] for key in patches]
 
 
 def _held(content: Content, record: Record) -> Manifest | None:
@@ -265,7 +278,7 @@ def _held(content: Content, record: Record) -> Manifest | None:
 
 
 def _patch_key(link: Link) -> str:
-    return layout.patch_key(link.description.record, link.stored.parent)
+    return layout.patch_key(link.description.record.key, link.stored)
 
 
 def _ranges(link: Link, key: str, start: int, length: int) -> Iterator[_Range]:

@@ -1,6 +1,7 @@
 """The backend for `file:///path`: an external disk or a NAS."""
 
 import contextlib
+import errno
 import os
 import time
 from collections.abc import Iterable, Iterator
@@ -8,7 +9,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Final
 
-from ringgossip.bucket.backend import PAGE, BucketError, Bytes, Listed, Missing
+from ringgossip.bucket.backend import PAGE, BucketError, Bytes, Listed, Missing, Refused
 
 _UNFINISHED: Final = "unfinished"  # the folder of files that are being written
 _ABANDONED: Final = 86400.0  # seconds without a write until such a file is taken to be a dead writer's
@@ -31,7 +32,8 @@ class FolderBackend:
             self._require_root()
             yield
         except OSError as error:
-            raise BucketError(f"{self._root} cannot be {verb}: {error.strerror or error}") from None
+            kind = Refused if error.errno in (errno.ENAMETOOLONG, errno.EFBIG, errno.EINVAL) else BucketError
+            raise kind(f"{self._root} cannot be {verb}: {error.strerror or error}") from None
 
     def put(self, key: str, data: Iterable[Bytes], size: int) -> None:
         path, scratch = self._root / key, self._root / _UNFINISHED / os.urandom(16).hex()

@@ -21,6 +21,7 @@ from ringgossip.protocol.replicas.replica_map import entry_of
 
 _MAX_SMALL: Final = 4096  # bytes of an order or a member object
 _MAX_MEMBERS: Final = 32  # Only the most recently written member objects are read.
+_MEMBER_LIFE: Final = 3 * 86400.0  # Writers renew theirs daily, so a much older one is of a dead node.
 _MAX_HISTORY: Final = 32  # older versions of a file that `describe` reads
 _MAX_SKIPPED: Final = 100_000
 
@@ -91,6 +92,7 @@ class Index:
 
     def _read_members(self, listed: list[Listed]) -> tuple[tuple[bytes, bytes], ...]:
         newest = sorted(listed, key=lambda one: -one.modified)[:_MAX_MEMBERS]
+        newest = [one for one in newest if one.modified > newest[0].modified - _MEMBER_LIFE]
         new = [one for one in newest if one not in self._members]
         read = map(layout.unpack_member, prefetched(self._read_small, new, self.threads))
         known = self._members | dict(zip(new, read))

@@ -21,7 +21,7 @@ from typing import Final, NamedTuple
 
 import msgpack
 
-from ringgossip.content.record import MAX_SEQUENCE, Record, unpack_record
+from ringgossip.content.record import MAX_SEQUENCE, ArtifactKey, Record, unpack_record
 from ringgossip.errors import PeerMisbehaved
 
 RECORDS, ORDERS, MEMBERS, SCRIPT = "records", "orders", "members", "restore.py"
@@ -85,13 +85,13 @@ def records_of(key_hash: bytes) -> str:
     return f"{RECORDS}/{key_hash.hex()}"
 
 
-def _version(record: Record) -> str:
-    return f"{record.key.text.removesuffix('/')}@{record.sequence:016}/{short(record.root)}"
+def _version(key: ArtifactKey, sequence: int, root: bytes) -> str:
+    return f"{key.text.removesuffix('/')}@{sequence:016}/{short(root)}"
 
 
 def files_of(record: Record) -> str:
     """Return the folder of a version's plain files."""
-    return f"files/{_version(record)}"
+    return f"files/{_version(record.key, record.sequence, record.root)}"
 
 
 def file_key(record: Record, path: str = "") -> str:
@@ -99,9 +99,9 @@ def file_key(record: Record, path: str = "") -> str:
     return f"{files_of(record)}/{path or record.name.rpartition('/')[2]}"
 
 
-def patch_key(record: Record, parent: str) -> str:
-    """Return the key of the patch that makes this version from the content `parent`."""
-    return f"patches/{_version(record)}-{parent}.gz"
+def patch_key(key: ArtifactKey, patch: Stored) -> str:
+    """Return the key of the patch that belongs to a record object."""
+    return f"patches/{_version(key, patch.sequence, patch.root)}-{patch.parent}.gz"
 
 
 class Description(NamedTuple):

@@ -13,6 +13,7 @@ import contextlib
 import gzip
 import os
 import struct
+import time
 import zlib
 from collections.abc import Iterator
 from pathlib import Path
@@ -29,6 +30,7 @@ MAGIC: Final = b"RGPATCH1"
 _RUN: Final = struct.Struct(">QI")
 _MAX_RUN: Final = 16 * 2**20  # the largest chunk
 _DIGEST: Final = 8
+_UNUSED: Final = 7 * 86400.0
 
 
 class PatchWriter:
@@ -81,6 +83,14 @@ def page_digests(chunk: Bytes) -> bytes:
     )
 
 
+def remove_unused_digests(folder: Path) -> None:
+    """Delete the caches of databases that have not been uploaded for a week. Never raises."""
+    with contextlib.suppress(OSError):
+        for path in folder.iterdir():
+            if path.suffix in (".hashes", ".pages") and path.stat().st_mtime < time.time() - _UNUSED:
+                path.unlink()
+
+
 class DigestCache:
     """The chunk hashes and page digests of the last uploaded version of one database. Never raises."""
 
@@ -92,7 +102,7 @@ class DigestCache:
             folder.mkdir(exist_ok=True)
             for suffix in ("hashes", "pages"):
                 self._files.append(
-                    os.open(folder / f"{record.key.hash.hex()}.{suffix}", os.O_RDWR | os.O_CREAT)
+                    os.open(folder / f"{record.key.hash.hex()}.{suffix}", os.O_RDWR | os.O_CREAT, 0o644)
                 )
 
     def _read(self, file: int, length: int, offset: int) -> bytes:

@@ -15,7 +15,7 @@ from typing import Final
 
 from ringgossip.bucket import layout
 from ringgossip.bucket.backend import listing, prefetched
-from ringgossip.bucket.download import Content, Download
+from ringgossip.bucket.download import Content, Download, require_present
 from ringgossip.bucket.index import Damaged, Index
 from ringgossip.bucket.layout import Form, Stored, short
 from ringgossip.content.record import Record
@@ -52,7 +52,7 @@ class Pruner:
         older = [chain for chain in older if not self._verdict(chain).exists()]
         if not older:
             return
-        Download(self._index, record, self._folder).require_present()
+        require_present(self._index, record)
         try:
             for chain in older:
                 if is_live and not self._is_redundant(chain, record):
@@ -96,7 +96,7 @@ class Pruner:
             with suppress(Damaged):  # Only a verified record may name what is deleted.
                 record = index.read(stored)[0].record
                 if stored.form is Form.PATCH:
-                    backend.delete(layout.patch_key(record, stored.parent))
+                    backend.delete(layout.patch_key(record.key, stored))
                 elif stored.form is Form.FILE:
                     for one in list(listing(backend, layout.files_of(record))):
                         backend.delete(one.key)

@@ -5,7 +5,7 @@ Copy the database's objects with any S3 tool, keeping their paths, then run this
     aws s3 sync s3://BUCKET/PREFIX copy --exclude '*' --include restore.py --include '*/games/NODE/NAME@*'
     python3 copy/restore.py copy                                  # lists the databases
     python3 copy/restore.py copy games/NODE/NAME restored.db      # the newest version that is intact
-    python3 copy/restore.py copy games/NODE/NAME@17 restored.db   # version 17
+    python3 copy/restore.py copy games/NODE/NAME@17 restored.db   # the newest up to version 17
 
 A base (`files/KIND/NODE/NAME@SEQUENCE/ROOT/NAME`) is an ordinary SQLite file. A patch
 (`patches/KIND/NODE/NAME@SEQUENCE/ROOT-PARENT.gz`) turns the content PARENT into the content ROOT. It holds
@@ -111,18 +111,18 @@ def main(arguments: "list[str]") -> "str | None":
     if len(arguments) == 1:
         print("\n".join(databases(found)))
         return None
-    name, _, exact = arguments[1].rpartition("@")
-    if not exact.isdecimal():
-        name, exact = arguments[1], ""
+    name, _, limit = arguments[1].rpartition("@")
+    if not limit.isdecimal():
+        name, limit = arguments[1], ""
     target, left = (
         Path(arguments[2]),
-        [one for one in found.get(name, []) if one.sequence <= int(exact or 2**63)],
+        [one for one in found.get(name, []) if one.sequence <= int(limit or 2**63)],
     )
     if target.exists():
         return f"{target} exists: name a new file"
     scratch = target.with_name(target.name + ".restoring")
     try:
-        while left and (not exact or left[0].sequence == int(exact)):
+        while left:
             chain = chain_of(left)
             if not chain:
                 print(f"version {left[0].sequence} builds on one that is missing or damaged", file=sys.stderr)

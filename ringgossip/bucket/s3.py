@@ -13,7 +13,7 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any, Final
 
-from ringgossip.bucket.backend import PAGE, BucketError, Bytes, Listed, Missing, part_bytes
+from ringgossip.bucket.backend import PAGE, BucketError, Bytes, Listed, Missing, Refused, part_bytes
 
 NO_KEYS: Final = (
     "this node has no keys: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, write ~/.aws/credentials, "
@@ -114,7 +114,13 @@ class S3Backend:
         except self._errors as error:
             if isinstance(error, FileNotFoundError) and verb == "read" and "NoSuchBucket" not in str(error):
                 raise Missing(f"{key} is missing") from None
-            raise BucketError(describe(str(error), verb)) from None
+            line = describe(str(error), verb)
+            if "InvalidObjectState" in line:
+                raise Missing(f"{key} is in an archive storage class, and must be restored first") from None
+            is_object = verb == "write" and re.match(
+                r"it refuses to write .*HTTP 4(00|1[134]) (?!RequestT)", line
+            )
+            raise (Refused if is_object else BucketError)(line) from None
 
     def put(self, key: str, data: Iterable[Bytes], size: int) -> None:
         part = part_bytes(size)

@@ -14,9 +14,9 @@ from typing import Final, NamedTuple
 
 from ringgossip.bucket import layout
 from ringgossip.bucket.backend import PART_BYTES, Bytes, prefetched
-from ringgossip.bucket.download import Content, Download, local_manifest
+from ringgossip.bucket.download import Content, Download, local_manifest, require_present
 from ringgossip.bucket.index import Damaged, Index
-from ringgossip.bucket.layout import Description, Form, short
+from ringgossip.bucket.layout import Description, Form, Stored, short
 from ringgossip.bucket.patches import DigestCache, PatchWriter, page_digests
 from ringgossip.content.folders import TRAILER_BYTES, Listing, listing_start, read_listing
 from ringgossip.content.manifest import Manifest, changed_chunks
@@ -46,7 +46,6 @@ class _Tip(NamedTuple):
     cost: int
     checked_at: float
     is_complete: bool = True
-    manifest: Manifest | None = None  # only if it had to be read from the bucket
 
 
 class Uploader:
@@ -88,7 +87,7 @@ class Uploader:
         if is_live:
             new = new or _Tip(record, description.kept, 0, 0, time.monotonic())
             self._tips.pop(record.key.hash, None)
-            self._tips[record.key.hash] = new._replace(manifest=None)
+            self._tips[record.key.hash] = new
             if len(self._tips) > _MAX_TIPS:
                 self._tips.pop(next(iter(self._tips)), None)
         return Uploaded(is_base, problem)
@@ -106,13 +105,11 @@ class Uploader:
         try:
             description = index.read(stored)[0]
             tip = _Tip(description.record, description.kept, 0, 0, now, is_complete=False)
-            download = Download(index, description.record, self._folder)
-            download.require_present()
+            sizes = require_present(index, description.record)
         except Damaged as damage:
             index.skip([stored])
             return tip, str(damage)
-        costs = [link.description.patch_bytes + _PATCH_OVERHEAD for link in download.links[1:]]
-        return _Tip(tip.record, tip.kept, len(costs), sum(costs), now, True, download.manifest), ""
+        return _Tip(tip.record, tip.kept, len(sizes), sum(sizes) + len(sizes) * _PATCH_OVERHEAD, now), ""
 
     # --- patches ----------------------------------------------------------------------------------
 
@@ -126,7 +123,7 @@ class Uploader:
         with closing(DigestCache(self._folder, record)) as cache:
             cached = cache.manifest(parent)
             try:
-                before = cached or tip.manifest or Download(self._index, parent, self._folder).manifest
+                before = cached or Download(self._index, parent, self._folder).manifest
             except Damaged:
                 return None
             changed, digests = changed_chunks(manifest.hashes, before.hashes), []
@@ -141,7 +138,9 @@ class Uploader:
                             return None
                 size = file.tell()
                 file.seek(0)
-                key = layout.patch_key(record, short(parent.root))
+                key = layout.patch_key(
+                    record.key, Stored(b"", record.sequence, record.root, Form.PATCH, short(parent.root))
+                )
                 self._index.backend.put(key, iter(partial(file.read, _PIECE), b""), size)
             changes = b"".join(at.to_bytes(4) + manifest.chunk_hash(at) for at in changed)
             self._index.write(description._replace(patch_bytes=size), Form.PATCH, short(parent.root), changes)

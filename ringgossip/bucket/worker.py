@@ -8,10 +8,11 @@ from urllib.parse import unquote
 
 from ringgossip._base.bit_set import bits_of, set_of
 from ringgossip.bucket import layout
-from ringgossip.bucket.backend import PART_BYTES, Backend, BucketError
-from ringgossip.bucket.download import Content, Download
+from ringgossip.bucket.backend import PAGE, PART_BYTES, Backend, BucketError
+from ringgossip.bucket.download import Content, Download, require_present
 from ringgossip.bucket.folder import FolderBackend
 from ringgossip.bucket.index import Damaged, Index
+from ringgossip.bucket.patches import remove_unused_digests
 from ringgossip.bucket.prune import Pruner
 from ringgossip.bucket.s3 import S3Backend
 from ringgossip.bucket.upload import Uploader
@@ -20,6 +21,7 @@ from ringgossip.content.record import Record
 from ringgossip.errors import OperationFailed
 from ringgossip.protocol.bucket.jobs import (
     Announce,
+    Audit,
     Cause,
     Describe,
     Failed,
@@ -93,6 +95,7 @@ class Worker:
     def _run(self, job: Job, copied: Callable[[int], None]) -> Result:
         match job:
             case Scan():
+                remove_unused_digests(self._folder)
                 return self._index.scan()
             case Describe():
                 return self._index.describe(job)
@@ -103,6 +106,9 @@ class Worker:
                     self._planned.clear()
                 download = self._planned[job.record] = self._download(job.record)
                 return download.manifest
+            case Audit():
+                patches = len(require_present(self._index, job.record))
+                return 3 + bool(patches) + 2 * (patches // PAGE)
             case FetchChunks():
                 self._fetch(job, copied)
             case Announce():

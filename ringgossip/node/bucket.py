@@ -5,6 +5,7 @@ Nothing here shares a thread pool with replication, so a bucket that hangs delay
 
 import queue
 import threading
+from contextlib import suppress
 from functools import cached_property, partial
 from typing import Any, Final
 
@@ -26,6 +27,7 @@ from ringgossip.protocol.core import NEVER, Signer, UseBucket
 from ringgossip.storage.store import Store
 
 _THREADS: Final = 20  # more than the core ever runs jobs; they start on demand
+_YIELDS: Final = 3
 _STOP_POLL: Final = 0.5
 _BUDGET_SPENT: Final = "this node's send budget is used up: raise `budget:`, or wait for the next day"
 
@@ -92,27 +94,35 @@ class BucketDriver:
             return str(error)
 
     def _pace(self, length: int) -> None:
-        """Block an uploading thread until `bandwidth:` allows more, and charge the bytes to the budgets."""
+        """Block an uploading thread until `bandwidth:` allows more, and charge the bytes to the budgets.
+
+        Peers go first, but only `_YIELDS` times in a row, so that neither they nor the bucket starve.
+        """
+        for turn in range(_YIELDS + 1):
+            wait = self._charge(length, insist=turn == _YIELDS)
+            if wait == NEVER:
+                raise BucketError(_BUDGET_SPENT)
+            if not wait or self._stopped.wait(wait):
+                break
+        if self._stopped.is_set():
+            raise PeerGone("this peer was closed")
+
+    def _charge(self, length: int, insist: bool) -> float:
+        """Return the seconds until we may send; charge `length` if that is now, or with `insist`."""
         answers: queue.SimpleQueue[float] = queue.SimpleQueue()
 
         def charge() -> None:
             core, now = self._host.core, trio.current_time()
             wait = core.query.may_send(now)
-            answers.put(wait)
-            if wait != NEVER:
+            if not wait or (insist and wait != NEVER):
                 self._host.perform(core.sent(length, now))
+            answers.put(wait)
 
         self._mailbox.post(charge)
         while not self._stopped.is_set():
-            try:
-                wait = answers.get(timeout=_STOP_POLL)
-            except queue.Empty:
-                continue
-            if wait == NEVER:
-                raise BucketError(_BUDGET_SPENT)
-            if not self._stopped.wait(wait):
-                return
-        raise PeerGone("this peer was closed")
+            with suppress(queue.Empty):
+                return answers.get(timeout=_STOP_POLL)
+        return 0.0
 
     # --- status -----------------------------------------------------------------------------------
 

@@ -129,6 +129,9 @@ class BucketJobs:
                     return self._manifest(job.record)
                 case jobs.FetchChunks():
                     return self._fetch(job)
+                case jobs.Audit():
+                    self._manifest(job.record)
+                    return 3
                 case jobs.Announce():
                     self._index.announce(job, self._core.name)
                 case jobs.Verify():

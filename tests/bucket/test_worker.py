@@ -235,6 +235,19 @@ def test_writer_notices_that_its_base_was_deleted(
     assert reader.fetch(record) == data
 
 
+@pytest.mark.parametrize(("name", "top"), [("games.db", "patches"), ("games.db", "files"), ("run/", "files")])
+def test_audit_finds_a_deleted_object_in_a_few_requests(
+    folder: Path, tmp_path: Path, name: str, top: str
+) -> None:
+    writer, reader = pair(folder, tmp_path)
+    for seed in range(20):
+        data = folder_content({"a": content(99, seed), "b": b"b"}, CHUNK)
+        record = writer.publish(data, name, "models" if name.endswith("/") else "games")
+    assert reader.worker.run(jobs.Audit(record)) in (3, 4) and sum(reader.backend.requests.values()) <= 5
+    (folder / writer.keys(top)[-1]).unlink()
+    assert reader.worker.run(jobs.Audit(record)).reason.endswith("is missing")
+
+
 def test_interrupted_upload_leaves_no_record(folder: Path, tmp_path: Path) -> None:
     writer, _ = pair(folder, tmp_path)
     record = ALICE.record(manifest_of(content(CHUNK), CHUNK))
@@ -314,4 +327,6 @@ def test_script_alone_restores_the_newest_intact_version(backend: Backend, tmp_p
     assert "exists" in run(name, "a.db").stderr
     flip(copy / writer.keys("patches")[1], 200)
     assert "is damaged" in run(name, "b.db").stderr and (tmp_path / "b.db").read_bytes() == versions[1]
-    assert "no intact version" in run(f"{name}@3", "c.db").stderr and not list(tmp_path.glob("c.db*"))
+    assert run(f"{name}@1", "c.db").returncode == 0 and (tmp_path / "c.db").read_bytes() == versions[0]
+    (copy / writer.keys("files")[0]).unlink()
+    assert "no intact version" in run(name, "d.db").stderr and not list(tmp_path.glob("d.db*"))

@@ -14,6 +14,7 @@ from ringgossip.protocol.bucket.contents import BUCKET
 from ringgossip.protocol.replicas.replica_map import entry_of
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.bucket import SimulatedBucket
+from ringgossip.simulation.faults.builtin import BucketOutage
 from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import World
 
@@ -253,7 +254,7 @@ def test_nodes_without_seeds_meet_and_then_make_few_requests() -> None:
     before = [sum(node.bucket_jobs.backend.requests.values()) for node in world.nodes[:4]]
     world.run(3600.0)
     after = [sum(node.bucket_jobs.backend.requests.values()) for node in world.nodes[:4]]
-    assert all(0 < new - old <= 20 for old, new in zip(before, after, strict=True))
+    assert all(0 < new - old <= 36 for old, new in zip(before, after, strict=True))
 
 
 def test_outage_is_reported_once_retried_with_backoff_and_caught_up() -> None:
@@ -284,6 +285,24 @@ def test_objects_that_vanish_are_uploaded_again() -> None:
     bucket_of(world).objects.clear()
     world.run(1400.0)
     assert bucket_of(world).has(record)
+
+
+def test_deleted_files_whose_records_remain_are_uploaded_again() -> None:
+    world = started(spec("a", KEYS))
+    records = [publish(world, 0, "models", f"{number}.pt", wait=1.0) for number in range(8)]
+    for record in records:
+        del bucket_of(world).objects[layout.file_key(record)]
+    world.run(610.0)
+    assert all(map(bucket_of(world).has, records))
+
+
+def test_outage_fault_ends() -> None:
+    world = started(spec("a", KEYS))
+    world.plan([BucketOutage(world.now, seconds=20.0)])
+    record = publish(world, 0, "models", "net.pt", wait=15.0)
+    assert world.problems() == ["L1: the bucket lacks models/a/net.pt 1"]
+    world.run(40.0)
+    assert bucket_of(world).has(record) and not world.problems()
 
 
 @pytest.mark.parametrize(("prune", "left"), [(False, 5), (True, 2)])

@@ -19,6 +19,7 @@ from ringgossip.protocol.core import NEVER, Draw, Out, Tell, UseBucket
 _FIRST_RETRY: Final = 2.0
 _LONGEST_RETRY: Final = 300.0
 _TOLERATED: Final = 3  # consecutive failures before other members take over
+_HANGING: Final = 300.0
 _MAX_FAULTS: Final = 20
 _FAULT_SHOWN: Final = 86400.0
 
@@ -70,7 +71,9 @@ class Access:
 
     def done(self, job: Job, result: Result, now: float) -> Out:
         """Update the health of reading or writing with the result of a job."""
-        health = self.writing if isinstance(job, Announce | Upload | Prune) else self.reading
+        if isinstance(job, Prune):
+            return []  # Keys that may not delete must not stop uploads.
+        health = self.writing if isinstance(job, Announce | Upload) else self.reading
         is_probe, before = isinstance(job, Scan | Announce), health.problem
         if isinstance(result, Failed) and (result.cause is Cause.BUCKET or is_probe):
             if health.works or is_probe:  # Jobs that ran at the same time count as one failure.
@@ -92,6 +95,13 @@ class Access:
     def problem(self) -> str:
         """Why the bucket cannot be used; empty if it can."""
         return self.reading.problem or self.writing.problem
+
+    def hanging(self, now: float) -> str:
+        """Describe a scan that does not end, as on a file server that is down; empty if there is none."""
+        began = min((at for job, at in self.running.values() if isinstance(job, Scan)), default=now)
+        return (
+            f"listing it has not finished in {(now - began) / 60:.0f} min" if now > began + _HANGING else ""
+        )
 
     def fault(self, key_hash: bytes, line: str, now: float) -> Out:
         """Report a problem with one artifact. `status` shows it for a day, or until `fixed`."""

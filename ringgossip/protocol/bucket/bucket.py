@@ -13,6 +13,7 @@ from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.bucket import jobs
 from ringgossip.protocol.bucket.access import Access
+from ringgossip.protocol.bucket.audit import Auditor
 from ringgossip.protocol.bucket.claims import Claims
 from ringgossip.protocol.bucket.contents import Contents
 from ringgossip.protocol.bucket.discovery import SCAN_INTERVAL, Discovery
@@ -93,6 +94,7 @@ class BucketMachine:
             catalog, dialing, unsent, rules, versions, placement, transfer, history, contents, access,
             discovery, claims, is_held,
         )  # fmt: skip
+        self._auditor = Auditor(rules.me, catalog, contents, access, discovery, rng)
         transfer.from_bucket, transfer.on_unserved = self.fetches.is_fetching, self.fetches.check
         transfer.in_bucket = contents.serves
         self._is_used = False  # whether we have a bucket, or have seen a member that has one
@@ -106,6 +108,8 @@ class BucketMachine:
         if self._settings is not None:
             self._is_used = True
             self.discovery.start(now)
+            if self._settings.write:
+                self._auditor.start(now)
 
     def ability(self) -> str:
         """Return the word that advertises our access; empty until the bucket has answered."""
@@ -134,7 +138,7 @@ class BucketMachine:
         ]
         return BucketView(
             {WRITES: "write", READS: "read"}.get(access.mode if access.reading.works else "", "none"),
-            access.problem,
+            access.problem or access.hanging(now),
             (*stuck, *access.faults(now)),
             tuple(sorted(map(name_of, self._holders.readers()))),
             tuple(sorted(map(name_of, self._holders.writers()))),
@@ -205,6 +209,7 @@ class BucketMachine:
     def verify(self, record: Record, now: float) -> Out:
         """Have our newest version uploaded and read back. The caller repeats this until `is_verified`."""
         entry = entry_of(record)
+        self._verified = {one: at for one, at in self._verified.items() if now < at + SCAN_INTERVAL}
         self._asked_at = {one: at for one, at in self._asked_at.items() if now < at + SCAN_INTERVAL}
         if self.is_verified(record, now) or now < self._asked_at.get(entry, -NEVER) + _ASK_AGAIN:
             return []
@@ -263,6 +268,8 @@ class BucketMachine:
                 out += self.uploads.done(job, result, now)
             case jobs.FetchManifest() | jobs.FetchChunks():
                 out += self.fetches.done(job, result, now)
+            case jobs.Audit():
+                out += self._auditor.done(job, result, now)
             case jobs.Verify():
                 out += self._read(job.record, result, now)
         self._due = now  # Start more only after the notices in `out` have been handled.
@@ -272,11 +279,11 @@ class BucketMachine:
         """Start whatever is due, or has become possible."""
         self._due = NEVER
         out = self.discovery.advance(now) + self.uploads.advance(now) + self.fetches.advance(now)
-        return out + self._claims.advance(now)
+        return out + self._auditor.advance(now) + self._claims.advance(now)
 
     def next_wakeup(self) -> float:
         """Return the nearest deadline."""
         if not self._is_used:
             return NEVER
-        parts = self.discovery, self.uploads, self.fetches, self._claims
+        parts = self.discovery, self.uploads, self.fetches, self._auditor, self._claims
         return min(self._due, *(part.next_wakeup() for part in parts))

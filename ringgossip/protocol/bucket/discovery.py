@@ -114,6 +114,7 @@ class Discovery:
             1 + self._rng.random() / 10
         )
         entries = []
+        self._foreign &= {head.entry for head in result.heads}
         for head in result.heads:
             key_hash, known = head.entry[:32], self._catalog.with_key_hash(head.entry[:32])
             is_new = known is None or (
@@ -311,7 +312,7 @@ class Discovery:
             return []
         if self._gateway not in linked or not self._dialing.linked(self._gateway):
             self._gateway = linked[int(self._rng.random() * len(linked))]
-        self._list_at = now + _LIST_RETRY
+        self._list_at, self._arriving = now + _LIST_RETRY, []
         return self._unsent.say(self._gateway, BucketListWanted(self._contents.digest.to_bytes(16)))
 
     def list_wanted(self, message: BucketListWanted, sender: PeerId, now: float) -> Out:

@@ -72,6 +72,13 @@ class Verify:
 
 
 @frozen
+class Audit:
+    """Check that the objects of a version still exist. The result is the number of requests that it took."""
+
+    record: Record
+
+
+@frozen
 class Prune:
     """Delete the superseded bases of an artifact, or with `expired` all its content. The result is None."""
 
@@ -79,7 +86,7 @@ class Prune:
     expired: bool
 
 
-Job = Scan | Announce | Describe | Upload | FetchManifest | FetchChunks | Verify | Prune
+Job = Scan | Announce | Describe | Upload | FetchManifest | FetchChunks | Verify | Audit | Prune
 
 
 @frozen
@@ -143,4 +150,4 @@ class Failed:
     reason: str
 
 
-Result = Scanned | Described | Uploaded | Manifest | Failed | None
+Result = Scanned | Described | Uploaded | Manifest | int | Failed | None

@@ -394,8 +394,9 @@ class Machines:
         return self.rules.reader(peer) if self.catalog.certificate(peer) else Reader("", reads=())
 
     def _orders(self) -> list[bytes]:
-        """Return the orders that end credentials. Those that rotate the gossip key are secret."""
-        return [one.der for one in self.catalog.certificates() if one.retires or one.generation > 1]
+        """Return the orders that end or extend credentials. Those that rotate the gossip key are secret."""
+        ending = [one.der for one in self.catalog.certificates() if one.retires or one.generation > 1]
+        return [*ending, *self.extensions.orders()]
 
     def _shared_sets(self, peer: PeerId) -> list[str]:
         """Return the optional catalog sets that both this node and the member support."""

@@ -30,8 +30,10 @@ def read(m: Machines, notice: BucketRead, now: float) -> Out:
     for der in notice.certificates:
         try:
             out += on_certificates.arrived(m, m.signer.read_certificate(der), now)
-        except PeerMisbehaved as error:
-            out += m.bucket.access.fault(b"", f"an order in it is invalid, and is ignored: {error}", now)
+        except PeerMisbehaved:
+            extended, problem = on_certificates.extend(m, [der], None, now)
+            line = "an object in orders/ is not an order of this cluster's authority; it is ignored"
+            out += m.bucket.access.fault(b"", line, now) if problem else extended
     signed = tuple(record.packed for record in notice.records if m.catalog.certificate(record.signer))
     out += m.admission.offer(signed, BUCKET).effects
     if notice.members:
@@ -46,7 +48,9 @@ def _addresses(m: Machines, members: tuple[tuple[bytes, bytes], ...], now: float
             card, certificate = read_card(packed), m.signer.read_certificate(der)
         except PeerMisbehaved:
             continue
-        is_over = m.catalog.ended(certificate) or expired(certificate, m.clock.wall(now))
+        is_over = m.catalog.ended(certificate) or expired(
+            m.extensions.extended(certificate), m.clock.wall(now)
+        )
         is_known = card.name == m.name or card.peer in m.membership.alive()
         if not (is_over or is_known) and fault_of(card, certificate, m.signer, m.catalog.cluster) is None:
             yield from card.facts.addresses

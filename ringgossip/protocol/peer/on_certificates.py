@@ -93,6 +93,8 @@ def arrived(m: Machines, certificate: NodeCertificate, now: float) -> Out:
 def extend(m: Machines, orders: Iterable[bytes], sender: PeerId | None, now: float) -> tuple[Out, str]:
     """Apply orders that extend tokens. Return the effects, and what is wrong with an order, if any."""
     out, problem = m.extensions.received(orders, sender)
+    if out:
+        m.bucket.discovery.orders_changed(now)
     return out + m.membership.credentials_changed(now) if out else out, problem
 
 

@@ -144,8 +144,8 @@ class Placement:
 
     def wanted(self, record: Record) -> int:
         """Return the target number of copies in other failure domains."""
-        if self.leaving and self.bucket.has(record):
-            return 0  # The last node of a cluster can leave, too.
+        if not self.spares_spots and self.bucket.has(record):
+            return 0  # A drain is satisfied with the bucket, so that the last node can leave too.
         copies = self._rules.settings.copies_of(record.kind)
         if record.origin == self._name:
             copies = max(copies, self._rules.plan(record.kind).copies)

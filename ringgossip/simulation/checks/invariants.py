@@ -354,7 +354,7 @@ def problems(world: Cluster) -> list[str]:
 def data_problems(world: Cluster) -> list[str]:
     """Return the violations of L1: members have the same catalog, and each holds what it wants."""
     nodes = running(world)
-    return [*_publications(world), *_catalogs(nodes), *_copies(nodes), *_shown(world, nodes)]
+    return [*_publications(world), *_catalogs(nodes), *_copies(nodes), *_shown(world, nodes), *_stored(nodes)]
 
 
 def _publications(world: Cluster) -> list[str]:
@@ -413,6 +413,28 @@ def _copies(nodes: list[Node]) -> list[str]:
             if held[version] and core.query.wanting(record):
                 found.append(f"L1: {node.name} lacks {record.key.text} {record.sequence}")
     return found
+
+
+def _stored(nodes: list[Node]) -> list[str]:
+    """Check that the bucket has what a running writer could upload, and that what it has is obtainable."""
+    found = []
+    queries = {node: node.core.query for node in nodes if node.core is not None}
+    for node, query in queries.items():
+        settings, bucket = query.rule_settings().bucket, node.shared.bucket
+        for record in () if settings is None else query.listed():
+            if settings is None or record.kind not in (settings.kinds or query.kinds):
+                continue
+            version, text = (record.key, record.sequence), f"{record.key.text} {record.sequence}"
+            if not (node.disk.holds(*version) or query.wanting_of(node.certificate.peer_id, record, True)):
+                continue
+            if bucket.has(record):
+                lacking = [
+                    one for one in nodes if not one.disk.holds(*version) and queries[one].wanting(record)
+                ]
+                found += [f"L1: {one.name} lacks {text}, which the bucket has" for one in lacking]
+            elif settings.write and any(one.disk.holds(*version) for one in nodes):
+                found.append(f"L1: the bucket lacks {text}")
+    return list(dict.fromkeys(found))
 
 
 def _shown(world: Cluster, nodes: list[Node]) -> list[str]:

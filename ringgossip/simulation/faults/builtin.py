@@ -223,6 +223,20 @@ class DiskTrouble(Fault):
 
 
 @dataclass(frozen=True, slots=True)
+class BucketOutage(Fault):
+    """Every request to the bucket fails, as with an outage of its provider."""
+
+    reason: str = "its server has an error (HTTP 503)"
+    seconds: float | None = 60.0
+
+    def begin(self, world: World) -> End:
+        def put(outages: "list[BucketOutage]") -> None:
+            world.nodes[0].shared.bucket.outage = outages[-1].reason if outages else ""
+
+        return world.faults.overlap("bucket", 0, self, put)
+
+
+@dataclass(frozen=True, slots=True)
 class BitRot(Fault):
     """One stored chunk is silently corrupted. `chance` (0 to 1) selects the chunk."""
 

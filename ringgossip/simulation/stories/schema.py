@@ -16,6 +16,7 @@ from typing import Annotated, Any, TypeVar
 from pydantic import AfterValidator, Field, PlainValidator, ValidationError
 
 from ringgossip.config import model
+from ringgossip.config.bucket import Bucket
 from ringgossip.config.checks import did_you_mean, unquoted
 from ringgossip.config.hosts_file import ClusterRules, is_hosts_file, read_hosts_file
 from ringgossip.config.loading import host_config
@@ -129,6 +130,7 @@ class PeerBlock(Block):
     send_limit: Rate = None
     receive_limit: Rate = None
     day_budget: Size | None = None
+    bucket: Annotated[Bucket, PlainValidator(model.block(Bucket).parse)] | None = None
     disk_capacity: Size | None = None
     disk_sync: _Minute | None = None
     disk_rate: Rate = None
@@ -634,7 +636,7 @@ def group_of(said: PeerBlock, common: RuleSettings) -> Group:
         """Return the values of those `keys` that were set, under the names that `keys` maps them to."""
         return {theirs: given[ours] for ours, theirs in keys.items() if ours in given}
 
-    rules = some({key: key for key in ("want", "receive", "state", "strategy", "retention")})
+    rules = some({key: key for key in ("want", "receive", "state", "strategy", "retention", "bucket")})
     if said.keep_newest is not None:
         # node.yaml has no `newest: 0`; a limit of one byte keeps nothing either.
         limit = {"newest": said.keep_newest} if said.keep_newest else {"bytes": 1}

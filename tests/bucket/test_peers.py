@@ -1,0 +1,118 @@
+"""Real peers with a real server: a cluster that is given back whole, and a bucket that fails."""
+
+import json
+import random
+import shutil
+import sqlite3
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import buckets
+import pytest
+from cluster import Cluster, Node
+from games import add_games, create_games_db
+from waiting import until
+
+from ringgossip.cli.demo.data import write_checkpoint
+
+pytestmark = pytest.mark.slow
+
+MIB = 2**20
+
+
+@pytest.fixture
+def cluster(tmp_path: Path) -> Iterator[Cluster]:
+    made = Cluster(tmp_path)
+    yield made
+    assert made.close() == []
+
+
+def checkpoint(path: Path, size: int = MIB) -> Path:
+    write_checkpoint(path, size)
+    return path
+
+
+def collected_ids(node: Node) -> set[str]:
+    found: set[str] = set()
+    for path in (node.data / "collected").rglob("*.db"):
+        with closing(sqlite3.connect(path, timeout=30)) as database:
+            if database.execute("SELECT 1 FROM sqlite_master WHERE name = 'games'").fetchone():
+                found |= {id_ for (id_,) in database.execute("SELECT game_id FROM games")}
+    return found
+
+
+def test_new_node_gets_everything_after_every_machine_was_given_back(
+    cluster: Cluster, server: buckets.Server, tmp_path: Path
+) -> None:
+    bucket = server.new_bucket()
+    # No seeds: the two nodes with keys meet through the bucket. The rented one has no keys.
+    trainer, spare = (cluster.node(name, bucket=bucket, seeds=[]).start() for name in ("trainer", "spare"))
+    rented = cluster.node("rented", seeds=[spare.address]).start()
+    cluster.meet(trainer, spare, rented)
+    played: set[str] = set()
+    for seed, node in enumerate((trainer, rented)):
+        with closing(create_games_db(path := tmp_path / f"{node.name}.db")) as database:
+            rng = random.Random(seed)
+            played |= set(add_games(database, 200, rng))
+            assert "(bucket)" in node.client.publish("games", path, copies=3, timeout=60).holders
+            played |= set(add_games(database, 20, rng))
+            node.client.publish("games", path)  # within `interval_seconds`: only the drain uploads it
+    for size in (MIB, 10 * MIB):
+        trainer.client.publish("models", model := checkpoint(tmp_path / "best.pt", size))
+    for node in (rented, trainer, spare):
+        assert not node.client.drain(60)["below"]
+        node.stop()
+        shutil.rmtree(node.data)
+
+    new = cluster.node("new", bucket=bucket, seeds=[], collect={"enabled": True, "min_free_bytes": 0}).start()
+    assert Path(new.client.wait_for("models", "best.pt", timeout=90).path).read_bytes() == model.read_bytes()
+    until(lambda: collected_ids(new) == played, "all games to be collected")
+    assert new.client.versions("models", "best.pt")[0].holders == ("(bucket)", "new")
+    status = new.client.status()["bucket"]
+    assert (status["access"], status["problem"], status["artifacts"]) == ("write", None, 3)
+    assert model.stat().st_size < status["bytes_downloaded"] < 2 * model.stat().st_size
+
+
+def test_failing_bucket_disturbs_no_replication_and_leaks_no_key(
+    cluster: Cluster, server: buckets.Server, tmp_path: Path
+) -> None:
+    with buckets.proxy_to(server) as proxy:
+        bucket = server.new_bucket() | {"endpoint": proxy.endpoint}
+        writer, other = cluster.node("writer", bucket=bucket).start(), cluster.node("other").start()
+        cluster.meet(writer, other)
+        until(lambda: other.client.status()["bucket"], "the bucket to be advertised")
+        proxy.fault = lambda method, path: 503
+        receipt = other.client.publish("models", checkpoint(tmp_path / "a.pt"), copies=1, timeout=60)
+        assert receipt.holders == ("writer",)
+        until(lambda: writer.client.status()["bucket"]["problem"], "the outage to be reported")
+        status = writer.client.status()
+        assert status["status"] == "degraded" and status["verdict"].endswith("(HTTP 503 SlowDown)")
+
+        # The second part of a large upload hangs, and the writer is killed.
+        proxy.fault = lambda method, path: buckets.HANG if "partNumber=2" in path else None
+        other.client.publish("models", large := checkpoint(tmp_path / "b.pt", 17 * MIB))
+        until(lambda: any("partNumber=2" in path for _, path in proxy.seen), "the upload to hang")
+        writer.kill()
+        proxy.fault = lambda method, path: None
+        writer.start()
+        assert other.client.publish("models", large, copies=2, timeout=90).holders == ("(bucket)", "writer")
+    said = json.dumps(status) + writer.story("out") + writer.story("err")
+    assert "SlowDown" in said and buckets.KEY not in said and buckets.SECRET not in said
+
+
+def test_offload_to_a_folder_is_read_back_and_charged_to_the_budget(cluster: Cluster, tmp_path: Path) -> None:
+    (disk := tmp_path / "disk").mkdir()
+    keys = {"bucket": {"url": f"file://{disk}"}, "budget": {"send_bytes_per_day": 3 * MIB}}
+    node = cluster.node("alone", **keys).start()
+    until(lambda: node.client.status()["bucket"]["writers"], "the bucket to answer")
+    data = (path := checkpoint(tmp_path / "a.pt", 2 * MIB)).read_bytes()
+    assert node.client.offload("models", path, copies=1)["holders"] == ["(bucket)"]
+    assert not path.exists() and [file.read_bytes() for file in disk.rglob("a.pt")] == [data]
+    assert node.client.status()["bucket"]["bytes_downloaded"] >= len(data)
+
+    node.client.publish("models", checkpoint(tmp_path / "b.pt", 4 * MIB))
+    until(
+        lambda: "send budget is used up" in node.client.status()["verdict"], "the budget to stop the upload"
+    )
+    assert not list(disk.rglob("b.pt"))
