@@ -19,6 +19,7 @@ from manual import TEXTS
 from selfplay import moves_of
 from waiting import until
 
+from ringgossip.cli import main
 from ringgossip.collecting.reading import Collected
 from ringgossip.errors import UsageError
 
@@ -162,3 +163,18 @@ def test_a_rebuild_includes_the_games_of_kept_versions(cluster: Cluster, tmp_pat
     trainer.start()
     until(lambda: collected_ids(trainer) == {"g1", "g2", "g3"}, "all games again")
     assert {game.artifact for game in trainer.client.collected("hex8", 2).since(3)} == {"a.db", "a.db@1"}
+
+
+def test_any_board_is_collected_up_to_the_configured_limit(
+    cluster: Cluster, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    trainer = cluster.node("trainer", collect={"enabled": True, "max_databases": 1}).start()
+    boards = "UPDATE games SET board_type = 'Patience', num_players = 1 WHERE game_id = 'g1'"
+    trainer.client.publish("games", str(make(tmp_path / "a.db", [1, 2], then=boards)))
+    until(lambda: trainer.client.status()["collected"]["games"], "the first game")
+    assert main(["collected", "--data", str(trainer.data), "--board-type", "Patience", "--json"]) == 0
+    shown = json.loads(capsys.readouterr().out)
+    assert (shown["path"], shown["games"]) == (str(trainer.client.collected("Patience", 1).path), 1)
+    assert shown["left_out"] == {"skipped: its database would exceed `collect.max_databases`": 1}
+    assert main(["collected", "--data", str(trainer.data), "--board-type", "patience"]) == 0
+    assert "No collected database matches" in capsys.readouterr().out
