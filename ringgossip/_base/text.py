@@ -8,6 +8,8 @@ from collections.abc import Sequence
 # reverses the text after it, and an escape code can clear the screen. All human-readable output passes such
 # text through these functions. JSON output is left exact.
 
+BUCKET_NAME = "(bucket)"  # the bucket in a list of holders; no node can have this name
+
 
 def printable(text: str) -> str:
     """Return `text` as one line, with non-printable characters escaped: `\\u202e`, `\\n`."""
@@ -73,6 +75,8 @@ def nodes_text(names: Sequence[str], most: int = 5) -> str:
     """Format node names for a table cell: `a`, `3 nodes: a, b, c`, `12 nodes`."""
     if len(names) <= 1:
         return "".join(names)
+    if BUCKET_NAME in names:
+        return f"{BUCKET_NAME}, {nodes_text([name for name in names if name != BUCKET_NAME], most)}"
     return f"{len(names)} nodes" + (f": {', '.join(names)}" if len(names) <= most else "")
 
 

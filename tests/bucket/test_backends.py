@@ -3,15 +3,18 @@
 import os
 import socket
 from collections.abc import Iterator
+from importlib.resources import files
 from pathlib import Path
 
 import buckets
 import pytest
 
 from ringgossip.bucket import backend as backends
-from ringgossip.bucket.backend import PART_BYTES, Backend, BucketError, Missing, listing, prefetched
+from ringgossip.bucket.backend import PART_BYTES, Backend, BucketError, Missing, Refused, listing, prefetched
 from ringgossip.bucket.folder import FolderBackend
 from ringgossip.bucket.s3 import NO_KEYS, S3Backend, arguments_of, find_keys
+from ringgossip.config import PeerConfig, load_config
+from ringgossip.errors import ConfigError
 
 
 def put(backend: Backend, key: str, data: bytes = b"x") -> None:
@@ -73,6 +76,42 @@ def test_missing_folder_is_not_created(tmp_path: Path) -> None:
     with pytest.raises(BucketError, match="mount its disk"):
         put(FolderBackend(tmp_path / "unmounted"), "files/a")
     assert not (tmp_path / "unmounted").exists()
+
+
+# --- settings -------------------------------------------------------------------------------------
+
+
+def load(tmp_path: Path, block: str) -> PeerConfig:
+    (path := tmp_path / "node.yaml").write_text(f"cluster: c\nnode: n\ndata: /d\ncredentials: /c\n{block}\n")
+    return load_config(path, {})
+
+
+def test_block_of_the_manual_is_valid(tmp_path: Path) -> None:
+    page = files("ringgossip").joinpath("docs/bucket.md").read_text(encoding="utf-8")
+    bucket = load(tmp_path, page.split("```yaml\n")[1].partition("```")[0]).bucket
+    assert bucket is not None and (bucket.kinds, bucket.write, bucket.prune) == (
+        ("games", "models"),
+        True,
+        False,
+    )
+
+
+@pytest.mark.parametrize(
+    "keys",
+    [
+        "url: 's3://key:hunter2@bucket'",
+        "url: 's3://bucket', endpoint: 'https://key:hunter2@host'",
+        "url: 's3://bucket', secret_access_key: hunter2",
+        "url: 'file://relative'",
+        "url: 's3://bucket/../other'",
+        "url: 's3://bucket', write: false, prune: true",
+        "write: true",
+    ],
+)
+def test_invalid_block_is_refused_without_quoting_a_secret(tmp_path: Path, keys: str) -> None:
+    with pytest.raises(ConfigError, match="bucket") as raised:
+        load(tmp_path, f"bucket: {{{keys}}}")
+    assert "hunter2" not in str(raised.value)
 
 
 # --- keys -----------------------------------------------------------------------------------------
@@ -137,6 +176,14 @@ def test_failure_gives_one_line_without_the_key(server: buckets.Server, status: 
         with pytest.raises(BucketError) as raised:
             put(backend, "files/a")
     assert str(raised.value) == line
+
+
+def test_one_refused_object_is_not_a_failure_of_the_bucket(server: buckets.Server, tmp_path: Path) -> None:
+    with buckets.proxy_to(server) as proxy, pytest.raises(Refused, match="HTTP 400"):
+        proxy.fault = lambda method, path: 400
+        put(S3Backend(server.new_bucket()["url"], proxy.endpoint, "us-east-1", False), "files/a")
+    with pytest.raises(Refused, match="too long"):
+        put(FolderBackend(tmp_path), "files/" + "a" * 300)
 
 
 def test_closed_port_is_reported_as_unreachable(server: buckets.Server) -> None:

@@ -4,6 +4,7 @@ import json
 import random
 import shutil
 import sqlite3
+import subprocess
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -11,7 +12,8 @@ from pathlib import Path
 import buckets
 import pytest
 from cluster import Cluster, Node
-from games import add_games, create_games_db
+from games import add_games, create_games_db, large_games
+from releases import each_release, python_of
 from waiting import until
 
 from ringgossip.cli.demo.data import write_checkpoint
@@ -116,3 +118,18 @@ def test_offload_to_a_folder_is_read_back_and_charged_to_the_budget(cluster: Clu
         lambda: "send budget is used up" in node.client.status()["verdict"], "the budget to stop the upload"
     )
     assert not list(disk.rglob("b.pt"))
+
+
+@each_release
+def test_games_of_an_older_peer_are_uploaded_for_it(cluster: Cluster, tmp_path: Path, version: str) -> None:
+    (disk := tmp_path / "disk").mkdir()
+    old = cluster.node("old").start(python=python_of(version))
+    writer = cluster.node("writer", bucket={"url": f"file://{disk}"}).start()
+    until(lambda: writer.sees(["old"]) and writer.client.status()["bucket"]["writers"], "both to be ready")
+    path = large_games(tmp_path / "old.db", 12)
+    command = [python_of(version), "-m", "ringgossip", "publish", "games", path, "--data", old.data]
+    subprocess.run([*command, "--copies", "1"], check=True, cwd=tmp_path, env={})
+    until(lambda: writer.client.status()["bucket"]["artifacts"], "the upload")
+    replica = Path(writer.client.wait_for("games", "old.db").path)
+    assert [file.read_bytes() for file in disk.rglob("old.db")] == [replica.read_bytes()]
+    assert not old.events("PeerProtocolError")

@@ -78,7 +78,8 @@ def test_table_is_shortened_for_terminals_but_not_pipes(monkeypatch: pytest.Monk
     [(0, ""), (1, "a"), (3, "3 nodes: a, b, c"), (5, "5 nodes: a, b, c, d, e"), (12, "12 nodes")],
 )
 def test_a_cell_names_few_nodes_and_counts_many(count: int, text: str) -> None:
-    assert nodes_text("abcdefghijkl"[:count]) == text
+    assert nodes_text(list("abcdefghijkl"[:count])) == text
+    assert nodes_text(["(bucket)", *"abcdefghijkl"[:count]]) == ", ".join(filter(None, ("(bucket)", text)))
 
 
 def test_a_name_from_another_machine_cannot_move_the_cursor() -> None:

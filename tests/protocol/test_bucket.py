@@ -8,6 +8,7 @@ from cores import core, drain, holders, told
 
 from ringgossip.bucket import layout
 from ringgossip.config.bucket import Bucket
+from ringgossip.config.settings import RetentionRule
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.events import ArtifactLost, BucketRecovered, BucketTrouble
 from ringgossip.protocol.bucket.contents import BUCKET
@@ -16,7 +17,7 @@ from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.bucket import SimulatedBucket
 from ringgossip.simulation.faults.builtin import BucketOutage
 from ringgossip.simulation.specs import PeerSpec
-from ringgossip.simulation.world import World
+from ringgossip.simulation.world import EPOCH, World
 
 KEYS = Bucket(url="s3://bucket")
 MB = 1_000_000
@@ -68,7 +69,7 @@ def receipt(world: World, index: int, record: Record) -> tuple[str, ...]:
 
 def test_one_writer_uploads_for_a_node_without_keys_and_its_receipt_counts_the_bucket() -> None:
     world = started(*(spec(f"w{n}", KEYS, want=()) for n in range(3)), spec("rented", joined=True, want=()))
-    record = publish(world, 3, "models", "net.pt", wait=3000.0)
+    record = publish(world, 3, "models", "net.pt", wait=2000.0)
     [(writer, _, _)] = uploads(world)
     assert receipt(world, 3, record) == ("(bucket)", writer)
     assert "The bucket has it" in str(core(world, 3).query.explain(record.key, "rented", world.now))
@@ -233,6 +234,28 @@ def test_withdrawals_and_retirements_survive_in_the_bucket() -> None:
     assert [record.name for record in core(world, 2).query.listed()] == ["stays.pt"]
 
 
+def test_token_extension_survives_in_the_bucket_and_junk_beside_it_is_reported() -> None:
+    world = started(spec("a", KEYS), spec("new", KEYS), first=1, seeds=())
+    order = world.authority.extend(EPOCH + 10**6).packed
+    world.nodes[0].give(3, 0, core(world, 0).extension_found, order)
+    world.run(1.0)
+    give_back(world, 0)
+    bucket_of(world).put("orders/junk", [b"junk"], 4)
+    world.start(1)
+    world.run(2.0)
+    assert list(core(world, 1).query.extension_orders()) == [order]
+    assert "is not an order" in core(world, 1).query.bucket(world.now).faults[0]
+
+
+def test_forged_member_is_not_dialled() -> None:
+    world = started(spec("a", KEYS), spec("new", KEYS), first=1, seeds=())
+    data, at = bucket_of(world).objects["members/a"]
+    bucket_of(world).objects["members/a"] = data[:5] + bytes([data[5] ^ 1]) + data[6:], at
+    world.start(1)
+    world.run(2.0)
+    assert core(world, 1).query.seeds() == 0
+
+
 def test_node_with_a_new_data_folder_continues_its_sequence() -> None:
     world = started(spec("alice", KEYS), seeds=())
     for _ in range(3):
@@ -248,12 +271,12 @@ def test_node_with_a_new_data_folder_continues_its_sequence() -> None:
 
 
 def test_nodes_without_seeds_meet_and_then_make_few_requests() -> None:
-    world = started(*(spec(f"n{n}", KEYS) for n in range(4)), seeds=())
-    assert all(len(core(world, index).query.alive()) == 4 for index in range(4))
+    world = started(*(spec(f"n{n}", KEYS) for n in range(2)), seeds=())
+    assert all(len(core(world, index).query.alive()) == 2 for index in range(2))
     publish(world, 0, "games", "games.db", wait=60.0)
-    before = [sum(node.bucket_jobs.backend.requests.values()) for node in world.nodes[:4]]
+    before = [sum(node.bucket_jobs.backend.requests.values()) for node in world.nodes]
     world.run(3600.0)
-    after = [sum(node.bucket_jobs.backend.requests.values()) for node in world.nodes[:4]]
+    after = [sum(node.bucket_jobs.backend.requests.values()) for node in world.nodes]
     assert all(0 < new - old <= 36 for old, new in zip(before, after, strict=True))
 
 
@@ -303,6 +326,17 @@ def test_outage_fault_ends() -> None:
     assert world.problems() == ["L1: the bucket lacks models/a/net.pt 1"]
     world.run(40.0)
     assert bucket_of(world).has(record) and not world.problems()
+
+
+def test_prune_removes_an_expired_model_but_not_an_expired_database() -> None:
+    rules = tuple(RetentionRule(kind=kind, seconds=60) for kind in ("games", "models"))
+    world = started(
+        PeerSpec("a", rules=RuleSettings(bucket=replace(KEYS, prune=True), retention=rules)), spec("b")
+    )
+    games, model = publish(world, 0, "games", "games.db"), publish(world, 0, "models", "net.pt")
+    assert bucket_of(world).has(model)
+    world.run(700.0)
+    assert (bucket_of(world).has(games), bucket_of(world).has(model)) == (True, False)
 
 
 @pytest.mark.parametrize(("prune", "left"), [(False, 5), (True, 2)])

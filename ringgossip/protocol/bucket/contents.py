@@ -6,6 +6,7 @@ bucket it is empty.
 
 from typing import Final
 
+from ringgossip._base.text import BUCKET_NAME as BUCKET_NAME
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.identity import PeerId
@@ -13,9 +14,7 @@ from ringgossip.protocol.bucket.jobs import StoredVersions
 from ringgossip.protocol.bucket.key_holders import KeyHolders
 from ringgossip.protocol.replicas.replica_map import entry_of, fingerprint, version_of
 
-# The bucket in lists of holders. No node can have this name or id.
-BUCKET_NAME: Final = "(bucket)"
-BUCKET: Final = PeerId(bytes(16))
+BUCKET: Final = PeerId(bytes(16))  # the bucket in a list of holders
 
 _MAX_DESCRIBED: Final = 1024
 
