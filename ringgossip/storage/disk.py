@@ -27,7 +27,7 @@ _fallocate = getattr(ctypes.CDLL(None, use_errno=True), "fallocate", None)  # Li
 _sync_file_range = getattr(ctypes.CDLL(None), "sync_file_range", None) if sys.platform == "linux" else None
 _SYNC_FILE_RANGE_WRITE: Final = 2
 _renameat2 = getattr(ctypes.CDLL(None), "renameat2", None) if sys.platform == "linux" else None
-_AT_FDCWD, _RENAME_EXCHANGE = -100, 2
+_AT_FDCWD, _RENAME_NOREPLACE, _RENAME_EXCHANGE = -100, 1, 2
 
 # Flush a file's data to disk, without its timestamps where the system supports that.
 sync_data: Final[Callable[[int], None]] = getattr(os, "fdatasync", os.fsync)
@@ -260,6 +260,17 @@ def exchange(one: Path, other: Path) -> bool:
     if _renameat2 is None:
         return False
     return not _renameat2(_AT_FDCWD, os.fsencode(one), _AT_FDCWD, os.fsencode(other), _RENAME_EXCHANGE)
+
+
+def rename_if_free(source: Path, target: Path) -> bool:
+    """Rename unless `target` exists; return whether it did. Atomic where renameat2(2) is supported."""
+    names = (_AT_FDCWD, os.fsencode(source), _AT_FDCWD, os.fsencode(target))
+    if _renameat2 is not None and not _renameat2(*names, _RENAME_NOREPLACE):
+        return True
+    if os.path.lexists(target):
+        return False
+    source.rename(target)
+    return True
 
 
 def copy_range(source: AnyFile, source_offset: int, length: int, target: AnyFile, target_offset: int) -> None:

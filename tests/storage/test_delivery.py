@@ -170,6 +170,41 @@ def test_file_that_another_program_writes_during_a_delivery_survives(site: Site,
     assert site.tree() == {"m.pth": b"mine"} and not site.files.owns("m.pth")
 
 
+@pytest.mark.linux
+@pytest.mark.parametrize("old", [None, b"one", {"a": b"one"}])
+@pytest.mark.parametrize("has_exchange", [True, False])
+def test_file_written_after_the_last_check_survives(site: Site, monkeypatch, old, has_exchange: bool):
+    name = "m.pth/notes" if isinstance(old, dict) else "m.pth"
+    if old is not None:
+        site.deliver(old)
+    before = site.tree()
+    if not has_exchange:
+        monkeypatch.setattr(delivery, "exchange", lambda *_: False)
+    monkeypatch.setattr(
+        delivery.sqlite_files, "remove_sidecars", lambda _: (site.folder / name).write_bytes(b"mine")
+    )
+    with pytest.raises(Unsettled):
+        site.deliver(b"two")
+    assert site.tree() == before | {name: b"mine"} and not site.files.owns("m.pth")
+
+
+def test_file_written_while_its_removal_hashes_it_survives(site: Site, monkeypatch) -> None:
+    path, real = site.folder / "m.pth", delivery.has_content
+    site.deliver(b"one")
+    os.utime(path, (1, 1))
+    monkeypatch.setattr(delivery, "has_content", lambda *args: (real(*args), path.write_bytes(b"mine"))[0])
+    assert not site.files.remove("m.pth") and site.tree() == {"m.pth": b"mine"}
+
+
+def test_commit_to_a_delivered_database_during_the_next_copy_survives(site: Site, monkeypatch) -> None:
+    log, real = site.folder / "m.pth-wal", delivery.copy_file
+    site.deliver(b"one", kind="games")
+    monkeypatch.setattr(delivery, "copy_file", lambda *args: (real(*args), log.write_bytes(b"commit")))
+    with pytest.raises(Unsettled):
+        site.deliver(b"two", kind="games")
+    assert site.tree() == {"m.pth": b"one", "m.pth-wal": b"commit"}
+
+
 def test_users_sidecar_holds_back_its_model_and_replace_keeps_backups(site: Site) -> None:
     site.deliver(b"one")
     (site.folder / "m.pth.sha").write_bytes(b"mine")

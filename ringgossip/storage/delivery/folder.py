@@ -6,7 +6,7 @@ overwritten or deleted. A delivery takes these steps, and may be killed after an
 1. Copy the version to the staging path, and hash the copy.
 2. Add the new content to the path's entry, durably. The old and the new content are now both ours.
 3. Remove the old sidecars.
-4. Rename the copy into place.
+4. Exchange the copy with the old file. If another program changed that since the last check, undo this.
 5. Reduce the entry to the new content.
 6. Place each new sidecar by steps 1, 2, 4 and 5.
 
@@ -45,13 +45,14 @@ from ringgossip.storage.delivery.contents import (
     write_file,
 )
 from ringgossip.storage.delivery.ledger import Entry, Ledger
-from ringgossip.storage.disk import Signature, exchange, sync_folder
+from ringgossip.storage.disk import Signature, exchange, rename_if_free, sync_folder
 from ringgossip.storage.folders import list_folder, remove_all
 from ringgossip.storage.store import MIN_FREE_BYTES
 
 LEDGERS: Final = "delivered"  # the subfolder of the data folder that holds the ledgers
 BACKUP: Final = ".ringgossip-backup."
 _MAX_BACKUP_STEM: Final = 200  # bytes of the original name in the name of a backup
+_RACED: Final = "another program changed it during the delivery"
 
 
 class Blocked(OperationFailed):
@@ -95,7 +96,7 @@ class Order:
     # `published`, our own newest version of this name.
     grace: float = 0.0
     published: Record | None = None
-    suffixes: tuple[str, ...] = ()  # Files with these suffixes are sidecars, whoever wrote them.
+    suffixes: tuple[str, ...] = ()  # Files with these suffixes are sidecars, delivered or not.
 
 
 @dataclass(slots=True)
@@ -127,7 +128,7 @@ class DeliveryFolder:
         return self._ours(path, signature_at(self.folder / path)) is not None
 
     def changed(self, paths: Iterable[str]) -> list[str]:
-        """Return the paths that need another look, at one or two `stat` calls each."""
+        """Return the paths that may have changed, at one or two `stat` calls each."""
         found = []
         for path in paths:
             if (entry := self.ledger.entries.get(path)) is None:
@@ -275,7 +276,7 @@ class DeliveryFolder:
     def _require_unchanged(self, path: str, signature: Signature | None) -> None:
         self._require_own_parents(path)
         if signature_at(self.folder / path) != signature:
-            raise Unsettled("another program changed it during the delivery")
+            raise Unsettled(_RACED)
 
     def _place(self, path: str, signature: Signature | None, ours: bool, live: bool) -> Signature | None:
         """Move the staged content to `path`, which was last seen with `signature`; return its new one."""
@@ -285,18 +286,45 @@ class DeliveryFolder:
         journals = sqlite_files.SIDECARS if live else ()
         if signature is not None and not ours:
             _back_up(target, journals, keep_name=True)
+        elif ours and live and _has_commits(target):  # A commit in WAL mode leaves the signature unchanged.
+            raise Unsettled(_RACED)
         # SQLite would apply the journal of the old file to the new one.
         sqlite_files.remove_sidecars(Path(f"{target}{suffix}") for suffix in journals)
-        if not (os.path.lexists(target) and (_is_folder(target) or _is_folder(self._staged))):
-            self._staged.rename(target)
-        elif not exchange(self._staged, target):
-            target.rename(self._displaced)  # Without renameat2, the path is missing for an instant.
-            self._staged.rename(target)
+        if not self._swap_in(target, signature, staged):
+            raise Unsettled(_RACED)
         placed = signature_at(target)
         sync_folder(target.parent)
         self._clear_staging()
         # The rename changed the ctime. Any other difference is a write by another program, just now.
         return placed if placed and staged and placed.same_file(staged) else staged
+
+    def _swap_in(self, target: Path, old: Signature | None, new: Signature | None) -> bool:
+        """Replace `old` at `target` by the staged `new`; return False if something else was there."""
+        if not os.path.lexists(target):
+            return rename_if_free(self._staged, target)
+        # With the arguments in this order, the last inotify event is the arrival at `target`.
+        if exchange(target, self._staged):
+            if _is_same(self._staged, old):
+                return True
+            if not (exchange(target, self._staged) and _is_same(self._staged, new)):
+                _rescue(self._staged, target)
+            return False
+        if _is_folder(target) or _is_folder(self._staged):  # The path is missing for an instant.
+            return self._displace(target, old) and rename_if_free(self._staged, target)
+        if not _is_same(target, old):
+            return False
+        self._staged.rename(target)
+        return True
+
+    def _displace(self, target: Path, expected: Signature | None) -> bool:
+        """Move `target` aside for deletion; if it is not as expected, put it back and return False."""
+        remove_all(self._displaced)
+        target.rename(self._displaced)
+        if _is_same(self._displaced, expected):
+            return True
+        if not rename_if_free(self._displaced, target):
+            _rescue(self._displaced, target)
+        return False
 
     def _clear_staging(self) -> None:
         remove_all(self._staged)
@@ -385,12 +413,17 @@ class DeliveryFolder:
 
     def _remove(self, path: str) -> bool:
         target = self.folder / path
-        found = self._ours(path, signature_at(target))
+        signature = signature_at(target)
+        found = self._ours(
+            path, signature
+        )  # This may hash the file, and another program may write meanwhile.
+        if found is not None and (
+            (found.header and _has_commits(target)) or not self._displace(target, signature)
+        ):
+            found = None
         if found is not None:
             if found.header:
                 sqlite_files.remove_sidecars(Path(f"{target}{suffix}") for suffix in sqlite_files.SIDECARS)
-            remove_all(self._displaced)
-            target.rename(self._displaced)  # A folder disappears all at once, too.
             sync_folder(target.parent)
             remove_all(self._displaced)
         self.ledger.forget(path)
@@ -407,6 +440,14 @@ def _is_folder(path: Path) -> bool:
     return stat.S_ISDIR(path.lstat().st_mode)
 
 
+def _is_same(path: Path, expected: Signature | None) -> bool:
+    """Return whether `path` has this signature, apart from what a rename changes."""
+    with contextlib.suppress(OSError):
+        found = signature_at(path)
+        return found is not None and expected is not None and found.same_file(expected)
+    return False
+
+
 def _has_commits(database: Path) -> bool:
     """Return whether a database has a write-ahead log that is not empty."""
     try:
@@ -415,15 +456,26 @@ def _has_commits(database: Path) -> bool:
         return False
 
 
-def _back_up(path: Path, journals: Iterable[str] = (), keep_name: bool = False) -> None:
-    """Give a user's file a hidden name that ends in a time, so that no pattern for the original matches it.
-
-    With `keep_name` it also keeps its name where hard links work, so that a rename replaces it atomically.
-    """
+def _backup_path(path: Path) -> Path:
+    """Return a free, hidden name that ends in a time, so that no pattern for the original matches it."""
     stem = os.fsencode(path.name)[:_MAX_BACKUP_STEM].decode(errors="ignore")
     name = f"{BACKUP}{stem}.{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}"
     names = (path.with_name(f"{name}.{number}" if number else name) for number in count())
-    backup = next(one for one in names if not os.path.lexists(one))
+    return next(one for one in names if not os.path.lexists(one))
+
+
+def _rescue(taken: Path, path: Path) -> None:
+    """Keep a user's file as a backup, because it cannot return to `path`."""
+    backup = taken.rename(_backup_path(path))
+    log.warning("%s changed twice during a delivery: one of its contents is now %s", path, backup.name)
+
+
+def _back_up(path: Path, journals: Iterable[str] = (), keep_name: bool = False) -> None:
+    """Rename a user's file to a backup.
+
+    With `keep_name` it also keeps its name where hard links work, so that it can be replaced atomically.
+    """
+    backup = _backup_path(path)
     try:
         if keep_name:
             os.link(path, backup, follow_symlinks=False)
