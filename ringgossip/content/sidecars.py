@@ -17,27 +17,27 @@ from typing import Final
 from ringgossip.config.settings import MAX_SIDECARS, MAX_VERSIONS, SIDECAR_SUFFIX
 from ringgossip.content.record import ArtifactKey, Life, Record, Scalar
 from ringgossip.errors import ArtifactRefused
+from ringgossip.identity.certificate import BUNDLE_SUFFIX
 
 MAX_BUNDLE_BYTES: Final = 16 * 2**20  # A bundle is packed and unpacked in memory.
 
-_BUNDLE: Final = ".sidecars"
 _OF: Final = "sidecars_of"
 _SUFFIX: Final = re.compile(SIDECAR_SUFFIX)
 
 
 def subject_of(name: str) -> str:
     """Return the name that rules match against: for a bundle its file's name, otherwise `name`."""
-    return name.removesuffix(_BUNDLE)
+    return name.removesuffix(BUNDLE_SUFFIX)
 
 
 def is_bundle(record: Record) -> bool:
     """Return whether this artifact holds the sidecars of another."""
-    return record.name.endswith(_BUNDLE) and _OF in record.metadata
+    return record.name.endswith(BUNDLE_SUFFIX) and _OF in record.metadata
 
 
 def bundle_key(key: ArtifactKey) -> ArtifactKey:
     """Return the key of an artifact's bundle."""
-    return key._replace(name=key.name + _BUNDLE)
+    return key._replace(name=key.name + BUNDLE_SUFFIX)
 
 
 def belongs_to(bundle: Record, record: Record) -> bool:

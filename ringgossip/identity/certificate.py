@@ -54,6 +54,7 @@ from ringgossip.kinds import KINDS, is_kind_name
 Rights = tuple[str, ...] | None  # None allows everything, as for certificates that predate rights.
 
 NOTHING: Rights = ()
+BUNDLE_SUFFIX = ".sidecars"  # The artifact `NAME.sidecars` holds the sidecars of `NAME`.
 _MAX_RIGHTS = 16
 _MAX_RIGHT_LENGTH = 100
 
@@ -100,14 +101,18 @@ def unpack_rights(packed: bytes | None) -> Rights:
 def allows(rights: Rights, kind: str, name: str) -> bool:
     """Return whether `rights` cover an artifact with this kind and name.
 
-    The right to a name also covers a folder of that name.
+    The right to a name also covers a folder of that name, and the sidecars of a file.
     """
     if rights is None:
         return True
-    name = name.removesuffix("/")
+    names = (
+        (name, name.removesuffix(BUNDLE_SUFFIX))
+        if name.endswith(BUNDLE_SUFFIX)
+        else (name.removesuffix("/"),)
+    )
     for right in rights:
         its_kind, colon, pattern = right.partition(":")
-        if its_kind == kind and (not colon or _matches(name, pattern)):
+        if its_kind == kind and (not colon or any(_matches(one, pattern) for one in names)):
             return True
     return False
 

@@ -37,6 +37,9 @@ from ringgossip.identity.files import single_pem
         ("models:*", "models", "any thing", True),
         ("models:*-last", "models", "run-last/", True),
         ("models:last", "models", "first/", False),
+        ("models:*.pth", "models", "best.pth.sidecars", True),
+        ("models:*.pth", "models", "best.bin.sidecars", False),
+        ("models:*.pth", "models", "best.pth.sidecars/", False),
     ],
 )
 def test_right_matches_a_kind_or_a_name_pattern(text: str, kind: str, name: str, allowed: bool) -> None:
