@@ -2,6 +2,10 @@
 
 A predecessor that stays has a witness: one game that no other version has. Later rounds look up only that
 game, and only in versions that are new, so a large database is not compared again with every version.
+
+A file that is rotated every hour leaves thousands of predecessors. To keep the work linear, each is compared
+only with its neighbours and the oldest, and only the newest few with every new version. Those of JSON Lines
+also go when they are older than the artifact's lifetime, which restarts with every version.
 """
 
 import math
@@ -28,6 +32,7 @@ from ringgossip.node.engine import Engine
 INTERVAL: Final = 10.0
 _RETRY_SECONDS: Final = 600.0  # Delay before retrying a comparison that failed.
 _MAX_NAMED: Final = 100
+_NEIGHBOURS: Final = 4  # on each side
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,24 +84,38 @@ class Predecessors:
                 for record in kept:
                     by_key[record.key].append(record)
                 for records in by_key.values():
-                    # Try to remove the newest predecessor first. The oldest usually has the most games, so
-                    # keeping it lets the others go.
-                    for record in sorted(records, key=lambda record: -record.sequence):
-                        await self._consider(record, records, stop)
+                    await self._consider_all(records, stop)
         finally:
             stop.set()
 
-    async def _consider(self, record: Record, siblings: list[Record], stop: Event) -> None:
+    async def _consider_all(self, records: list[Record], stop: Event) -> None:
+        # Try to remove the newest predecessor first. The oldest usually has the most games, so keeping it
+        # lets the others go.
+        records = sorted(records, key=lambda record: -record.sequence)
+        newer: list[Record] = []
+        for index, record in enumerate(records, 1):
+            near = dict.fromkeys((*newer[-_NEIGHBOURS:], *records[index : index + _NEIGHBOURS], records[-1]))
+            await self._consider(record, list(near), len(newer), stop)
+            if self._engine.core.query.holds(record):
+                newer.append(record)
+            if index % 100 == 0:
+                await trio.lowlevel.checkpoint()
+
+    async def _consider(self, record: Record, siblings: list[Record], newer: int, stop: Event) -> None:
+        """Remove `record` if it is redundant. `newer` is the number of later predecessors."""
         core = self._engine.core
         visible, before = core.query.visible(record.key), self._stays.get(record, _Stays(""))
         if visible is None or trio.current_time() < before.retry_at:
             return
         others = [visible, *(other for other in siblings if other != record and core.query.holds(other))]
+        watched = others[1:] if before.witness and newer >= _NEIGHBOURS else others
         if core.query.is_pinned(record.key):
             self._stays[record] = _Stays("the artifact is pinned")
-        elif sum(other.sequence > record.sequence for other in others) < visible.life.versions:
+        elif newer + (visible.sequence > record.sequence) < visible.life.versions:
             self._stays[record] = _Stays(f"its author keeps {visible.life.versions} versions")
-        elif new := [other for other in others if other.sequence not in before.checked]:
+        elif record.is_jsonl and core.query.is_past_lifetime(record):
+            self._remove(record, "it has expired")
+        elif new := [other for other in watched if other.sequence not in before.checked]:
             try:
                 found = before.witness and await self._missing(record, new, before.witness, stop)
                 found = found or await self._missing(record, others, (), stop)
@@ -111,9 +130,11 @@ class Predecessors:
                 reason = "no other version here begins with all its lines" if record.is_jsonl else reason
                 self._stays[record] = _Stays(reason, found, frozenset(other.sequence for other in others))
             else:
-                self._stays[record] = _Stays("another node is downloading it, or relies on it for now")
-                reason = "each of its games is in another version here"
-                self._engine.perform(core.remove_copy(record, reason, trio.current_time()))
+                self._remove(record, "each of its games is in another version here")
+
+    def _remove(self, record: Record, reason: str) -> None:
+        self._stays[record] = _Stays("another node is downloading it, or relies on it for now")
+        self._engine.perform(self._engine.core.remove_copy(record, reason, trio.current_time()))
 
     async def _missing(
         self, record: Record, others: list[Record], only: tuple[Any, ...], stop: Event

@@ -15,7 +15,7 @@ from ringgossip.content.kinds import open_steady
 from ringgossip.errors import ArtifactRefused, OperationFailed
 
 _START_BYTES: Final = 4096
-_BLOCK_BYTES: Final = 1 << 20
+_BLOCK_BYTES: Final = 1 << 16  # Small, because most files that are compared differ in their first line.
 
 
 def check_start(start: bytes) -> str | None:

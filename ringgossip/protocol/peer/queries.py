@@ -85,6 +85,7 @@ class Queries(MemberQueries):
         self.latest = m.catalog.latest
         self.unlisted = m.catalog.unlisted  # why a record is not listed; empty if it is
         self.is_over = m.catalog.is_over
+        self.is_past_lifetime = m.expiry.is_past_lifetime
         self.set_root = m.catalog.added_root
         self.is_caught_up = m.anti_entropy.is_settled
         self.will_expire = m.retention_rules.will_expire

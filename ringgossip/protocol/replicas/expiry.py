@@ -118,6 +118,12 @@ class Expiry:
         newest = self._catalog.get(key)
         return newest is not None and self._catalog.unlisted(newest) == "expired"
 
+    def is_past_lifetime(self, record: Record) -> bool:
+        """Return whether an older version is older than the lifetime that its artifact has now."""
+        terms = (self._catalog.get(record.key) or record).life
+        ends_at = terms._replace(published_at=record.life.published_at).expires_at
+        return 0 < ends_at <= self._catalog.expired_until and self._caught_up()
+
     def wake(self, now: float) -> Out:
         """Expire what is due, and remove replicas."""
         out = self._advance(now) if now >= self._advance_at else []
