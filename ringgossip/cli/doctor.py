@@ -1,7 +1,7 @@
 """`ringgossip doctor`: diagnose this node. Each check passes or says how to fix the problem.
 
 It reads local files and queries the local peer; if no peer is running, it handshakes with the configured
-seeds. It contacts no other host: no cloud metadata service and no internet service.
+seeds and lists the configured bucket. It contacts no other host, and never a cloud metadata service.
 """
 
 import contextlib
@@ -273,7 +273,9 @@ Members = Sequence[Mapping[str, Any]]
 def check_peer(status: Status) -> list[Finding]:
     """Report the peer's own health summary, which includes the fix."""
     verdict = str(status["verdict"])
-    if status["status"] == "healthy" and status.get("awaits_seeds"):
+    if verdict == (status.get("bucket") or {}).get("problem"):
+        found = [well("peer", "it is running, and degraded by its bucket")]  # `check_bucket` reports that.
+    elif status["status"] == "healthy" and status.get("awaits_seeds"):
         do = "wait a few seconds; then check that a peer runs at `seeds:`, with its port open for TCP and UDP"
         found = [wrong("peer", "no seed has answered yet", do)]
     elif status["status"] == "healthy":
@@ -283,6 +285,24 @@ def check_peer(status: Status) -> list[Finding]:
         found = [wrong("peer", text or do, do if text else "see `ringgossip help operation`")]
     # Show the peer's warnings as notes, not failed checks: only the user knows whether they matter.
     return [*found, *(well("peer", f"note: {text}") for text in status["warnings"])]
+
+
+def check_bucket(status: Status) -> list[Finding]:
+    """Report whether the cluster's bucket works for this node; nothing if no member has one."""
+    bucket = status.get("bucket")
+    if not bucket:
+        return []
+    if bucket["problem"]:
+        do = "see `ringgossip help bucket`; the peer keeps retrying, and still replicates with its members"
+        return [wrong("bucket", bucket["problem"].removeprefix("the bucket "), do)]
+    if bucket["access"] == "none" and not bucket["readers"]:
+        if bucket["url"] is None:
+            return [unknown("bucket", "no live member has keys for it")]
+        return [unknown("bucket", f"{bucket['url']} has not answered yet")]
+    writers = f"written by {names_text(bucket['writers'])}" if bucket["writers"] else "no live member writes"
+    if bucket["access"] == "none":
+        return [well("bucket", f"used through {names_text(bucket['readers'])}; {writers}")]
+    return [well("bucket", f"{bucket['url']} answers, artifacts: {bucket['artifacts']}; {writers}")]
 
 
 def check_members(status: Status, members: Members) -> list[Finding]:
@@ -524,6 +544,27 @@ async def _handshake(
             return
 
 
+def probe_bucket(config: PeerConfig) -> list[Finding]:
+    """List the configured bucket with the keys of this environment. Nothing is written."""
+    from ringgossip.bucket.backend import BucketError
+    from ringgossip.bucket.layout import MEMBERS
+    from ringgossip.bucket.s3 import NO_KEYS
+    from ringgossip.bucket.worker import open_bucket
+
+    settings = config.bucket
+    if settings is None:
+        return []
+    if settings.credentials == "instance":
+        return [unknown("bucket", "only a running peer asks for the machine's role; start it, and repeat")]
+    try:
+        open_bucket(settings).list(MEMBERS)
+    except BucketError as error:
+        if str(error) == NO_KEYS:
+            return [unknown("bucket", f"{error}; or leave it to members that have keys")]
+        return [wrong("bucket", f"{settings.url}: {error}", "see `ringgossip help bucket`")]
+    return [well("bucket", f"{settings.url} can be listed; writing is not tried")]
+
+
 def _is_ours(seed: Address, config: PeerConfig) -> bool:
     """Return whether the seed is the port that this node listens on."""
     if seed.port != config.listen.port:
@@ -646,7 +687,7 @@ def _check_cluster(config: PeerConfig | None, report: _PeerReport) -> list[Findi
     if status is None:
         if not silence:
             return []  # The configuration errors must be fixed first.
-        seeds = [] if config is None else check_seeds(config)
+        seeds = [] if config is None else [*check_seeds(config), *probe_bucket(config)]
         if config is not None and not config.data.exists():
             silence = f"none has run on {config.data} yet: start it with `ringgossip peer`"
         # If the last peer stopped with an error, `client.connection` puts this text between the error and the
@@ -663,6 +704,7 @@ def _check_cluster(config: PeerConfig | None, report: _PeerReport) -> list[Findi
         *check_datagrams(report.reach),
         *check_clock(report.reach),
         *check_replication(status, members),
+        *check_bucket(status),
         *limits,
     ]
 
