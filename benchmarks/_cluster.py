@@ -111,6 +111,7 @@ def cluster(
     last_program: str = "",
     settle: float = 3.0,
     own: Sequence[str] = (),
+    prefix: str = "node",
 ) -> Iterator[list[RunningPeer]]:
     """Run a cluster of `count` peers and yield them once they all see each other.
 
@@ -119,10 +120,11 @@ def cluster(
     - `statuses`: the `status:` address of each peer.
     - `last_program`: Python code to run in the last peer's process before the peer starts.
     - `settle`: seconds to wait before yielding.
+    - `prefix`: the start of the names. With another one, new nodes join the cluster of this folder.
     """
     command = [sys.executable, "-m", "ringgossip"]
     ca = folder / "authority"
-    if not again:
+    if not ca.exists():
         create_cluster(ca, "bench")
     ports = [free_port() for _ in range(count)]
     startup_timeout = 60.0 + 5.0 * count  # Startup took 10 s at a load average of 13.
@@ -130,7 +132,7 @@ def cluster(
     peers: list[RunningPeer] = []
     try:
         for number, port in enumerate(ports):
-            name = f"node-{number}"
+            name = f"{prefix}-{number}"
             credentials = folder / f"{name}-credentials"
             if not again:
                 enroll(ca, name, credentials)
@@ -150,7 +152,7 @@ def cluster(
             processes.append(subprocess.Popen([*program, "peer", "--config", config], stdout=log, stderr=log))
             log.close()
         for number, process in enumerate(processes):
-            peers.append(_connect(f"node-{number}", folder, process, startup_timeout))
+            peers.append(_connect(f"{prefix}-{number}", folder, process, startup_timeout))
         wait_until(
             lambda: all(_alive(peer) == count for peer in peers),
             startup_timeout,

@@ -22,6 +22,7 @@ from pathlib import Path
 
 KEY, SECRET = "DUMMYKEYFORTESTS", "dummy-secret-for-tests"
 KEYS = {"AWS_ACCESS_KEY_ID": KEY, "AWS_SECRET_ACCESS_KEY": SECRET}
+WARM_UP = 16.0
 NO_SERVER = "no S3 server is installed: put SeaweedFS's `weed` or `moto_server` on PATH"
 
 
@@ -38,7 +39,7 @@ def _program(name: str, variable: str) -> str | None:
 
 def _programs() -> tuple[str | None, str | None]:
     """Return the paths of SeaweedFS and moto. `.ci/run` sets one of the variables."""
-    return _program("weed", "RINGGOSSIP_WEED"), _program("moto_server", "RINGGOSSIP_MOTO")
+    return _program("weed", "WEED_PROGRAM"), _program("moto_server", "MOTO_PROGRAM")
 
 
 def installed() -> bool:
@@ -49,7 +50,7 @@ def installed() -> bool:
 class Server:
     """A running server. `strict` means that it checks signatures, which moto does not.
 
-    SeaweedFS 4.18 delays all but tiny writes until 15 s after its start.
+    SeaweedFS 4.18 delays every write but the first until `WARM_UP` seconds after its start.
     """
 
     def __init__(self) -> None:
@@ -66,7 +67,7 @@ class Server:
             command = [weed, "server", f"-dir={self._folder}", "-ip=127.0.0.1", "-ip.bind=127.0.0.1"]
             command += ["-master.telemetry=false", "-master.volumeSizeLimitMB=1024", "-volume.max=2000"]
             command += [
-                "-master.electionTimeout=1s",
+                "-master.peers=none",
                 "-volume.preStopSeconds=0",
                 "-s3",
                 f"-s3.port={self.port}",
@@ -149,6 +150,7 @@ class Proxy(ThreadingHTTPServer):
         self.endpoint = f"http://127.0.0.1:{self.server_address[1]}"
         self.fault: Fault = lambda method, path: None
         self.seen: list[tuple[str, str]] = []
+        self.sizes: list[tuple[int, int]] = []  # of each answered request: (its body, the reply's body)
         self.closed = threading.Event()
 
     def handle_error(self, request: object, client_address: object) -> None:
@@ -183,6 +185,7 @@ class _Forwarder(BaseHTTPRequestHandler):
             headers = {name.lower(): value for name, value in answer.getheaders()}
             headers.pop("transfer-encoding", None)
             headers.setdefault("content-length", str(len(data)))
+        self.server.sizes.append((len(body), len(data)))
         self.send_response_only(status)
         for name, value in headers.items():
             self.send_header(name, value)
