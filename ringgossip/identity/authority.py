@@ -22,7 +22,7 @@ import re
 import secrets
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -93,7 +93,8 @@ def create_cluster(folder: Path, cluster: str) -> AuthorityCertificate:
         folder.mkdir(parents=True, exist_ok=True, mode=0o700)
         if any(folder.iterdir()):
             raise CredentialsError(f"{folder} is not empty: give `ringgossip init` a new folder")
-        folder.chmod(0o700)
+        with suppress(OSError):  # Some volumes have no modes; reading the key then warns.
+            folder.chmod(0o700)
         key = Ed25519PrivateKey.generate()
         der = _authority_der(key, cluster)
         write_atomic(folder / GOSSIP_KEYS, KeyRing.generate().text().encode(), PRIVATE)

@@ -14,14 +14,8 @@ import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING
 
-from ringgossip.errors import (
-    StoreError,
-)
-
-if TYPE_CHECKING:
-    pass
+from ringgossip.errors import StoreError
 
 NAMING_FILE = "socket"
 _SOCKET_NAME = "control.sock"
@@ -43,7 +37,7 @@ def bound_socket(data: Path) -> Iterator[socket.socket]:
         path = _bind(listener, data)
         try:
             try:
-                path.chmod(0o600)
+                _restrict(path)
                 listener.listen(_BACKLOG)
                 _name(naming, path)
             except OSError as error:
@@ -76,6 +70,15 @@ def _bind(listener: socket.socket, data: Path) -> Path:
         raise StoreError(f"cannot make a control socket for {data}: {error.strerror or error}") from error
 
 
+def _restrict(path: Path) -> None:
+    try:
+        path.chmod(0o600)
+    except OSError:
+        # Some volumes refuse chmod. That is safe where the server checks each client's user.
+        if not hasattr(socket, "SO_PEERCRED"):
+            raise
+
+
 def _runtime_folder() -> str | None:
     folder = os.environ.get("XDG_RUNTIME_DIR", "")
     return folder if 0 < len(folder) <= 60 and os.access(folder, os.W_OK) else None
@@ -85,8 +88,8 @@ def _name(naming: Path, path: Path) -> None:
     """Write the socket's path to the file `naming`; on a full disk, fall back to a symlink."""
     temporary = naming.with_name(f".{naming.name}.{os.getpid()}")
     try:
+        temporary.touch(0o600)
         temporary.write_text(f"{path}\n")
-        temporary.chmod(0o600)
         temporary.rename(naming)
     except OSError as error:
         temporary.unlink(missing_ok=True)

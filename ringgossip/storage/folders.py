@@ -190,7 +190,8 @@ class FolderFiles:
         own = self.top.with_suffix(".own")  # outside the folder, so a crash leaves nothing in it
         with self._lock:
             with (self.top / entry.path).open("rb") as older, own.open("wb") as file:
-                os.fchmod(file.fileno(), os.fstat(older.fileno()).st_mode)
+                with contextlib.suppress(OSError):  # Some volumes have no modes.
+                    os.fchmod(file.fileno(), os.fstat(older.fileno()).st_mode)
                 copy_range(older.fileno(), 0, entry.size, file.fileno(), 0)
                 file.truncate(entry.size)
             own.rename(self.top / entry.path)
