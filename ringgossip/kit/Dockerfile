@@ -4,7 +4,8 @@
 #   docker run -d --init --network host --stop-timeout @STOP@ -e RINGGOSSIP_JOIN=TOKEN \
 #       -v ringgossip:/var/lib/ringgossip ringgossip
 #
-# `ringgossip token` prints a TOKEN. `ringgossip export compose` prints the equivalent Compose file.
+# `ringgossip token` prints a TOKEN; for a machine that only plays, add `--reads models`.
+# `ringgossip export compose` prints the equivalent Compose file.
 FROM python:3.12-slim AS build
 COPY . /src
 RUN pip install --no-cache-dir --prefix=/install /src

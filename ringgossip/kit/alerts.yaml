@@ -73,4 +73,4 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
-          description: "Enroll the node again, or give it a new token, and restart its peer."
+          description: "Run `ringgossip extend` for a token. Otherwise enroll the node again, and restart its peer."

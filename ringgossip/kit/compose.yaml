@@ -1,6 +1,8 @@
 # A ringgossip peer under docker compose; `ringgossip export docker` prints its Dockerfile.
 #
 #   RINGGOSSIP_JOIN=TOKEN docker compose up -d      # `ringgossip token` prints a TOKEN
+#
+# For a machine that only plays, make the token with `--reads models`.
 services:
   ringgossip:
     image: @IMAGE@

@@ -6,7 +6,10 @@
 #   kubectl create secret generic ringgossip --from-file=token
 #   kubectl apply -f kubernetes.yaml
 #
-# A pod that has joined keeps its credentials on its volume, and no longer needs the token.
+# These pods hold copies for each other, so they read everything. Add `--reads models` for pods that only play.
+#
+# A pod that has joined keeps its credentials on its volume. Before the token ends, run `ringgossip extend`,
+# or put a new token into the secret: the pods take it without a restart.
 apiVersion: v1
 kind: Service
 metadata:

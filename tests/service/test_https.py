@@ -432,6 +432,15 @@ async def test_taken_port_is_a_warning(config: Make) -> None:
             assert bob.status()["https"] is None
 
 
+async def test_out_of_date_certificate_gets_nothing(config: Make, tmp_path: Path) -> None:
+    authority = tmp_path / "authority"
+    create_cluster(authority, CLUSTER)
+    async with open_peer(config(chunks=ANY, credentials=enroll(authority, "alice"))) as peer:
+        for name, dates in (("late", {"validity": -60.0}), ("early", {"not_before": time.time() + 864e3})):
+            status, _, body = await Visitor(peer).ask("/", enroll(authority, name, **dates))
+            assert status == 403 and b"has expired, or is not valid yet" in body
+
+
 async def test_a_node_that_was_retired_gets_nothing_more(config: Make, tmp_path: Path) -> None:
     create_cluster(tmp_path / "authority", CLUSTER)
     alice, bob = (enroll(tmp_path / "authority", name) for name in ("alice", "bob"))
