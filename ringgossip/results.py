@@ -366,9 +366,13 @@ class SyncResult(Result):
 
 
 class DrainResult(Result):
-    """The result of a drain. `below` lists under-replicated artifacts, those most at risk first."""
+    """The result of a drain. `below` lists under-replicated artifacts, those most at risk first.
+
+    `unpublished` lists the paths in shared folders whose changes could not be published in time.
+    """
 
     complete: bool
     copied: int
     below: tuple[dict[str, Any], ...]
     duration_seconds: float
+    unpublished: tuple[str, ...] = ()

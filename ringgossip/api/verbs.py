@@ -236,8 +236,8 @@ class Verbs:
     def drain(self, deadline: float | None = None) -> DrainResult:
         """Copy the artifacts that only this node holds to others, most at risk first.
 
-        The result lists those still at risk. `deadline` is the time limit in seconds, and defaults to the
-        configured `drain_seconds`.
+        That includes what shared folders hold now. The result lists what is still at risk. `deadline` is the
+        time limit in seconds, and defaults to the configured `drain_seconds`.
         """
 
     @immediate()

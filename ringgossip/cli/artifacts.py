@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from ringgossip._base.text import bytes_text, nodes_text, rate_text, seconds_text
+from ringgossip._base.text import bytes_text, nodes_text, printable, rate_text, seconds_text
 from ringgossip.cli.options import KINDS_HELP, data_option, duration, json_option, local_client
 from ringgossip.cli.output import count_only, emit, note, table
 
@@ -383,7 +383,8 @@ def _sync_text(result: dict[str, Any]) -> str:
 def drain_command(deadline: float | None, data: Path | None, as_json: bool) -> int:
     """Copy artifacts that have too few copies to other nodes, those with the fewest copies first.
 
-    Exit code 1 if an artifact still has too few copies at the end.
+    This includes what shared folders hold now. Exit code 1 if a shared file is still unpublished at the end,
+    or an artifact has too few copies.
     """
     with local_client(data) as client:
         result = client.drain(deadline)
@@ -393,6 +394,14 @@ def drain_command(deadline: float | None, data: Path | None, as_json: bool) -> i
 
 def text_of(result: dict[str, Any]) -> str:
     """Format the result of a drain as text."""
+    paths = [printable(path) for path in result.get("unpublished", ())]
+    if not paths:
+        return _copies_text(result)
+    lines = ["Not published in time; wait for the writer, or raise --deadline:", *paths[:50]]
+    return "\n  ".join(lines) + f"\nOf what is published: {_copies_text(result)}"
+
+
+def _copies_text(result: dict[str, Any]) -> str:
     took = seconds_text(result["duration_seconds"])
     below = result["below"]
     if not below:

@@ -329,7 +329,11 @@ class _PeerRunner:
 
     async def _drain(self, peer: "Peer") -> None:
         """Drain until the deadline, and log the artifacts that still have too few copies."""
-        below = (await peer.drain()).below
+        result = await peer.drain()
+        if result.unpublished:
+            text = f"leaving before {_listed(list(result.unpublished))} could be published"
+            self._journal.tell(f"{text}: raise drain_seconds, or lower settle_seconds", "warning")
+        below = result.below
         left = [short["artifact"] for short in below if not short["copies"]]
         if left:
             text = f"leaving, and no other node holds {_listed(left)}: keep {peer.config.data}"

@@ -79,7 +79,7 @@ from ringgossip.node.sharing.records import ShareRecords
 from ringgossip.node.sharing.sidecars import Sidecars
 from ringgossip.node.sharing.skipped import Skipped
 from ringgossip.node.sharing.unmatched import warn_of_unshared
-from ringgossip.node.sharing.watcher import SharedFolder
+from ringgossip.node.sharing.watcher import SharedFolder, flush_all
 from ringgossip.node.waiting import Query, Waiter
 from ringgossip.protocol.core import BY_BULK, Published, Tell
 from ringgossip.protocol.explaining import Explanation
@@ -158,6 +158,7 @@ class Peer:
         self.skipped = Skipped()  # the files in shared folders that are not published
         self._warnings: list[str] = []
         self._share_records: dict[object, ShareRecords] = {}
+        self._shared_folders: dict[object, SharedFolder] = {}
         self.contents = Contents(engine)
         self.predecessors = Predecessors(engine, self.contents)
         self.deliveries = Deliveries(engine, self.contents)
@@ -751,7 +752,7 @@ class Peer:
         return len(below), max((short.age for short in below), default=0.0)
 
     async def drain(self, deadline: float | None = None) -> DrainResult:
-        """Copy the artifacts that only this node holds to others, most at risk first."""
+        """Publish what is pending in shared folders, and copy what only this node holds to others."""
         self._still_open()
         seconds = self._engine.config.drain_seconds if deadline is None else deadline
         seconds = _positive(seconds, "deadline")
@@ -764,9 +765,17 @@ class Peer:
             answers.append(report)
             answered.set()
 
+        folders, end = list(self._shared_folders.values()), trio.current_time() + seconds
         self._engine.reports[ticket] = answer
         try:
-            self._engine.perform(core.drain(ticket, seconds, trio.current_time()))
+            # What is published already moves at once, however long a snapshot takes.
+            self._engine.perform(core.drain(ticket, seconds, trio.current_time(), awaits_more=bool(folders)))
+            try:
+                unpublished = await flush_all(folders, end)
+            finally:
+                if folders and not (answered.is_set() or self._closed):
+                    now = trio.current_time()
+                    self._engine.perform(core.drain(ticket, max(0.0, end - now), now))
             while not answered.is_set():
                 with trio.move_on_after(_ANSWER_POLL):
                     await answered.wait()
@@ -774,7 +783,7 @@ class Peer:
                     self._still_open()
         finally:
             self._engine.reports.pop(ticket, None)
-        return drain_result(answers[0])
+        return drain_result(answers[0], unpublished)
 
     async def termination_noticed(self, where: str, deadline: float | None = None) -> None:
         """Handle a termination notice for this machine by draining now. SIGTERM later drains again."""
@@ -955,7 +964,7 @@ class Peer:
                     nursery.start_soon(
                         engine.faults.keep_running, f"sidecars in {share.folder}", sidecars.run
                     )
-                folder = SharedFolder(
+                folder = self._shared_folders[share] = SharedFolder(
                     share,
                     publish,
                     scanners,

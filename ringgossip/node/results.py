@@ -306,7 +306,7 @@ def _sentence(report: SyncReport, request: SyncRequest, counts: "Counter[str]") 
     return ", ".join(f"{number} {outcome.replace('_', ' ')}" for outcome, number in sorted(counts.items()))
 
 
-def drain_result(report: DrainReport) -> DrainResult:
+def drain_result(report: DrainReport, unpublished: list[str]) -> DrainResult:
     """Convert the core's drain report into a `DrainResult`."""
     below = tuple(asdict(short) for short in report.below)
-    return DrainResult(not below, report.copied, below, report.duration)
+    return DrainResult(not (below or unpublished), report.copied, below, report.duration, tuple(unpublished))

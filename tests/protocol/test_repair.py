@@ -1,6 +1,7 @@
 """Repair: write-through, re-replication, alarms for missing copies, and draining."""
 
 from dataclasses import replace
+from functools import partial
 from random import Random
 
 from artifacts import CLUSTER, Origin, manifest_of, peer
@@ -353,3 +354,19 @@ def test_unattainable_second_copies_do_not_block_first_copies_in_drain() -> None
         machine.wake(now)
     assert len(scene.safe) == len(names)
     assert machine.draining
+
+
+def test_open_drain_copies_versions_that_are_published_during_it() -> None:
+    world = ephemeral(PeerSpec("n1", rules=NONE), carrier="pieces")
+    world.limit(0, up=100.0 * KB, down=None)
+    node = world.nodes[0]
+    node.give(3, 0, partial(core(world, 0).drain, awaits_more=True), 1000, 60.0)
+    world.run(1.0)
+    assert core(world, 0).machines.repair.draining
+    world.publish(0, "games", "own.db", size=300 * KB)
+    world.run(0.5)
+    world.publish(0, "games", "own.db", size=400 * KB)
+    world.run(0.5)
+    node.give(3, 0, core(world, 0).drain, 1000, 58.0)
+    assert world.run_until(lambda: 1000 in node.answers, 20.0, 0.05) is not None
+    assert [record.size for record in core(world, 1).machines.versions.all_visible()] == [400 * KB]

@@ -5,6 +5,7 @@ unchanged, and the bundle is published again when one appears or changes. A side
 file describes an earlier content, and is left out.
 """
 
+import math
 import os
 import stat
 import time
@@ -45,6 +46,7 @@ _NEW_SECONDS: Final = 60.0
 _QUIET_SECONDS: Final = 0.25  # A first sidecar is complete once it has been unchanged for this long.
 _RETRY_SECONDS: Final = 5.0
 _PRUNE_SECONDS: Final = 600.0
+_FLUSH_POLL: Final = 0.05
 _BATCH: Final = 64
 _MAX_SIDECAR_BYTES: Final = MAX_BUNDLE_BYTES - 4096  # of one file's together; the rest is for zip headers
 
@@ -62,6 +64,11 @@ class _File:
     refusal: str = ""
     not_before: float = 0.0
     is_gone: bool = False
+    is_settling: bool = False  # at the last poll, a sidecar was being written or not yet sent
+
+    def is_pending(self, now: float) -> bool:
+        """Return whether a sidecar is about to be published, as opposed to waiting for a retry."""
+        return self.is_settling and self.not_before <= now
 
 
 class Sidecars:
@@ -87,6 +94,8 @@ class Sidecars:
         self._staging = engine.store.data / BUNDLES / hash_bytes(os.fsencode(entry))[:8].hex()
         self._files: dict[ArtifactKey, _File] = {}
         self._wake = trio.Event()
+        self._all_at = 0.0  # when to poll all files again
+        self._all_polled_at = -math.inf  # when the last completed poll of all files began
 
     def published(self, name: str, look: Look, record: Record) -> None:
         """Note that the file `name`, while it has this signature, is the content of `record`."""
@@ -100,20 +109,30 @@ class Sidecars:
             if record is not None and not is_rollback(record):
                 self.published(name, look, record)
 
+    async def flush(self) -> None:
+        """Return once the sidecars that exist now are published, or have failed."""
+        began = trio.current_time()
+        while self._all_polled_at < began or any(one.is_pending(began) for one in self._files.values()):
+            self._all_at = 0.0
+            self._wake.set()
+            await trio.sleep(_FLUSH_POLL)
+
     async def run(self) -> None:
         """Poll and publish until cancelled."""
-        all_at, prune_at = 0.0, trio.current_time() + _PRUNE_SECONDS
+        prune_at = trio.current_time() + _PRUNE_SECONDS
         while True:
             self._wake = trio.Event()
             started = trio.current_time()
             files = [one for one in self._files.values() if started >= one.not_before]
-            if started < all_at:
+            polls_all = started >= self._all_at
+            if not polls_all:
                 files = [one for one in files if started < one.since + _NEW_SECONDS]
             ready = await self._workers.call(partial(self._poll, files)) if files else []
             spent = trio.current_time() - started
-            all_at = all_at if started < all_at else started + spent / _MAX_POLL_DUTY
             for first in range(0, len(ready), _BATCH):
                 await self._send(ready[first : first + _BATCH])
+            if polls_all:
+                self._all_at, self._all_polled_at = started + spent / _MAX_POLL_DUTY, started
             self._files = {key: one for key, one in self._files.items() if not one.is_gone}
             self._report()
             if started >= prune_at:
@@ -146,21 +165,22 @@ class Sidecars:
         """Return the files with a sidecar that was not sent, each with all its sidecars that may be."""
         ready = []
         for file in files:
+            found: dict[str, Signature] | None = {}
             try:
-                if Signature.of(file.path.stat()) != file.look:
-                    file.problems = {}
-                    continue  # It is being replaced, and is noted again when it has been published.
+                if Signature.of(file.path.stat()) == file.look:
+                    found = self._sidecars_of(file)
+                else:
+                    file.problems = {}  # It is being replaced, and is noted again when it has been published.
             except OSError as error:
                 file.is_gone = isinstance(error, FileNotFoundError)
-                continue
-            found = self._sidecars_of(file)
+            file.is_settling = found is None or bool(found and not found.items() <= file.sent.items())
             # Deleting a sidecar, like deleting a file, withdraws nothing.
             if found and not found.items() <= file.sent.items():
                 ready.append((file, found))
         return ready
 
-    def _sidecars_of(self, file: _File) -> dict[str, Signature]:
-        """Return the sidecars that belong to the file's content; none while one is being written."""
+    def _sidecars_of(self, file: _File) -> dict[str, Signature] | None:
+        """Return the sidecars that belong to the file's content; None while one is being written."""
         found, problems, settle = {}, {}, self._share.settle_seconds
         for suffix in self._share.sidecars:
             path = Path(f"{file.path}{suffix}")
@@ -182,7 +202,7 @@ class Sidecars:
                 # may have been written for the next version of the file, which is about to follow.
                 slow = not signature.size or suffix in file.sent
                 if _age(signature.ctime) < (settle if slow else min(settle, _QUIET_SECONDS)):
-                    return {}
+                    return None
             found[suffix] = signature
         file.problems = problems
         return found

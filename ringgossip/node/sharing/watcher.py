@@ -5,7 +5,7 @@ unchanged for the settle time. A file that was renamed into place after its last
 second scan. File times cannot show a rename within the clock tick of that write, so a file that has replaced
 another and has no writer counts as renamed too. The store checks the file again after hashing it, which
 catches a writer that was merely slow. A live database is never finished: it is published whenever it or its
-WAL has changed, as often as the snapshot pacer allows.
+WAL has changed, as often as the snapshot pacer allows, and at once for a drain (`flush`).
 
 Matching files that cannot be published are logged, and a refused file is retried when it changes.
 
@@ -13,11 +13,13 @@ With `folders: true` whole folders are published instead. Models and npz that fi
 published in order of their modification times; with `as:`, one at a time as versions of one name.
 """
 
+import math
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import islice
+from pathlib import Path
 
 import trio
 
@@ -49,6 +51,7 @@ POLL_INTERVAL = 0.5
 # Scanning 100,000 files is slow, so spend at most this fraction of the time on scans.
 _MAX_SCAN_DUTY = 0.1
 _RETRY_SECONDS = 5.0
+_FLUSH_POLL = 0.05
 _MAX_PUBLICATIONS = 8  # Most publications in progress at once; more than the store has threads.
 _TINY_BATCH = 64  # Most tiny files that are published in one batch.
 _TINY_BATCHES = 2  # Concurrent batches of tiny files: one is read while the other waits for the disk.
@@ -65,6 +68,8 @@ class _Seen:
     since: float  # when this signature was first seen
     looks: int = 1
     done: Look | None = None  # its signature when it was published or refused
+    tried_at: float = -math.inf  # when the last completed attempt to publish it began
+    done_at: float = -math.inf  # the same, for the last attempt that set `done`
     busy: bool = False
     not_before: float = 0.0
     noted: bool = False  # its publication warnings were logged
@@ -157,6 +162,9 @@ class SharedFolder:
         self._skipped = skipped or Skipped()
         self._refused: dict[str, str] = {}  # name -> reason, until it is published or gone
         self._complained = False
+        self._scanned_at = -math.inf  # when the last completed scan began
+        self._flushed_at = -math.inf  # when `flush` was last called
+        self._scan_now = trio.Event()
 
     async def run(self) -> None:
         """Scan and publish until cancelled."""
@@ -165,7 +173,7 @@ class SharedFolder:
             usual = _Backlog(nursery, self.publish, 1 if self._share.as_ else _MAX_PUBLICATIONS, 1)
             tiny = _Backlog(nursery, self.publish, _TINY_BATCHES, _TINY_BATCH)
             while True:
-                started = trio.current_time()
+                started, self._scan_now = trio.current_time(), trio.Event()
                 try:
                     found, skipped = await self._workers.call(self._look)
                 except (OSError, RuntimeError) as error:  # a symlink loop raises RuntimeError
@@ -181,6 +189,7 @@ class SharedFolder:
                     first = False
                     await self._first_scan(found, now)
                 self._enqueue(self.finished(found, now), usual, tiny)
+                self._scanned_at = started
                 if self._records is not None:
                     self._records.withdraw_renamed(self._renames, nursery)
                 skipped.update(islice(self._refused.items(), MAX_SKIPPED))
@@ -188,7 +197,39 @@ class SharedFolder:
                 self._skipped.update(self, {str(folder / name): why for name, why in skipped.items()})
                 # Rescan as soon as a database's next snapshot is allowed.
                 due = [pacer.due - now for pacer in self._pacers.values() if pacer.due > now]
-                await trio.sleep(max(min([POLL_INTERVAL, *due]), (now - started) / _MAX_SCAN_DUTY))
+                with trio.move_on_after(max(min([POLL_INTERVAL, *due]), (now - started) / _MAX_SCAN_DUTY)):
+                    await self._scan_now.wait()
+
+    async def flush(self, deadline: float) -> list[Path]:
+        """Publish what the folder holds now; return the paths that are still unpublished at `deadline`.
+
+        Databases skip their pacing. Other files keep their settle time, because a torn file must never
+        become the newest version. Files that appear later are not waited for.
+        """
+        began = self._flushed_at = trio.current_time()
+        self._scan_now.set()
+        pending: list[str] | None = None
+        with trio.move_on_at(deadline):
+            while self._scanned_at < began:
+                await trio.sleep(_FLUSH_POLL)
+            pending = self._unpublished(self._seen, began)
+            settle = 0.0 if self._live else self._share.settle_seconds
+            while any(
+                seen.busy or seen.looks < 2 or seen.since + settle < deadline
+                for seen in map(self._seen.__getitem__, pending)
+            ):
+                await trio.sleep(_FLUSH_POLL)
+                pending = self._unpublished(pending, began)
+            if self._sidecars is not None:
+                await self._sidecars.flush()
+        if pending is None:
+            return [self._share.folder]
+        return [self._share.folder / name for name in self._unpublished(pending, began)]
+
+    def _unpublished(self, names: Iterable[str], since: float) -> list[str]:
+        """Return the files that have changes from before `since` and are neither published nor refused."""
+        files = ((name, self._seen[name]) for name in names if name in self._seen)
+        return [name for name, seen in files if seen.done != seen.look and seen.done_at < since]
 
     async def _first_scan(self, found: Mapping[str, Look], now: float) -> None:
         """Note which files existed at startup, and which of them are already published."""
@@ -270,9 +311,11 @@ class SharedFolder:
             else:
                 seen.looks += 1
             seen.last_found = now
-            if seen.busy or seen.done == look or now < seen.not_before:
+            # A flush grants each file one attempt without pacing.
+            is_urgent = self._flushed_at > seen.tried_at
+            if seen.busy or seen.done == look or (now < seen.not_before and not is_urgent):
                 continue
-            if self._is_finished(name, seen, now):
+            if (self._live and is_urgent) or self._is_finished(name, seen, now):
                 ready.append(name)
             elif seen.preexisting:
                 settling.append(self._modified(name, look))
@@ -372,6 +415,7 @@ class SharedFolder:
     def _note(self, name: str, look: Look, outcome: Outcome, started: float) -> None:
         """Record the outcome of a file's publication, and when to retry it."""
         seen = self._seen[name]
+        seen.tried_at = started
         reading: float | None = None  # seconds spent reading a database; None: the whole attempt
         try:
             if isinstance(outcome, Exception):
@@ -381,7 +425,7 @@ class SharedFolder:
                 self._records.published(name, published.record)
             if self._sidecars is not None and prepared.root == published.record.root:
                 self._sidecars.published(name, look, published.record)
-            seen.done = look
+            seen.done, seen.done_at = look, started
             seen.not_before = started + self._min_interval
             self._refused.pop(name, None)
             reading = prepared.snapshot_seconds
@@ -404,12 +448,12 @@ class SharedFolder:
             path = f"{self._share.folder / name} "
             text = str(error)
             self._refused[name] = f"it {text.removeprefix(path)}" if text.startswith(path) else text
-            seen.done = look
+            seen.done, seen.done_at = look, started
         except Exception as error:
             if self._contain is None:
                 raise
             self._contain(f"the publication of {self._share.folder / name}", error)
-            seen.done = look
+            seen.done, seen.done_at = look, started
         finally:
             seen.release()
             if self._live:
@@ -421,3 +465,16 @@ class SharedFolder:
         if not self._complained:
             self._complained = True
             self._tell(StorageTrouble(f"shared folder {self._share.folder} cannot be read: {reason(error)}"))
+
+
+async def flush_all(folders: Iterable[SharedFolder], deadline: float) -> list[str]:
+    """Flush these folders concurrently; return the paths that are still unpublished at `deadline`."""
+    unpublished: list[Path] = []
+
+    async def flush(folder: SharedFolder) -> None:
+        unpublished.extend(await folder.flush(deadline))
+
+    async with trio.open_nursery() as nursery:
+        for folder in folders:
+            nursery.start_soon(flush, folder)
+    return sorted(map(str, unpublished))[:MAX_SKIPPED]

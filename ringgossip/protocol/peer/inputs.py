@@ -298,10 +298,13 @@ class PeerCore:
         m.requests.cancel(ticket)
         m.schedule.touch(ALL)
 
-    def drain(self, ticket: int, seconds: float, now: float) -> list[Effect]:
-        """Replicate our data for up to `seconds`; `DrainAnswered` lists what still lacks copies."""
+    def drain(self, ticket: int, seconds: float, now: float, awaits_more: bool = False) -> list[Effect]:
+        """Replicate our data for up to `seconds`; `DrainAnswered` lists what still lacks copies.
+
+        `awaits_more` keeps the drain open while the driver publishes. It then repeats the call without it.
+        """
         m = self.machines
-        return finish(m, m.bucket.drain(now) + m.repair.drain(ticket, seconds, now), now)
+        return finish(m, m.bucket.drain(now) + m.repair.drain(ticket, seconds, now, awaits_more), now)
 
     def signal(self, told: Signal, now: float) -> list[Effect]:
         """Handle an application's signal about a node, and forward it to that node."""

@@ -73,6 +73,7 @@ class _Drain:
 
     began: float
     deadlines: dict[int, float] = field(default_factory=dict)  # by ticket
+    awaits_more: dict[int, bool] = field(default_factory=dict)  # by ticket: more is about to be published
     copied: int = 0
     window: dict[ArtifactKey, _Item] = field(default_factory=dict)
     bare_left: bool = False  # whether an artifact with no other copy is still waiting for a drain slot
@@ -301,8 +302,11 @@ class Repair:
 
     # --- the drain ---------------------------------------------------------------------------------------
 
-    def drain(self, ticket: int, seconds: float, now: float) -> Out:
-        """Start copying our holdings to other peers; `DrainAnswered` follows when done or after `seconds`."""
+    def drain(self, ticket: int, seconds: float, now: float, awaits_more: bool = False) -> Out:
+        """Start copying our holdings to other peers; `DrainAnswered` follows when done or after `seconds`.
+
+        With `awaits_more` the drain is not done before this is called again for the ticket, without it.
+        """
         self._placement.spares_spots = False
         for record in self._versions.all_visible():
             self._recount(record, now)
@@ -311,6 +315,7 @@ class Repair:
             item.offered_at = -NEVER
         self._drain = self._drain or _Drain(now)
         self._drain.deadlines[ticket] = now + seconds
+        self._drain.awaits_more[ticket] = awaits_more
         self._placement.leaving = True
         return self.continue_drain(now)
 
@@ -329,13 +334,16 @@ class Repair:
             if item is None or item.copies >= self._placement.attainable(item.record):
                 del drain.window[key]
                 drain.copied += 1
+            else:
+                drain.window[key] = item  # It may be a newer version by now.
         if now >= max(drain.deadlines.values()):
             return self._end_drain(now)
         # Refill only a half-empty window: sorting is costly, and exact order gains little.
         bare = sum(not item.copies for item in drain.window.values()) if drain.bare_left else _DRAIN_ITEMS
         if min(len(drain.window), bare) < _DRAIN_ITEMS // 2:
             self._refill(drain)
-            if not drain.window and not self.is_uploading():
+            awaits_more = any(drain.awaits_more[ticket] for ticket in drain.deadlines)
+            if not drain.window and not awaits_more and not self.is_uploading():
                 return self._end_drain(now)
         drain.look_at = NEVER
         window = self._in_order(drain.began, drain.window.values())

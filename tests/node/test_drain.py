@@ -1,0 +1,50 @@
+"""A drain publishes and copies what shared folders hold at that moment."""
+
+import sqlite3
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+from peer_configs import config as config
+from waiting import TIMEOUT, until_async
+
+from ringgossip.config import ShareFolder
+from ringgossip.service.host import open_peer
+
+pytestmark = pytest.mark.trio
+
+
+async def test_drain_copies_the_last_games_files_and_sidecars(config, tmp_path, monkeypatch):
+    monkeypatch.setattr("ringgossip.protocol.catalog.authorship.ALONE", 0.1)
+    folder = tmp_path / "shared"
+    folder.mkdir()
+    share = (
+        ShareFolder(kind="games", folder=folder, match="*.db"),
+        ShareFolder(kind="games", folder=folder, match="*.jsonl"),
+        ShareFolder(kind="models", folder=folder, match="*.bin", settle_seconds=0.3, sidecars=(".sha256",)),
+        ShareFolder(kind="models", folder=folder, match="*.slow", settle_seconds=3600),
+    )
+    with closing(sqlite3.connect(folder / "own.db", isolation_level=None)) as games:
+        games.executescript("PRAGMA journal_mode=WAL; CREATE TABLE games(game_id INTEGER PRIMARY KEY)")
+        games.execute("INSERT INTO games VALUES (1)")
+        (folder / "own.jsonl").write_text('{"game_id": 1}\n')
+        async with (
+            open_peer(config("alice", want=())) as stays,
+            open_peer(config("bob", stays.address, share=share, min_interval_seconds=3600)) as leaves,
+        ):
+            await until_async(lambda: len(stays.artifacts("games")) == 2, "the first versions")
+            games.execute("INSERT INTO games VALUES (2)")
+            with (folder / "own.jsonl").open("a") as lines:
+                lines.write('{"game_id": 2}\n')
+            (folder / "last.bin").write_bytes(b"weights")
+            (folder / "last.bin.sha256").write_text("hash")
+            (folder / "torn.slow").write_bytes(b"half")
+
+            result = await leaves.drain(TIMEOUT)
+
+            held = {one.name: Path(one.path) for one in stays.artifacts(complete=True)}
+            assert held.keys() == {"own.db", "own.jsonl", "last.bin", "last.bin.sidecars"}
+            with closing(sqlite3.connect(f"file:{held['own.db']}?immutable=1", uri=True)) as copy:
+                assert copy.execute("SELECT count(*) FROM games").fetchone() == (2,)
+            assert held["own.jsonl"].read_text().count("\n") == 2
+            assert (result.complete, result.unpublished) == (False, (str(folder / "torn.slow"),))
