@@ -55,5 +55,5 @@ def test_excluded_and_temporary_folders_are_not_found(folder: Path) -> None:
 
 def test_excluded_files_cause_no_warning_about_match(folder: Path) -> None:
     [unshared] = by_folder([ShareFolder(kind="models", folder=folder, match="a.pth", exclude=("run", "old"))])
-    unshared.look()
-    assert "1 file fits no `match:` of `share:`, for example a_opt.pth" in unshared.look()
+    unshared.scan()
+    assert "1 file fits no `match:` of `share:`, for example a_opt.pth" in unshared.scan()

@@ -529,15 +529,15 @@ def test_unmatched_files_are_reported_once_and_again_when_doubled(
     (folder,) = by_folder(rules)
     for name in ("a.pth", "b.npz", "games.db.writing", ".hidden", "c.ptj"):
         (tmp_path / name).write_bytes(b"x")
-    assert folder.look() is None, "it may be written still"
-    told = folder.look()
-    assert told is not None
-    assert told.endswith("1 file fits no `match:` of `share:`, for example c.ptj")
-    assert folder.look() is None, "it was told"
+    assert folder.scan() is None, "it may be written still"
+    warning = folder.scan()
+    assert warning is not None
+    assert warning.endswith("1 file fits no `match:` of `share:`, for example c.ptj")
+    assert folder.scan() is None, "it was reported"
     (tmp_path / "d.ptj").write_bytes(b"x")
-    folder.look()
-    assert "2 files" in (folder.look() or "it is told that there is twice as much")
+    folder.scan()
+    assert "2 files" in (folder.scan() or "no warning")
     (tmp_path / "c.ptj").unlink()
     (tmp_path / "d.ptj").unlink()
-    assert folder.look() is None
+    assert folder.scan() is None
     assert len(by_folder([*rules, ShareFolder(kind="npz", folder=tmp_path / "other")])) == 2

@@ -102,7 +102,7 @@ class Deliveries:
     async def owns(self, real: Path) -> bool:
         """Return whether this resolved path holds an unmodified delivery, which must not be published.
 
-        Raises `StoreError` if that cannot be told now.
+        Raises `StoreError` if the ledger cannot be opened.
         """
         for destination in self._destinations.values():
             with suppress(OSError):  # The publication reports an unreadable file.

@@ -1,7 +1,7 @@
 """Keep one delivery folder in step with the versions that count.
 
 Events mark slots as dirty, and one task handles the dirty slots in order, in the folder's own thread: a file
-server that hangs holds up nothing else. When nothing happens, the only work is a sweep that looks at a fixed
+server that hangs holds up nothing else. When nothing happens, the only work is a sweep that checks a fixed
 number of delivered paths per interval, and so finds those that another program deleted or modified.
 """
 
@@ -46,7 +46,7 @@ _PUBLISH_SECONDS = 120.0
 _OPEN_SECONDS: Final = 30.0
 _RETRY: Final = Backoff(1.0, 30.0)
 _RETRIES_PER_SECOND: Final = 20  # With thousands of problems, each is retried less often.
-MAX_LISTED: Final = 100  # Most problems that are listed in `status` and in the log.
+MAX_LISTED: Final = 100  # Max number of problems listed in `status` and in the log.
 
 
 class _Pending(NamedTuple):
@@ -129,13 +129,13 @@ class Destination:
     # --- inputs -----------------------------------------------------------------------------------
 
     def mark(self, slot: Slot) -> None:
-        """Schedule a look at one slot."""
+        """Schedule a check of one slot."""
         if self.rule_for(slot) is not None or slot in self._pending:
             self._dirty[slot] = None
             self._wake.set()
 
     async def mark_all(self) -> None:
-        """Schedule a look at everything: after startup, a reload, or missed events."""
+        """Schedule a check of all slots: after startup, a reload, or missed events."""
         keys = [record.key for record in self._engine.core.query.records()]
         for number, slot in enumerate([*map(Slot.of, keys), *self._pending]):
             self.mark(slot)

@@ -33,7 +33,7 @@ class Unshared:
         self._before: dict[str, Look] = {}
         self._logged = 0
 
-    def look(self) -> str | None:
+    def scan(self) -> str | None:
         """Scan the folder; return a warning to log, or None. Blocks; raises `OSError`."""
         excluded = tuple(pattern for share in self._shares for pattern in share.exclude)
         everything = replace(self._shares[0], match="*", exclude=excluded)
@@ -85,9 +85,9 @@ async def warn_of_unshared(
     while True:
         for folder in folders:
             try:
-                told = await workers.call(folder.look)
+                warning = await workers.call(folder.scan)
             except (OSError, RuntimeError):
                 continue  # `SharedFolder` reports errors of the folder itself
-            if told is not None:
-                log.warning("%s", told)
+            if warning is not None:
+                log.warning("%s", warning)
         await trio.sleep(_UNSHARED_INTERVAL)
