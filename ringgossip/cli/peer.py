@@ -236,7 +236,7 @@ class _PeerRunner:
             start.cancel()
 
     async def _live(self) -> bool:
-        """Run the peer until it is told to stop; return True instead if it must reopen with a new token."""
+        """Run the peer until a stop is requested; return True instead if it must reopen with a new token."""
         import trio
 
         from ringgossip._base.scheduling import tune_for_peer
@@ -329,11 +329,7 @@ class _PeerRunner:
 
     async def _drain(self, peer: "Peer") -> None:
         """Drain until the deadline, and log the artifacts that still have too few copies."""
-        result = await peer.drain()
-        if result.unpublished:
-            text = f"leaving before {_listed(list(result.unpublished))} could be published"
-            self._journal.tell(f"{text}: raise drain_seconds, or lower settle_seconds", "warning")
-        below = result.below
+        below = (await peer.drain()).below
         left = [short["artifact"] for short in below if not short["copies"]]
         if left:
             text = f"leaving, and no other node holds {_listed(left)}: keep {peer.config.data}"

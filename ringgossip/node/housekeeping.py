@@ -164,8 +164,8 @@ def expiry(certificate: NodeCertificate, left: float, folder: Path) -> str:
     remedy = f"run `ringgossip enroll DIR --node {certificate.name} -o {folder}` and restart this peer"
     if certificate.grant is not None:
         remedy = (
-            "make a new token with `ringgossip token`, and start this peer again with it, or run "
-            f"`ringgossip extend AUTHORITY {certificate.grant.token} --expires 30d`"
+            f"run `ringgossip extend AUTHORITY {certificate.grant.token} --expires 30d`, or "
+            "make a new token with `ringgossip token`, and start this peer again with it"
         )
     return f"the certificate of {certificate.name} {state}; {remedy}"
 

@@ -18,6 +18,7 @@ from typing import Any
 import trio
 
 from ringgossip._base.log import log
+from ringgossip._base.text import names_text
 from ringgossip.api.client import Client
 from ringgossip.collecting.reading import Collected, pick
 from ringgossip.config import PeerConfig
@@ -783,6 +784,9 @@ class Peer:
                     self._still_open()
         finally:
             self._engine.reports.pop(ticket, None)
+        if unpublished:
+            remedy = "stop the writer first, raise drain_seconds, or lower settle_seconds"
+            log.warning("the drain ended before %s could be published: %s", names_text(unpublished), remedy)
         return drain_result(answers[0], unpublished)
 
     async def termination_noticed(self, where: str, deadline: float | None = None) -> None:

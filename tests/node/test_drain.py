@@ -14,7 +14,7 @@ from ringgossip.service.host import open_peer
 pytestmark = pytest.mark.trio
 
 
-async def test_drain_copies_the_last_games_files_and_sidecars(config, tmp_path, monkeypatch):
+async def test_drain_copies_the_last_games_files_and_sidecars(config, tmp_path, monkeypatch, caplog):
     monkeypatch.setattr("ringgossip.protocol.catalog.authorship.ALONE", 0.1)
     folder = tmp_path / "shared"
     folder.mkdir()
@@ -48,3 +48,4 @@ async def test_drain_copies_the_last_games_files_and_sidecars(config, tmp_path, 
                 assert copy.execute("SELECT count(*) FROM games").fetchone() == (2,)
             assert held["own.jsonl"].read_text().count("\n") == 2
             assert (result.complete, result.unpublished) == (False, (str(folder / "torn.slow"),))
+            assert "torn.slow could be published" in caplog.text

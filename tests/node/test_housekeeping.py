@@ -118,7 +118,7 @@ async def test_token_node_membership_expires_with_the_token(
                 return [event.reason for event in heard if isinstance(event, CertificateExpires)]
 
             await until_async(told)
-            assert "expires in less than a day; make a new token with `ringgossip token`" in told()[0]
+            assert "expires in less than a day; run `ringgossip extend AUTHORITY" in told()[0]
             set_date_ahead(601.0)
             await until_async(lambda: "has expired" in told()[-1])
             await until_async(lambda: not alice.status()["links"])
