@@ -84,6 +84,14 @@ def test_database_is_uploaded_once_per_interval_and_at_once_for_a_drain() -> Non
     assert (report.below, uploads(world)[-1][2]) == ((), record.sequence)
 
 
+def test_drain_waits_for_the_version_after_a_running_upload() -> None:
+    world = started(spec("alice", KEYS))
+    bucket_of(world).bytes_per_second = 100_000
+    for _ in range(2):
+        record = publish(world, 0, "games", "games.db", wait=1.0, changed=0.1)
+    assert drain(world, 0, 30.0).below == () and bucket_of(world).has(record)
+
+
 def test_last_node_without_keys_drains_through_a_writer() -> None:
     world = started(spec("writer", KEYS, want=()), spec("rented", copies=3, want=()))
     for _ in range(2):

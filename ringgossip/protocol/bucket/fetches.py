@@ -35,7 +35,7 @@ from ringgossip.protocol.timers import Deadlines
 from ringgossip.wire.messages import FETCH, BucketWanted
 
 _LONGEST_GRACE: Final = 30.0  # while members keep joining
-_RECHECK: Final = 20.0
+_RECHECK, _LONGEST_RECHECK = 20.0, 240.0  # grows with the wait, since a whole catalog may be queued
 _POLL: Final = 5.0  # for a fetch that `Transfer` may have dropped
 _UNREACHABLE: Final = 120.0  # seconds until we fetch what a live member holds, or fetches, but cannot give us
 _UNANSWERED: Final = 1800.0  # the same if the responsible reader is linked, but idle
@@ -177,7 +177,9 @@ class Fetches:
         record, waited = parked.record, now - parked.since
         settled = min(max(parked.since, self._joined_at) + GRACE, parked.since + _LONGEST_GRACE)
         due = max(-NEVER if key in self._requested else settled, self._failures.get(key, (0, -NEVER))[1])
-        self._deadlines.set(("", key_hash), due if now < due else now + _RECHECK)
+        self._deadlines.set(
+            ("", key_hash), due if now < due else now + min(_RECHECK + waited / 4, _LONGEST_RECHECK)
+        )
         if now < due or (self._is_held(record) and waited < _UNREACHABLE):
             return []
         readers = self._holders.ranked(record, writes=False)

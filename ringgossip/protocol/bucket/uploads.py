@@ -163,7 +163,7 @@ class Uploads:
             self._began.pop(key_hash, None)
             out += self._failed(job, result, now)
         self.changed(record, now)
-        return out
+        return out + self._decide(key_hash, now)  # at once, so that a drain sees what is left
 
     def _failed(self, job: Upload | Prune, failed: Failed, now: float) -> Out:
         record, key_hash = job.record, job.record.key.hash
