@@ -23,6 +23,12 @@ def test_examples_of_the_manual(tmp_path: Path) -> None:
     assert config.share[0].sidecars == (".sha256", ".meta.json")
 
 
+def test_manual_example_of_a_subset_is_valid(tmp_path: Path) -> None:
+    block = TEXTS["placement.md"].split("```yaml\nwant:")[1].split("```")[0]
+    config = load(tmp_path, f"want:{block}")
+    assert config.want == ("npz",) and [one.match for one in config.want_filters] == ["*", "hex8_*"]
+
+
 @pytest.mark.parametrize(
     ("text", "words"),
     [
