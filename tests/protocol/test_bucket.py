@@ -1,6 +1,7 @@
 """Who uploads to the bucket and who fetches from it, in simulated clusters with every promise checked."""
 
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import pytest
@@ -353,3 +354,10 @@ def test_only_prune_deletes(prune: bool, left: int) -> None:
     records = [publish(world, 0, "models", "net.pt") for _ in range(5)]
     world.run(1400.0)
     assert list(filter(bucket_of(world).has, records)) == records[-left:]
+
+
+def test_database_that_is_published_during_a_drain_is_uploaded_at_once() -> None:
+    world = started(spec("alice", KEYS, copies=2))
+    publish(world, 0, "games", "games.db")
+    world.nodes[0].give(3, 0, partial(core(world, 0).drain, awaits_more=True), 1000, 30.0)
+    assert bucket_of(world).has(publish(world, 0, "games", "games.db", changed=0.1))
