@@ -182,7 +182,7 @@ def describe(error: str, verb: str) -> str:
         what = f"the keys may not {verb} objects: check them, and the bucket's policy"
     elif status == 429 or code == "SlowDown":
         what = "it limits the rate of requests"
-    elif status >= 500:
+    elif status >= 500 or code == "InternalError":  # The end of a multipart upload can fail with HTTP 200.
         what = "its server has an error"
     elif status == 301 or "redirect" in lowered:
         what = _WRONG_REGION

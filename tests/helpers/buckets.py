@@ -136,11 +136,15 @@ def shared_server() -> Server:
 
 
 Fault = Callable[[str, str], int | None]  # (method, path) -> a status to answer with, `HANG`, or None
+Rewrite = Callable[[str, int, bytes], tuple[int, bytes]]  # (path, status, body) -> (status, body)
 HANG = -1
 
 
 class Proxy(ThreadingHTTPServer):
-    """Forwards requests to a server, except those for which `fault` returns a status."""
+    """Forwards requests to a server, except those for which `fault` returns a status.
+
+    `rewrite` may change the server's reply.
+    """
 
     daemon_threads = True
 
@@ -149,6 +153,7 @@ class Proxy(ThreadingHTTPServer):
         self.target = server.port
         self.endpoint = f"http://127.0.0.1:{self.server_address[1]}"
         self.fault: Fault = lambda method, path: None
+        self.rewrite: Rewrite = lambda path, status, body: (status, body)
         self.seen: list[tuple[str, str]] = []
         self.sizes: list[tuple[int, int]] = []  # of each answered request: (its body, the reply's body)
         self.closed = threading.Event()
@@ -181,10 +186,11 @@ class _Forwarder(BaseHTTPRequestHandler):
             ) as connection:
                 connection.request(self.command, self.path, body, dict(self.headers))
                 answer = connection.getresponse()
-                status, data = answer.status, answer.read()
+                status, data = self.server.rewrite(self.path, answer.status, answer.read())
             headers = {name.lower(): value for name, value in answer.getheaders()}
             headers.pop("transfer-encoding", None)
-            headers.setdefault("content-length", str(len(data)))
+            if self.command != "HEAD" or "content-length" not in headers:
+                headers["content-length"] = str(len(data))
         self.server.sizes.append((len(body), len(data)))
         self.send_response_only(status)
         for name, value in headers.items():
