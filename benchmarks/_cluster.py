@@ -190,13 +190,13 @@ def _connect(
             time.sleep(0.05)
 
 
-def wait_until(true: Callable[[], bool], timeout: float, what: str) -> float:
+def wait_until(true: Callable[[], bool], timeout: float, what: str, pause: float = 0.01) -> float:
     """Poll until the condition holds; return the elapsed seconds."""
     start = time.monotonic()
     while not true():
         if time.monotonic() - start > timeout:
             raise SystemExit(f"waited {timeout:.0f} s for {what}")
-        time.sleep(0.01)
+        time.sleep(pause)
     return time.monotonic() - start
 
 
