@@ -367,6 +367,8 @@ def test_open_drain_copies_versions_that_are_published_during_it() -> None:
     world.run(0.5)
     world.publish(0, "games", "own.db", size=400 * KB)
     world.run(0.5)
+    machines = core(world, 0).machines
+    assert list(machines.serving._draining) == [one.root for one in machines.versions.all_visible()]
     node.give(3, 0, core(world, 0).drain, 1000, 58.0)
     assert world.run_until(lambda: 1000 in node.answers, 20.0, 0.05) is not None
     assert [record.size for record in core(world, 1).machines.versions.all_visible()] == [400 * KB]
