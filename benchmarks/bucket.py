@@ -171,7 +171,7 @@ def speed(run: Run) -> list[Row]:
 
 def games(run: Run) -> list[Row]:
     rng, path, sent = random.Random(1), run.folder / "games.db", []
-    add_games(path, 200 if run.quick else 10_000, rng)
+    add_games(path, 200 if run.quick else 10_620, rng)
     size, more = path.stat().st_size, 10 if run.quick else 100
     with buckets.proxy_to(run.server) as proxy:
         settings = block(run.server.new_bucket(), endpoint=proxy.endpoint, interval_seconds=0)

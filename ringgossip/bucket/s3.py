@@ -95,7 +95,9 @@ class S3Backend:
         def client(retries: int, **timeouts: float) -> Any:
             options: Any = {name: timedelta(seconds=patience * each) for name, each in timeouts.items()}
             options["allow_http"] = True  # only has an effect if the user named an http:// endpoint
-            retry: Any = {"max_retries": retries, "retry_timeout": timedelta(seconds=240)}
+            # A request that timed out is not repeated here, so that `status` reports it at once.
+            window = min(timedelta(seconds=240), *(options[name] / 2 for name in timeouts))
+            retry: Any = {"max_retries": retries, "retry_timeout": window}
             return S3Store(**arguments, client_options=options, retry_config=retry)
 
         try:
@@ -182,7 +184,7 @@ def describe(error: str, verb: str) -> str:
         what = f"the keys may not {verb} objects: check them, and the bucket's policy"
     elif status == 429 or code == "SlowDown":
         what = "it limits the rate of requests"
-    elif status >= 500 or code == "InternalError":  # The end of a multipart upload can fail with HTTP 200.
+    elif status >= 500 or (status == 200 and code):  # The end of a multipart upload can fail with HTTP 200.
         what = "its server has an error"
     elif status == 301 or "redirect" in lowered:
         what = _WRONG_REGION

@@ -122,6 +122,9 @@ def test_each_failure_is_one_line_and_peers_still_replicate(
             said += status + command(node, "doctor") + command(node, "config", "show")
             said += json.dumps([node.client.status(), node.client.members(), node.client.cluster()])
 
+        # A request that times out is reported before it is repeated, and only then retried with backoff.
+        assert len(proxies["hung"].seen) <= bucket_of(nodes["hung"])["requests"]["list"]
+
         # The retries end the failure without a restart, and the uploads catch up.
         write_keys(buckets.SECRET)
         for name in ("wrong", "throttled"):
