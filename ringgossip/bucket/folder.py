@@ -35,9 +35,16 @@ class FolderBackend:
             kind = Refused if error.errno in (errno.ENAMETOOLONG, errno.EFBIG, errno.EINVAL) else BucketError
             raise kind(f"{self._root} cannot be {verb}: {error.strerror or error}") from None
 
+    def _inside(self, key: str) -> Path:
+        """Return the path of a key that is to be changed. Raises `BucketError` if a symlink leads outside."""
+        path = self._root / key
+        if not Path(os.path.realpath(path.parent)).is_relative_to(os.path.realpath(self._root)):
+            raise BucketError(f"{path.parent} leads out of {self._root}: remove the symlink")
+        return path
+
     def put(self, key: str, data: Iterable[Bytes], size: int) -> None:
-        path, scratch = self._root / key, self._root / _UNFINISHED / os.urandom(16).hex()
         with self._using("written"):
+            path, scratch = self._inside(key), self._inside(f"{_UNFINISHED}/{os.urandom(16).hex()}")
             scratch.parent.mkdir(exist_ok=True)
             self._remove_abandoned(scratch.parent)
             try:
@@ -96,7 +103,7 @@ class FolderBackend:
 
     def delete(self, key: str) -> None:
         with self._using("written"):
-            (self._root / key).unlink(missing_ok=True)
+            self._inside(key).unlink(missing_ok=True)
             with contextlib.suppress(OSError):  # stops at the first folder that is not empty
                 for folder in Path(key).parents[:-2]:
                     (self._root / folder).rmdir()

@@ -70,24 +70,24 @@ class Pruner:
         self._copies.mkdir(parents=True, exist_ok=True)
         new, old = self._copies / "new.db", self._copies / "old.db"
         if not new.exists():
-            self._save(newest, new)
+            self._save(newest, new, None)  # Our own copy does not show that the bucket's is intact.
         try:
             base = self._index.read(chain[0])[0].record
             if self._index.backend.size(layout.file_key(base)) is None:
                 return True  # An earlier run was interrupted, and patches alone restore nothing.
             for stored in dict.fromkeys((chain[-1], chain[0])):
-                self._save(self._index.read(stored)[0].record, old)
+                self._save(self._index.read(stored)[0].record, old, self._content)
                 if not self._contains(new, old):
                     return False
         except Damaged:
             return False
         return True
 
-    def _save(self, record: Record, path: Path) -> None:
+    def _save(self, record: Record, path: Path, content: Content | None) -> None:
         path.unlink(missing_ok=True)
         if shutil.disk_usage(self._copies).free < 2 * record.size + _SPARE_BYTES:
             raise StoreError(f"{self._folder} has no room to compare two versions of it")
-        Download(self._index, record, self._folder, self._content).save(path)
+        Download(self._index, record, self._folder, content).save(path)
 
     def _delete(self, chain: list[Stored]) -> None:
         index, backend = self._index, self._index.backend

@@ -11,7 +11,8 @@ A base (`files/KIND/NODE/NAME@SEQUENCE/ROOT/NAME`) is an ordinary SQLite file. A
 (`patches/KIND/NODE/NAME@SEQUENCE/ROOT-PARENT.gz`) turns the content PARENT into the content ROOT. It holds
 `RGPATCH1`, the new size, and (offset, length, bytes) for the changed pages.
 
-The script checks the patches' checksums and SQLite's `integrity_check`, but no signatures.
+The script checks the patches' checksums and SQLite's `integrity_check`, but no signatures. Games in a
+`.jsonl` file are restored the same way, without the integrity check.
 """
 
 import gzip
@@ -24,6 +25,9 @@ from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 from typing import NamedTuple
+
+MAX_RUN = 16 * 2**20
+SQLITE = b"SQLite format 3\0"
 
 
 class Version(NamedTuple):
@@ -65,11 +69,17 @@ def apply(patch: Path, database: Path) -> None:
             raise ValueError("it is not a patch")
         while header := changes.read(12):
             offset, length = struct.unpack(">QI", header)
-            if offset + length > size:
+            if offset + length > size or length > MAX_RUN:
                 raise ValueError("a page is outside the file")
             file.seek(offset)
             file.write(changes.read(length))
         file.truncate(size)  # By now gzip has verified its checksum.
+
+
+def is_jsonl(base: Version) -> bool:
+    """Return whether a base holds one game per line instead of a SQLite database."""
+    with base.path.open("rb") as file:
+        return base.path.suffix == ".jsonl" and file.read(16) != SQLITE
 
 
 def restore(chain: "list[Version]", target: Path) -> "Version | None":
@@ -78,9 +88,11 @@ def restore(chain: "list[Version]", target: Path) -> "Version | None":
     for patch in chain[1:]:
         try:
             apply(patch.path, target)
-        except (gzip.BadGzipFile, zlib.error, EOFError, ValueError, struct.error) as error:
+        except (gzip.BadGzipFile, zlib.error, EOFError, ValueError, OverflowError, struct.error) as error:
             print(f"{patch.path} is damaged: {error}", file=sys.stderr)
             return patch
+    if is_jsonl(chain[0]):
+        return None
     try:
         with closing(sqlite3.connect(f"{target.resolve().as_uri()}?immutable=1", uri=True)) as database:
             verdict = database.execute("PRAGMA integrity_check(1)").fetchone()[0]
@@ -93,12 +105,12 @@ def restore(chain: "list[Version]", target: Path) -> "Version | None":
 
 
 def databases(found: "dict[str, list[Version]]") -> "Iterator[str]":
-    """Yield a line for each artifact that has a SQLite file as its base."""
+    """Yield a line for each artifact that has a SQLite or `.jsonl` file as its base."""
     for name, each in sorted(found.items()):
         bases = [one for one in each if not one.parent]
         if bases:
             with bases[0].path.open("rb") as file:
-                if file.read(16) == b"SQLite format 3\0":
+                if file.read(16) == SQLITE or is_jsonl(bases[0]):
                     sequences = [one.sequence for one in bases]
                     yield f"{name}: versions up to {each[0].sequence}, bases {sequences}"
 

@@ -70,7 +70,9 @@ class Uploader:
         is_live = KINDS[record.kind].live and not record.is_folder
         tip, problem = self._tip(job, is_live)
         if tip is not None and is_live:
-            shrank = tip.record.sequence < record.sequence and why_shrunk(tip.record, record) is not None
+            shrank = tip.record.sequence < record.sequence and (
+                tip.record.sequence in job.kept or why_shrunk(tip.record, record) is not None
+            )
             kept = (*tip.kept, tip.record.sequence) if shrank else tip.kept
             description = description._replace(kept=kept[-layout.MAX_KEPT :])
             tip = None if shrank else tip  # Within one chain the number of games never falls.

@@ -2,8 +2,7 @@
 
 Content is synthetic, so a version's file is an empty object that stands for it, and a database has no
 patches; only the time of its upload depends on what changed. A job takes effect when it ends, unless its node
-has
-crashed.
+has crashed.
 """
 
 from collections.abc import Callable, Iterable
@@ -158,7 +157,8 @@ class BucketJobs:
         with suppress(Damaged):
             if tip is not None and tip.form is Form.FILE and KINDS[record.kind].live:
                 before = index.read(tip)[0]
-                kept = (*before.kept, tip.sequence) if why_shrunk(before.record, record) else before.kept
+                shrank = tip.sequence in job.kept or why_shrunk(before.record, record)
+                kept = (*before.kept, tip.sequence) if shrank else before.kept
         index.put(layout.file_key(record))
         self._bucket.manifests[record.root] = self._disk.manifests[record.root]
         index.write(Description(record, job.certificate, kept), Form.FILE)

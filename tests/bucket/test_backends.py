@@ -21,6 +21,20 @@ def put(backend: Backend, key: str, data: bytes = b"x") -> None:
     backend.put(key, [data], len(data))
 
 
+@pytest.mark.parametrize("link", ["files", "unfinished"])
+def test_symlink_in_a_folder_changes_nothing_outside(tmp_path: Path, link: str) -> None:
+    for name in ("bucket", "home"):
+        (tmp_path / name).mkdir()
+    (mine := tmp_path / "home" / "mine").write_bytes(b"mine")
+    os.utime(mine, (0, 0))
+    (tmp_path / "bucket" / link).symlink_to(tmp_path / "home")
+    backend = FolderBackend(tmp_path / "bucket")
+    for change in (lambda: put(backend, "files/mine"), lambda: backend.delete(f"{link}/mine")):
+        with pytest.raises(BucketError, match="remove the symlink"):
+            change()
+    assert mine.read_bytes() == b"mine"
+
+
 def test_objects_are_written_read_and_deleted(backend: Backend) -> None:
     key = "files/a b/100%25 #1?+é~[x]@01/net.pt"
     put(backend, key, b"0123456789")

@@ -15,7 +15,7 @@ from checkpoints import folder_content
 from games import large_games
 from stores import content, flip, manifest_of
 
-from ringgossip.bucket import upload
+from ringgossip.bucket import restore, upload
 from ringgossip.bucket.backend import Backend, Counted, listing
 from ringgossip.bucket.folder import FolderBackend
 from ringgossip.bucket.worker import Worker
@@ -263,6 +263,16 @@ def test_database_that_shrank_names_the_versions_that_have_its_games(folder: Pat
     assert (found.kept, [one.sequence for one in found.records]) == ((2,), [4, 2])
 
 
+def test_kept_version_is_named_although_the_database_has_grown_again(folder: Path, tmp_path: Path) -> None:
+    writer, reader = pair(folder, tmp_path)
+    writer.publish(content(CHUNK), metadata={"games_total": 100})
+    manifest = manifest_of(data := content(CHUNK, 1), CHUNK)
+    writer.held = {manifest.root: (data, manifest)}
+    record = ALICE.record(manifest, "games.db", "games", sequence=3, metadata={"games_total": 200})
+    assert writer.worker.run(jobs.Upload(record, ALICE.signer.certificate.der, kept=(1,))).is_base
+    assert reader.newest(record, history=True).kept == (1,)
+
+
 # --- pruning --------------------------------------------------------------------------------------
 
 
@@ -302,6 +312,19 @@ def test_prune_keeps_a_database_with_a_game_that_no_remaining_version_has(
     assert len(writer.keys("patches")) == 3 and isinstance(reader.fetch(lonely), bytes)
 
 
+def test_prune_keeps_a_database_if_only_our_copy_of_the_newest_version_is_intact(
+    folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    writer, _ = pair(folder, tmp_path)
+    monkeypatch.setattr(upload, "_MAX_PATCHES", 0)
+    path = large_games(tmp_path / "games.db", 3)
+    for _ in range(3):
+        writer.publish(play(path))
+    flip(folder / writer.keys("files")[-1], 5000)
+    assert writer.worker.run(jobs.Prune(writer.last, expired=False)).cause is Cause.OBJECT
+    assert len(writer.keys("files")) == 3
+
+
 # --- the script -----------------------------------------------------------------------------------
 
 
@@ -330,3 +353,14 @@ def test_script_alone_restores_the_newest_intact_version(backend: Backend, tmp_p
     assert run(f"{name}@1", "c.db").returncode == 0 and (tmp_path / "c.db").read_bytes() == versions[0]
     (copy / writer.keys("files")[0]).unlink()
     assert "no intact version" in run(name, "d.db").stderr and not list(tmp_path.glob("d.db*"))
+
+
+def test_script_restores_jsonl_games(folder: Path, tmp_path: Path) -> None:
+    writer, _ = pair(folder, tmp_path)
+    for games in (1000, 2000):
+        writer.publish(data := b'{"game_id": 1}\n' * games, "games.jsonl")
+    assert list(restore.databases(restore.versions(folder))) == [
+        "games/alice/games.jsonl: versions up to 2, bases [1]"
+    ]
+    assert restore.main([str(folder), "games/alice/games.jsonl", str(tmp_path / "out")]) is None
+    assert (tmp_path / "out").read_bytes() == data

@@ -19,6 +19,7 @@ from ringgossip.simulation.bucket import SimulatedBucket
 from ringgossip.simulation.faults.builtin import BucketOutage
 from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import EPOCH, World
+from ringgossip.wire.messages import BucketNews
 
 KEYS = Bucket(url="s3://bucket")
 MB = 1_000_000
@@ -91,6 +92,43 @@ def test_drain_waits_for_the_version_after_a_running_upload() -> None:
     for _ in range(2):
         record = publish(world, 0, "games", "games.db", wait=1.0, changed=0.1)
     assert drain(world, 0, 30.0).below == () and bucket_of(world).has(record)
+
+
+@pytest.mark.parametrize("write", [True, False])
+def test_drain_does_not_rely_on_a_record_without_its_file(write: bool) -> None:
+    world = started(spec("old", KEYS), spec("last", replace(KEYS, write=write), copies=2))
+    lost, _ = (publish(world, 0, "models", name) for name in ("lost.pt", "intact.pt"))
+    give_back(world, 0)
+    world.run(60.0)
+    del bucket_of(world).objects[layout.file_key(lost)]
+    below = [short.artifact for short in drain(world, 1, 10.0).below]
+    assert (below, bucket_of(world).has(lost)) == ([] if write else [lost.key.text], write)
+
+
+def test_drain_does_not_rely_on_a_bucket_that_has_gone_unnoticed() -> None:
+    world = started(spec("alice", KEYS, copies=2))
+    record = publish(world, 0, "models", "net.pt")
+    assert drain(world, 0, 5.0).below == ()
+    bucket_of(world).outage = "the folder does not exist"
+    assert [short.artifact for short in drain(world, 0, 5.0).below] == [record.key.text]
+
+
+def test_token_node_cannot_vouch_for_a_drain_or_an_offload() -> None:
+    world = started(spec("home", copies=3), spec("rented", KEYS, joined=True))
+    record = publish(world, 0, "models", "net.pt")
+    assert "(bucket)" in receipt(world, 0, record) and drain(world, 0, 5.0).below
+    world.nodes[0].give(3, 0, core(world, 0).verify_in_bucket, record)
+    world.run(5.0)
+    query = core(world, 0).query
+    assert not query.is_verified_in_bucket(record, world.now) and not query.bucket_takes("models")
+
+
+def test_token_node_is_not_believed_about_a_kind_that_an_enrolled_node_handles() -> None:
+    world = started(spec("home", replace(KEYS, kinds=("models",))), spec("rented", KEYS, joined=True))
+    world.nodes[0].bucket_jobs.outage = "its server has an error"
+    record, bucket = publish(world, 0, "models", "net.pt", wait=0.5), core(world, 0).machines.bucket
+    bucket.receive(BucketNews(entry_of(record), b""), core(world, 1).me, world.now)
+    assert not bucket.contents.has(record)
 
 
 def test_last_node_without_keys_drains_through_a_writer() -> None:
@@ -184,17 +222,12 @@ def test_damaged_version_gives_way_to_an_older_one_until_a_holder_repairs_it() -
     assert bucket_of(world).has(records[1]) and not core(world, 1).query.bucket(world.now).faults
 
 
-def test_games_from_before_a_database_shrank_come_back_too() -> None:
+@pytest.mark.parametrize("skipped", [(2,), (2, 3)])
+def test_games_from_before_a_database_shrank_come_back_too(skipped: tuple[int, ...]) -> None:
     world = started(spec("old", KEYS), spec("new", KEYS), first=1, seeds=())
-    for games in (10, 100, 5, 200):  # Version 2 lives for less than the upload interval.
-        publish(
-            world,
-            0,
-            "games",
-            "games.db",
-            wait=5.0 if games in (10, 100) else 130.0,
-            metadata={"games_total": games},
-        )
+    for sequence, games in enumerate((10, 100, 5, 200), 1):
+        wait = 5.0 if sequence in (1, *skipped) else 130.0  # The upload interval is 60 s.
+        publish(world, 0, "games", "games.db", wait=wait, metadata={"games_total": games})
     give_back(world, 0)
     world.start(1)
     world.run(60.0)
@@ -243,6 +276,18 @@ def test_withdrawals_and_retirements_survive_in_the_bucket() -> None:
     assert [record.name for record in core(world, 2).query.listed()] == ["stays.pt"]
 
 
+def test_records_of_a_token_node_outlive_its_certificate() -> None:
+    world = started(
+        spec("a", KEYS), spec("b", joined=True, certificate_life=100.0), spec("new", KEYS), first=2
+    )
+    publish(world, 1, "games", "games.db")
+    give_back(world, 0, 1)
+    world.run(1000.0)
+    world.start(2)
+    world.run(30.0)
+    assert "new" in holders(world, "games", "b", "games.db")
+
+
 def test_token_extension_survives_in_the_bucket_and_junk_beside_it_is_reported() -> None:
     world = started(spec("a", KEYS), spec("new", KEYS), first=1, seeds=())
     order = world.authority.extend(EPOCH + 10**6).packed
@@ -274,6 +319,22 @@ def test_node_with_a_new_data_folder_continues_its_sequence() -> None:
     bucket_of(world).latency = 8.0
     world.restart(0)
     assert publish(world, 0, "models", "net.pt", wait=70.0).sequence == 4
+
+
+@pytest.mark.parametrize("before", [1, 3])
+def test_version_from_a_new_data_folder_during_an_outage_reaches_the_bucket(before: int) -> None:
+    world = started(spec("alice", KEYS, copies=1), seeds=())
+    for _ in range(before):
+        publish(world, 0, "models", "net.pt")
+    world.crash(0)
+    world.wipe(0)
+    bucket_of(world).outage = "its server has an error"
+    world.restart(0)
+    record = publish(world, 0, "models", "net.pt", wait=20.0)
+    bucket_of(world).outage = ""
+    world.run(120.0)
+    newest = bucket_of(world).uploads[-1][1]
+    assert newest.root == record.root and newest.sequence > before
 
 
 # --- meeting, failing, idling ---------------------------------------------------------------------

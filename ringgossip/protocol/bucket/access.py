@@ -1,9 +1,8 @@
 """This node's own use of the bucket: its running jobs, and backoff while reading or writing fails.
 
 Reading and writing fail separately, because keys may be read-only. While one of them fails, only its probe
-runs: a scan, or the announcement of our address. Other members are told after a few failures, so that they
-take
-over.
+runs: a scan, or the announcement of our address. Other members are notified after a few failures, so that
+they take over.
 """
 
 from collections.abc import Callable

@@ -2,21 +2,30 @@
 
 A writer checks one of its artifacts per scan interval, in rotation, without downloading content. After a
 finding it goes on at once, because deletions come in bulk.
+
+During a drain, a node with keys audits every version that has too few copies without the bucket. A listed
+record does not show that its base and patches exist, or that the bucket is still there.
 """
 
 from collections import deque
 from typing import Final
 
 from ringgossip.content.catalog import Catalog
+from ringgossip.content.record import Record
 from ringgossip.identity import PeerId
 from ringgossip.protocol.bucket.access import Access
 from ringgossip.protocol.bucket.contents import Contents
 from ringgossip.protocol.bucket.discovery import SCAN_INTERVAL, Discovery
 from ringgossip.protocol.bucket.jobs import Audit, Cause, Failed
-from ringgossip.protocol.core import NEVER, Draw, Out
+from ringgossip.protocol.core import NEVER, BucketChanged, Draw, Out
+from ringgossip.protocol.replicas.inventory import Versions
+from ringgossip.protocol.replicas.placement import Placement
+from ringgossip.protocol.replicas.replica_map import entry_of
 
 _SECONDS_PER_REQUEST: Final = SCAN_INTERVAL / 3  # 18 requests an hour
 _CANDIDATES: Final = 200  # artifacts per search for one that is ours
+_DRAIN_AUDITS: Final = 8  # at once
+_DRAIN_POLL: Final = 1.0  # seconds between searches for versions that reached the bucket during a drain
 
 
 class Auditor:
@@ -26,26 +35,75 @@ class Auditor:
         self,
         me: PeerId,
         catalog: Catalog,
-        contents: Contents,
+        versions: Versions,
+        placement: Placement,
         access: Access,
         discovery: Discovery,
         rng: Draw,
     ) -> None:
         self._me = me
         self._catalog = catalog
-        self._contents = contents
+        self._versions = versions
+        self._placement = placement
+        self._contents: Contents = placement.bucket
         self._access = access
         self._discovery = discovery
         self._rng = rng
         self._round: deque[bytes] = deque()  # the key hashes that are left in this round
         self._due = NEVER
+        self._for_drain: deque[Record] = deque()  # versions that we hold, and may have to audit
+        self._draining: set[Record] = set()  # the stored versions whose audit for a drain is running
+        self._search_at = NEVER
 
     def start(self, now: float) -> None:
         """Schedule the first audit; only for a node that writes."""
         self._due = now + SCAN_INTERVAL
 
+    def drain(self, now: float) -> None:
+        """Begin the audits of a drain. Those of an earlier drain no longer count."""
+        if not self._placement.leaving:
+            self._contents.audited.clear()
+        self._search_at = now
+
+    def uploaded(self, record: Record) -> None:
+        """Audit a new upload next if we are draining: a patch relies on objects that were written earlier."""
+        if self._placement.leaving:
+            self._for_drain.appendleft(record)
+
+    def _advance_drain(self, now: float) -> Out:
+        contents, placement, out = self._contents, self._placement, Out()
+        if not placement.leaving:
+            self._for_drain.clear()
+            self._search_at = NEVER
+        elif now >= self._search_at:
+            self._search_at = now + _DRAIN_POLL
+            if not self._for_drain and self._access.reading.works:
+                self._for_drain.extend(self._versions.all_visible())
+        while self._for_drain and len(self._draining) < _DRAIN_AUDITS and self._access.reading.works:
+            held = self._for_drain.popleft()
+            if not contents.has(held) or contents.is_confirmed(held):
+                continue
+            if placement.copies(held) >= placement.wanted(held):
+                continue
+            key, entry = held.key, contents.newest[held.key.hash]
+            known = (held, self._catalog.get(key), *contents.records(key))
+            stored = next((one for one in known if one is not None and entry_of(one) == entry), None)
+            if stored is None:
+                out += self._discovery.describe(key.hash, now)
+            elif stored not in self._draining and contents.key_holders.reads_here(key.kind):
+                self._draining.add(stored)
+                out += self._access.run(Audit(stored), now)
+        return out
+
     def done(self, job: Audit, result: int | Failed, now: float) -> Out:
         """Handle the result of an audit."""
+        if job.record in self._draining:
+            self._draining.remove(job.record)
+            if not isinstance(result, Failed):
+                self._contents.audited.add(entry_of(job.record))
+                return [BucketChanged(job.record.key.hash, b"")]
+            is_damaged = result.cause is Cause.OBJECT
+            return self._discovery.found_damaged(job.record, result.reason, now) if is_damaged else []
         if isinstance(result, Failed) and result.cause is Cause.OBJECT:
             self._due = now
             return self._discovery.found_damaged(job.record, result.reason, now)
@@ -53,7 +111,10 @@ class Auditor:
         return []
 
     def advance(self, now: float) -> Out:
-        """Start an audit if one is due."""
+        """Start the audits that are due."""
+        return self._advance_drain(now) + self._advance_round(now)
+
+    def _advance_round(self, now: float) -> Out:
         if now < self._due:
             return []
         self._due = now + SCAN_INTERVAL
@@ -72,4 +133,4 @@ class Auditor:
 
     def next_wakeup(self) -> float:
         """Return the nearest deadline."""
-        return self._due
+        return min(self._due, self._search_at)

@@ -94,7 +94,7 @@ class BucketMachine:
             catalog, dialing, unsent, rules, versions, placement, transfer, history, contents, access,
             discovery, claims, is_held,
         )  # fmt: skip
-        self._auditor = Auditor(rules.me, catalog, contents, access, discovery, rng)
+        self._auditor = Auditor(rules.me, catalog, versions, placement, access, discovery, rng)
         transfer.from_bucket, transfer.on_unserved = self.fetches.is_fetching, self.fetches.check
         transfer.in_bucket = contents.serves
         self._is_used = False  # whether we have a bucket, or have seen a member that has one
@@ -124,8 +124,10 @@ class BucketMachine:
         return self._settings is not None and not self.discovery.is_loaded and not self.access.problem
 
     def drain(self, now: float) -> Out:
-        """Hurry the uploads of everything that we hold."""
+        """Upload everything that we hold at once, and audit what the drain relies on."""
         self._due = now
+        if self._settings is not None:
+            self._auditor.drain(now)
         return self.uploads.drain(now)
 
     def view(self, now: float) -> BucketView:
@@ -167,7 +169,8 @@ class BucketMachine:
         discovery, self._due = self.discovery, now
         match message:
             case wire.BucketNews():
-                if self._holders.is_believed(sender) and message.verified in self._asked_at:
+                # `offload` deletes the original after this report, so a token node may not make it.
+                if self._holders.is_enrolled(sender) and message.verified in self._asked_at:
                     self._verified[message.verified] = now
                 return discovery.news_received(message, sender, now)
             case wire.BucketList():
@@ -266,6 +269,8 @@ class BucketMachine:
                 out += self.discovery.described(job, result, now)
             case jobs.Upload() | jobs.Prune():
                 out += self.uploads.done(job, result, now)
+                if isinstance(result, jobs.Uploaded):
+                    self._auditor.uploaded(job.record)
             case jobs.FetchManifest() | jobs.FetchChunks():
                 out += self.fetches.done(job, result, now)
             case jobs.Audit():

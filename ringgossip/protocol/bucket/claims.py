@@ -1,4 +1,4 @@
-"""Tell the other members with keys about long transfers, so that a change of membership starts no second one.
+"""Announce long transfers to the members with keys, so that a change of membership starts no second one.
 
 A claim is advice, not a lock: it lapses unless it is repeated, and two transfers of one version do no harm.
 """

@@ -29,6 +29,7 @@ class Contents:
         self.digest = 0  # the XOR of the entries' fingerprints
         self._described: dict[bytes, StoredVersions] = {}  # valid until the newest version changes
         self.describing: dict[bytes, float] = {}  # key hash -> when we stop waiting for its description
+        self.audited: set[bytes] = set()  # entries whose objects were found during the latest drain
 
     def put(self, key_hash: bytes, entry: bytes) -> bytes:
         """Set an artifact's newest entry, or remove it if `entry` is empty; return the previous one."""
@@ -68,6 +69,12 @@ class Contents:
         newest, sequence = self._catalog.get(record.key), version_of(entry)[0]
         return newest is not None and record.sequence < sequence <= newest.sequence - newest.withdrawn
 
+    def is_confirmed(self, record: Record) -> bool:
+        """Like `has`, for a drain: a live member can read the bucket, and if we can, an audit has passed."""
+        if not self.has(record) or not self.key_holders.can_read(record.kind):
+            return False
+        return not self.key_holders.reads_here(record.kind) or self.newest[record.key.hash] in self.audited
+
     def has_exactly(self, record: Record) -> bool:
         """Return whether the bucket has this very version."""
         if not self.newest or (entry := self.newest.get(record.key.hash)) is None:
@@ -86,6 +93,10 @@ class Contents:
     def serves(self, record: Record) -> bool:
         """Return whether a live member can fetch this very version from the bucket."""
         return self.has_exactly(record) and self.key_holders.can_read(record.kind)
+
+    def takes_offload(self, kind: str) -> bool:
+        """Return whether this kind is uploaded, and can be read back by this node or an enrolled one."""
+        return self.takes(kind) and self.key_holders.is_trusted(kind)
 
     def takes(self, kind: str) -> bool:
         """Return whether a live member uploads this kind."""

@@ -138,7 +138,7 @@ class Discovery:
         return self._change({key: one for key, one in table.items() if key not in self._reported_at}, report)
 
     def _change(self, table: dict[bytes, bytes], report: bool) -> Out:
-        """Set the newest entries of some artifacts; with `report`, tell the members that watch us."""
+        """Set the newest entries of some artifacts; with `report`, notify the members that watch us."""
         out: Out = []
         stored, removed = [], []
         for key_hash, entry in table.items():
@@ -349,10 +349,16 @@ class Discovery:
 
     def news_received(self, news: BucketNews, sender: PeerId, now: float) -> Out:
         """Apply a report from a member with keys."""
-        if not self._holders.is_believed(sender):
-            return []
-        out = self._damaged(list(entries_of(news.damaged))) + self._removed(entries_of(news.removed))
-        return out + self._stored(entries_of(news.stored), now)
+        damaged, removed, stored = (
+            [entry for entry in entries_of(packed) if self._believes(sender, entry[:32])]
+            for packed in (news.damaged, news.removed, news.stored)
+        )
+        return self._damaged(damaged) + self._removed(removed) + self._stored(stored, now)
+
+    def _believes(self, sender: PeerId, key_hash: bytes) -> bool:
+        """Return whether a member may report on an artifact; a token node only for the kinds it handles."""
+        known = self._catalog.with_key_hash(key_hash)
+        return self._holders.is_believed(sender, "" if known is None else known.kind)
 
     def versions_wanted(self, message: BucketVersionsWanted, sender: PeerId, now: float) -> Out:
         """Answer a member that has no keys with the records of an artifact's stored versions."""
@@ -368,7 +374,7 @@ class Discovery:
 
     def versions_received(self, message: BucketVersions, sender: PeerId) -> Out:
         """Handle the answer to `BucketVersionsWanted`. Raises `PeerMisbehaved` for a malformed record."""
-        if message.key_hash not in self._contents.describing or not self._holders.is_believed(sender):
+        if message.key_hash not in self._contents.describing or not self._believes(sender, message.key_hash):
             return []
         records = [
             record for record in map(unpack_record, message.records) if record.key.hash == message.key_hash

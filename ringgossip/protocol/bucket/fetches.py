@@ -95,7 +95,7 @@ class Fetches:
         return bool(self._fetching) and self._fetching.get(record.key) == record
 
     def check(self, key: ArtifactKey, now: float) -> None:
-        """Look at an artifact soon, if the bucket has it: its download waits, or has ended."""
+        """Check an artifact soon, if the bucket has it: its download waits, or has ended."""
         if self._contents.newest and (key.hash in self._contents.newest or key in self._fetching):
             self._deadlines.set(("", key.hash), now)
 
@@ -104,7 +104,7 @@ class Fetches:
         self._joined_at = now
 
     def readers_changed(self, now: float) -> None:
-        """Look at every waiting download again."""
+        """Check every waiting download again."""
         for parked in self._transfer.unserved:
             self.check(parked.record.key, now)
 
@@ -184,8 +184,8 @@ class Fetches:
             return []
         readers = self._holders.ranked(record, writes=False)
         fetcher = self._claims.claimant(key_hash, now) or (self._me if key in self._requested else readers[0])
-        patience = _UNANSWERED if self._dialing.linked(fetcher) else _UNREACHABLE
-        gave_up = waited >= patience and not self._claims.is_busy(fetcher, now) and self._me in readers
+        timeout = _UNANSWERED if self._dialing.linked(fetcher) else _UNREACHABLE
+        gave_up = waited >= timeout and not self._claims.is_busy(fetcher, now) and self._me in readers
         if fetcher != self._me and not gave_up:
             return self._unsent.say(fetcher, BucketWanted(FETCH, entry_of(record)))
         if KINDS[key.kind].live and self._contents.described(key_hash) is None:

@@ -40,13 +40,15 @@ class Upload:
     """Store a version that we hold, or a withdrawal. The result is `Uploaded`.
 
     `previous` is the entry of the newest version that the core believes to be stored, or empty. With `repair`
-    nothing that the bucket already has is relied on.
+    nothing that the bucket already has is relied on. `kept` has the sequences of the older versions that we
+    keep because a later one shrank; the game count does not show that once the database has grown again.
     """
 
     record: Record
     certificate: bytes
     previous: bytes = b""
     repair: bool = False
+    kept: tuple[int, ...] = ()
 
 
 @frozen

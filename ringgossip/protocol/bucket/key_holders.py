@@ -33,7 +33,7 @@ def bucket_id(url: str, node: str) -> str:
 
 def ability(id_: str, mode: str, kinds: Iterable[str], abilities: Iterable[str]) -> str:
     """Return the word that advertises our access, given our other abilities."""
-    mask = sum(1 << place for place, kind in enumerate(kinds_of(abilities)) if kind in kinds)
+    mask = sum(1 << bit for bit, kind in enumerate(kinds_of(abilities)) if kind in kinds)
     return f"bucket:{id_}:{mode}:{mask:x}"
 
 
@@ -48,7 +48,7 @@ def _access_of(abilities: frozenset[str]) -> _Access | None:
     for word in sorted(word for word in abilities if word.startswith("bucket:")):
         if found := _WORD.fullmatch(word):
             mask = int(found[3], 16)
-            kinds = tuple(kind for place, kind in enumerate(kinds_of(abilities)) if mask >> place & 1)
+            kinds = tuple(kind for bit, kind in enumerate(kinds_of(abilities)) if mask >> bit & 1)
             return _Access(found[1], found[2], kinds, JOINED in abilities)
     return None
 
@@ -108,13 +108,27 @@ class KeyHolders:
         """Return the members that can write any kind."""
         return self._members("", True)
 
-    def is_believed(self, peer: PeerId) -> bool:
-        """Return whether we accept a member's reports about the bucket."""
-        access = self.ours.get(peer)
-        return access is not None and (
-            not access.joined
-            or any(peer in self._members(kind, writes) for kind in access.kinds for writes in (False, True))
+    def is_enrolled(self, peer: PeerId) -> bool:
+        """Return whether a member has keys and is not a token node."""
+        return peer in self.ours and not self.ours[peer].joined
+
+    def is_believed(self, peer: PeerId, kind: str | None = None) -> bool:
+        """Return whether we accept a member's reports about a kind; with None, about at least one kind."""
+        if peer not in self.ours:
+            return False
+        kinds = self.ours[peer].kinds if kind is None else (kind,)
+        return self.is_enrolled(peer) or any(
+            peer in self._members(each, writes) for each in kinds for writes in (False, True)
         )
+
+    def reads_here(self, kind: str) -> bool:
+        """Return whether this node is among the readers of a kind."""
+        return self._membership.me in self._members(kind, False)
+
+    def is_trusted(self, kind: str) -> bool:
+        """Return whether a kind can be checked in the bucket without relying on another token node."""
+        members = (*self._members(kind, False), *self._members(kind, True))
+        return self.reads_here(kind) or (bool(members) and all(map(self.is_enrolled, members)))
 
     def ranked(self, record: Record, writes: bool) -> list[PeerId]:
         """Return the members that can upload or fetch a version, the responsible one first.

@@ -107,7 +107,7 @@ class Uploads:
     def changed(self, record: Record, now: float, urgent: bool = False) -> None:
         """Check an artifact, because its record, our copy or the bucket's has changed."""
         key_hash = record.key.hash
-        urgent = urgent or (self._placement.leaving and record.origin == self._name)
+        urgent = urgent or (self._placement.leaving and (record.origin == self._name or self._is_writer()))
         if not self._holders.can_write(record.kind):
             self._forget(record.key)
         elif urgent or record.origin == self._name or self._is_writer() or key_hash in self._pending:
@@ -314,7 +314,9 @@ class Uploads:
         if record == self._catalog.get(record.key):
             self._pending[key_hash].is_urgent = False
         previous = self._contents.newest.get(key_hash, b"")
-        return self._run(Upload(record, certificate.der, previous, key_hash in self._discovery.damaged), now)
+        repair = key_hash in self._discovery.damaged
+        kept = tuple(one.sequence for one in self._versions.pinned_of(record.key))
+        return self._run(Upload(record, certificate.der, previous, repair, kept), now)
 
     def _prune(self, key_hash: bytes, now: float) -> Out:
         newest, entry = self._catalog.with_key_hash(key_hash), self._contents.newest.get(key_hash)

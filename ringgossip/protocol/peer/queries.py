@@ -127,7 +127,7 @@ class Queries(MemberQueries):
 
         # The bucket.
         self.bucket = m.bucket.view
-        self.bucket_takes = m.placement.bucket.takes
+        self.bucket_takes = m.placement.bucket.takes_offload
         self.is_bucket_loading = m.bucket.is_loading
         self.is_verified_in_bucket = m.bucket.is_verified
 

@@ -100,7 +100,7 @@ class Placement:
 
     def _places(self, record: Record) -> dict[object, None]:
         """Return the failure domains whose copies count."""
-        places: dict[object, None] = {BUCKET: None} if self.bucket.has(record) else {}
+        places: dict[object, None] = {BUCKET: None} if self._is_in_bucket(record) else {}
         there = self._membership.alive()
         for peer in self._replica_map.confirmed(record):
             candidate = self._rules.candidate(peer)
@@ -112,6 +112,9 @@ class Placement:
         if origin is not None:
             places.pop(origin.place, None)
         return places
+
+    def _is_in_bucket(self, record: Record) -> bool:
+        return self.bucket.has(record) if self.spares_spots else self.bucket.is_confirmed(record)
 
     def _origin(self, record: Record) -> Candidate | None:
         home = self._membership.peer_named(record.origin)
@@ -144,7 +147,8 @@ class Placement:
 
     def wanted(self, record: Record) -> int:
         """Return the target number of copies in other failure domains."""
-        if not self.spares_spots and self.bucket.has(record):
+        holders = self.bucket.key_holders
+        if not self.spares_spots and self.bucket.is_confirmed(record) and holders.is_trusted(record.kind):
             return 0  # A drain is satisfied with the bucket, so that the last node can leave too.
         copies = self._rules.settings.copies_of(record.kind)
         if record.origin == self._name:
@@ -174,7 +178,7 @@ class Placement:
         places = self._places(record)
         for candidate in self._receivers(record):
             places[candidate.place] = None
-        if self.bucket.takes(record.kind):
+        if self.bucket.takes(record.kind) or self.bucket.serves(record):
             places[BUCKET] = None
         return min(self.wanted(record), len(places))
 
