@@ -142,7 +142,12 @@ def test_a_coordinator_rolls_a_folder_back_without_receiving_it(cluster: Cluster
         (folder / "step.tmp").replace(folder / "step.txt")
         trainer.client.publish("models", folder, timeout=TIMEOUT)
         holder.client.wait_for("models", "policy", newer_than=step - 1, timeout=TIMEOUT)
-    until(lambda: len(operator.client.versions("models", "policy")) == 2)
+    # The trainer's own copy of version 1 is overwritten, so only the holder's copy lasts.
+    until(
+        lambda: (
+            [("holder" in one.holders) for one in operator.client.versions("models", "policy")] == [True] * 2
+        )
+    )
     receipt = operator.client.rollback("models", "policy", to=1, timeout=TIMEOUT)
     # Either node can finish first; both are checked below.
     assert {"holder", "trainer"} & set(receipt.holders) and receipt.artifact.path is None
