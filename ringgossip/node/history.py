@@ -200,6 +200,7 @@ class HistoryVerbs:
         current = core.query.latest(kind, target.name) or target
         if current.root == target.root and core.query.available_versions(current.key)[0][0] == current:
             return Published(0, current, unchanged=True), ()
+        await self._fetch_if_only_in_bucket(target, deadline)
         warnings = await self._roll_back_sidecars(target, deadline)
         answer = await self._publisher.roll_back(target, current, deadline)
         record = answer.record
@@ -218,6 +219,22 @@ class HistoryVerbs:
             await self._waiter.pause(min(deadline - now, _POLL))
         return answer, warnings
 
+    async def _fetch_if_only_in_bucket(self, record: Record, deadline: float) -> None:
+        """Download a version that no member holds: a rollback takes its content from a member's copy."""
+        while (record, [BUCKET]) in self._core.query.available_versions(record.key):
+            refusal, now = self._fetch(record), trio.current_time()
+            if refusal or now >= deadline:
+                why = refusal or "it was not downloaded in time; try again"
+                raise OperationFailed(
+                    f"cannot roll back to {record.key.text}@{record.sequence}, "
+                    f"which only the bucket has: {why}"
+                )
+            await self._waiter.pause(min(deadline - now, _POLL))
+        if all(one != record for one, _ in self._core.query.available_versions(record.key)):
+            raise OperationFailed(
+                f"cannot roll back to {record.key.text}@{record.sequence}: no copy is intact"
+            )
+
     async def _roll_back_sidecars(self, target: Record, deadline: float) -> tuple[str, ...]:
         """Republish the sidecars of a version, if any are left; return warnings."""
         kind, origin, name = bundle_key(target.key)
@@ -229,6 +246,7 @@ class HistoryVerbs:
         if bundle is None:
             return (f"version {target.sequence} has no sidecars, or no living member holds them",)
         try:
+            await self._fetch_if_only_in_bucket(bundle, deadline)
             await self._publisher.roll_back(bundle, current, deadline)
         except OperationFailed as error:
             return (f"it has no sidecars: {error}",)

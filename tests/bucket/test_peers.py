@@ -120,6 +120,19 @@ def test_offload_to_a_folder_is_read_back_and_charged_to_the_budget(cluster: Clu
     assert not list(disk.rglob("b.pt"))
 
 
+def test_rollback_to_a_version_that_only_the_bucket_has(cluster: Cluster, tmp_path: Path) -> None:
+    (disk := tmp_path / "disk").mkdir()
+    node = cluster.node("alone", bucket={"url": f"file://{disk}"}).start()
+    until(lambda: node.client.status()["bucket"]["writers"], "the bucket to answer")
+    versions = []
+    for _ in range(2):
+        versions.append((path := checkpoint(tmp_path / "best.pt")).read_bytes())
+        node.client.publish("models", path, copies=1)
+    until(lambda: node.client.versions("models", "best.pt")[-1].holders == ("(bucket)",), "version 1 to go")
+    assert node.client.rollback("models", "best.pt", 1, copies=1).holders == ("(bucket)",)
+    assert Path(node.client.wait_for("models", "best.pt").path).read_bytes() == versions[0]
+
+
 @each_release
 def test_games_of_an_older_peer_are_uploaded_for_it(cluster: Cluster, tmp_path: Path, version: str) -> None:
     (disk := tmp_path / "disk").mkdir()

@@ -107,7 +107,8 @@ class Uploads:
     def changed(self, record: Record, now: float, urgent: bool = False) -> None:
         """Check an artifact, because its record, our copy or the bucket's has changed."""
         key_hash = record.key.hash
-        urgent = urgent or (self._placement.leaving and (record.origin == self._name or self._is_writer()))
+        if self._placement.leaving:  # Not for other nodes' new versions, or a drain might never end.
+            urgent = urgent or record.origin == self._name or key_hash in self._discovery.damaged
         if not self._holders.can_write(record.kind):
             self._forget(record.key)
         elif urgent or record.origin == self._name or self._is_writer() or key_hash in self._pending:
