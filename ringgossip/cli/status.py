@@ -63,6 +63,9 @@ def status_command(everything: bool, data: Path | None, as_json: bool) -> int:
 
 def _text(status: Mapping[str, Any], everything: bool = False) -> str:
     warnings = [f"warning: {text}" for text in status.get("warnings", ())]
+    # The verdict names only the worst problem, such as being alone, which the bucket's may have caused.
+    if (problem := (status.get("bucket") or {}).get("problem")) not in (None, status["verdict"]):
+        warnings.insert(0, f"warning: {problem}")
     summary = [
         f"{label:<11}{', '.join(filter(None, words))}" for label, words in _summary(status) if any(words)
     ]

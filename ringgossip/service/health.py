@@ -91,6 +91,7 @@ class Facts:
     membership: str = ""  # a problem with our address, or a token that is about to end
     collecting: str = ""  # why games are not being collected
     bucket: str = ""  # what is wrong with the bucket
+    seeds_from_bucket: bool = False  # no `seeds:` are configured, but a bucket is
     delivering: str = ""  # the first problem of `deliver:`
 
 
@@ -187,7 +188,9 @@ def _alone(facts: Facts, window: float) -> Judgement | None:
             f"alone: the seed {seed} and this peer refuse each other: {why}; check our credentials, `seeds:` "
             "and this machine's clock",
         )
-    if facts.seeds == 1:
+    if facts.seeds and facts.seeds_from_bucket:
+        who = "no member that the bucket lists answers; if one still runs, check that its"
+    elif facts.seeds == 1:
         who = "the seed does not answer; check that it runs, and that its"
     elif facts.seeds:
         who = f"none of {facts.seeds} seeds answers; check that they run, and that their"
@@ -306,6 +309,7 @@ class Watch:
             members_alive=sum(member.state == "alive" for member in members),
             members_lost=tuple(member.name for member in members if member.state == "dead"),
             seeds=peer.other_seeds,
+            seeds_from_bucket=peer.config.bucket is not None and not peer.config.seeds,
             artifacts=listed,
             here=here,
             missing=peer.missing,

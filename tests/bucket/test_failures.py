@@ -15,6 +15,7 @@ from waiting import until
 
 from ringgossip.cli import main
 from ringgossip.cli.demo.data import write_checkpoint
+from ringgossip.cli.status import _text as status_text
 
 pytestmark = pytest.mark.slow
 
@@ -38,7 +39,7 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
 def command(capsys: pytest.CaptureFixture[str]) -> Command:
     def run(node: Node, *words: str) -> str:
         config = node.folder / f"{node.name}.yaml"
-        where = ("--data", node.data) if words[0] in ("status", "members") else ("--config", config)
+        where = ("--data", node.data) if words[0] == "status" else ("--config", config)
         main([*words, *map(str, where)])
         return "".join(capsys.readouterr())
 
@@ -139,6 +140,13 @@ def test_each_failure_is_one_line_and_peers_still_replicate(
     everything = said.encode() + b"".join(path.read_bytes() for path in written if ".tmp" not in path.name)
     for secret in (buckets.KEY, buckets.SECRET, "dummy-wrong-secret", token):
         assert secret.encode() not in everything
+
+
+def test_status_shows_the_buckets_problem_beside_a_worse_one() -> None:
+    problem = "the bucket s3://b-1: its keys are refused"
+    bucket = {"url": "s3://b-1", "problem": problem, "faults": [], "requests": {}}
+    for verdict in (problem, "alone: the seed does not answer"):
+        assert status_text({"verdict": verdict, "bucket": bucket}).count(problem) == 1
 
 
 def short_pages() -> buckets.Rewrite:

@@ -88,6 +88,7 @@ def test_a_peer_whose_seeds_are_silent_is_degraded_only_after_a_while() -> None:
     judgement = judge(alone)
     assert (judgement.status, judgement.healthy) == (DEGRADED, True)
     assert "none of 2 seeds answers; check" in judgement.message
+    assert "no member that the bucket lists answers" in judge(replace(alone, seeds_from_bucket=True)).message
 
 
 def test_rejected_gossip_key_is_unhealthy_with_advice() -> None:
