@@ -138,7 +138,8 @@ async def test_peers_transfer_over_ssh_when_no_other_route_works(sshd: Sshd, nod
             assert link["failed"] == {"direct": "connection refused"}
             # This link prevents a second login. A relayed link does not, because ssh would be the shorter
             # route.
-            assert alice._engine._is_linked("bob")
+            [ssh] = [route for route in alice._engine.links._ranking._routes if route.name == "ssh"]
+            assert ssh._is_linked("bob")
             for each in alice._engine.links.all():
                 each.bridged = True
-            assert not alice._engine._is_linked("bob")
+            assert not ssh._is_linked("bob")
