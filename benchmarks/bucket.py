@@ -25,7 +25,6 @@ import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
-from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 from statistics import median
@@ -34,7 +33,8 @@ from typing import NamedTuple
 from _cluster import RunningPeer, cluster, random_file, resident_bytes, scratch, table, wait_until
 from changes import add_games
 
-from ringgossip.events import TransferStarted
+from ringgossip.events import ArtifactCompleted, TransferStarted
+from ringgossip.protocol.catalog.authorship import ALONE
 
 sys.path.append(str(Path(__file__).parent.parent / "tests" / "helpers"))
 
@@ -121,17 +121,21 @@ def through_peers(run: Run, source: Path, number: int) -> tuple[Cost, Cost, Cost
     with cluster(run.folder, 1, settings, prefix=f"author{number}", settle=0) as [author]:
         run.wait_for_server()
         wait_for_access(author)
+        time.sleep(max(0.0, author.answered + ALONE - time.monotonic()))  # A new lone node defers publishing.
         publish = timed(author.cpu, author.client.publish, "models", source)
         up = timed(author.cpu, wait_for_upload, author)
     shutil.rmtree(author.data)
     os.sync()
     with cluster(run.folder, 1, settings, prefix=f"new{number}", settle=0) as [new]:
         # A fetch first waits some seconds for a member that holds the version. That is not timed.
-        with new.client.listen(120) as events:
-            next(event for event in events if isinstance(event, TransferStarted))
-        restored = partial(new.wait_complete, "models", author.name, source.name, 1, _TIMEOUT)
-        down = timed(new.cpu, restored)
-        assert filecmp.cmp(source, restored(), shallow=False)
+        with new.client.listen(_TIMEOUT) as events:
+
+            def wait_for(kind: type) -> None:
+                next(event for event in events if isinstance(event, kind))
+
+            wait_for(TransferStarted)
+            down = timed(new.cpu, wait_for, ArtifactCompleted)
+        require_copy(new, source)
     shutil.rmtree(new.data)
     return publish, up, down
 
@@ -142,6 +146,12 @@ def wait_for_access(peer: RunningPeer) -> None:
 
 def wait_for_upload(peer: RunningPeer) -> None:
     wait_until(lambda: "(bucket)" in peer.client.artifacts()[0].holders, _TIMEOUT, "the upload", pause=0.05)
+
+
+def require_copy(peer: RunningPeer, source: Path) -> None:
+    """Wait until the peer holds the cluster's only artifact, and compare it with `source`."""
+    wait_until(lambda: bool(peer.client.artifacts(complete=True)), _TIMEOUT, "the download", pause=0.2)
+    assert filecmp.cmp(source, peer.client.artifacts()[0].path, shallow=False)
 
 
 def speed(run: Run) -> list[Row]:
@@ -199,8 +209,7 @@ def spread(run: Run) -> list[Row]:
         cluster(run.folder, count, block(bucket, endpoint=proxy.endpoint), settle=0) as peers,
     ):
         for peer in peers:
-            path = peer.wait_complete("models", author.name, source.name, 1, _TIMEOUT)
-            assert filecmp.cmp(source, path, shallow=False)
+            require_copy(peer, source)
     copies = sum(down for _, down in proxy.sizes) / size
     return [Row(f"{size / MB:.0f} MB from the bucket to {count} nodes", copies, "copies", 1.2)]
 
