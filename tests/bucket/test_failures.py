@@ -21,11 +21,17 @@ pytestmark = pytest.mark.slow
 
 MIB = 2**20
 Command = Callable[..., str]
-# A peer whose small requests time out after one second.
-IMPATIENT = (
-    "-c",
-    "from ringgossip.bucket import s3; s3._SMALL_TIMEOUT = 1\nfrom ringgossip.cli import main\nexit(main())",
-)
+
+
+def patched(module: str, assignment: str) -> tuple[str, str]:
+    """Return the program of a peer with one constant changed."""
+    return "-c", f"import {module} as m; m.{assignment}\nfrom ringgossip.cli import main\nexit(main())"
+
+
+IMPATIENT = patched("ringgossip.bucket.s3", "_SMALL_TIMEOUT = 1")
+LONE = patched(
+    "ringgossip.protocol.catalog.authorship", "ALONE = 0.5"
+)  # publishes without waiting for members
 
 
 @pytest.fixture
@@ -180,7 +186,7 @@ def test_upload_and_restore_through_short_pages_and_errors(
 ) -> None:
     with buckets.proxy_to(server) as proxy:
         bucket = server.new_bucket() | {"endpoint": proxy.endpoint}
-        author = cluster.node("author", bucket=bucket).start()
+        author = cluster.node("author", bucket=bucket).start(program=LONE)
         # S3 can answer the last request of a multipart upload with 200 and an error.
         proxy.fault = lambda method, path: 200 if method == "POST" and "uploadId" in path else None
         large = checkpoint(tmp_path / "large.pt", 17 * MIB)
@@ -204,14 +210,16 @@ def test_upload_and_restore_through_short_pages_and_errors(
         proxy.fault = lambda method, path: None
         for artifact in artifacts:
             everywhere([new], artifact)
-        assert Path(new.client.wait_for("models", "large.pt").path).read_bytes() == large.read_bytes()
+        assert Path(new.client.artifacts(name="large.pt")[0].path).read_bytes() == large.read_bytes()
         assert any("continuation-token" in path for _, path in proxy.seen)
 
 
 def test_uploads_wait_for_the_bandwidth_limit(cluster: Cluster, tmp_path: Path) -> None:
     (disk := tmp_path / "disk").mkdir()
     node = cluster.node("slow", bucket={"url": f"file://{disk}"}, bandwidth={"send_bytes_per_second": 20_000})
-    node.start().client.publish("models", checkpoint(tmp_path / "a.pt", 8 * MIB))  # 7 minutes at that rate
+    node.start(program=LONE).client.publish(
+        "models", checkpoint(tmp_path / "a.pt", 8 * MIB)
+    )  # 7 minutes at that rate
     until(lambda: bucket_of(node)["bytes_uploaded"] > 65536, "the upload to begin")
     assert node.client.publish("models", tmp_path / "a.pt", copies=1, timeout=2).holders == ()
     assert bucket_of(node)["bytes_uploaded"] < 4 * MIB and not bucket_of(node)["problem"]
