@@ -19,7 +19,7 @@ import trio
 from ringgossip.config.settings import MAX_STREAMS_PER_PEER, Streams
 from ringgossip.errors import PeerMisbehaved
 from ringgossip.identity import PeerId
-from ringgossip.net.body_cipher import CIPHERS, GCM, KEY_BYTES
+from ringgossip.net.body_cipher import CIPHERS, KEY_BYTES, quickest_cipher
 from ringgossip.net.bulk_channel import PLAIN_BYTES, BulkChannel, Ending
 from ringgossip.net.bulk_connection import MAGIC, BulkConnection, new_token_and_keys
 from ringgossip.net.chunk_bodies import Body, BufferPool, Inbox, Outbox, Verdict
@@ -239,8 +239,9 @@ class LinkStreams:
                     self._open_at = math.inf
                     return
                 link.say(BodyLane(token, keys[:KEY_BYTES], keys[KEY_BYTES:]))
-                connection = BulkConnection(sock, keys, CIPHERS[GCM], True, segmented)
-                sock.send(MAGIC + (GCM.upper() if segmented else GCM) + token)
+                cipher = quickest_cipher()
+                connection = BulkConnection(sock, keys, CIPHERS[cipher], True, segmented)
+                sock.send(MAGIC + (cipher.upper() if segmented else cipher) + token)
                 await connection.run_handshake()
             if self._attach(connection):
                 sock = None

@@ -10,14 +10,14 @@ from typing import Any
 import pytest
 import trio
 import trio.testing
-from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM, AESOCB3
 from recording import Node, open_node
 from waiting import TIMEOUT, until_async
 
 from ringgossip.errors import PeerMisbehaved
 from ringgossip.net import links as links_module
 from ringgossip.net import streams as streams_module
-from ringgossip.net.body_cipher import CIPHERS, TAG_BYTES, BodyOpener, BodySealer, Cipher
+from ringgossip.net.body_cipher import CIPHERS, TAG_BYTES, BodyOpener, BodySealer, Cipher, quickest_cipher
 from ringgossip.net.bulk_connection import MAGIC, BulkConnection
 from ringgossip.net.segments import Head
 from ringgossip.protocol.core import LINK, Send
@@ -172,16 +172,40 @@ async def test_the_thread_that_receives_a_body_verifies_and_writes_it(nodes, mon
 
 @pytest.mark.trio
 @pytest.mark.parametrize("cipher", CIPHERS)
-async def test_every_cipher_that_an_older_release_dials_with_is_accepted(
-    nodes, monkeypatch, cipher: bytes
-) -> None:
-    monkeypatch.setattr(streams_module, "GCM", cipher)
+async def test_bulk_connection_uses_the_diallers_fastest_cipher(nodes, monkeypatch, cipher: bytes) -> None:
+    monkeypatch.setattr(streams_module, "quickest_cipher", lambda: cipher)
     async with open_node(nodes.alice) as alice, open_node(nodes.bob) as bob:
         await link_with_bulk(alice, bob)
         alice.perform([alice.give(bob, 9, 5000, b"a body")])
         await bob.core.until("chunk_stored", len(bob.core.told("chunk_stored")) + 1)
         connections = [bulk_of(node) for node in (alice, bob)]
         assert {type(bulk.sealer._aead) for bulk in connections} == {CIPHERS[cipher]}
+
+
+def test_a_cipher_that_does_not_work_as_expected_is_not_used(monkeypatch) -> None:
+    def refuse(sealer: BodySealer, *_: object) -> None:
+        if isinstance(sealer._aead, AESOCB3):
+            raise ValueError("data and buf must not overlap")
+
+    seal = BodySealer.seal
+    monkeypatch.setattr(BodySealer, "seal", lambda *told: refuse(*told) or seal(*told))
+    quickest_cipher.cache_clear()
+    assert quickest_cipher() == b"g"
+    monkeypatch.setattr(BodySealer, "seal", lambda *_: None)
+    quickest_cipher.cache_clear()
+    with pytest.raises(OSError, match="fails"):
+        quickest_cipher()
+    quickest_cipher.cache_clear()
+
+
+def test_faster_cipher_is_chosen(monkeypatch) -> None:
+    for slow, quick in ((AESGCM, b"o"), (AESOCB3, b"g")):
+        monkeypatch.setattr(
+            "ringgossip.net.body_cipher._seconds", lambda cipher, slow=slow: float(cipher is slow)
+        )
+        quickest_cipher.cache_clear()
+        assert quickest_cipher() == quick
+    quickest_cipher.cache_clear()
 
 
 @pytest.mark.trio

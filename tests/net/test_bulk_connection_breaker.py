@@ -12,7 +12,7 @@ from ringgossip.config import PeerConfig
 from ringgossip.events import BulkConnectionFailed
 from ringgossip.identity import Address
 from ringgossip.net import link as link_module
-from ringgossip.net.body_cipher import BodySealer
+from ringgossip.net.body_cipher import BodySealer, quickest_cipher
 from ringgossip.net.links import Links
 from ringgossip.node.opening import open_runtime_peer
 from ringgossip.node.peer import Peer
@@ -94,6 +94,7 @@ async def test_encryption_failure_falls_back_to_tls_and_is_reported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(link_module, "BULK_AFTER", 1)
+    quickest_cipher()  # Cache the cipher self-test while it still passes.
 
     def refuse(*_: object) -> None:
         raise ValueError("buffers must not overlap")
