@@ -8,16 +8,19 @@ from typing import Any
 
 import pytest
 
+from ringgossip.config.bucket import Bucket
 from ringgossip.content.record import MAX_SEQUENCE
 from ringgossip.events import (
     ArtifactCompleted,
     ArtifactNotPermitted,
     BadChunk,
+    BucketTrouble,
     Event,
     PeerLeft,
     PeerLost,
     PeerProtocolError,
 )
+from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.disk import Disk, DiskTimes
 from ringgossip.simulation.faults import Fault
 from ringgossip.simulation.faults.builtin import Swizzle
@@ -601,3 +604,20 @@ def test_unauthenticated_traffic_is_refused_and_counted() -> None:
     core = world.nodes[1].core
     assert core is not None and 50 < core.counters["strangers_refused"] < 200
     assert not world.problems()
+
+
+# --- the bucket -----------------------------------------------------------------------------------
+
+
+def test_bucket_outage_delays_uploads_until_it_ends() -> None:
+    rules = RuleSettings(bucket=Bucket(url="s3://bucket"))
+    world = World([PeerSpec("writer", rules=rules), PeerSpec("other")], seed=1)
+    world.start()
+    world.run(15.0)
+    begin(world, "bucket_outage", seconds=20.0)
+    world.publish(0, "models", "net.pt")
+    world.run(19.0)
+    bucket = world.nodes[0].shared.bucket
+    assert not bucket.uploads and told(world, 0, BucketTrouble)
+    world.run(120.0)
+    assert [record.name for _, record in bucket.uploads] == ["net.pt"]
