@@ -135,6 +135,7 @@ class Merger:
         self._end(begun)
 
     def _begin(self, source: Source) -> "_Pass":
+        self.progress.enter_epoch(source.key, source.epoch)
         reading, progress = Reading(source, self._rules), self.progress
         begun = _Pass(reading, progress.resets, *progress.versions(source.key))
         try:
@@ -221,6 +222,8 @@ class Merger:
                     changed = True
                 yield len(rows)
                 if (newest := self._newest(source)) != reading.source:
+                    if newest.epoch != source.epoch:
+                        return  # `merge` reads all its rows.
                     reading.close()
                     reading = Reading(newest, self._rules)
             was_read, _ = self.progress.versions(source.key)

@@ -66,8 +66,8 @@ class _Orders:
         for line in sys.stdin:
             listed = json.loads(line)["sources"]
             sources = (
-                Source(origin, name, version, Path(path), tuple(verified))
-                for origin, name, version, path, *verified in listed
+                Source(origin, name, version, Path(path), tuple(verified), epoch)
+                for origin, name, version, epoch, path, *verified in listed
             )
             self.sources = {source.key: source for source in sources}
             self.changed.set()

@@ -30,6 +30,7 @@ CREATE TABLE IF NOT EXISTS left_out(
     source TEXT, id, reason TEXT, waits INTEGER, PRIMARY KEY(source, id)) WITHOUT ROWID;
 CREATE INDEX IF NOT EXISTS reasons ON left_out(source, reason);
 CREATE INDEX IF NOT EXISTS waiting ON left_out(source, waits) WHERE waits > 0;
+CREATE TABLE IF NOT EXISTS epochs(source TEXT PRIMARY KEY, epoch TEXT) WITHOUT ROWID;
 CREATE TABLE IF NOT EXISTS targets(name TEXT, source TEXT, PRIMARY KEY(name, source)) WITHOUT ROWID;
 CREATE TABLE IF NOT EXISTS written(name TEXT PRIMARY KEY, identity TEXT, commits INTEGER) WITHOUT ROWID;
 CREATE TABLE IF NOT EXISTS numbers(name TEXT PRIMARY KEY, sequence INTEGER) WITHOUT ROWID;
@@ -87,6 +88,14 @@ class Progress:
         self._database.close()
 
     # --- sources ----------------------------------------------------------------------------
+
+    def enter_epoch(self, source: str, epoch: str) -> None:
+        """Forget how far a source was read if that was in another epoch, which is another database."""
+        found = self._sql("SELECT epoch FROM epochs WHERE source = ?", (source,)).fetchone()
+        if (found or ("",))[0] != epoch:
+            for table in ("sources", "left_out"):
+                self._sql(f"DELETE FROM {table} WHERE source = ?", (source,))
+            self._sql("INSERT OR REPLACE INTO epochs VALUES(?, ?)", (source, epoch))
 
     def versions(self, source: str) -> tuple[int, int]:
         """Return (last version read, last version scanned for changed rows); -1 for none."""

@@ -42,6 +42,8 @@ class Source:
     path: Path
     # The (size, mtime) that the file had when the peer verified it; empty while it is being verified again.
     verified: tuple[int, ...] | None = None
+    # Changes when the origin begins a new database under this name; the same id is then another game.
+    epoch: str = ""
 
     @property
     def key(self) -> str:

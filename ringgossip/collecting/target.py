@@ -80,7 +80,7 @@ class Target:
         self._is_checked = False
         self._copiers: dict[Shape, Copier] = {}
         self._schema_version = -1  # The SQLite schema version for which the cached copiers are valid.
-        self._numbers: dict[str, int] = {}
+        self._numbers: dict[str, tuple[int, str]] = {}  # by source: its number and its epoch
         self._database = connect(uri_of(self._open_path), self._rules.max_game_bytes, BUSY_SECONDS)
         try:
             self._prepare()
@@ -192,11 +192,22 @@ class Target:
     def known(self, source: Source, ids: Sequence[Any]) -> dict[Any, bytes]:
         """Return, by id, the row hashes that these games had when they were last seen in `source`."""
         with self._detecting_damage():
-            number = self._numbers.get(source.key)
-            if number is None:
-                number = self._numbers[source.key] = self.number_of(source)
+            number, epoch = self._numbers.get(source.key, (0, None))
+            if epoch != source.epoch:
+                number = self.number_of(source)
+                self._enter_epoch(number, source.epoch)
+                self._numbers[source.key] = number, source.epoch
             query = f"SELECT source_id, row FROM collected_copies WHERE source = {number} AND source_id"
             return dict(among(self._database, query, ids))
+
+    def _enter_epoch(self, number: int, epoch: str) -> None:
+        """Forget the ids that a source had in another epoch, so that new games replace no old ones."""
+        ask, key = self._database.execute, f"epoch of {number}"
+        found = ask("SELECT value FROM collected_state WHERE key = ?", (key,)).fetchone()
+        if (found or ("",))[0] != epoch:
+            with self._transaction():
+                ask("DELETE FROM collected_copies WHERE source = ?", (number,))
+                ask("INSERT OR REPLACE INTO collected_state VALUES(?, ?)", (key, epoch))
 
     # --- writing ----------------------------------------------------------------------------------
 

@@ -20,7 +20,7 @@ from ringgossip._base.log import log
 from ringgossip._base.processes import command
 from ringgossip.collecting.reading import FOLDER
 from ringgossip.config.settings import Collect
-from ringgossip.content.record import Record
+from ringgossip.content.record import JSONL_EPOCH, Record
 from ringgossip.errors import OperationFailed
 from ringgossip.node.engine import Engine
 from ringgossip.node.event_listeners import EventBus
@@ -35,7 +35,13 @@ _RETRY_SECONDS: Final = 60.0  # Delay before retrying a snapshot that could not 
 _QUARANTINE_SECONDS: Final = 600.0
 _LINE: Final = 64 * 1024
 
-Row = tuple[str | int, ...]  # origin, name, version, path; size and mtime if the file is verified
+Row = tuple[str | int, ...]  # origin, name, version, epoch, path; size and mtime if the file is verified
+
+
+def _epoch(record: Record) -> str:
+    """Return what the versions of one database have in common; empty for the first under its name."""
+    epoch = record.metadata.get(JSONL_EPOCH)
+    return "" if epoch is None else f"{record.store.hex()} {epoch}"
 
 
 class Collector:
@@ -210,7 +216,7 @@ class Collector:
             path, verified = store.path_of(record), store.signature_of(record)
             if path is not None and f"{record.origin}/{name}" not in self._quarantined:
                 stamp = () if verified is None else (verified.size, verified.mtime)
-                rows.append((record.origin, name, record.sequence, str(path), *stamp))
+                rows.append((record.origin, name, record.sequence, _epoch(record), str(path), *stamp))
         return rows
 
     async def _read_reports(self, reports: trio.abc.ReceiveStream) -> None:

@@ -164,6 +164,32 @@ def test_kept_version_adds_its_games_and_overrides_none(tmp_path: Path, order: s
     assert ask(tmp_path / "collected", "SELECT winner FROM games WHERE game_id = 'g1'") == [(2,)]
 
 
+@pytest.mark.parametrize("order", ["old new", "old new kept", "kept new", "new kept", "new old new"])
+@pytest.mark.parametrize("id_type", ["TEXT", "INTEGER"])
+def test_all_games_of_two_epochs_with_the_same_ids(tmp_path: Path, order: str, id_type: str) -> None:
+    """The rows of `games` are equal too; only the moves differ."""
+    for name, count in (("old", 7), ("new", 8)):
+        with closing(sqlite3.connect(tmp_path / f"{name}.db")) as database, database:
+            columns = "board_type, num_players, game_status, total_moves"
+            database.execute(f"CREATE TABLE games(game_id {id_type} PRIMARY KEY, {columns})")
+            database.execute(
+                f"CREATE TABLE game_moves({MOVES.replace('game_id TEXT', f'game_id {id_type}')})"
+            )
+            for id_ in range(count):
+                database.execute("INSERT INTO games VALUES(?, 'hex8', 2, 'completed', 5)", (id_,))
+                moves = [(id_, at, f'["{name}", {id_}]') for at in range(5)]
+                database.executemany("INSERT INTO game_moves VALUES(?, ?, ?)", moves)
+    sources = {
+        "old": Source("a", "g.db", 1, tmp_path / "old.db"),
+        "kept": Source("a", "g.db@1", 1, tmp_path / "old.db"),
+        "new": Source("a", "g.db", 2, tmp_path / "new.db", epoch="2"),
+    }
+    folder = tmp_path / "collected"
+    collect(folder, *(sources[name] for name in order.split()))
+    query = "SELECT count(*), count(DISTINCT move_json) FROM games JOIN game_moves USING(game_id)"
+    assert ask(folder, query) == [(5 * 15, 15)]
+
+
 def test_file_of_the_previous_release_continues(tmp_path: Path) -> None:
     folder, own = tmp_path / "collected", tmp_path / "a.db"
     collect(folder, source(make(own, [1])))
