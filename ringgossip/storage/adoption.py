@@ -40,12 +40,16 @@ class Strays:
         self._tried: dict[str, bytes] = {}
         pending = [str(holdings.layout.data / "replicas")]
         while pending:
-            with contextlib.suppress(OSError), os.scandir(pending.pop()) as entries:
+            folder, is_empty = pending.pop(), True
+            with contextlib.suppress(OSError), os.scandir(folder) as entries:
                 for entry in entries:
+                    is_empty = False
                     if entry.is_dir(follow_symlinks=False) and not _VERSION.search(entry.name):
                         pending.append(entry.path)
                     elif entry.path not in known and not entry.is_symlink():
                         self._tried[entry.path] = b""
+            if is_empty:  # A crash or an earlier release left it.
+                holdings.layout.remove_empty(Path(folder))
 
     def _path(self, record: Record) -> Path:
         kept = record.sequence if record.is_folder else None

@@ -5,13 +5,14 @@ import fcntl
 import os
 import shutil
 import stat
+from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import lru_cache
 from itertools import count
 from pathlib import Path
-from threading import RLock
+from threading import Lock, RLock
 from typing import IO, Final
 
 from ringgossip._base.processes import close_in_children
@@ -76,6 +77,8 @@ class Layout:
         self.snapshots = self.data / "snapshots"
         self.damaged = self.data / "damaged"
         self.rescued = self.data / "rescued"
+        self._entered: Counter[tuple[str, ...]] = Counter()  # the folders that `replica_folder` has open
+        self._removing = Lock()
 
     # --- one process per store ----------------------------------------------------------
 
@@ -127,10 +130,13 @@ class Layout:
         """Yield a descriptor of a replica's parent folder, and the replica's base name.
 
         With `create`, missing folders are created and synced. Raises `StoreError` if a component is a symlink
-        or not a folder, and `FileNotFoundError` if one is missing.
+        or not a folder, and `FileNotFoundError` if one is missing. `remove_empty` spares the open folder.
         """
         folders, base = _components(kind, origin, name, None)
         fd = os.open(self.data, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        entered = Counter([tuple(folders)])
+        with self._removing:
+            self._entered += entered
         try:
             for folder in folders:
                 inner = self._enter(fd, folder, create)
@@ -139,6 +145,22 @@ class Layout:
             yield fd, base
         finally:
             os.close(fd)
+            with self._removing:
+                self._entered -= entered
+            self._remove_empty(tuple(folders))
+
+    def remove_empty(self, folder: Path) -> None:
+        """Delete a folder below `replicas/<kind>` and then its parents, as far as they are empty."""
+        self._remove_empty(tuple(self.shown(folder).split("/")))
+
+    def _remove_empty(self, parts: tuple[str, ...]) -> None:
+        with self._removing, contextlib.suppress(OSError):
+            while len(parts) > 2 and parts[0] == "replicas":
+                if any(entered[: len(parts)] == parts for entered in self._entered):
+                    return
+                with contextlib.suppress(FileNotFoundError):
+                    os.rmdir(self._prefix + "/".join(parts))  # noqa: PTH106  Building a `Path` is slow.
+                parts = parts[:-1]
 
     def _enter(self, fd: int, folder: str, create: bool) -> int:
         if create:
@@ -345,10 +367,14 @@ class Space:
 
     def is_plenty(self) -> bool:
         """Return whether there is enough free space for optional caches; False if it is unknown."""
+        return self.stays_plenty(0)
+
+    def stays_plenty(self, size: int) -> bool:
+        """Like `is_plenty`, after `size` more bytes are written."""
         try:
             with self._lock:
                 whole = os.statvfs(self.folder)
-                return self._room(but=b"") >= _MIN_FREE_FRACTION * whole.f_blocks * whole.f_frsize
+                return self._room(but=b"") - size >= _MIN_FREE_FRACTION * whole.f_blocks * whole.f_frsize
         except OSError:
             return False
 

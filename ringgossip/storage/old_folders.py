@@ -103,6 +103,7 @@ class OldFolders:
         except OSError as problem:
             self._on_problem(str(trouble(problem, f"{path} cannot be deleted")))
             return
+        self._layout.remove_empty(path.parent)
         self._index.call(partial(tables.drop_old_folder, path=self._layout.shown(path)))
 
     def _delete(self, path: Path, listing: Listing) -> None:

@@ -56,7 +56,7 @@ class Place:
     signature: Signature
     root: bytes
     chunk_size: int
-    pinned: bool = False
+    pinned: set[Record] = field(default_factory=set)  # those of `records` that are kept predecessors
     records: list[Record] = field(default_factory=list)
     verified: BitSet | None = None
     own: BitSet | None = None

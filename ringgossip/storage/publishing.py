@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from threading import Lock, get_ident
-from typing import Final
+from typing import Final, NamedTuple
 from weakref import WeakValueDictionary
 
 from ringgossip.content.chunks import HASH_BYTES, hash_stream
@@ -31,6 +31,7 @@ from ringgossip.content.metadata import is_folder_name, require_artifact_name, w
 from ringgossip.content.record import Record, Scalar, is_jsonl_name
 from ringgossip.errors import ArtifactRefused, StoreError
 from ringgossip.kinds import KINDS, Kind
+from ringgossip.protocol.replicas.inventory import why_shrunk
 from ringgossip.storage import tables
 from ringgossip.storage.disk import (
     PASSING,
@@ -47,10 +48,12 @@ from ringgossip.storage.disk import (
 )
 from ringgossip.storage.folders import FolderFiles, copy_folder, list_folder, look, remove_all, signature
 from ringgossip.storage.holdings import Holdings
+from ringgossip.storage.holdings.table import is_database
 from ringgossip.storage.index import Pending
 from ringgossip.storage.places import Place, PlaceKind
 from ringgossip.storage.snapshots.jsonl import JsonlSource, Previous
 from ringgossip.storage.snapshots.keeping import LiveDatabases, Snapshot
+from ringgossip.storage.snapshots.samples import Sample
 
 _PENDING: Final = 4096  # maximum number of sources prepared but not yet signed
 _SMALL: Final = 2**20  # Below this size, a failed reflink attempt costs more than reading the file.
@@ -74,6 +77,17 @@ class Prepared:
     writer_stall: float = 0.0  # Seconds during which the database's writer was blocked from committing.
     snapshot_seconds: float = 0.0
     modified_ns: int = 0  # mtime of the source; 0: unknown
+    # An SQLite database that does not continue the one that this data folder last published under this name.
+    begun_again: bool = False
+
+
+class _Taken(NamedTuple):
+    """What taking a snapshot found; the fields are those of `SnapshotTaken`."""
+
+    writer_stall: float = 0.0
+    seconds: float = 0.0
+    sample: bytes = b""
+    begun_again: bool = False
 
 
 @dataclass(slots=True)
@@ -82,6 +96,7 @@ class _Waiting:
     source: str
     users: int = 1  # reference count: preparations of the same content under this name
     overwritten: bool = False  # Saving this version destroyed the previous one; expect the same again.
+    sample: bytes = b""  # of a database's games; stored with its record
 
 
 @dataclass(slots=True)
@@ -97,6 +112,7 @@ class Publishing:
     _cloneless: set[int] = field(default_factory=set)  # devices on which a reflink failed
     _unwritten: WeakValueDictionary[str, Pending[None]] = field(default_factory=WeakValueDictionary)
     _lock: Lock = field(default_factory=Lock)
+    _expanding: Lock = field(default_factory=Lock)
 
     def prepare(
         self,
@@ -120,14 +136,14 @@ class Publishing:
         # Not resolved: a retargeted symlink counts as the same source with new content.
         path = path.absolute()
         _require_plain_path(path)
-        taken, overwritten = (0.0, 0.0), False
+        taken, overwritten = _Taken(), False
         try:
             if is_folder_name(name):
                 place, row, known, overwritten = self._folder(rules, path, progress, inside)
             elif is_jsonl_name(kind, name):
                 place, row, known, taken = self._jsonl(rules, path, progress, inside, recycle)
             elif rules.live:
-                place, row, known, taken = self._snapshot(rules, path, progress, inside, recycle)
+                place, row, known, taken = self._snapshot(rules, path, name, progress, inside, recycle)
             else:
                 place, row, known, overwritten = self._immutable_file(rules, path, progress, inside)
             key = (kind, name, place.root)
@@ -135,7 +151,7 @@ class Publishing:
                 before = self._waiting.pop(key, None)
                 users = 1 + (0 if before is None else before.users)
                 overwritten = overwritten or (before is not None and before.overwritten)
-                self._waiting[key] = _Waiting(place, str(path), users, overwritten)
+                self._waiting[key] = _Waiting(place, str(path), users, overwritten, taken.sample)
                 stale = [self._waiting.popitem(last=False)[1] for _ in range(len(self._waiting) - _PENDING)]
         except OSError as problem:
             raise trouble(problem, f"{path} cannot be prepared") from None
@@ -152,10 +168,12 @@ class Publishing:
             place.root,
             with_facts(metadata, row.facts),
             str(path),
-            (*row.warnings, *_stall_note(taken[0])),
+            (*row.warnings, *_stall_note(taken.writer_stall)),
             not known,
-            *taken,
+            taken.writer_stall,
+            taken.seconds,
             _modified_ns(path, place, rules.live),
+            taken.begun_again,
         )
 
     def discard(self, prepared: Prepared) -> None:
@@ -194,8 +212,12 @@ class Publishing:
             place = next(same, None)
 
         changes = None if place is None else self.holdings.copies.changes_row(place)
+        before = self.holdings.table.before(record) if place is not None and is_database(record) else None
+        kept = before if before is not None and why_shrunk(before, record) else None
 
         def work(database: sqlite3.Connection) -> None:
+            if kept is not None:
+                tables.pin_holding(database, kept)
             if place is None:
                 tables.put_record(database, record)
             else:
@@ -205,6 +227,8 @@ class Publishing:
             if waiting is not None:
                 self.holdings.manifests.ensure(database, record.root)
                 tables.set_publication(database, record.kind, record.name, waiting.source)
+                if waiting.sample:
+                    tables.put_sample(database, record, waiting.sample)
 
         if waiting is not None and place is not None and place.own is None:
             self.holdings.reader.keep_header(record, place.path)
@@ -213,6 +237,8 @@ class Publishing:
         committed.result()
         if place is None:
             return None
+        if kept is not None:
+            self.holdings.table.pin(kept)
         self.holdings.table.link(record, place)
         if waiting is not None and waiting.overwritten:
             self._written_over.append(record)
@@ -493,15 +519,24 @@ class Publishing:
     # --- live databases ------------------------------------------------------------------------------
 
     def _snapshot(
-        self, rules: Kind, path: Path, progress: Progress | None, inside: Path | None, recycle: bool
-    ) -> tuple[Place, tables.SourceRow, bool, tuple[float, float]]:
+        self,
+        rules: Kind,
+        path: Path,
+        name: str,
+        progress: Progress | None,
+        inside: Path | None,
+        recycle: bool,
+    ) -> tuple[Place, tables.SourceRow, bool, _Taken]:
         lies = _locate_inside(inside, path)
         fingerprint = self.live.helper.fingerprint(path)
         known = self._known(rules, path, fingerprint)
-        if known is not None:
+        last = self.holdings.index.read(partial(tables.last_published, kind=rules.name, name=name))
+        earlier = b"" if last is None else self._sample_of(last)
+        # Other content than the last version's must be compared with it, which takes a snapshot.
+        if known is not None and (last is None or last.root == known.root):
             place = self._held(known.root, path, None)
             if place is not None:
-                return place, known, True, (0.0, 0.0)
+                return place, known, True, _Taken()
         if progress is not None:
             # The helper reports no intermediate progress, only start and end.
             progress("snapshot", 0, _whole_size(path))
@@ -511,7 +546,8 @@ class Publishing:
                 raise ArtifactRefused(f"{path} was moved while it was read: it is not published")
 
         before = self._source(rules, path)
-        root, write = None if before is None else before.root, partial(self.live.helper.snapshot, path)
+        root = None if before is None else before.root
+        write = partial(self.live.helper.snapshot, path, earlier=earlier)
         snapshot = self.live.take(write, _whole_size(path), rules.chunk_size, root, still, recycle)
         place, taken = self._keep_snapshot(snapshot, path, root, progress), snapshot.taken
         inspection = taken.inspection()
@@ -519,11 +555,33 @@ class Publishing:
             taken.source_signature, place.root, dict(inspection.facts), inspection.warnings
         )
         self._remember(rules, path, row)
-        return place, row, False, (taken.writer_stall, taken.seconds)
+        begun_again = taken.begun_again and last is not None and last.root != place.root
+        return place, row, False, _Taken(taken.writer_stall, taken.seconds, taken.sample, begun_again)
+
+    def _sample_of(self, record: Record) -> bytes:
+        """Return a sample of the games of our own version; empty if it had no games.
+
+        Rollbacks and versions that 0.3.0 published have no stored sample, so their copy is sampled. If that
+        is gone too, the result is a sample that no database continues.
+        """
+        holdings = self.holdings
+        if (stored := holdings.index.read(partial(tables.sample, record=record))) is not None:
+            return stored
+        if record.metadata.get("games_total") == 0:
+            return b""
+        for place in holdings.table.places(record.root):
+            # A delta cannot be opened. Its base is an earlier version with mostly the same pages.
+            for whole in holdings.table.places(place.base or place.root):
+                if whole.own is None:
+                    with contextlib.suppress(StoreError):
+                        sample = self.live.helper.sample(whole.path)
+                        holdings.index.call(partial(tables.put_sample, record=record, sample=sample))
+                        return sample
+        return Sample().pack()
 
     def _jsonl(
         self, rules: Kind, path: Path, progress: Progress | None, inside: Path | None, recycle: bool
-    ) -> tuple[Place, tables.SourceRow, bool, tuple[float, float]]:
+    ) -> tuple[Place, tables.SourceRow, bool, _Taken]:
         """Like `_snapshot`, for JSON Lines."""
         before = self._source(rules, path)
         root = None if before is None else before.root
@@ -535,7 +593,7 @@ class Publishing:
             if before is not None and source.has_no_new_line:
                 place = self._held(before.root, path, None)
                 if place is not None:
-                    return place, before, True, (0.0, 0.0)
+                    return place, before, True, _Taken()
             if progress is not None:
                 progress("snapshot", 0, source.size)
             snapshot = self.live.take(
@@ -546,7 +604,7 @@ class Publishing:
         place = self._keep_snapshot(snapshot, path, root, progress)
         row = tables.SourceRow(found.pack(), place.root, source.facts(place.root), ())
         self._remember(rules, path, row)
-        return place, row, False, (0.0, snapshot.taken.seconds)
+        return place, row, False, _Taken(seconds=snapshot.taken.seconds)
 
     def _keep_snapshot(
         self, snapshot: Snapshot, path: Path, before: bytes | None, progress: Progress | None
@@ -569,6 +627,18 @@ class Publishing:
             raise
         return place
 
+    def make_predecessors_whole(self, wanted: Callable[[], bool]) -> None:
+        """Expand the kept predecessors that are deltas, so that they can be opened and compared."""
+        if not self._expanding.acquire(blocking=False):
+            return
+        try:
+            for record in self.holdings.table.pinned_deltas():
+                # On a tight disk the delta stays: it can still be served, and the next call retries.
+                if self.live.space.stays_plenty(record.size):
+                    self.make_whole(record, wanted)
+        finally:
+            self._expanding.release()
+
     def make_whole(self, record: Record, wanted: Callable[[], bool]) -> None:
         """Replace a version's delta file by a full file; give up once `wanted()` returns False."""
         changes = self.holdings.table.version(record)
@@ -579,7 +649,6 @@ class Publishing:
         )
         if whole is None:
             return
-        whole.pinned = changes.pinned
         # Keep the old files until the index points to the new one, so a crash leaves a valid copy.
         self.live.keep_base(changes)
         # Leave the delta file open, because a publication in progress may still read it.

@@ -19,8 +19,10 @@ import os
 import sqlite3
 import stat
 from collections.abc import Callable, Iterable, Iterator
+from dataclasses import replace
 from pathlib import Path
 from threading import RLock
+from typing import NamedTuple
 
 from ringgossip._base.bit_set import BitSet
 from ringgossip.content.chunks import chunk_length, decompress, hash_bytes
@@ -58,12 +60,26 @@ from ringgossip.storage.sqlite_files import remove_sidecars
 _MIN_DELTA_RATIO = 4  # An estimate: deltas this many times smaller justify keeping the previous version.
 
 
+class Arrival(NamedTuple):
+    """A complete download; see `Store.finalise`."""
+
+    record: Record
+    keep_predecessor: bool = False
+    as_predecessor: bool = False
+
+
 class Receiving:
     """All partial downloads. Thread-safe, but the calls for one root must be sequential."""
 
     def __init__(
-        self, holdings: Holdings, space: Space, spares: Spares, on_problem: Callable[[str], None]
+        self,
+        holdings: Holdings,
+        space: Space,
+        spares: Spares,
+        on_problem: Callable[[str], None],
+        on_tidy: Callable[[], None],
     ) -> None:
+        """`on_tidy` is called with the periodic cleanup, in its thread."""
         self._holdings = holdings
         self._layout = holdings.layout
         self._index = holdings.index
@@ -79,6 +95,7 @@ class Receiving:
             holdings.old_folders.delete_due(is_room=space.is_plenty())
             thin_superseded(holdings)
             spares.tidy()
+            on_tidy()
 
         self._keeper = Keeper(self._partials, self._index, tidy, on_problem)
 
@@ -275,16 +292,19 @@ class Receiving:
 
     # --- finishing --------------------------------------------------------------------------------
 
-    def finalise(self, versions: Iterable[tuple[Record, bool]]) -> list[Path | Exception]:
-        """Make complete downloads of different artifacts visible; each is (record, keep its predecessor).
+    def finalise(self, versions: Iterable[Arrival]) -> list[Path | Exception]:
+        """Make complete downloads of different artifacts visible.
 
         Returns for each its path, `ArtifactRefused` if the content is invalid, or `StoreError`.
         """
         with ReplicaFolders(self._layout) as folders:
-            return in_step(self._finalise(record, keep, folders) for record, keep in versions)
+            return in_step(self._finalise(arrival, folders) for arrival in versions)
 
-    def _finalise(self, record: Record, keep_predecessor: bool, folders: ReplicaFolders) -> Steps[Path]:
+    def _finalise(self, arrival: Arrival, folders: ReplicaFolders) -> Steps[Path]:
+        record, keep_predecessor, as_predecessor = arrival
         held = self._same_content(record)
+        if held is not None and as_predecessor:
+            return self._add_predecessor(record, held)
         if held is not None:
             return self._rename_version(record, held, keep_predecessor)
         partial = self._open.get(record.root)
@@ -317,14 +337,16 @@ class Receiving:
             row = partial.row()
             self._holdings.manifests.store(partial.manifest)
             self._index.ask(lambda database: tables.put_partial(database, row))
-        if keep_predecessor:
+        if keep_predecessor and not as_predecessor:
             self._keep_visible(record)
         self._holdings.reader.keep_header(record, partial.path)
         try:
-            place, before = yield from self._make_visible(record, partial, folders)
+            place, before = yield from self._make_visible(record, partial, folders, as_predecessor)
         except OSError as problem:
             raise trouble(problem, f"{record.key.text} cannot be made visible") from None
         place.patched = partial.patched
+        if as_predecessor:
+            place.pinned.add(record)
         yield from self._commit(record, place, before)
         for other in [] if before is None else list(before.records):
             if other.sequence == record.sequence:
@@ -347,18 +369,27 @@ class Receiving:
 
     def _keep_visible(self, record: Record) -> None:
         """Pin the visible version in the index before it is replaced, so that a crash cannot drop it."""
-        for place in self._holdings.table.versions(record.key) if self._is_newest(record) else ():
-            if place.kind is PlaceKind.REPLICA and not place.pinned:
-                place.pinned = True
-                rows = [self._holdings.copies.row(held, place) for held in place.records]
-                self._index.ask(lambda database, rows=rows: _put_holdings(database, rows))  # type: ignore[misc]
+        before = self._holdings.table.before(record)
+        place = None if before is None else self._holdings.table.version(before)
+        if before is not None and place is not None and place.kind not in (PlaceKind.USER, PlaceKind.CLONE):
+            self._index.ask(lambda database: tables.pin_holding(database, before))
+            self._holdings.table.pin(before)
+
+    def _add_predecessor(self, record: Record, place: Place) -> Path:
+        """Hold a kept predecessor in the file of another version that has the same content."""
+        row = replace(self._holdings.copies.row(record, place), pinned=True)
+        self._index.ask(lambda database: tables.put_holding(database, row))
+        place.pinned.add(record)
+        self._holdings.table.link(record, place)
+        self.abandon(record.root, keep=False)
+        return place.path
 
     def _make_visible(
-        self, record: Record, partial: Partial, folders: ReplicaFolders
+        self, record: Record, partial: Partial, folders: ReplicaFolders, is_late: bool
     ) -> Steps[tuple[Place, Place | None]]:
         """Rename the file to its final path; return its place and that of the previous version."""
         if partial.folder is not None:
-            return self._make_folder_visible(record, partial)
+            return self._make_folder_visible(record, partial, is_late)
         path = self._layout.replica_path(*record.key)
 
         # An unindexed file at the path may be identical even if the chunks were copied from elsewhere.
@@ -366,7 +397,7 @@ class Receiving:
             return partial.orphan_inode or twin(self._orphan(record), partial)
 
         folder, before = folders.of(*record.key), None
-        if self._is_newest(record):
+        if not is_late and self._is_newest(record):
             kind = PlaceKind.REPLICA
             before = self._retire_visible(record, orphan, path, folder, path.name)
         else:
@@ -386,7 +417,9 @@ class Receiving:
             return Place(kind, path, found, record.root, record.chunk_size).unverified(), before
         return Place(kind, path, signature, record.root, record.chunk_size), before
 
-    def _make_folder_visible(self, record: Record, partial: Partial) -> tuple[Place, Place | None]:
+    def _make_folder_visible(
+        self, record: Record, partial: Partial, is_late: bool
+    ) -> tuple[Place, Place | None]:
         """Atomically rename a folder to `<name>@<sequence>`; return the same as `_make_visible`.
 
         The folder keeps that name, so a reader that opens its files one by one sees a single version.
@@ -414,7 +447,7 @@ class Receiving:
         if Signature.of(path.lstat()).inode != signature.inode:  # It was copied to another file system.
             place.unverified().signature = look(path, listing) or signature
         place.listing = listing
-        return place, self._make_newest(record, place) if self._is_newest(record) else None
+        return place, self._make_newest(record, place) if not is_late and self._is_newest(record) else None
 
     def _exchange_folder(self, record: Record, path: Path, partial: Partial) -> bool:
         """Move what is at `path` to damaged/; return whether the new folder took its place atomically."""
@@ -436,7 +469,7 @@ class Receiving:
         before = next((other for other in others if other.kind is PlaceKind.REPLICA), None)
         if before is not None:
             before.kind = PlaceKind.KEPT
-        place.kind, place.pinned = PlaceKind.REPLICA, False
+        place.kind, place.pinned = PlaceKind.REPLICA, set()
         return before
 
     def point_symlink(self, record: Record, place: Place) -> None:
@@ -487,7 +520,9 @@ class Receiving:
                     set_mtimes(place.path, place.listing, record.life.modified_ns)
         moved = [] if shown is None else [self._holdings.copies.row(held, shown) for held in shown.records]
         before = [
-            held for held in place.records if held.key == record.key and held.sequence < record.sequence
+            held
+            for held in place.records
+            if held.key == record.key and held.sequence < record.sequence and held not in place.pinned
         ]
         # Earlier versions stay as history and share this file, until the core drops them.
         if record.life.versions > 1:
@@ -526,7 +561,7 @@ class Receiving:
             )
             with self._holdings.renaming:
                 os.rename(place.path.name, base, src_dir_fd=folder, dst_dir_fd=folder)
-                place.path, place.kind, place.pinned = path, PlaceKind.REPLICA, False
+                place.path, place.kind, place.pinned = path, PlaceKind.REPLICA, set()
             sync_folder(folder)
         return before
 

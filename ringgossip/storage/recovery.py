@@ -22,6 +22,7 @@ from ringgossip.storage.disk import ChunkChanged, Signature, remove
 from ringgossip.storage.folders import file_signatures, look, remove_all, staging_path
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.holdings.damage import DAMAGED_SIZE
+from ringgossip.storage.holdings.table import is_database
 from ringgossip.storage.places import Place, PlaceKind
 from ringgossip.storage.receiving import Receiving
 from ringgossip.storage.sources import is_given_up
@@ -89,7 +90,9 @@ def _finish_renames(holdings: Holdings) -> None:
             found = _signature_at(path, holdings.copies.listing(row.record))
             if found is not None and found.inode == row.inode and found.size == row.record.size:
                 kind = PlaceKind.REPLICA if kept is None or row.record.is_folder else PlaceKind.KEPT
-                held = tables.HoldingRow(row.record, kind.value, layout.shown(path), found, False)
+                # A late database may be an earlier epoch. If it is not, comparing its games removes it.
+                pinned = kind is PlaceKind.KEPT and is_database(row.record)
+                held = tables.HoldingRow(row.record, kind.value, layout.shown(path), found, pinned)
 
                 def work(database: sqlite3.Connection, held: tables.HoldingRow = held) -> None:
                     tables.drop_partial(database, held.record.root)
@@ -118,6 +121,8 @@ def _restore_copies(holdings: Holdings, on_problem: Callable[[str], None]) -> fr
         if place is None:
             lost.append(row)
             continue
+        if row.pinned:
+            place.pinned.add(row.record)
         if layout.shown(place.path) != row.path:
             moved = holdings.copies.row(row.record, place)
             holdings.index.call(lambda database, moved=moved: tables.put_holding(database, moved))  # type: ignore[misc]
@@ -165,7 +170,8 @@ def _quarantine(
     ):
         kind = PlaceKind.KEPT
     signature = row.signature._replace(size=record.size)
-    at[path] = place = Place(kind, path, signature, record.root, record.chunk_size, pinned=row.pinned)
+    at[path] = place = Place(kind, path, signature, record.root, record.chunk_size)
+    place.pinned = {record} if row.pinned else set()
     place.listing = holdings.copies.listing(record)
     outcome = holdings.damage.quarantine(place, [record])
     if row.signature.size != DAMAGED_SIZE:
@@ -204,7 +210,7 @@ def _place(holdings: Holdings, row: tables.HoldingRow) -> Place | None:
         touched = kind is PlaceKind.USER and found.mtime != row.signature.mtime
         if touched and not _has_same_times(holdings, row, path, listing):
             continue  # The user modified it.
-        place = Place(as_kind, path, found, record.root, record.chunk_size, pinned=row.pinned)
+        place = Place(as_kind, path, found, record.root, record.chunk_size)
         place.listing = listing
         if kind is PlaceKind.USER:
             place.unsure = found != row.signature

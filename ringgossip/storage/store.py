@@ -44,7 +44,7 @@ from ringgossip.storage.index import Index, IndexBroken, IndexDamaged
 from ringgossip.storage.layout import Layout, Space
 from ringgossip.storage.places import PlaceKind
 from ringgossip.storage.publishing import Prepared, Progress, Publishing
-from ringgossip.storage.receiving import Receiving
+from ringgossip.storage.receiving import Arrival, Receiving
 from ringgossip.storage.recovery import Scrubbed, Scrubber, restore
 from ringgossip.storage.snapshots.helper import SnapshotHelper
 from ringgossip.storage.snapshots.keeping import CHANGES_FROM, LiveDatabases
@@ -88,15 +88,19 @@ class Store:
         self._holdings = Holdings(layout, index, on_problem, on_lost)
         self._space = Space(layout.data, min_free_bytes)
         self._spares = Spares(self._holdings, self._space, in_place=not shared)
-        self._receiving = Receiving(self._holdings, self._space, self._spares, on_problem)
         live = LiveDatabases(self._holdings, self._space, helper, changes_from, in_place=not shared)
         self._publishing = Publishing(self._holdings, live)
+        self._is_open = False
+        self._receiving = Receiving(
+            self._holdings, self._space, self._spares, on_problem, self._make_predecessors_whole
+        )
         self._scrubber = Scrubber(self._holdings)
         self._boot, self._boot_written = 0, True
         try:
             self.restored: Restored = restore(self._holdings, self._receiving, on_problem)
             self._strays = Strays(self._holdings)
             self._sources = Sources(self._holdings, self.restored.store)
+            self._is_open = True
         except BaseException as problem:
             self._receiving.close()
             if isinstance(problem, OSError):
@@ -250,9 +254,14 @@ class Store:
         return self._publishing.prepare(kind, path, name, metadata or {}, progress, inside, recycle)
 
     def keep_copies(self) -> None:
-        """Make private copies of sources that their writer overwrites, unless the disk is nearly full."""
+        """After `persist`: copy sources that their writer overwrites, and expand our kept predecessors."""
         if self._space.is_plenty():
             self._publishing.keep_copies()
+        self._make_predecessors_whole()
+
+    def _make_predecessors_whole(self) -> None:
+        if self._is_open:
+            self._publishing.make_predecessors_whole(lambda: self._is_open)
 
     def make_whole(self, record: Record, wanted: Callable[[], bool] = lambda: True) -> None:
         """Expand our delta snapshot to a full file for `path_of`; stops once `wanted()` is False.
@@ -415,16 +424,21 @@ class Store:
         """
         return self._receiving.write(root, index, data, hash_)
 
-    def finalise(self, record: Record, keep_predecessor: bool = False) -> Path:
+    def finalise(self, record: Record, keep_predecessor: bool = False, as_predecessor: bool = False) -> Path:
         """Sync a complete download and make it visible; return its path.
+
+        With `keep_predecessor`, the version that it replaces becomes a kept predecessor. With
+        `as_predecessor`, it becomes one itself: it is stored as `NAME@N`, and replaces nothing.
 
         Raises `ArtifactRefused` if the content is invalid, and `StoreError` on a disk error.
         """
-        return only(self.finalise_all([(record, keep_predecessor)]))
+        return only(self.finalise_all([(record, keep_predecessor, as_predecessor)]))
 
-    def finalise_all(self, versions: Iterable[tuple[Record, bool]]) -> list[Path | Exception]:
+    def finalise_all(
+        self, versions: Iterable[tuple[Record, bool] | tuple[Record, bool, bool]]
+    ) -> list[Path | Exception]:
         """Finalise versions of different artifacts with shared syncs; errors are returned, not raised."""
-        return self._receiving.finalise(versions)
+        return self._receiving.finalise(Arrival(*version) for version in versions)
 
     def abandon(self, root: bytes, keep: bool) -> None:
         """Stop a download; with `keep`, retain its verified chunks for resuming."""
@@ -592,6 +606,7 @@ class Store:
 
     def close(self) -> None:
         """Sync partial downloads, stop the snapshot helper, close the index and release the lock."""
+        self._is_open = False
         self._receiving.close()
         self._helper.close()
         self._holdings.close()

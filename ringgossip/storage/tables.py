@@ -63,6 +63,9 @@ LATER: Final = (
     path TEXT PRIMARY KEY, listing BLOB, size INTEGER, chunk_size INTEGER)""",
     # The first 100 bytes of each database, as published (`sqlite_files.py`).
     "CREATE TABLE IF NOT EXISTS headers(root BLOB PRIMARY KEY, header BLOB) WITHOUT ROWID",
+    # A few games of the database that we last published under each name (`snapshots/samples.py`).
+    """CREATE TABLE IF NOT EXISTS samples(
+    kind TEXT, name TEXT, root BLOB, sample BLOB, PRIMARY KEY(kind, name))""",
 )
 
 
@@ -221,6 +224,11 @@ def put_holding(database: sqlite3.Connection, row: HoldingRow) -> None:
         (row.record.hash, row.record.root, row.place, row.path, *row.signature, row.pinned),
     )
     put_record(database, row.record)
+
+
+def pin_holding(database: sqlite3.Connection, record: Record) -> None:
+    """Mark a copy as a kept predecessor."""
+    database.execute("UPDATE holdings SET pinned = 1 WHERE record = ?", (record.hash,))
 
 
 def drop_holding(database: sqlite3.Connection, record: Record) -> None:
@@ -383,6 +391,29 @@ def published_sources(database: sqlite3.Connection, kind: str, folder: str) -> d
 
 def set_publication(database: sqlite3.Connection, kind: str, name: str, path: str) -> None:
     database.execute("INSERT OR REPLACE INTO publications VALUES(?, ?, ?)", (kind, name, path))
+
+
+def last_published(database: sqlite3.Connection, kind: str, name: str) -> Record | None:
+    """Return the newest record of this name that this data folder signed."""
+    query = """SELECT packed FROM records INDEXED BY records_by_key
+               WHERE kind = ? AND name = ? AND store = ? ORDER BY sequence DESC LIMIT 1"""
+    row = database.execute(query, (kind, name, store_id(database))).fetchone()
+    try:
+        return None if row is None else unpack_record(row[0])
+    except PeerMisbehaved:
+        return None
+
+
+def put_sample(database: sqlite3.Connection, record: Record, sample: bytes) -> None:
+    row = (record.kind, record.name, record.root, sample)
+    database.execute("INSERT OR REPLACE INTO samples VALUES(?, ?, ?, ?)", row)
+
+
+def sample(database: sqlite3.Connection, record: Record) -> bytes | None:
+    """Return the sample of this version's games, if it is the one that is stored for its name."""
+    query = "SELECT sample FROM samples WHERE kind = ? AND name = ? AND root = ?"
+    row = database.execute(query, (record.kind, record.name, record.root)).fetchone()
+    return None if row is None else bytes(row[0])
 
 
 def publications_from(database: sqlite3.Connection, kind: str, path: str) -> list[str]:

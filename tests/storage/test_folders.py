@@ -204,7 +204,7 @@ def test_only_a_superseded_folder_gets_the_long_delay(
         assert first.exists()
         two.drop(newer, evicted=True)
         two._holdings.old_folders.delete_due()
-        assert list(second.parent.iterdir()) == []
+        assert not second.parent.exists()
 
 
 def test_link_follows_the_highest_sequence_in_any_arrival_order(tmp_path: Path) -> None:

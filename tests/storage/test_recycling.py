@@ -49,8 +49,8 @@ class Author:
         before = self.newest
         sequence = before.sequence + 1 if before else 1
         self.newest = publish(self.store, self.source, "games", sequence=sequence, recycle=recycle)
-        if before:
-            self.store.drop(before, superseded=True)
+        if before and not self.store.drop(before, superseded=True):
+            self.store.drop(before, evicted=True)  # It had more games, so it was a kept predecessor.
         return self.store.path_of(self.newest)
 
     def commit_and_publish(self, game, **how):

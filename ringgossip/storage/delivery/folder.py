@@ -405,9 +405,10 @@ class DeliveryFolder:
             return False
         for sidecar in self.ledger.sidecars(path):
             self._remove(sidecar)
+        was_delivered = path in self.ledger.entries and self.ledger.entries[path].contents
         removed = self._remove(path)
         with contextlib.suppress(OSError):  # Stops at the first folder that is not empty.
-            for parent in PurePosixPath(path).parents[:-1] if removed else ():
+            for parent in PurePosixPath(path).parents[:-1] if was_delivered else ():
                 (self.folder / parent).rmdir()
         return removed
 

@@ -61,7 +61,7 @@ class Copies:
     def row(self, record: Record, place: Place) -> tables.HoldingRow:
         """Return the index row for a copy."""
         shown = self.layout.shown(place.path)
-        return tables.HoldingRow(record, place.kind.value, shown, _remembered(place), place.pinned)
+        return tables.HoldingRow(record, place.kind.value, shown, _remembered(place), record in place.pinned)
 
     def replace(self, old: Place, new: Place, close: bool = True) -> bool:
         """Replace a place by one with the same bytes, in memory only; False if `old` is gone or needed.
@@ -82,8 +82,9 @@ class Copies:
         The file is not deleted if `keep` returns True. A pinned version is dropped only with `pinned`.
         """
         place = self._table.version(record)
-        if place is None or (place.pinned and not pinned):
+        if place is None or (record in place.pinned and not pinned):
             return False
+        place.pinned.discard(record)
         gone = self._table.unlink(record)
         if gone is not None:
             self.files.forget(gone)
@@ -175,6 +176,8 @@ class Copies:
     def forget(self, record: Record) -> None:
         """Delete a version's index rows. Call this after deleting the file, so a crash leaves no orphan."""
         needed = bool(self._table.places(record.root))
+        with contextlib.suppress(StoreError):
+            self.layout.remove_empty(self.layout.replica_path(*record.key).parent)
 
         def work(database: sqlite3.Connection) -> None:
             tables.drop_holding(database, record)

@@ -66,6 +66,23 @@ class PlaceTable:
             newest_first = sorted(known, key=lambda record: record.sequence, reverse=True)
             return list(dict.fromkeys(known[record] for record in newest_first))
 
+    def before(self, record: Record) -> Record | None:
+        """Return the newest version of this artifact that is held, if `record` is newer still."""
+        with self._lock:
+            newest = max(self._versions.get(record.key, ()), key=lambda held: held.sequence, default=None)
+        return newest if newest is not None and newest.sequence < record.sequence else None
+
+    def pin(self, record: Record) -> None:
+        """Mark a held version as a kept predecessor."""
+        with self._lock:
+            if (place := self.version(record)) is not None:
+                place.pinned.add(record)
+
+    def pinned_deltas(self) -> list[Record]:
+        """Return the kept predecessors that are stored as deltas."""
+        with self._lock:
+            return [record for place in self._deltas for record in place.records if record in place.pinned]
+
     def relatives(self, record: Record) -> list[Place]:
         """Return our copies of the latest artifacts in this record's series, the best delta base first.
 
@@ -225,7 +242,7 @@ class PlaceTable:
                 return False
             known[known.index(old)] = new
             self._note_delta(new)
-            new.records, new.is_database = list(old.records), old.is_database
+            new.records, new.pinned, new.is_database = list(old.records), old.pinned, old.is_database
             for record in new.records:
                 self._versions[record.key][record] = new
         return True
@@ -238,7 +255,7 @@ class PlaceTable:
             if copy is None or place.kind is not PlaceKind.USER or place not in known:
                 return None
             # Our copy was never hashed or synced, so it must be verified before use.
-            copy.unsure, copy.pinned = True, place.pinned
+            copy.unsure, copy.pinned = True, set(place.pinned)
             for record in list(place.records):
                 self.link(record, copy)
             return copy

@@ -58,6 +58,8 @@ class SnapshotTaken:
     source_signature: bytes  # The source's fingerprint just before the snapshot.
     only_changes: bool  # The file is a sparse delta with only the chunks that differ from `base`.
     configs: str = ""  # The games' boards and player counts.
+    sample: bytes = b""  # A few of its games (`samples.py`).
+    begun_again: bool = False  # It does not continue the version that the sample `earlier` is from.
 
     def inspection(self) -> Inspection:
         """Return the values for the record's metadata, and warnings for the user."""
@@ -123,13 +125,14 @@ class SnapshotHelper:
         renewed: bool = False,
         there: bytes = b"",
         often: bool = False,
+        earlier: bytes = b"",
     ) -> SnapshotTaken:
         """Write one committed state of `source` to `destination`, and sync it.
 
         `destination` is a new file or, with `renewed`, an obsolete snapshot to overwrite. `there` then holds
         that snapshot's chunk hashes, if they can be trusted. `often` means that the new snapshot will be
         recycled too. With `base`, the chunk hashes of another snapshot, the result may be a delta
-        (`changes.py`).
+        (`changes.py`). `earlier` is the `sample` of an earlier version, to compare the snapshot with.
 
         The caller syncs the folder. Nothing is left at `destination` if this raises `ArtifactRefused` (not a
         database, damaged, unreadable), `SnapshotPostponed` (locked, or a writer would be blocked for more
@@ -145,11 +148,16 @@ class SnapshotHelper:
             "check_up_to": check_up_to,
             "renewed": renewed,
             "often": often,
+            "earlier": earlier.hex(),
             "base_bytes": len(base),
         }
         facts, hashes = self._ask(request, destination, base + there)
-        signature = bytes.fromhex(facts.pop("source_signature"))
-        return SnapshotTaken(hashes=hashes, source_signature=signature, **facts)
+        signature, sample = (bytes.fromhex(facts.pop(key)) for key in ("source_signature", "sample"))
+        return SnapshotTaken(hashes=hashes, source_signature=signature, sample=sample, **facts)
+
+    def sample(self, copy: Path) -> bytes:
+        """Return a sample of the games in one of our own full copies. Raises `StoreError`."""
+        return self._ask({"operation": "sample", "source": str(copy.absolute())}, None)[1]
 
     def fingerprint(self, source: Path) -> bytes:
         """Cheaply compute 32 bytes that change with every commit to the database at `source`.

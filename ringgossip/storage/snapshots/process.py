@@ -38,6 +38,7 @@ from ringgossip.storage.snapshots.changes import (
     WalTracker,
     copy_changed,
 )
+from ringgossip.storage.snapshots.samples import Sample, file_identity, is_begun_again, take_sample
 from ringgossip.storage.snapshots.source import copy_database, fingerprint, make_standalone, real_path
 
 # A forked child of the peer can keep our stdin open after the peer dies, so also poll the parent pid.
@@ -155,29 +156,35 @@ def take_snapshot(
     check_up_to: int,
     renewed: bool,
     often: bool,
+    earlier: str,
     base_bytes: int,
     blob: bytes,
 ) -> Answer:
     """Write one committed state of `source` to `destination`, sync it, and return its description.
 
-    `blob` is the concatenation of `base` and `there` from `SnapshotHelper.snapshot`.
+    `blob` is the concatenation of `base` and `there` from `SnapshotHelper.snapshot`; `earlier` is in hex.
     """
     base, there = blob[:base_bytes], blob[base_bytes:]
     started = time.monotonic()
     path = real_path(Path(source))
     signature = fingerprint(path)
     target = Path(destination)
+    file = file_identity(path)
     _reserve(path, target, renewed)
-    seen: list[GameCounts] = []
+    seen: list[tuple[GameCounts, Sample, bool]] = []
+
+    def examine(database: sqlite3.Connection) -> None:
+        counts = _count(path, database)
+        begun_again = bool(earlier) and is_begun_again(database, file, Sample.unpack(bytes.fromhex(earlier)))
+        seen.append((counts, take_sample(database, file), begun_again))
+
     known, gathering = _remember(path), None
     known.large = path.stat().st_size > check_up_to
     # SQLite's integrity check needs a full file, so a delta is built directly only for a large database.
     if known.large if base else there:
         recent = known.chunk_size == chunk_size and started < known.read_all + READ_ALL_SECONDS
         before = known.hashes if recent else b""
-        gathering = Gathering(
-            base, chunk_size, lambda reader: seen.append(_count(path, reader)), before, there, often
-        )
+        gathering = Gathering(base, chunk_size, examine, before, there, often)
     if renewed and gathering is None:
         os.truncate(target, 0)
     # A full copy that is only examined and then reduced to a delta need not be synced.
@@ -191,14 +198,14 @@ def take_snapshot(
                 settled = hashers.submit(gathering.settle, target, size)
                 note = _check(path, target) if gathering.whole and size <= check_up_to else TOO_LARGE
                 settled.result()
-                hashes, counts = bytes(gathering.hashes), seen[-1]
+                hashes = bytes(gathering.hashes)
             else:
                 # Hash and sync in parallel with SQLite's integrity check.
                 parts = _parts(size, chunk_size)
                 hashing = [hashers.submit(_hash, target, *part, chunk_size) for part in parts]
                 note = _check(path, target) if size <= check_up_to else TOO_LARGE
                 with _open(target) as database:
-                    counts = _count(path, database)
+                    examine(database)
                 hashes = b"".join(part.result() for part in hashing)
         if gathering is not None and copied.gathered:
             only_changes = not gathering.whole
@@ -212,6 +219,7 @@ def take_snapshot(
     known.hashes, known.chunk_size = hashes, chunk_size
     if gathering is None or not copied.gathered or gathering.read_all:
         known.read_all = started
+    counts, sample, begun_again = seen[-1]
     facts = {
         "size": size,
         "games_total": counts.total,
@@ -224,6 +232,8 @@ def take_snapshot(
         "seconds": time.monotonic() - started,
         "source_signature": signature.hex(),
         "only_changes": only_changes,
+        "sample": sample.pack().hex(),
+        "begun_again": begun_again,
     }
     return facts, hashes
 
@@ -256,7 +266,17 @@ def take_fingerprint(source: str, blob: bytes) -> Answer:
     return {}, fingerprint(path)
 
 
-OPERATIONS: dict[str, Callable[..., Answer]] = {"snapshot": take_snapshot, "fingerprint": take_fingerprint}
+def sample_copy(source: str, blob: bytes) -> Answer:
+    """Return a sample of the games in one of our own full copies."""
+    with _open(Path(source)) as database:
+        return {}, take_sample(database, "").pack()
+
+
+OPERATIONS: dict[str, Callable[..., Answer]] = {
+    "snapshot": take_snapshot,
+    "fingerprint": take_fingerprint,
+    "sample": sample_copy,
+}
 
 
 def _reserve(source: Path, target: Path, renewed: bool) -> None:

@@ -1,0 +1,222 @@
+"""Detect that a database was begun again, from a small sample of the games that it had before.
+
+A new database may reuse ids, so a sampled game is compared by content: by its last moves if `game_moves` has
+them, else by the values of its row that were not NULL. A game in progress may change in any way; without
+moves to compare, it counts only in a sample that has no other games.
+
+Every query is an index lookup, so the cost does not depend on the size of the database. Without a usable
+table `games`, only the identity of the file is compared.
+"""
+
+import contextlib
+import fcntl
+import os
+import sqlite3
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+
+from ringgossip.content.chunks import hash_bytes
+
+_SPREAD: Final = 12  # games at even distances
+_NEWEST: Final = 4  # The newest games outlive the pruning of old ones.
+_MOVES: Final = 16  # The last moves are compared, because many games share an opening.
+_MIN_MOVES: Final = 5  # Fewer moves do not identify a game.
+_MAX_KEY_BYTES: Final = 1024
+# Short rows can be equal by chance. Of the sampled ids that still exist, this share must be the same games.
+_MIN_SAME: Final = 0.25
+_IN_PROGRESS: Final = frozenset(
+    {
+        "none",
+        "active",
+        "in_progress",
+        "ongoing",
+        "paused",
+        "pending",
+        "playing",
+        "running",
+        "started",
+        "waiting",
+    }
+)
+_GET_GENERATION: Final = 0x80087601  # FS_IOC_GETVERSION of linux/fs.h; `lsattr -v` prints this number
+
+
+class _Game(msgspec.Struct, array_like=True):
+    key: list[Any]
+    in_progress: bool
+    values: list[bytes | None]  # a digest for each of `Sample.columns`; None for NULL
+    last_move: int | None = None  # None if the moves do not identify this game
+    moves: bytes = b""  # a digest of the moves up to `last_move`
+
+
+class Sample(msgspec.Struct, array_like=True):
+    """A few games of one version. Stored in the index: append new fields, with defaults."""
+
+    file: str = ""  # see `file_identity`; empty if unknown
+    games: list[_Game] | None = None  # None if the database has no usable table of games
+    table: str = "games"
+    key: list[str] = []
+    columns: list[str] = []
+    link: str = ""  # the column of `game_moves` with a game's key
+
+    def pack(self) -> bytes:
+        return msgspec.msgpack.encode(self)
+
+    @staticmethod
+    def unpack(packed: bytes) -> "Sample":
+        """Decode a sample. An unreadable one matches no database."""
+        try:
+            return msgspec.msgpack.decode(packed, type=Sample)
+        except msgspec.DecodeError:
+            return Sample()
+
+
+def file_identity(path: Path) -> str:
+    """Return a value that changes when the file is replaced. Closing the file drops this process's locks."""
+    with path.open("rb", buffering=0) as file:
+        generation = b""
+        with contextlib.suppress(OSError):  # A new file often gets the inode of the one just deleted.
+            generation = fcntl.ioctl(file, _GET_GENERATION, bytes(8))
+        return f"{os.fstat(file.fileno()).st_ino} {generation.hex()}"
+
+
+def take_sample(database: sqlite3.Connection, file: str) -> Sample:
+    """Return a sample of the games in `database`, whose file has the identity `file`."""
+    with contextlib.suppress(sqlite3.Error, UnicodeError):
+        query = "SELECT lower(name) FROM sqlite_master WHERE type = 'table' AND rootpage > 0"
+        tables = {name for (name,) in database.execute(query)}
+        if not tables:
+            return Sample(file, [])
+        if "games" in tables:
+            return _sample_games(database, file)
+    return Sample(file)
+
+
+def is_begun_again(database: sqlite3.Connection, file: str, earlier: Sample) -> bool:
+    """Return whether `database` does not continue the version that `earlier` was taken from."""
+    if earlier.games is None:
+        return file != earlier.file
+    settled = [game for game in earlier.games if not game.in_progress or game.last_move is not None]
+    try:
+        found = [_is_same(database, earlier, game, file) for game in settled or earlier.games]
+    except (sqlite3.Error, UnicodeError):
+        return True
+    present = [same for same in found if same is not None]
+    return bool(found) and sum(present) < max(1, _MIN_SAME * len(present))
+
+
+# --- sampling -------------------------------------------------------------------------------------
+
+
+def _sample_games(database: sqlite3.Connection, file: str) -> Sample:
+    sample = _describe(database, file, "games")
+    moves = {name.lower() for name, _ in _columns(database, "game_moves")}
+    links = [name for name in ("game_id", *sample.key) if name.lower() in moves]
+    if links and {"move_number", "move_json"} <= moves:
+        if len(sample.key) == 1 and sample.key != ["rowid"] and _is_indexed(database, "game_moves", links[0]):
+            sample.link = links[0]
+        elif _keys(database, of_moves := _describe(database, file, "game_moves")):
+            sample = of_moves  # Finding one game's moves would scan the table, so sample single moves.
+    keys = _keys(database, sample)
+    games = [_read(database, sample, key) for key in keys if len(repr(key)) <= _MAX_KEY_BYTES]
+    found = [game for game in games if game is not None]
+    sample.games = found if found or not keys else None
+    return sample
+
+
+def _describe(database: sqlite3.Connection, file: str, table: str) -> Sample:
+    columns = _columns(database, table)
+    key = [name for name, position in sorted(columns, key=lambda column: column[1]) if position]
+    if not key:
+        key = ["game_id" if table == "games" and _is_indexed(database, table, "game_id") else "rowid"]
+    return Sample(file, None, table, key, [name for name, _ in columns])
+
+
+def _columns(database: sqlite3.Connection, table: str) -> list[tuple[str, int]]:
+    """Return each column's name and its position in the primary key, or 0."""
+    return [(row[1], row[5]) for row in database.execute(f"PRAGMA table_info({table})")]
+
+
+def _is_indexed(database: sqlite3.Connection, table: str, column: str) -> bool:
+    query = """SELECT 1 FROM pragma_index_list(?) AS list, pragma_index_info(list.name) AS info
+               WHERE NOT list.partial AND info.seqno = 0 AND lower(info.name) = lower(?)"""
+    return database.execute(query, (table, column)).fetchone() is not None
+
+
+def _keys(database: sqlite3.Connection, sample: Sample) -> list[tuple[Any, ...]]:
+    """Return the keys of the rows to sample."""
+    run, key = database.execute, [_column(name) for name in sample.key]
+    select = f"SELECT {', '.join(key)} FROM {sample.table} AS t"
+    try:
+        rows = run(f"{select} ORDER BY t._rowid_ DESC LIMIT {_NEWEST}").fetchall()
+    except sqlite3.OperationalError:  # WITHOUT ROWID: only the ends of the primary key are cheap to find.
+        ends = (f"{select} ORDER BY {key[0]} {order} LIMIT {_SPREAD}" for order in ("ASC", "DESC"))
+        return list(dict.fromkeys(row for query in ends for row in run(query)))
+    first, last = (run(f"SELECT {end}(_rowid_) FROM {sample.table}").fetchone()[0] for end in ("min", "max"))
+    for step in range(_SPREAD if rows else 0):
+        position = first + (last - first) * step // _SPREAD
+        rows += run(f"{select} WHERE t._rowid_ >= ? ORDER BY t._rowid_ LIMIT 1", (position,))
+    return list(dict.fromkeys(rows))
+
+
+def _read(database: sqlite3.Connection, sample: Sample, key: Sequence[Any]) -> _Game | None:
+    row = _row(database, sample, key)
+    if row is None:
+        return None
+    status = [value for name, value in zip(sample.columns, row, strict=True) if name.lower() == "game_status"]
+    # Without its zero bytes, the status is the same text in UTF-16.
+    text = (status[0] or b"none").replace(b"\0", b"").decode("latin-1").lower() if status else ""
+    game = _Game(
+        list(key), text in _IN_PROGRESS, [None if value is None else _digest(value) for value in row]
+    )
+    moves = _moves(database, sample, key[0], 2**63 - 1) if sample.link else []
+    if len(moves) >= _MIN_MOVES and isinstance(moves[0][0], int):
+        game.last_move, game.moves = moves[0][0], _digest(moves)
+    return game
+
+
+# --- comparing ------------------------------------------------------------------------------------
+
+
+def _is_same(database: sqlite3.Connection, sample: Sample, game: _Game, file: str) -> bool | None:
+    """Return whether the game with this key is still the sampled one; None if there is none."""
+    row = _row(database, sample, game.key)
+    if row is None:
+        return None
+    if game.last_move is not None:
+        return _digest(_moves(database, sample, game.key[0], game.last_move)) == game.moves
+    if game.in_progress and sample.file in (file, ""):
+        return True
+    return all(then in (None, _digest(now)) for then, now in zip(game.values, row, strict=True))
+
+
+def _row(database: sqlite3.Connection, sample: Sample, key: Sequence[Any]) -> tuple[Any, ...] | None:
+    values = ", ".join(map(_tail, sample.columns))
+    where = " AND ".join(f"{_column(name)} = ?" for name in sample.key)
+    query = f"SELECT {values} FROM {sample.table} AS t WHERE {where} LIMIT 1"
+    rows: list[tuple[Any, ...]] = database.execute(query, key).fetchall()
+    return rows[0] if rows else None
+
+
+def _moves(database: sqlite3.Connection, sample: Sample, game: Any, last: int) -> list[tuple[Any, ...]]:
+    """Return the moves of a game that end with number `last`, the last one first."""
+    query = f"""SELECT t.move_number, {_tail("move_json")} FROM game_moves AS t
+                WHERE {_column(sample.link)} = ? AND t.move_number <= ? ORDER BY 1 DESC LIMIT {_MOVES}"""
+    return database.execute(query, (game, last)).fetchall()
+
+
+def _column(name: str) -> str:
+    # Qualified, because SQLite reads an unknown name in double quotes as a string.
+    return 't."' + name.replace('"', '""') + '"'
+
+
+def _tail(column: str) -> str:
+    """Return SQL for the end of a value, as bytes: a value may be huge, or invalid UTF-8."""
+    return f"substr(CAST({_column(column)} AS BLOB), -4096)"
+
+
+def _digest(value: object) -> bytes:
+    return hash_bytes(msgspec.msgpack.encode(value))[:8]

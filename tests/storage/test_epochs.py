@@ -1,0 +1,230 @@
+"""A database that is begun again under its old name is recognised, and the earlier one stays."""
+
+import random
+import sqlite3
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+from collected import make
+from games import add_games, create_games_db, large_games
+from stores import fill, manifest_of, publish, read_all, receive, record_of
+from waiting import until
+
+from ringgossip.content.record import JSONL_EPOCH, Record
+from ringgossip.storage import partial, tables
+from ringgossip.storage.snapshots.helper import SnapshotHelper, SnapshotTaken
+from ringgossip.storage.snapshots.keeping import thin_superseded
+from ringgossip.storage.snapshots.samples import Sample, is_begun_again, take_sample
+from ringgossip.storage.store import Store
+
+
+def fill_sql(table: str, values: str, count: int = 200) -> str:
+    numbers = f"WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < {count})"
+    return f"{numbers} INSERT INTO {table} SELECT {values} FROM n;"
+
+
+def with_moves(key: str, count: int = 200) -> str:
+    return (
+        "CREATE TABLE games(game_id INTEGER PRIMARY KEY, game_status, score);"
+        f"CREATE TABLE game_moves(game_id, move_number, move_json{key});"
+        + fill_sql("games", "i, 'completed', 0", count)
+        + fill_sql("game_moves", "(i + 9) / 10, (i - 1) % 10, hex(randomblob(4))", 10 * count)
+    )
+
+
+KEYED = ", PRIMARY KEY(game_id, move_number)"
+ROWS = fill_sql("games", "i, 'completed', randomblob(20), NULL")
+SCHEMAS = {
+    "moves": with_moves(KEYED),
+    "moves without an index": with_moves(""),
+    "rows": f"CREATE TABLE games(game_id INTEGER PRIMARY KEY, game_status, body, score); {ROWS}",
+    "no key": f"CREATE TABLE games(game_id, game_status, body, score); {ROWS}",
+    "no rowid": f"CREATE TABLE games(game_id PRIMARY KEY, game_status, body, score) WITHOUT ROWID; {ROWS}",
+}
+PLAYING = SCHEMAS["rows"].replace("completed", "active")
+
+
+def verdict(before: str, change: str = "", *, new: bool = False, file: str = "one") -> bool:
+    """Sample the database that `before` makes; compare it after `change`, or with a `new` one."""
+    with closing(sqlite3.connect(":memory:")) as first, closing(sqlite3.connect(":memory:")) as second:
+        first.executescript(before)
+        earlier = Sample.unpack(take_sample(first, "one").pack())
+        after = second if new else first
+        after.executescript(change)
+        return is_begun_again(after, file, earlier)
+
+
+@pytest.mark.parametrize("schema", SCHEMAS)
+def test_new_games_under_the_same_ids_are_a_new_start(schema: str) -> None:
+    assert verdict(SCHEMAS[schema], SCHEMAS[schema], new=True)
+    assert verdict(SCHEMAS[schema], "CREATE TABLE other(x)", new=True)
+
+
+@pytest.mark.parametrize("schema", SCHEMAS)
+@pytest.mark.parametrize(
+    "change",
+    ["DELETE FROM games WHERE game_id < 199", "UPDATE games SET score = 3", "ALTER TABLE games ADD note"],
+)
+def test_pruning_scoring_and_migrating_are_no_new_start(schema: str, change: str) -> None:
+    assert not verdict(SCHEMAS[schema], change, file="a copy")
+
+
+def test_games_in_progress_may_change() -> None:
+    finish = "UPDATE games SET game_status = 'completed', body = 1"
+    assert not verdict(PLAYING, finish)
+    assert verdict(PLAYING, PLAYING, new=True, file="another")
+    mixed = SCHEMAS["rows"] + "UPDATE games SET game_status = 'active' WHERE game_id > 100"
+    assert verdict(mixed, mixed, new=True)
+    assert not verdict(SCHEMAS["moves"], "INSERT INTO game_moves SELECT game_id, 10, 'x' FROM games")
+
+
+def test_without_games_only_the_file_is_compared() -> None:
+    assert not verdict("CREATE TABLE t(x)", "INSERT INTO t VALUES(1)")
+    assert verdict("CREATE TABLE t(x)", file="another")
+    for empty in ("", "CREATE TABLE games(x)"):
+        assert not verdict(empty, SCHEMAS["rows"], new=True, file="another")
+
+
+@pytest.mark.parametrize("key", [KEYED, ""])
+def test_sampling_does_not_scan(key: str) -> None:
+    def steps(games: int) -> int:
+        counted: list[None] = []
+        with closing(sqlite3.connect(":memory:")) as database:
+            database.executescript(with_moves(key, games))
+            database.set_progress_handler(lambda: counted.append(None), 10)
+            assert not is_begun_again(database, "", take_sample(database, ""))
+        return len(counted)
+
+    assert steps(5000) < 1.2 * steps(100)
+
+
+# --- in the store ---------------------------------------------------------------------------------
+
+
+class Large(SnapshotHelper):
+    """Treats every database as large, so that deltas are built without a full copy."""
+
+    def snapshot(self, source: Path, destination: Path, **options: Any) -> SnapshotTaken:
+        return super().snapshot(source, destination, check_up_to=0, **options)
+
+
+def begun_again(store: Store, path: Path) -> bool:
+    prepared = store.prepare("games", path, path.name)
+    store.discard(prepared)
+    return prepared.begun_again
+
+
+def run(path: Path, script: str) -> None:
+    with closing(sqlite3.connect(path)) as database:
+        database.executescript(script)
+
+
+def as_delta(store: Store, path: Path) -> Record:
+    """Publish two versions; return the second, which is a delta."""
+    first = publish(store, large_games(path, 100), "games")
+    run(path, "INSERT INTO games VALUES(100, 'completed', 'x')")
+    second = publish(store, path, "games", sequence=2)
+    store.drop(first)
+    assert store.path_of(second) is None
+    return second
+
+
+def test_new_start_is_reported_until_it_is_published(tmp_path: Path) -> None:
+    path = tmp_path / "g.db"
+    with Store.open(tmp_path / "data") as store:
+        with closing(create_games_db(path)) as database:
+            add_games(database, 20, random.Random(1))
+            assert not begun_again(store, path)
+            first = publish(store, path, "games")
+            add_games(database, 20, random.Random(2))
+            assert not begun_again(store, path)
+        store.drop(first, evicted=True)
+    make(path, range(50))
+    with Store.open(tmp_path / "data") as store:
+        publish(store, path, "games", "other.db")
+        assert begun_again(store, path) and begun_again(store, path)
+        publish(store, path, "games", sequence=2)
+        assert not begun_again(store, make(path, range(60)))
+
+
+@pytest.mark.parametrize("is_held", [True, False])
+def test_data_folder_without_samples_uses_its_snapshot(tmp_path: Path, is_held: bool) -> None:
+    path = tmp_path / "g.db"
+    with Store.open(tmp_path / "data", changes_from=0, helper=Large) as store:
+        second = as_delta(store, path)
+        if not is_held:
+            store.drop(second, evicted=True)
+    run(tmp_path / "data/index.db", "DROP TABLE samples")
+    with Store.open(tmp_path / "data", changes_from=0, helper=Large) as store:
+        assert not begun_again(store, path)
+        run(path, "INSERT INTO games VALUES(101, 'completed', 'y')")
+        assert begun_again(store, path) is not is_held
+        path.unlink()
+        assert begun_again(store, large_games(path, 120))
+
+
+@pytest.mark.parametrize("restart", [False, True])
+def test_author_keeps_a_delta_predecessor_as_a_whole_database(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, restart: bool
+) -> None:
+    path, data = tmp_path / "g.db", tmp_path / "data"
+    monkeypatch.setattr("ringgossip.storage.layout.Space.stays_plenty", lambda *_: True)
+    with Store.open(data, changes_from=0, helper=Large) as store:
+        kept = as_delta(store, path)
+        content = read_all(store, kept)
+        path.unlink()
+        large_games(path, 120)
+        versions = [kept]
+        for sequence in (3, 4, 5):
+            run(path, f"INSERT INTO games VALUES({200 + sequence}, 'completed', 'z')")
+            epoch = {JSONL_EPOCH: 3}
+            versions.append(publish(store, path, "games", sequence=sequence, metadata=epoch, recycle=True))
+            assert store.drop(versions[-2], superseded=True) is (sequence > 3)
+        if not restart:
+            store.keep_copies()
+            assert store.path_of(kept) is not None
+    monkeypatch.setattr(partial, "TIDY_SECONDS", 0.01)
+    with Store.open(data, changes_from=0, helper=Large) as store:
+        assert store.restored.holdings == (kept, versions[-1]) and not store.restored.unpinned
+        whole = until(lambda: store.path_of(kept), "the whole file")
+        assert whole.read_bytes() == content == read_all(store, kept)
+        assert store.drop(kept, evicted=True) and not whole.exists()
+
+
+def test_authors_predecessor_is_not_thinned(tmp_path: Path) -> None:
+    path = large_games(tmp_path / "g.db", 100)
+    with Store.open(tmp_path / "data") as store:
+        kept = publish(store, path, "games")
+        run(path, "DELETE FROM games WHERE game_id = 5")
+        publish(store, path, "games", sequence=2)
+        assert thin_superseded(store._holdings) == 0 and store.path_of(kept) is not None
+
+
+@pytest.mark.parametrize("case", ["after the newest", "before the newest", "same content", "crash"])
+def test_late_predecessor_is_restored_as_one(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, case: str
+) -> None:
+    old = make(tmp_path / "old.db", [1]).read_bytes()
+    new = old if case == "same content" else make(tmp_path / "new.db", [2]).read_bytes()
+    late = record_of(manifest_of(old), "g.db", 1, kind="games")
+    with Store.open(tmp_path / "data") as store:
+        if case != "before the newest":
+            newest, visible = receive(store, new, "g.db", 2, kind="games")
+        fill(store, late, manifest_of(old), old)
+        if case == "crash":
+            with monkeypatch.context() as patch, pytest.raises(ZeroDivisionError):
+                patch.setattr(tables, "put_holding", lambda *_: 1 / 0)
+                store.finalise(late, as_predecessor=True)
+        else:
+            path = store.finalise(late, as_predecessor=True)
+            assert path.name == ("g.db" if case == "same content" else "g.db@1")
+            assert not store.drop(late)
+        if case == "before the newest":
+            newest, visible = receive(store, new, "g.db", 2, kind="games")
+    with Store.open(tmp_path / "data") as store:
+        assert store.restored.holdings == (late, newest) and not store.restored.unpinned
+        assert visible.read_bytes() == new
+        receive(store, make(tmp_path / "next.db", [3]).read_bytes(), "g.db", 3, kind="games")
+        assert store.drop(newest) and read_all(store, late) == old
