@@ -39,6 +39,7 @@ from typing import TYPE_CHECKING, Final
 
 from ringgossip.content.chunks import hash_bytes, hash_tagged
 from ringgossip.content.digest import ROOT_WIRE_BYTES, Digest
+from ringgossip.content.order import precedence
 from ringgossip.content.record import MAX_SEQUENCE, MAX_STAMP, ArtifactKey, Record, signer_problem
 from ringgossip.errors import PeerMisbehaved
 from ringgossip.identity import PeerId
@@ -277,7 +278,7 @@ class Catalog:
         """Return the records of all origins that use this name, the latest first."""
         held = self._names[kind].get(name, ())
         records = (held,) if isinstance(held, Record) else held
-        return tuple(sorted(records, key=lambda record: (-record.stamp, record.origin)))
+        return tuple(sorted(records, key=precedence))
 
     def latest(self, kind: str, name: str) -> Record | None:
         """Return the listed record of this name with the highest stamp; the smaller origin wins a tie."""

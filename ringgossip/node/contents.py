@@ -58,18 +58,6 @@ class Contents:
         signature = None if record.is_folder else self._engine.store.signature_of(record)
         return self._started if signature is None else signature.mtime // 10**9
 
-    async def verify(self, record: Record, deadline: float) -> bool:
-        """Return whether our copy has the published bytes; False also if hashing it outlasts `deadline`."""
-        step = partial(self._engine.store.verify, record, _HASHED_AT_ONCE)
-        while (intact := await self._engine.pools.readers.call(step)) is None:
-            if trio.current_time() >= deadline:
-                return False
-        if not intact and self._engine.store.is_users_file(record):
-            # Our copy was the user's own file, which has been deleted. Report that to the core now, so that
-            # the caller's request downloads the artifact from another node.
-            self._engine.perform(self._engine.core.source_deleted(record, trio.current_time()))
-        return intact
-
     def holders(self, key: ArtifactKey) -> tuple[str, ...]:
         """Return the other nodes that hold an artifact's newest version; empty if unknown or unlisted."""
         core = self._engine.core

@@ -8,15 +8,17 @@ the core stops the peer; any other fails only the affected task (`node/faults.py
 import resource
 import time
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
+from itertools import count
 from typing import Any
 
 import trio
 
 from ringgossip.config import PeerConfig
 from ringgossip.content.record import Record
+from ringgossip.errors import PeerGone, RinggossipError
 from ringgossip.events import Event, StorageTrouble
 from ringgossip.identity import Address
 from ringgossip.identity.credentials import Credentials
@@ -30,6 +32,7 @@ from ringgossip.net.sockets import Resolver
 from ringgossip.net.thread_pools import Call, Mailbox, ThreadPools
 from ringgossip.net.tls import HttpsPort
 from ringgossip.node.bucket import BucketDriver
+from ringgossip.node.copy_checks import CopyChecks
 from ringgossip.node.disk_effects import DiskEffects
 from ringgossip.node.faults import Faults
 from ringgossip.node.gossip_keys import change_keys, keep_keys, restore_keys
@@ -43,10 +46,13 @@ from ringgossip.node.wall_clock import watch_calendar
 from ringgossip.protocol.core import (
     DATAGRAM,
     Abandon,
+    Answered,
     BeginPartial,
     ChangeKeys,
+    CheckCopy,
     CheckLocation,
     CloseLink,
+    CompareGames,
     Dial,
     DrainAnswered,
     Drop,
@@ -77,7 +83,7 @@ from ringgossip.protocol.core import (
 from ringgossip.protocol.membership.node_metadata import MemberFacts
 from ringgossip.protocol.membership.seeds import CONFIGURED, RESOLVED
 from ringgossip.protocol.peer import PeerCore
-from ringgossip.protocol.requests.answers import DrainReport, SyncReport
+from ringgossip.protocol.requests.answers import DrainReport, Request, SyncReport
 from ringgossip.protocol.settings import ProtocolSettings, rules_of, settings_of
 from ringgossip.storage.store import Store
 from ringgossip.wire.seal import Opener, Sealer
@@ -117,6 +123,8 @@ class Engine:
         self.started_at = trio.current_time()
         self.answers: dict[int, Callable[[Published | PublishRefused], None]] = {}
         self.reports: dict[int, Callable[[SyncReport | DrainReport], None]] = {}
+        self._tickets = count(1)
+        self._requests: dict[int, Callable[[object], None]] = {}  # ticket -> what receives the answer
         self._counters: dict[str, int] = {}
         self.faults = Faults()
         self._mailbox = mailbox
@@ -160,6 +168,7 @@ class Engine:
         self.arriving = BufferPool(_ARRIVING_BYTES)
         self.sending = BufferPool(_SENDING_BYTES)
         self._disk = DiskEffects(self, store, pools, cluster, SharedDisk(config.shared_folder, store.data))
+        self.copies = CopyChecks(self, store, pools)
         self.bucket = BucketDriver(config, self, store, signer, mailbox, self.faults)
         self._links: Links | None = None
         self._perform = self._table()
@@ -189,6 +198,7 @@ class Engine:
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Run until cancelled or stopped, by `stop` or by a `Stop` effect of the core."""
         async with trio.open_nursery() as nursery:
+            self._nursery = nursery
             inbox = Inbox(self, self.store, self.pools.writers, self.receiving, self.arriving)
             routes = routes_of(
                 self.config, self._core.query, lambda: self.links, self.resolver, self._black_holes, nursery
@@ -225,6 +235,10 @@ class Engine:
                 await self._stopped.wait()
             finally:
                 self.bucket.close()
+                self.copies.stop.set()
+                self._stopped.set()
+                for answer in list(self._requests.values()):
+                    answer(PeerGone("this peer was closed"))
             nursery.cancel_scope.cancel()
 
     async def _wake(self) -> None:
@@ -303,6 +317,38 @@ class Engine:
         if not (inside or self._batching):
             self._settle()
 
+    async def request(self, request: Request) -> Any:
+        """Return the core's answer to a request, or raise its error."""
+        if self._stopped.is_set():
+            raise PeerGone("this peer was closed")
+        ticket, results, answered = next(self._tickets), list[object](), trio.Event()
+
+        def answer(result: object) -> None:
+            results.append(result)
+            answered.set()
+
+        self._requests[ticket] = answer
+        try:
+            self.perform(self._core.request(ticket, request, trio.current_time()))
+            await answered.wait()
+        finally:
+            del self._requests[ticket]
+            self._core.cancel(ticket, trio.current_time())
+        if isinstance(results[0], RinggossipError):
+            raise results[0]
+        return results[0]
+
+    def _start(self, work: Callable[[Any], Awaitable[None]], effect: Effect) -> None:
+        """Perform an effect in a task of its own."""
+
+        async def contained() -> None:
+            try:
+                await work(effect)
+            except Exception as error:
+                self.contain(type(effect).__name__, error)
+
+        self._nursery.start_soon(contained)
+
     def next(self, call: Call) -> None:
         """Schedule `call`, an input to the core, to run after the effects of the current input."""
         self._next.append(call)
@@ -351,6 +397,9 @@ class Engine:
             Drop: disk.drop,
             Evict: disk.drop,
             VerifyCopy: disk.verify_copy,
+            CheckCopy: lambda effect: self._start(self.copies.check, effect),
+            CompareGames: lambda effect: self._start(self.copies.compare, effect),
+            Answered: self._answered,
             SendPledges: disk.send_pledges,
             SendLocation: disk.send_location,
             CheckLocation: disk.check_location,
@@ -393,6 +442,10 @@ class Engine:
         answer = self.answers.pop(effect.ticket, None)
         if answer is not None:
             answer(effect)
+
+    def _answered(self, effect: Answered) -> None:
+        if (answer := self._requests.get(effect.ticket)) is not None:
+            answer(effect.result)
 
     def _synced(self, effect: SyncAnswered) -> None:
         """Report a sync's result after its pending requests have been written to disk.

@@ -113,7 +113,7 @@ async def _opened(config: PeerConfig | str | Path, embedded: bool) -> AsyncItera
                 settings.data,
                 # Members of a storage group read our files in place.
                 shared=settings.storage_group is not None,
-                whole=settings.collect.enabled,
+                whole=settings.collect.enabled or (settings.bucket is not None and settings.bucket.prune),
                 on_problem=reports.trouble,
                 on_lost=reports.lost,
             )
@@ -166,7 +166,6 @@ async def _opened(config: PeerConfig | str | Path, embedded: bool) -> AsyncItera
                     ("shared folders", peer.share_folders),
                     ("delivering", peer.deliveries.run),
                     ("collecting games", collector.run),
-                    ("comparing kept versions", peer.predecessors.run),
                     ("the disk forecast", partial(sample_disk, peer.forecast, engine)),
                     ("notices of termination", notices),
                 ):

@@ -27,7 +27,6 @@ from ringgossip.content.metadata import (
     describe,
     is_folder_name,
     parse_config_key,
-    require_artifact_name,
 )
 from ringgossip.content.record import ArtifactKey, Record, Scalar
 from ringgossip.errors import OperationFailed, PeerGone, SnapshotPostponed, UsageError
@@ -52,10 +51,9 @@ from ringgossip.node.disk_forecast import DiskForecast
 from ringgossip.node.engine import Engine
 from ringgossip.node.event_listeners import EventBus, Listener
 from ringgossip.node.gc import collect_garbage
-from ringgossip.node.history import HistoryVerbs
+from ringgossip.node.history import VersionVerbs
 from ringgossip.node.membership_problems import membership_problems
 from ringgossip.node.offload import offload
-from ringgossip.node.predecessors import Predecessors
 from ringgossip.node.publisher import Outcome, Publication, Publisher
 from ringgossip.node.results import (
     artifact_of,
@@ -64,6 +62,7 @@ from ringgossip.node.results import (
     drain_result,
     forwarding_to_json,
     found_to_json,
+    kept_to_json,
     kinds_to_json,
     limits_to_json,
     link_to_json,
@@ -81,13 +80,19 @@ from ringgossip.node.sharing.sidecars import Sidecars
 from ringgossip.node.sharing.skipped import Skipped
 from ringgossip.node.sharing.unmatched import warn_of_unshared
 from ringgossip.node.sharing.watcher import SharedFolder, flush_all
-from ringgossip.node.waiting import Query, Waiter
 from ringgossip.protocol.core import BY_BULK, Published, Tell
 from ringgossip.protocol.explaining import Explanation
 from ringgossip.protocol.policy.eligibility import DiskUse
 from ringgossip.protocol.policy.quotas import FullAccount
 from ringgossip.protocol.reports import REPORT_TIMEOUT
-from ringgossip.protocol.requests.answers import DrainReport, SyncReport, SyncRequest
+from ringgossip.protocol.requests.answers import (
+    DrainReport,
+    RollbackRequest,
+    RolledBack,
+    SyncReport,
+    SyncRequest,
+    WaitRequest,
+)
 from ringgossip.protocol.requests.requests import ORPHANS
 from ringgossip.protocol.views import TransferView, UploadView, Wanted
 from ringgossip.results import (
@@ -161,11 +166,9 @@ class Peer:
         self._share_records: dict[object, ShareRecords] = {}
         self._shared_folders: dict[object, SharedFolder] = {}
         self.contents = Contents(engine)
-        self.predecessors = Predecessors(engine, self.contents)
-        self.deliveries = Deliveries(engine, self.contents)
+        self.deliveries = Deliveries(engine)
         self.forecast = DiskForecast()
-        self._waiter = Waiter(engine, event_bus, self.contents, self._still_open)
-        self._history = HistoryVerbs(engine, self._publisher, self.contents, self._waiter)
+        self._versions = VersionVerbs(engine, self._publisher)
         # The health check; `service/host.py` installs it.
         self.judge: Callable[[], Health] | None = None
 
@@ -447,14 +450,14 @@ class Peer:
         """Republish the content of version `to` as the next version; wait for `copies` as `publish` does."""
         self._still_open()
         deadline = trio.current_time() + timeout
-        answer, warnings = await self._history.rollback(kind, name, origin, to, deadline)
+        answer = await self._versions.rollback(RollbackRequest(kind, name, to, origin, timeout))
         await self._await_copies(answer.record, copies, deadline, None)
-        return self._receipt(answer, copies, warnings)
+        return self._receipt(answer, copies, answer.warnings)
 
     async def versions(self, kind: str, name: str, *, origin: str | None = None) -> list[Version]:
         """Return the versions of `name` that live members hold, from all authors, newest first."""
         self._still_open()
-        return await self._history.versions(kind, name, origin)
+        return await self._versions.versions(kind, name, origin)
 
     async def _await_copies(
         self, record: Record, copies: int, deadline: float, progress: Progress | None
@@ -474,7 +477,11 @@ class Peer:
             await self._event_bus.changed(min(left, _COPIES_POLL))
 
     def _receipt(
-        self, answer: Published, copies: int, warnings: tuple[str, ...], snapshot_seconds: float = 0.0
+        self,
+        answer: Published | RolledBack,
+        copies: int,
+        warnings: tuple[str, ...],
+        snapshot_seconds: float = 0.0,
     ) -> Receipt:
         core = self._engine.core
         record = answer.record
@@ -502,12 +509,7 @@ class Peer:
     ) -> Artifact:
         """Wait for a verified local copy of the newest obtainable version, and return the artifact."""
         self._still_open()
-        if version is not None:
-            return await self._history.wait_for(kind, name, origin, newer_than, version, timeout)
-        kind = normalise_kind(kind)
-        name = require_artifact_name(name)
-        record, warning = await self._waiter.wait(Query(kind, name, origin, newer_than), timeout)
-        return self._artifact(record).noted(warning=warning)
+        return await self._versions.wait_for(WaitRequest(kind, name, origin, newer_than, version, timeout))
 
     async def withdraw(self, artifact: str, *, timeout: float = 60.0) -> Artifact:
         """Unlist one of this node's artifacts (`kind/origin/name`) and stop replicating it."""
@@ -896,7 +898,7 @@ class Peer:
             "shared": self.skipped.shape(),
             "delivered": self.deliveries.to_json(),
             "collected": self._collector.shape(),
-            "kept": self.predecessors.to_json(),
+            "kept": kept_to_json(core),
             "bucket": engine.bucket.to_json(),
             "disk": self.forecast.to_json(self.config.disk),
             # Peers whose chunks go over TLS because the bulk connection failed, each with the reason.

@@ -17,9 +17,11 @@ from ringgossip.collecting.reading import FOLDER
 from ringgossip.content.metadata import fold_name, require_artifact_name
 from ringgossip.content.record import ArtifactKey, Life, Record, Scalar
 from ringgossip.errors import OperationFailed, StoreError, TimedOut, UsageError
+from ringgossip.identity.certificate import BUNDLE_SUFFIX
 from ringgossip.net.thread_pools import Workers, one_by_one
 from ringgossip.node.engine import Engine
 from ringgossip.protocol.core import Draft, Effect, Published, PublishRefused
+from ringgossip.protocol.requests.answers import RollbackRequest, RolledBack
 from ringgossip.storage.publishing import Prepared, Progress
 
 _Answer = Published | PublishRefused
@@ -114,21 +116,18 @@ class Publisher:
         await self._engine.pools.index.call(lambda: None)  # The index thread writes the flag before this.
         return answer.record
 
-    async def roll_back(self, target: Record, current: Record, deadline: float) -> Published:
-        """Republish the content of `target` so that it supersedes the version `current`."""
-        core, kind, name = self._engine.core, target.kind, target.name
+    async def roll_back(self, request: RollbackRequest) -> RolledBack:
+        """Republish an older version's content, between the other publications of that name."""
+        core, kind, name = self._engine.core, request.kind, request.name
+        name += "/" * bool(not core.query.named(kind, name) and core.query.named(kind, f"{name}/"))
         with ExitStack() as held:
-            for earlier in held.enter_context(self._queue_for([(kind, name)])):
+            for earlier in held.enter_context(self._queue_for([(kind, name), (kind, name + BUNDLE_SUFFIX)])):
                 await earlier.wait()
-            if core.query.record(ArtifactKey(kind, core.name, name)) is None:
+            if core.query.named(kind, name) and core.query.record(ArtifactKey(kind, core.name, name)) is None:
                 held.enter_context(self._names.claim(kind, name))
-            question = (lambda ticket, now: core.roll_back(ticket, target, current, now), None)
-            [answer] = await self._ask([question], deadline)
-            if answer is None:
-                raise TimedOut(f"{kind} {name} is not rolled back yet: its record is not on disk")
-            if isinstance(answer, PublishRefused):
-                raise OperationFailed(f"{kind} {name} was not rolled back: {answer.reason}")
-            self._names.add(kind, name)
+            answer: RolledBack = await self._engine.request(request)
+            if not answer.unchanged:
+                self._names.add(kind, answer.record.name)
             return answer
 
     @contextmanager

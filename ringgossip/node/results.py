@@ -10,12 +10,15 @@ from dataclasses import asdict
 from itertools import starmap
 from typing import TYPE_CHECKING, Any
 
+from ringgossip.collecting.faults import printable
+from ringgossip.content.record import Record
 from ringgossip.identity.member import Member
 from ringgossip.kinds import KINDS
 from ringgossip.net.tcp import congestion_control
 from ringgossip.protocol.breakers import BreakerView
 from ringgossip.protocol.membership.node_metadata import kinds_of, unknown_kinds
 from ringgossip.protocol.reachability import Heard, datagram_size
+from ringgossip.protocol.replicas.predecessors import Stays
 from ringgossip.protocol.reports import Amount, Arrival, NodeView, troubles
 from ringgossip.protocol.requests.answers import DrainReport, Short, SyncReport, SyncRequest
 from ringgossip.protocol.views import ArtifactView, Found
@@ -32,6 +35,7 @@ _MAX_NODES = 500
 _MAX_TRANSFERS = 100
 _MAX_PROBLEMS = 50
 _MAX_WAITING = 100
+_MAX_KEPT = 100  # kept predecessors that `status` names
 
 
 def artifact_of(view: ArtifactView, path: str | None) -> Artifact:
@@ -310,3 +314,24 @@ def drain_result(report: DrainReport, unpublished: list[str]) -> DrainResult:
     """Convert the core's drain report into a `DrainResult`."""
     below = tuple(asdict(short) for short in report.below)
     return DrainResult(not (below or unpublished), report.copied, below, report.duration, tuple(unpublished))
+
+
+def kept_to_json(core: "PeerCore") -> dict[str, Any]:
+    """Return the `kept` section of `status`: count, total size, and the largest with why they stay."""
+    kept = sorted(core.query.predecessors(), key=lambda one: -one[0].size)
+    return {
+        "count": len(kept),
+        "bytes": sum(record.size for record, _ in kept),
+        "versions": [
+            {"artifact": f"{one.key.text}@{one.sequence}", "size": one.size, "reason": _why_kept(one, stays)}
+            for one, stays in kept[:_MAX_KEPT]
+        ],
+    }
+
+
+def _why_kept(record: Record, stays: Stays) -> str:
+    if not stays.witness:
+        return stays.reason
+    if record.is_jsonl:
+        return "no other version here begins with all its lines"
+    return f"game {printable(stays.witness[0])[:100]} is in no other version here"

@@ -36,6 +36,8 @@ results of slow effects come back as inputs of `PeerCore`:
     SendPledges(peer, copies)    (the driver checks the files, and sends the Pledged messages itself)
     CheckLocation(record, place, peer)  looked(record, path or None, reason, now)
     VerifyCopy(record)           copy_verified(record, intact, now)
+    CheckCopy(ticket, ...)       copy_checked(ticket, intact or an error, now)
+    CompareGames(record, ...)    games_compared(record, missing game or () or None, problem, now)
     UseBucket(ticket, job)       bucket_done(ticket, result, now); see `bucket/jobs.py`
     SendLocation(peer, entry, ...)  (the driver sends the Placed message itself)
 
@@ -43,6 +45,7 @@ User commands are answered by effects that carry the command's ticket:
 
     (a publication)              Published(ticket, record, unchanged) | PublishRefused(ticket, reason)
     (a sync, a drain)            SyncAnswered(ticket, report) | DrainAnswered(ticket, report)
+    (any other request)          Answered(ticket, result)
 
 Conventions:
 
@@ -55,8 +58,8 @@ Conventions:
 """
 
 from collections.abc import Callable, Mapping, Sequence
-from enum import Enum
-from typing import TYPE_CHECKING, NamedTuple, NewType, Protocol, get_args
+from enum import Enum, auto
+from typing import TYPE_CHECKING, Any, NamedTuple, NewType, Protocol, get_args
 
 from ringgossip._base.frozen import frozen
 from ringgossip.content.manifest import Manifest
@@ -75,6 +78,7 @@ if TYPE_CHECKING:
     from ringgossip.identity.keyring import KeyOrder
 
 LinkId = NewType("LinkId", int)  # assigned by the driver; unique within one boot
+GameId = tuple[Any, ...]  # the key of a game in its database; empty: none
 Source = Address | LinkId  # where a message came from: the address of a datagram, or a link
 
 
@@ -282,6 +286,27 @@ class VerifyCopy:
 
 
 @frozen
+class CheckCopy:
+    """Check our copy for the request `ticket`: hash it, for up to `seconds`, if it looks changed."""
+
+    ticket: int
+    record: Record
+    seconds: float
+
+
+@frozen
+class CompareGames:
+    """Find a game of `record` that none of `others` has; with `witness`, look for that game only.
+
+    The result is None if one of the copies is no longer intact.
+    """
+
+    record: Record
+    others: tuple[Record, ...]
+    witness: GameId
+
+
+@frozen
 class SendPledges:
     """Pledge to `peer` those of these copies that are intact on disk, and refuse the others."""
 
@@ -395,6 +420,14 @@ class DrainAnswered:
 
 
 @frozen
+class Answered:
+    """The request with this `ticket` has ended. `result` is its answer, or a `RinggossipError`."""
+
+    ticket: int
+    result: Any
+
+
+@frozen
 class Tell:
     """Emit an event to the application."""
 
@@ -428,6 +461,8 @@ Effect = (
     | Drop
     | Evict
     | VerifyCopy
+    | CheckCopy
+    | CompareGames
     | SendPledges
     | SendLocation
     | CheckLocation
@@ -439,6 +474,7 @@ Effect = (
     | ChangeKeys
     | SyncAnswered
     | DrainAnswered
+    | Answered
     | Tell
     | Stop
 )
@@ -546,16 +582,27 @@ class CertificateReceived:
     certificate: "NodeCertificate"
 
 
+class Cause(Enum):
+    """Why a copy is to be removed; `replicas/guard.py` has the conditions of each."""
+
+    EXPIRED = auto()
+    KEEP = auto()
+    GC = auto()
+    FORCED_GC = auto()
+    SOURCE_DELETED = auto()
+    CONTAINED = auto()
+    OUTLIVED = auto()
+
+
 @frozen
 class RemoveCopy:
-    """Notice that a local copy is being removed, because it expired or exceeds the `keep` rules.
-
-    In the second case, `holders` are the peers that pledged to keep their copies.
-    """
+    """Remove a local copy, if the guard agrees. `reason` is for the user."""
 
     record: Record
+    cause: Cause
     reason: str
-    holders: tuple[PeerId, ...]
+    holders: tuple[PeerId, ...] = ()  # the peers that pledged to keep their copies
+    within: tuple[Record, ...] = ()  # our versions that have its games, the newest first
 
 
 @frozen
@@ -626,6 +673,11 @@ class BucketVersionsNeeded:
     key: ArtifactKey
 
 
+@frozen
+class BucketProgressed:
+    """The first read of the bucket has covered more names, has ended, or has stalled."""
+
+
 Notice = (
     NeedLink
     | MemberUp
@@ -648,6 +700,7 @@ Notice = (
     | BucketRead
     | BucketChanged
     | BucketVersionsNeeded
+    | BucketProgressed
 )
 
 # For the hot path: looking up an item's exact type is the cheapest test for a notice.

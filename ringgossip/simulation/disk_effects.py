@@ -14,7 +14,9 @@ from ringgossip.protocol.core import (
     Abandon,
     AcceptBody,
     BeginPartial,
+    CheckCopy,
     CheckLocation,
+    CompareGames,
     Drop,
     Effect,
     Evict,
@@ -209,6 +211,16 @@ class DiskEffects:
             disk.keep_spare(record, ours=record.signer == self.signer.certificate.peer_id)
         disk.drop(record)
 
+    def _check_copy(self, effect: CheckCopy) -> None:
+        def answer(now: float) -> list[Effect]:
+            intact = (effect.record.key, effect.record.sequence) in self.disk.holdings
+            return self._core().copy_checked(effect.ticket, intact, now)
+
+        self.later(_READY_SECONDS, answer)
+
+    def _compare_games(self, effect: CompareGames) -> None:
+        self.later(_READY_SECONDS, self._core().games_compared, effect.record, None, "they are synthetic")
+
     def _verify_copy(self, effect: VerifyCopy) -> None:
         record, rate = effect.record, self.disk.times.bytes_per_second
 
@@ -264,6 +276,8 @@ _PERFORM: dict[type, Callable[[DiskEffects, Any], None]] = {
     Finalise: DiskEffects._finalise,
     Drop: DiskEffects._drop,
     Evict: DiskEffects._drop,
+    CheckCopy: DiskEffects._check_copy,
+    CompareGames: DiskEffects._compare_games,
     VerifyCopy: DiskEffects._verify_copy,
     SendPledges: DiskEffects._send_pledges,
     SendLocation: DiskEffects._send_location,

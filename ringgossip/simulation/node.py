@@ -18,6 +18,7 @@ from ringgossip.identity.certificate import NodeCertificate, expired
 from ringgossip.protocol.core import (
     DATAGRAM,
     AcceptBody,
+    Answered,
     ChangeKeys,
     CheckLocation,
     CloseLink,
@@ -542,8 +543,8 @@ class Node:
     def _publication(self, effect: Published | PublishRefused) -> None:
         self.shared.published(self, effect)
 
-    def _answered(self, effect: SyncAnswered | DrainAnswered) -> None:
-        self.answers[effect.ticket] = effect.report
+    def _answered(self, effect: SyncAnswered | DrainAnswered | Answered) -> None:
+        self.answers[effect.ticket] = effect.result if isinstance(effect, Answered) else effect.report
 
     # --- effects on the disk ---------------------------------------------------------------------
 
@@ -575,6 +576,7 @@ PERFORM: dict[type, Callable[[Node, Any], None]] = {
     PublishRefused: Node._publication,
     SyncAnswered: Node._answered,
     DrainAnswered: Node._answered,
+    Answered: Node._answered,
     SendPages: lambda node, effect: node.bodies.read_pages(effect),
     **dict.fromkeys(DISK_EFFECTS, lambda node, effect: node.disk_effects.perform(effect)),
 }

@@ -1,6 +1,6 @@
 """Helpers to run full peers in the simulator and call their cores."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from itertools import count
 from typing import Any
 
@@ -8,12 +8,14 @@ from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import ArtifactKey
 from ringgossip.identity import PeerId
 from ringgossip.identity.member import Member
-from ringgossip.protocol.core import Draw
+from ringgossip.protocol.core import Draw, Out
 from ringgossip.protocol.membership.node_metadata import MemberFacts
 from ringgossip.protocol.peer import PeerCore
+from ringgossip.protocol.peer.dispatch import finish
+from ringgossip.protocol.peer.machines import Machines
 from ringgossip.protocol.policy.persisted_flags import PersistedFlags
 from ringgossip.protocol.policy.rules import Rules
-from ringgossip.protocol.requests.answers import DrainReport, SyncReport, SyncRequest
+from ringgossip.protocol.requests.answers import DrainReport, Request, SyncReport, SyncRequest
 from ringgossip.protocol.settings import ReplicaSettings, RuleSettings
 from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import World
@@ -89,6 +91,28 @@ def drain(world: World, index: int, seconds: float) -> DrainReport:
     assert world.run_until(lambda: ticket in node.answers, seconds + 1.0, 0.05) is not None
     report: DrainReport = node.answers[ticket]
     return report
+
+
+def start(world: World, index: int, asked: Request) -> int:
+    """Give peer `index` a request, and return its ticket."""
+    ticket = next(_tickets)
+    world.nodes[index].give(3, 0, core(world, index).request, ticket, asked)
+    return ticket
+
+
+def request(world: World, index: int, asked: Request, within: float = 120.0) -> Any:
+    """Return the answer of peer `index` to a request, or raise its error."""
+    node, ticket = world.nodes[index], start(world, index, asked)
+    assert world.run_until(lambda: ticket in node.answers, within, 0.05) is not None
+    if isinstance(node.answers[ticket], Exception):
+        raise node.answers[ticket]
+    return node.answers[ticket]
+
+
+def act(world: World, index: int, step: Callable[[Machines, float], Out]) -> None:
+    """Run one step of a state machine of peer `index` as an input."""
+    m = core(world, index).machines
+    world.nodes[index].give(3, 0, lambda now: finish(m, step(m, now), now))
 
 
 def rows(report: SyncReport) -> dict[tuple[str, str], str]:

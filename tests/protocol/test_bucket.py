@@ -5,7 +5,7 @@ from functools import partial
 from typing import Any
 
 import pytest
-from cores import core, drain, holders, told
+from cores import act, core, drain, holders, told
 
 from ringgossip.bucket import layout
 from ringgossip.config.bucket import Bucket
@@ -117,7 +117,7 @@ def test_token_node_cannot_vouch_for_a_drain_or_an_offload() -> None:
     world = started(spec("home", copies=3), spec("rented", KEYS, joined=True))
     record = publish(world, 0, "models", "net.pt")
     assert "(bucket)" in receipt(world, 0, record) and drain(world, 0, 5.0).below
-    world.nodes[0].give(3, 0, core(world, 0).verify_in_bucket, record)
+    act(world, 0, lambda m, now: m.bucket.verify(record, now))
     world.run(5.0)
     query = core(world, 0).query
     assert not query.is_verified_in_bucket(record, world.now) and not query.bucket_takes("models")
@@ -239,11 +239,11 @@ def test_node_without_keys_lists_and_gets_an_older_version() -> None:
     world = started(spec("writer", KEYS), spec("rented"))
     first, _ = (publish(world, 0, "models", "net.pt") for _ in range(2))
     node, peer = world.nodes[1], core(world, 1)
-    node.give(3, 0, peer.find_versions, first.key)
+    act(world, node.index, lambda m, now: m.history.request(first.key, now))
     world.run(2.0)
     assert peer.query.available_versions(first.key)[-1] == (first, [BUCKET])
     for _ in range(20):
-        node.give(3, 0, peer.fetch_version, first)
+        act(world, node.index, lambda m, now: m.history.fetch(first, now))
         world.run(1.0)
     assert peer.query.holds(first)
 

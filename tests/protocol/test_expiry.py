@@ -70,16 +70,16 @@ def checkpoints(world, steps):
 
 def test_older_version_passes_the_lifetime_while_newer_ones_keep_the_artifact_listed():
     world = aging()
-    query = core(world, 1).query
+    query, expiry = core(world, 1).query, core(world, 1).machines.expiry
     first = query.record(KEY)
     for _ in range(2):
-        assert not query.is_past_lifetime(first)
+        assert not expiry.is_past_lifetime(first)
         world.run(170.0)
         world.publish(0, "games", "g.db", size=query.record(KEY).size + KB)
         world.run(5.0)
-    assert query.is_past_lifetime(first) and not query.is_past_lifetime(query.record(KEY))
+    assert expiry.is_past_lifetime(first) and not expiry.is_past_lifetime(query.record(KEY))
     pin(world, 0)
-    assert not query.is_past_lifetime(first)
+    assert not expiry.is_past_lifetime(first)
 
 
 def test_manual_example_is_a_valid_configuration(tmp_path):

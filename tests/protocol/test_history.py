@@ -3,17 +3,20 @@
 from dataclasses import replace
 from typing import Any
 
+import pytest
 from artifacts import Origin, manifest_of
-from cores import KB, core, told, world_of
+from cores import KB, act, core, request, told, world_of
 from pytest import MonkeyPatch
 
 from ringgossip.content.record import ArtifactKey, Life, Record
+from ringgossip.errors import OperationFailed
 from ringgossip.events import ArtifactLost, ArtifactShrank, VersionLost
-from ringgossip.protocol.core import LINK, PublishRefused, Send
+from ringgossip.protocol.core import LINK, Send
 from ringgossip.protocol.peer.dispatch import finish
 from ringgossip.protocol.replicas import history
 from ringgossip.protocol.replicas.inventory import LEASE
 from ringgossip.protocol.replicas.replica_map import entry_of
+from ringgossip.protocol.requests.answers import RollbackRequest
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec, World
 from ringgossip.wire.messages import Records, VersionsWanted
@@ -45,7 +48,7 @@ def on_disk(world: World, index: int) -> list[int]:
 def listed(world: World, index: int) -> dict[int, list[str]]:
     """Return the holders of each version, as one peer finds them."""
     peer = core(world, index)
-    world.nodes[index].give(3, 0, peer.find_versions, KEY)
+    act(world, index, lambda m, now: m.history.request(KEY, now))
     world.run(0.1)
     assert world.run_until(lambda: not peer.machines.history.is_pending(KEY), 20.0) is not None
     return {
@@ -64,7 +67,7 @@ def version(world: World, index: int, sequence: int) -> Record:
 def fetch(world: World, index: int, record: Record) -> None:
     peer = core(world, index)
     for _ in range(120):
-        world.nodes[index].give(3, 0, peer.fetch_version, record)
+        act(world, index, lambda m, now: m.history.fetch(record, now))
         world.run(0.5)
         if record in peer.machines.versions.held(KEY):
             return
@@ -231,12 +234,9 @@ def test_expiry_removes_the_history_too() -> None:
 
 
 def roll_back(world: World, index: int, sequence: int) -> Record:
-    peer, target = core(world, index), version(world, index, sequence)
-    world.nodes[index].give(
-        3, 0, peer.roll_back, 900, target, peer.machines.catalog.latest("models", KEY.name)
-    )
-    world.run(0.1)
-    record = peer.machines.catalog.latest("models", KEY.name)
+    target = version(world, index, sequence)
+    request(world, index, RollbackRequest("models", KEY.name, sequence))
+    record = core(world, index).machines.catalog.latest("models", KEY.name)
     assert record is not None and record.root == target.root
     return record
 
@@ -287,6 +287,5 @@ def test_a_node_without_the_right_to_the_name_cannot_roll_it_back() -> None:
     rules = RuleSettings(want=("models",), copies=0)
     world = world_of(PeerSpec("n0", rules=rules), PeerSpec("n1", rules=rules, may=("games",)))
     publish(world, 2)
-    (current, _), (target, _) = core(world, 1).machines.history.available(KEY)
-    [answer] = core(world, 1).roll_back(900, target, current, world.now)
-    assert isinstance(answer, PublishRefused) and "may publish only games" in answer.reason
+    with pytest.raises(OperationFailed, match="may publish only games"):
+        request(world, 1, RollbackRequest("models", KEY.name, 1))

@@ -149,7 +149,7 @@ def test_pledging_and_evicting_are_mutually_exclusive() -> None:
     peer.machines.retention._look_at = now
     peer.machines.retention.wake(now)
     assert entry[:32] not in peer.machines.retention._leaving, "it pledged to keep it"
-    peer.machines.retention._pledges.clear()
+    peer.machines.guard._pledges.clear()
     peer.machines.retention._look_at = now
     peer.machines.retention.wake(now)
     assert answer() == [False]
@@ -225,7 +225,7 @@ def test_unsolicited_pledge_is_ignored() -> None:
     assert asked
     leaving = next(iter(machine._leaving.values()))
     del leaving.asked[core(world, 3).me]  # as if it had never confirmed a copy
-    pledge = Pledged(entry_of(leaving.record), granted=True)
+    pledge = Pledged(entry_of(leaving.removal.record), granted=True)
     assert machine.receive(pledge, core(world, 3).me, node.clock() + 4.1) == []
     assert machine.receive(pledge, core(world, 2).me, node.clock() + 4.1) != []
 

@@ -2,11 +2,12 @@
 
 from dataclasses import replace
 
-from cores import KB, core, holders, quiet, world_of
+from cores import KB, act, core, holders, quiet, world_of
 
 from ringgossip.config.settings import Keep
 from ringgossip.content.record import ArtifactKey
 from ringgossip.kinds import KINDS
+from ringgossip.protocol.core import Cause, RemoveCopy
 from ringgossip.protocol.replicas.verification import Check
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec
@@ -23,7 +24,7 @@ def publish(world):
 
 def verified(world, check, seconds=30):
     for _ in range(seconds):
-        world.nodes[0].give(3, 0, core(world, 0).verify_copies, check)
+        act(world, 0, lambda m, now: m.verification.advance(check, now))
         world.run(1.0)
     return sorted(each.name for each in core(world, 0).machines.verification.verified(check))
 
@@ -58,11 +59,13 @@ def test_dead_verified_holder_is_not_counted():
 def test_two_holders_that_release_at_once_do_not_both_remove():
     world = world_of(*(PeerSpec(f"n{index}", rules=ALL) for index in range(3)))
     record = publish(world)
+    world.nodes[0].give(3, 0, core(world, 0).withdraw, 0, KEY)
+    world.run(5.0)
     world.crash(0, machine=True)
     world.run(90.0)
     for _ in range(30):
         for index in (1, 2):
-            world.nodes[index].give(3, 0, core(world, index).release_copy, record, "gc")
+            act(world, index, lambda m, now: m.retention.release(RemoveCopy(record, Cause.GC, "gc"), now))
         world.run(1.0)
     assert holders(world, "games", "n0", "a.db") & {"n1", "n2"}
 
@@ -73,6 +76,6 @@ def test_keep_evicts_a_database_only_after_the_collector_has_read_it():
     record = publish(world)
     world.run(300.0)
     assert "n2" in holders(world, "games", "n0", "a.db")
-    core(world, 2).machines.retention.collector_read([record])
+    core(world, 2).collector_read([record])
     world.run(300.0)
     assert "n2" not in holders(world, "games", "n0", "a.db")

@@ -125,4 +125,4 @@ def test_no_state_remains_after_all_versions_are_lost() -> None:
     versions.drop_unpulled(1.0)
     versions.lost(V[1])
     versions.lost(V[0])
-    assert not versions._superseded and not versions._alone
+    assert not versions._older

@@ -22,11 +22,10 @@ from ringgossip.events import (
     NodeRetired,
     VersionLost,
 )
-from ringgossip.node.contents import Contents
-from ringgossip.node.delivery.choice import Slot
 from ringgossip.node.delivery.commands import Commands
 from ringgossip.node.delivery.destination import MAX_LISTED, Destination
 from ringgossip.node.engine import Engine
+from ringgossip.protocol.catalog.choice import Slot
 
 # The events after which another version may count, or be readable here.
 _CHANGES = (
@@ -45,9 +44,8 @@ _CHANGES = (
 class Deliveries:
     """Applies `deliver:`. A folder whose rules are removed by a reload keeps its files."""
 
-    def __init__(self, engine: Engine, contents: Contents) -> None:
+    def __init__(self, engine: Engine) -> None:
         self._engine = engine
-        self._contents = contents
         self._commands = Commands(lambda: engine.config.deliver)
         self._destinations: dict[Path, Destination] = {}
         self._stale = trio.Event()
@@ -69,7 +67,7 @@ class Deliveries:
         """Apply the `deliver:` of the configuration in effect."""
         for rule in self._engine.config.deliver:
             if rule.folder not in self._destinations:
-                destination = Destination(rule.folder, self._engine, self._contents, self._commands)
+                destination = Destination(rule.folder, self._engine, self._commands)
                 # Replace the table, because the threads of shared folders iterate over it.
                 self._destinations = {**self._destinations, rule.folder: destination}
         self._stale.set()

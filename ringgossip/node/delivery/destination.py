@@ -24,10 +24,9 @@ from ringgossip.content.sidecars import belongs_to
 from ringgossip.errors import OperationFailed
 from ringgossip.events import ArtifactDelivered
 from ringgossip.kinds import KINDS
-from ringgossip.node.contents import Contents
-from ringgossip.node.delivery.choice import Otherwise, Slot, bundle_of, choose
 from ringgossip.node.delivery.commands import Commands, Run
 from ringgossip.node.engine import Engine
+from ringgossip.protocol.catalog.choice import Otherwise, Slot
 from ringgossip.protocol.catalog.rollback import is_rollback
 from ringgossip.protocol.core import Tell
 from ringgossip.storage.delivery.folder import DeliveryFolder, Order, Source, SourceChanged, Unsettled
@@ -60,12 +59,11 @@ class _Pending(NamedTuple):
 class Destination:
     """The deliveries into one folder, for all rules that name it."""
 
-    def __init__(self, folder: Path, engine: Engine, contents: Contents, commands: Commands) -> None:
+    def __init__(self, folder: Path, engine: Engine, commands: Commands) -> None:
         self.folder = folder
         self.real = folder  # with symlinks resolved, once it is open
         self.problems: dict[str, str] = {}  # path below the folder -> why it is not delivered
         self._engine = engine
-        self._contents = contents
         self._commands = commands
         self._thread = engine.pools.for_folder()[0]
         self._files: DeliveryFolder | None = None
@@ -201,7 +199,7 @@ class Destination:
             return
         except (OSError, OperationFailed) as error:
             if isinstance(error, SourceChanged):
-                await self._contents.verify(error.record, math.inf)  # If it is damaged, this starts a repair.
+                await self._engine.copies.verify(error.record, math.inf)  # starts a repair if it is damaged
             why = trouble(error, "it cannot be written") if isinstance(error, OSError) else error
             # A version is often superseded while it is being copied, which is no problem yet.
             if before.failures or not isinstance(error, SourceChanged):
@@ -231,12 +229,12 @@ class Destination:
             return
         entry = files.ledger.entries.get(path)
         entry = entry if entry is not None and entry.key.kind == slot.kind and not entry.subject else None
-        record = choose(core.query, core.name, slot, entry)
+        record = core.query.delivery(slot, entry)
         if record is Otherwise.REMOVE:
             if await self._thread.call(partial(files.remove, path)):
                 log.info("%s is removed: it has expired, or its replica is gone", self.folder / path)
         elif isinstance(record, Record):
-            newest, bundle = bundle_of(core.query, record)
+            newest, bundle = core.query.sidecars(record)
             if newest is not None and bundle is None and not _is_delivered(record, entry):
                 now = trio.current_time()
                 since = min(waiting_since, now)

@@ -112,6 +112,14 @@ class RequestScheduler:
         if bucket is not None:
             self._limits[key] = bucket
 
+    def may_receive(self, now: float) -> float:
+        """Return the seconds until bytes from the object store may be received."""
+        return max(0.0, self._bucket.ready_at(now) - now)
+
+    def received(self, length: int, now: float) -> None:
+        """Charge `length` bytes from the object store to the total receive limit."""
+        self._bucket.take(length, now)
+
     def set_limits(self, total: float | None, now: float) -> None:
         """Set the total receive rate limit, and reload the per-peer limits from the rules."""
         self._bucket.set_rate(total, now, LATE)

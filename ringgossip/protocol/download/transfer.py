@@ -572,6 +572,9 @@ class Transfer:
         if pull is None or pull.phase is not Phase.PULLING:
             return []
         pull.copied(copied, failed, now)
+        if pull.from_bucket and pull.needed and not pull.copying:  # A local copy has failed.
+            pull.copying, pull.needed = pull.needed, 0
+            return [BucketNeeded(pull.record, pull.copying)]
         return self._continue(pull, now)
 
     def _continue(self, pull: Pull, now: float) -> Out:

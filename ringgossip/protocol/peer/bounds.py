@@ -60,7 +60,7 @@ MAX_SIZES = {
     "offers._early": 10_000, "offers._offerers": 10_000, "offers._listed": 4096, "asked_certificates": 4096,
     "event_throttle._told": 256, "limits_hit._hits": 256,
     "refusal_summary._hosts": 1000, "admission._checked": 20_000, "transfer._hopeless": 10_000,
-    "transfer.scheduler._strikes": 4096, "retention._pledges": 100_000,
+    "transfer.scheduler._strikes": 4096, "guard._pledges": 100_000,
 }  # fmt: skip
 # Limits of nested tables, which hold requested or queued chunks.
 MAX_NESTED_SIZES = {

@@ -16,6 +16,7 @@ from ringgossip.identity import Address, PeerId
 from ringgossip.protocol.core import (
     BucketChanged,
     BucketNeeded,
+    BucketProgressed,
     BucketRead,
     BucketVersionsNeeded,
     CardChanged,
@@ -31,6 +32,8 @@ from ringgossip.protocol.core import (
     NeedLink,
     OlderVersionKnown,
     Out,
+    Published,
+    PublishRefused,
     ReadableHere,
     RemoveCopy,
     RouteFailed,
@@ -159,6 +162,7 @@ _NOTICES: dict[type, _Row] = {
     **_notice(UnreadableHere, on_copies.unreadable_here),
     **_notice(BucketNeeded, lambda m, x, now: m.bucket.fetches.needed(x, now)),
     **_notice(BucketVersionsNeeded, lambda m, x, now: m.bucket.discovery.describe(x.key.hash, now)),
+    **_notice(BucketProgressed, lambda m, x, now: []),
     **_notice(BucketRead, on_bucket.read),
     **_notice(BucketChanged, on_bucket.changed),
 }
@@ -168,7 +172,7 @@ _NOTICES: dict[type, _Row] = {
 _LINKS_ONLY = frozenset(kind for tag, kind in wire.MESSAGES.items() if tag in (1, 3) or tag >= 30)
 
 # The outputs that state machines react to; all others concern only the driver.
-_OBSERVED = frozenset((*_NOTICES, Tell))
+_OBSERVED = frozenset((*_NOTICES, Tell, Published, PublishRefused))
 
 
 def receive(m: Machines, message: Message, sender: PeerId, source: Source, now: float) -> list[Effect]:
@@ -225,6 +229,8 @@ def _expand(m: Machines, out: Out, effects: list[Any], events: list[Event], now:
             effects.append(item)
             if type(item) is Tell:
                 events.append(item.event)
+            elif isinstance(item, Published | PublishRefused) and item.ticket < 0:
+                m.tasks.resume(-item.ticket, item, now)
             continue
         if row.scope:
             m.schedule.touch(row.scope)

@@ -7,10 +7,9 @@ an event.
 
 from collections.abc import Iterable
 
-from ringgossip.config.settings import PRIORITIES
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import ArtifactKey, Record
-from ringgossip.errors import PeerMisbehaved, UsageError
+from ringgossip.errors import OperationFailed, PeerMisbehaved, UsageError
 from ringgossip.events import (
     SIGNALS,
     BulkConnectionFailed,
@@ -23,10 +22,12 @@ from ringgossip.identity.extension import Extension
 from ringgossip.protocol.bucket.jobs import Result
 from ringgossip.protocol.core import (
     BY_BULK,
+    Cause,
     Choose,
     Draft,
     Draw,
     Effect,
+    GameId,
     LinkId,
     Out,
     PersistCertificate,
@@ -55,9 +56,9 @@ from ringgossip.protocol.peer.dispatch import finish
 from ringgossip.protocol.peer.machines import Machines
 from ringgossip.protocol.peer.queries import Queries
 from ringgossip.protocol.peer.schedule import ALL, TRANSFERS
+from ringgossip.protocol.peer.verbs.table import TASKS
 from ringgossip.protocol.policy.eligibility import DiskUse
-from ringgossip.protocol.replicas.verification import Check
-from ringgossip.protocol.requests.answers import SyncRequest
+from ringgossip.protocol.requests.answers import Request, SyncRequest
 from ringgossip.protocol.settings import ProtocolSettings, RuleSettings
 from ringgossip.wire.messages import (
     Message,
@@ -96,6 +97,11 @@ class PeerCore:
         """Run the timers that are due."""
         m = self.machines
         m.membership.measure_lag(now)
+        if m.tasks.next_wakeup() <= now:
+            effects = finish(m, m.tasks.wake(now), now)
+            # Only events are news to the tasks; their other effects must not resume them for ever.
+            m.tasks.changed = any(type(effect) is Tell for effect in effects)
+            return effects
         out, scope = m.schedule.wake(now)
         if scope is ALL:
             dropped, gone = m.versions.drop_unpulled(now)
@@ -209,50 +215,37 @@ class PeerCore:
 
     def collector_read(self, records: Iterable[Record]) -> None:
         """Set the versions that the local collector has read; `keep:` evicts no other listed database."""
-        self.machines.retention.collector_read(records)
+        self.machines.guard.collector_read(records)
 
     # --- user requests ----------------------------------------------------------------------------
 
-    def ask(self, record: Record, priority: str, now: float) -> list[Effect]:
-        """Request this version of an artifact, or a later one. Idempotent."""
+    def request(self, ticket: int, request: Request, now: float) -> list[Effect]:
+        """Start a request of `protocol/requests/answers.py`; `Answered` ends it. `ticket` is positive."""
         m = self.machines
-        if m.rules.is_asked(record):
-            return []
-        _, out = m.fetching.fetch(record, PRIORITIES.index(priority), None, now)
-        return finish(m, out, now)
+        m.tasks.start(ticket, TASKS[type(request)](m, ticket, request), now)
+        return self.wake(now)
 
-    def find_versions(self, key: ArtifactKey, now: float) -> list[Effect]:
-        """Query peers for the older versions of an artifact; `query.available_versions` has the result."""
-        m = self.machines
-        return finish(m, m.history.request(key, now), now)
+    def cancel(self, ticket: int, now: float) -> list[Effect]:
+        """Stop tracking a request. The transfers and offers that it started continue."""
+        self.machines.tasks.cancel(ticket)
+        return []
 
-    def fetch_version(self, record: Record, now: float) -> list[Effect]:
-        """Download exactly this version, and keep it for a while; repeat the call until it is here."""
-        m = self.machines
-        return finish(m, m.history.fetch(record, now), now)
+    def copy_checked(self, ticket: int, intact: bool | OperationFailed, now: float) -> list[Effect]:
+        """Handle the result of `CheckCopy`."""
+        self.machines.tasks.resume(ticket, intact, now)
+        return self.wake(now)
 
-    def expect(
-        self, kind: str, name: str, origin: str | None, newer_than: int | None, now: float
+    def games_compared(
+        self, record: Record, missing: GameId | None, problem: str, now: float
     ) -> list[Effect]:
-        """Request a version that is not published yet. It is pulled when it is, even after a restart."""
+        """Handle the result of `CompareGames`."""
         m = self.machines
-        key = ArtifactKey(kind, origin or "", name)
-        return finish(m, m.flags.expect(key, (newer_than or 0) + 1), now)
+        return finish(m, m.predecessors.compared(missing, problem, now), now)
 
     def need_copies(self, record: Record, copies: int, tried: dict[PeerId, None], now: float) -> list[Effect]:
         """Offer our version to more nodes for a caller that awaits `copies`; `tried` tracks those asked."""
         m = self.machines
         return finish(m, m.placement.offer_to_spots(record, copies, tried), now)
-
-    def verify_copies(self, check: Check, now: float) -> list[Effect]:
-        """Advance a check in which other members rehash their copies of our version."""
-        m = self.machines
-        return finish(m, m.verification.advance(check, now), now)
-
-    def verify_in_bucket(self, record: Record, now: float) -> list[Effect]:
-        """Have our version uploaded and read back; repeat the call until `query.is_verified_in_bucket`."""
-        m = self.machines
-        return finish(m, m.bucket.verify(record, now), now)
 
     def bucket_done(self, ticket: int, result: Result, now: float) -> list[Effect]:
         """Handle the result of `UseBucket`."""
@@ -260,27 +253,10 @@ class PeerCore:
         effects = finish(m, on_bucket.done(m, ticket, result, now), now)
         return effects + finish(m, m.repair.continue_drain(now), now)  # The copies are counted by now.
 
-    def end_check(self, check: Check) -> None:
-        """Stop listening for the answers to `verify_copies`."""
-        self.machines.verification.end(check)
-
     def copy_verified(self, record: Record, intact: bool, now: float) -> list[Effect]:
         """Handle the result of `VerifyCopy`."""
         m = self.machines
         return finish(m, m.verification.hashed(record, intact, now), now)
-
-    def release_copy(self, record: Record, reason: str, now: float) -> list[Effect]:
-        """Remove our copy once another node pledges to keep its own."""
-        m = self.machines
-        held = m.inventory.holds(record)
-        return finish(m, m.retention.release(record, reason, now) if held else [], now)
-
-    def remove_copy(self, record: Record, reason: str, now: float, force: bool = False) -> list[Effect]:
-        """Remove our copy now; without `force`, not while another node relies on it."""
-        m = self.machines
-        if not m.inventory.holds(record) or (not force and m.retention.is_relied_on(record, now)):
-            return []
-        return finish(m, [RemoveCopy(record, reason, ())], now)
 
     def look(self, now: float) -> list[Effect]:
         """Poll the other members for status reports, for the cluster overview."""
@@ -439,11 +415,6 @@ class PeerCore:
         m = self.machines
         return finish(m, m.authorship.publish(m.retention_rules.applied(draft), now), now)
 
-    def roll_back(self, ticket: int, target: Record, current: Record, now: float) -> list[Effect]:
-        """Publish the content of `target` in place of the version `current`; answered like `publish`."""
-        m = self.machines
-        return finish(m, on_records.roll_back(m, ticket, target, current, now), now)
-
     def withdraw(self, ticket: int, key: ArtifactKey, now: float) -> list[Effect]:
         """Withdraw one of our artifacts; `Published` (with the withdrawal) or `PublishRefused` answers."""
         m = self.machines
@@ -537,9 +508,8 @@ class PeerCore:
     def source_deleted(self, record: Record, now: float) -> list[Effect]:
         """The user deleted the source of our version: release our copy once the version is safe."""
         m = self.machines
-        if not m.placement.is_safe(record) or m.retention.awaits_collector(record):
-            return []
-        return self.release_copy(record, "its source was deleted", now)
+        removal = RemoveCopy(record, Cause.SOURCE_DELETED, "its source was deleted")
+        return finish(m, m.retention.release(removal, now), now)
 
     def looked(self, record: Record, path: str | None, reason: str, now: float) -> list[Effect]:
         """Handle the result of `CheckLocation`, a check of a file on the shared disk."""

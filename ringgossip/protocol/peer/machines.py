@@ -17,6 +17,7 @@ from ringgossip.protocol.bucket.bucket import BucketMachine
 from ringgossip.protocol.catalog.admission import Admission
 from ringgossip.protocol.catalog.anti_entropy import AntiEntropy
 from ringgossip.protocol.catalog.authorship import Authorship
+from ringgossip.protocol.catalog.choice import Choice
 from ringgossip.protocol.catalog.retention_rules import RetentionRules
 from ringgossip.protocol.catalog.rumors import Rumors
 from ringgossip.protocol.cluster_clock import ClusterClock
@@ -31,6 +32,7 @@ from ringgossip.protocol.core import (
 )
 from ringgossip.protocol.download.transfer import Transfer
 from ringgossip.protocol.event_throttle import EventThrottle, LimitsHit, RefusalSummary
+from ringgossip.protocol.explaining import Explainer
 from ringgossip.protocol.key_rotation import KeyRotation
 from ringgossip.protocol.membership.member_table import Rollout
 from ringgossip.protocol.membership.membership import Membership
@@ -52,10 +54,12 @@ from ringgossip.protocol.policy.quotas import Quotas
 from ringgossip.protocol.policy.rules import DISK_STOPPED, OUR_DISK, Rules
 from ringgossip.protocol.reachability import Reachability
 from ringgossip.protocol.replicas.expiry import Expiry
+from ringgossip.protocol.replicas.guard import Guard
 from ringgossip.protocol.replicas.history import History
 from ringgossip.protocol.replicas.inventory import Inventory, Versions
 from ringgossip.protocol.replicas.keep_rules import KeepRules
 from ringgossip.protocol.replicas.placement import Placement
+from ringgossip.protocol.replicas.predecessors import Predecessors
 from ringgossip.protocol.replicas.relaying import Relaying
 from ringgossip.protocol.replicas.repair import Pushes, Repair
 from ringgossip.protocol.replicas.replica_map import ReplicaMap
@@ -66,6 +70,7 @@ from ringgossip.protocol.replicas.verification import Verification
 from ringgossip.protocol.reports import Reports
 from ringgossip.protocol.requests.offers import Fetching, Offers, PendingOffers
 from ringgossip.protocol.requests.requests import Requests, Signals
+from ringgossip.protocol.requests.tasks import Tasks
 from ringgossip.protocol.settings import ProtocolSettings
 from ringgossip.protocol.token_extensions import TokenExtensions
 from ringgossip.protocol.upload.budget import Forwarding
@@ -96,6 +101,8 @@ class Machines:
         self.settings = settings
         self.boot = boot
         self.nonce = nonce
+        self.started_at = now
+        self.was_caught_up = False  # whether a request has seen our catalog agree with a member's
         self.event_throttle = EventThrottle()
         self.limits_hit = LimitsHit()
         self.refusal_summary = RefusalSummary()
@@ -232,22 +239,15 @@ class Machines:
         self.repair = Repair(settings.replicas, placement, rules, versions, serving, rng, now)
         self.keep = KeepRules(name, catalog, membership, self.clock, rules, flags, versions, placement)
         rules.would_evict = self.keep.would_evict
-        self.expiry = Expiry(
-            catalog, self.clock, inventory, flags, rules, lambda: self.anti_entropy.exchanges > 0
-        )
+        self.guard = guard = Guard(
+            catalog, rules, flags, inventory, versions, replica_map, placement, serving.is_pulled,
+            self._has_compared,
+        )  # fmt: skip
+        self.expiry = Expiry(catalog, self.clock, inventory, guard, rules, self._has_compared)
+        self.predecessors = Predecessors(flags, inventory, versions, self.expiry.is_past_lifetime, now)
         self.retention_rules = RetentionRules(name, catalog, rules, placement, authorship)
         self.retention = Retention(
-            settings.replicas,
-            self.keep,
-            catalog,
-            dialing,
-            rules,
-            versions,
-            serving,
-            replica_map,
-            placement,
-            rng,
-            now,
+            settings.replicas, self.keep, guard, dialing, rules, versions, serving, placement, rng, now
         )
         self.verification = Verification(
             self.membership,
@@ -291,6 +291,12 @@ class Machines:
         self.repair.is_uploading = self.bucket.uploads.is_uploading
 
         # Requests from users and other nodes.
+        self.tasks = Tasks()
+        self.choice = Choice(name, catalog, flags, versions, placement, self.history, shared_storage)
+        self.explainer = Explainer(
+            catalog, inventory, membership, breakers, rules, serving, replica_map, placement, transfer,
+            shared_storage, dialing.retry_in,
+        )  # fmt: skip
         self.fetching = fetching = Fetching(membership, rules, flags, placement, transfer, shared_storage)
         self.pending_offers = pending_offers = PendingOffers(restored.flags)
         self.offers = Offers(
@@ -345,9 +351,10 @@ class Machines:
             self.anti_entropy, authorship, self.requests, self.pushes, self.repair, self.retention,
             self.relaying, shared_storage, self.key_rotation, self.expiry, self.retention_rules,
             self.refusal_summary, self.history, self.survivors, self.bucket, self.remembered,
+            self.predecessors,
         )  # fmt: skip
         of_transfers = (breakers, dialing, serving, transfer, self.survivors, self.bucket)
-        self.schedule = Schedule(membership, timed, of_transfers, versions.next_wakeup)
+        self.schedule = Schedule(membership, timed, of_transfers, versions.next_wakeup, self.tasks)
         self._restore(restored)
 
     def _restore(self, restored: Restored) -> None:
@@ -373,6 +380,10 @@ class Machines:
         self.counters[name] = self.counters.get(name, 0) + amount
 
     # --- questions that need several state machines -----------------------------------------------
+
+    def _has_compared(self) -> bool:
+        """Return whether our catalog has been compared with a member's since the start."""
+        return self.anti_entropy.exchanges > 0
 
     def _route(self, peer: PeerId) -> Address | bool | None:
         """Return True if the peer is linked, otherwise its datagram address or None."""

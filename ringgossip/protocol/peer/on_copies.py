@@ -101,7 +101,9 @@ def lost(m: Machines, record: Record, reason: str, now: float, deleted: bool) ->
 
 
 def remove(m: Machines, leaving: RemoveCopy, now: float) -> Out:
-    """Remove a copy that expired, or that is beyond this node's `keep`."""
+    """Remove a copy, unless the guard objects now."""
+    if m.guard.obstacle(leaving, now):
+        return []
     record = leaving.record
     names = tuple(sorted(map(m.membership.name_of, leaving.holders)))
     newest = m.versions.visible(record.key) == record
@@ -157,7 +159,7 @@ def holdings_received(m: Machines, message: Message, sender: PeerId, source: Sou
 def holding_received(m: Machines, message: Holding, sender: PeerId, source: Source, now: float) -> Out:
     """Handle a peer's update of its holdings, which usually moves only the deadlines of transfers."""
     out = holdings_received(m, message, sender, source, now)
-    if out or m.placement.leaving or m.shared_storage.shares():
+    if out or m.tasks.running or m.placement.leaving or m.shared_storage.shares():
         m.schedule.touch(ALL)
     return out
 

@@ -3,6 +3,7 @@
 from collections.abc import Iterable
 
 from ringgossip.config.settings import PRIORITIES
+from ringgossip.content.order import is_older
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.events import (
     ArtifactAnnounced,
@@ -46,6 +47,7 @@ from ringgossip.wire.messages import (
 def heartbeat(m: Machines, notice: HeartbeatReceived, now: float) -> Out:
     """Compare a member's catalog root with ours. In an idle cluster they agree, which moves no deadline."""
     if m.authorship.ready and m.anti_entropy.agrees(notice.peer, notice.root, now):
+        m.tasks.changed |= m.anti_entropy.exchanges == 1
         return []
     m.schedule.touch(ALL)
     return compared(m, m.anti_entropy.heard_root(notice.peer, notice.root, now), now)
@@ -155,7 +157,7 @@ def _author_changed(m: Machines, record: Record, before: Record | None) -> Out:
     if not others:
         return []
     latest = others[0]
-    if before is not None and (-before.stamp, before.origin) < (-latest.stamp, latest.origin):
+    if before is not None and is_older(latest, before):
         return []  # this origin's previous version was already current
     return [Tell(AuthorChanged(record.kind, record.name, record.origin, latest.origin))]
 

@@ -6,11 +6,12 @@ state machine's own method, which has the signature and the documentation; addin
 
 from ringgossip.content.record import ArtifactKey
 from ringgossip.identity import PeerId
-from ringgossip.protocol.explaining import Explainer, Waiting
+from ringgossip.protocol.explaining import Waiting
 from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.membership.node_metadata import BRIDGES, LEAF, max_streams
 from ringgossip.protocol.peer.bounds import Bounds
 from ringgossip.protocol.peer.machines import Machines
+from ringgossip.protocol.peer.verbs import offload
 from ringgossip.protocol.policy.eligibility import DiskUse
 from ringgossip.protocol.policy.persisted_flags import PINNED
 from ringgossip.protocol.reachability import Heard
@@ -51,10 +52,7 @@ class Queries(MemberQueries):
             m.name, m.catalog, m.inventory, m.membership, m.breakers, m.replica_map, m.placement, m.transfer,
             m.shared_storage, m.serving,
         )  # fmt: skip
-        explainer = Explainer(
-            m.catalog, m.inventory, m.membership, m.breakers, m.rules, m.serving, m.replica_map, m.placement,
-            m.transfer, m.shared_storage, m.dialing.retry_in,
-        )  # fmt: skip
+        explainer = m.explainer
         waiting = Waiting(m.transfer, m.placement, m.membership, m.breakers, m.dialing)
         search = Search(m.catalog, m.membership, m.inventory, m.replica_map, views)
 
@@ -85,10 +83,9 @@ class Queries(MemberQueries):
         self.latest = m.catalog.latest
         self.unlisted = m.catalog.unlisted  # why a record is not listed; empty if it is
         self.is_over = m.catalog.is_over
-        self.is_past_lifetime = m.expiry.is_past_lifetime
         self.set_root = m.catalog.added_root
-        self.is_caught_up = m.anti_entropy.is_settled
-        self.will_expire = m.retention_rules.will_expire
+        self.delivery = m.choice.delivery
+        self.sidecars = m.choice.sidecars
 
         # Our own copies.
         self.holds = m.inventory.holds
@@ -99,26 +96,23 @@ class Queries(MemberQueries):
         self.all_visible = m.versions.all_visible
         self.kept = m.versions.kept
         self.pinned_predecessors = m.versions.pinned
+        self.predecessors = m.predecessors.kept
+        self.reasons = m.versions.reasons
         self.is_pinned = m.flags.is_pinned
         self.is_pulled = m.serving.is_pulled
-        self.is_relied_on = m.retention.is_relied_on
         self.shared_copy = m.shared_storage.shown  # a file that another node put on our shared disk
         self.has_shared_copy = m.shared_storage.shows
 
         # Copies in the cluster.
         self.holders = m.replica_map.holders
         self.confirmed_holders = m.replica_map.confirmed  # holders of this version or a later one
-        self.other_holders = m.retention.other_holders
         self.current = m.placement.current  # the newest version that a live member holds
         self.available_versions = m.history.available
-        self.is_finding_versions = m.history.is_pending
         self.ended_at = m.history.ended_at
         self.lost = m.survivors.lost
         self.only_here = m.repair.only_here
         self.below_copies = m.repair.below
         self.missing_copies = m.repair.missing_copies
-        self.verifiers = m.verification.eligible
-        self.verified = m.verification.verified
         self.artifact = views.artifact_view
         self.artifacts = views.artifacts
         self.receipt = views.receipt
@@ -155,6 +149,7 @@ class Queries(MemberQueries):
         self.waiting = waiting.first
         self.waiting_count = waiting.count
         self.backlog = m.serving.backlog
+        self.may_receive = m.transfer.scheduler.may_receive
         self.may_send = m.serving.may_send
         self.budget_spent_until = m.serving.account.spent_until
         self.dial_back_reply = m.reachability.answer
@@ -194,6 +189,10 @@ class Queries(MemberQueries):
     def pins(self) -> list[ArtifactKey]:
         """Return the artifacts that are pinned on this node."""
         return [key for key, _ in self._m.flags.table(PINNED)]
+
+    def offload_plan(self, key: ArtifactKey, copies: int, force: bool) -> list[str]:
+        """Return who could verify a copy for `offload`. Raises `OperationFailed` if the file must stay."""
+        return offload.plan(self._m, key, copies, force)
 
     def pending_offers(self) -> int:
         """Return how many offers wait for nodes that are offline."""

@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 from enum import IntEnum
 
 from ringgossip.protocol.core import Machine, Out
+from ringgossip.protocol.requests.tasks import Tasks
 
 
 class Scope(IntEnum):
@@ -25,7 +26,15 @@ MEMBERSHIP, TRANSFERS, ALL = Scope
 class Schedule:
     """Finds the earliest deadline of all state machines, and wakes those that are due."""
 
-    __slots__ = ("_due", "_machines", "_membership", "_other_deadlines", "_others_due", "_transfer_deadlines")
+    __slots__ = (
+        "_due",
+        "_machines",
+        "_membership",
+        "_other_deadlines",
+        "_others_due",
+        "_tasks",
+        "_transfer_deadlines",
+    )
 
     def __init__(
         self,
@@ -33,9 +42,11 @@ class Schedule:
         timed: Sequence[Machine],
         of_transfers: Sequence[Machine],
         extra: Callable[[], float],
+        tasks: Tasks,
     ) -> None:
         """`timed` is in wake order and includes `of_transfers`. `extra` is a deadline of the caller's."""
         self._membership = membership
+        self._tasks = tasks
         self._machines = {TRANSFERS: tuple(of_transfers), ALL: (membership, *timed)}
         self._transfer_deadlines = tuple(machine.next_wakeup for machine in of_transfers)
         self._other_deadlines = (extra, *(one.next_wakeup for one in timed if one not in of_transfers))
@@ -48,12 +59,15 @@ class Schedule:
             self._due = None
             if scope is ALL:
                 self._others_due = None
+                self._tasks.changed = True
 
     def next_wakeup(self) -> float:
         """Return the earliest deadline."""
         due, rest = self._membership.next_wakeup(), self._due
         if rest is None:
             rest = self._refresh()
+        if self._tasks.running:
+            rest = min(rest, self._tasks.next_wakeup())
         return due if due < rest else rest
 
     def wake(self, now: float) -> tuple[Out, Scope]:

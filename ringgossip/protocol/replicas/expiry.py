@@ -13,9 +13,9 @@ from typing import Final
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.protocol.cluster_clock import MAX_SKEW, ClusterClock
-from ringgossip.protocol.core import NEVER, Expired, Out, Remember, RemoveCopy
-from ringgossip.protocol.policy.persisted_flags import PersistedFlags
+from ringgossip.protocol.core import NEVER, Cause, Expired, Out, Remember, RemoveCopy
 from ringgossip.protocol.policy.rules import OUR_DISK, Rules
+from ringgossip.protocol.replicas.guard import Guard
 from ringgossip.protocol.replicas.inventory import Inventory
 from ringgossip.protocol.timers import Deadlines
 
@@ -32,14 +32,14 @@ class Expiry:
         catalog: Catalog,
         clock: ClusterClock,
         inventory: Inventory,
-        flags: PersistedFlags,
+        guard: Guard,
         rules: Rules,
         caught_up: Callable[[], bool],
     ) -> None:
         self._catalog = catalog
         self._clock = clock
         self._inventory = inventory
-        self._flags = flags
+        self._guard = guard
         self._rules = rules
         self._caught_up = caught_up
         self._deadlines = Deadlines()  # each artifact's expiry time in Unix seconds, by key hash
@@ -130,18 +130,14 @@ class Expiry:
         if now < self._sweep_at:
             return out
         self._sweep_at = NEVER
-        if not self._caught_up():
-            return out
-        expired = [
-            record
-            for record in self._inventory.versions()
-            if self._is_expired(record.key) and not self._flags.is_pinned(record.key)
-        ]
+        held = (record for record in self._inventory.versions() if self._is_expired(record.key))
+        removals = (RemoveCopy(record, Cause.EXPIRED, "it has expired") for record in held)
+        expired = [removal for removal in removals if not self._guard.obstacle(removal, now)]
         if len(expired) > _BATCH:
             self._sweep_at = now + _SWEEP_DELAY / 10
         # Oldest first: removing the visible version first would make its predecessor the only one.
-        expired.sort(key=lambda record: record.sequence)
-        return out + [RemoveCopy(record, "it has expired", ()) for record in expired[:_BATCH]]
+        expired.sort(key=lambda removal: removal.record.sequence)
+        return [*out, *expired[:_BATCH]]
 
     def next_wakeup(self) -> float:
         """Return the nearest deadline."""

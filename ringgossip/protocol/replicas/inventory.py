@@ -3,19 +3,13 @@
 Uploads, downloads and the replica map share this table. A root is a content hash, so several versions, names
 or origins may have the same one.
 
-The newest version of an artifact is visible. An older one is dropped once no peer pulls it, unless it is
-kept, as `name@sequence`, for one of these reasons:
-
-- History: it is among the last `life.versions` versions that this peer received. An author's own publications
-  are not: they are the user's file, which the next version replaces.
-- Lease: a caller requested this exact version in the last `LEASE` seconds.
-- Pinned: its successor may lack some of its data (the successor comes from another store, or has fewer
-  completed games, or fewer games where completed ones are not counted).
-- The visible version was lost, so only the older one is left.
+The newest version of an artifact is visible. An older one is stored as `name@sequence`, and is dropped once
+it has no `Reason` to stay.
 """
 
 from collections.abc import Callable, Container, Mapping
 from dataclasses import dataclass, field
+from enum import Enum, auto
 
 from ringgossip._base.bit_set import BitSet
 from ringgossip.content.record import JSONL_EPOCH, ArtifactKey, Record
@@ -27,6 +21,19 @@ LEASE = 600.0
 _RECHECK = 5.0
 
 
+class Reason(Enum):
+    """Why a version is held."""
+
+    NEWEST = auto()
+    PREDECESSOR = auto()  # Its successor may lack some of its data: see `why_shrunk`.
+    # It is among the last `life.versions` versions that this peer received. An author's own publications are
+    # not: they are the user's file, which the next version replaces.
+    HISTORY = auto()
+    LEASED = auto()  # A caller requested this exact version in the last `LEASE` seconds.
+    ONLY_ONE_LEFT = auto()  # The newest version was lost.
+    PASSING = auto()  # It goes as soon as no peer is downloading it.
+
+
 @dataclass(slots=True)
 class Inventory:
     """The complete roots with their records, and the chunks received so far of roots being downloaded."""
@@ -35,8 +42,8 @@ class Inventory:
     partial: dict[bytes, tuple[Record, BitSet]] = field(default_factory=dict)
     # For the roots in `partial`: the chunks that each other peer is known to have, as a bit set.
     elsewhere: dict[bytes, Mapping[PeerId, int]] = field(default_factory=dict)
-    # The versions that a job of the bucket is reading, by artifact. They are neither dropped nor evicted.
-    retained: dict[ArtifactKey, Record] = field(default_factory=dict)
+    # How many jobs of the bucket are reading each version. Those are neither dropped nor evicted.
+    retained: dict[Record, int] = field(default_factory=dict)
     # Called with a version and whether it is now held, whenever that changes.
     on_change: Callable[[Record, bool], None] = lambda record, is_held: None
 
@@ -117,11 +124,11 @@ class Versions:
         self._store = store
         self._is_pulled = is_pulled
         self._visible: dict[ArtifactKey, Record] = {}
-        self._pinned: dict[ArtifactKey, list[Record]] = {}
-        self._superseded: dict[ArtifactKey, list[Record]] = {}  # older versions held that are not pinned
+        # The other versions held, each with the reason that it has apart from the history and leases.
+        self._older: dict[ArtifactKey, dict[Record, Reason]] = {}
+        self._predecessors = 0
         self._unsettled: dict[ArtifactKey, None] = {}  # artifacts with a superseded version to check
         self._leases: dict[Record, float] = {}  # record -> expiry time, earliest first
-        self._alone: dict[ArtifactKey, None] = {}  # artifacts whose visible version was lost
         self._to_pin: dict[ArtifactKey, Record] = {}  # see `pin_when_superseded`
         self._check_at = NEVER
 
@@ -133,12 +140,8 @@ class Versions:
             if known is None or known.sequence < record.sequence:
                 self._visible[record.key] = record
         for record in holdings:
-            if self._visible[record.key] is record:
-                continue
-            if record in unpinned:
-                self._supersede(record, 0.0)
-            else:
-                self._pinned.setdefault(record.key, []).append(record)
+            if self._visible[record.key] is not record:
+                self._add_older(record, record not in unpinned, 0.0)
 
     def visible(self, key: ArtifactKey) -> Record | None:
         """Return the newest complete version held."""
@@ -148,13 +151,32 @@ class Versions:
         """Return the newest complete version of every artifact held."""
         return list(self._visible.values())
 
+    def reasons(self, key: ArtifactKey) -> dict[Record, Reason]:
+        """Return every version of an artifact that is held, the newest first, each with why it stays."""
+        visible = self._visible.get(key)
+        found = {} if visible is None else {visible: Reason.NEWEST}
+        if key in self._older:
+            history = self._history(key)
+            for record, reason in self._older[key].items():
+                if reason is not Reason.PREDECESSOR and (record in history or record in self._leases):
+                    reason = Reason.HISTORY if record in history else Reason.LEASED
+                found[record] = reason
+        return found
+
+    def has_predecessors(self) -> bool:
+        """Return whether any version is kept as a predecessor."""
+        return self._predecessors > 0
+
     def pinned(self) -> list[Record]:
         """Return the older versions that are kept because their successor may lack some of their data."""
-        return [record for records in self._pinned.values() for record in records]
+        return [record for key in self._older for record in self.pinned_of(key)]
 
     def pinned_of(self, key: ArtifactKey) -> list[Record]:
         """Like `pinned`, for one artifact."""
-        return list(self._pinned.get(key, ()))
+        return [one for one, reason in self._older.get(key, {}).items() if reason is Reason.PREDECESSOR]
+
+    def _superseded(self, key: ArtifactKey) -> list[Record]:
+        return [one for one, reason in self._older.get(key, {}).items() if reason is not Reason.PREDECESSOR]
 
     def pin_when_superseded(self, record: Record) -> None:
         """Pin a version whatever its successor is, because a version between the two lacked some games."""
@@ -162,26 +184,21 @@ class Versions:
 
     def retain(self, record: Record) -> None:
         """Keep a version until `release`, even if it is superseded."""
-        self._inventory.retained[record.key] = record
+        self._inventory.retained[record] = self._inventory.retained.get(record, 0) + 1
 
     def release(self, record: Record) -> None:
         """Undo `retain`."""
-        self._inventory.retained.pop(record.key, None)
+        if (jobs := self._inventory.retained.pop(record, 0)) > 1:
+            self._inventory.retained[record] = jobs - 1
 
     def kept(self) -> list[Record]:
         """Return the older versions kept as pinned or as history, except those that are leased."""
-        history = (record for key in self._superseded for record in self._history(key))
+        history = (record for key in self._older for record in self._history(key))
         return [record for record in (*self.pinned(), *history) if record not in self._leases]
 
     def held(self, key: ArtifactKey) -> list[Record]:
         """Return an artifact's retained versions, without those that only a peer's download keeps."""
-        visible, history = self._visible.get(key), self._history(key)
-        older = [
-            record
-            for record in self._superseded.get(key, ())
-            if record in history or record in self._leases or key in self._alone
-        ]
-        return [*([] if visible is None else [visible]), *self._pinned.get(key, ()), *older]
+        return [record for record, reason in self.reasons(key).items() if reason is not Reason.PASSING]
 
     def _history(self, key: ArtifactKey) -> list[Record]:
         """Return the superseded versions that the visible version's `life.versions` keeps."""
@@ -189,7 +206,7 @@ class Versions:
         if visible is None or visible.life.versions <= 1:
             return []
         life, distinct = visible.life, {_publication(visible): visible}
-        for record in sorted(self._superseded.get(key, ()), key=lambda record: -record.sequence):
+        for record in sorted(self._superseded(key), key=lambda record: -record.sequence):
             if record.store != self._store and record.sequence > life.since:
                 # An amendment (a pin, for example) takes the place of the version that it amends.
                 distinct.setdefault(_publication(record), record)
@@ -207,7 +224,7 @@ class Versions:
         """Return the exact version that an entry names, if it is held and not about to be dropped."""
         for record in self._inventory.with_content(entry[40:]):
             if (record.key.hash, record.sequence) == (entry[:32], int.from_bytes(entry[32:40])):
-                passing = record in self._superseded.get(record.key, ())
+                passing = self._older.get(record.key, {}).get(record) not in (None, Reason.PREDECESSOR)
                 return None if passing and record not in self._history(record.key) else record
         return None
 
@@ -241,26 +258,41 @@ class Versions:
             return None
         if before is not None and before.sequence > record.sequence:
             # It was fetched on request, or finished after a newer one: it is already superseded.
-            self._supersede(record, now)
+            self._add_older(record, False, now)
             return None
         self._visible[record.key] = record
-        if record.key in self._alone:
-            del self._alone[record.key]
-            self._check(record.key, now)
+        if before is None:
+            self._mark(record.key, Reason.PASSING, now)
         if before is not None and self._to_pin.get(record.key) == before:
             del self._to_pin[record.key]
         if before is not None and before.sequence == record.sequence:
             self._inventory.remove(before)
             return before
-        if before is not None and pinned:
-            self._pinned.setdefault(record.key, []).append(before)
-        elif before is not None:
-            self._supersede(before, now)
+        if before is not None:
+            self._add_older(before, pinned, now)
         return None
 
-    def _supersede(self, record: Record, now: float) -> None:
-        self._superseded.setdefault(record.key, []).append(record)
-        self._check(record.key, now)
+    def _add_older(self, record: Record, is_predecessor: bool, now: float) -> None:
+        self._remove_older(record)
+        self._older.setdefault(record.key, {})[record] = (
+            Reason.PREDECESSOR if is_predecessor else Reason.PASSING
+        )
+        self._predecessors += is_predecessor
+        if not is_predecessor:
+            self._check(record.key, now)
+
+    def _remove_older(self, record: Record) -> None:
+        older = self._older.get(record.key, {})
+        self._predecessors -= older.pop(record, None) is Reason.PREDECESSOR
+        if not older:
+            self._older.pop(record.key, None)
+
+    def _mark(self, key: ArtifactKey, reason: Reason, now: float) -> None:
+        """Give all superseded versions of an artifact this reason."""
+        for record in self._superseded(key):
+            self._older[key][record] = reason
+            if reason is Reason.PASSING:
+                self._check(key, now)
 
     def _check(self, key: ArtifactKey, when: float) -> None:
         self._unsettled[key] = None
@@ -270,19 +302,10 @@ class Versions:
         """Handle a damaged or missing copy. With `let_go` it was evicted, so drop superseded versions too."""
         key = record.key
         self._inventory.remove(record)
-        for older in (self._superseded, self._pinned):
-            if record in older.get(key, ()):
-                older[key].remove(record)
-                if not older[key]:
-                    del older[key]
-        if key not in self._superseded:
-            self._alone.pop(key, None)
+        self._remove_older(record)
         if self._visible.get(key) == record:
             del self._visible[key]
-            if key in self._superseded and let_go:
-                self._check(key, 0.0)
-            elif key in self._superseded:
-                self._alone[key] = None
+            self._mark(key, Reason.PASSING if let_go else Reason.ONLY_ONE_LEFT, 0.0)
 
     def drop_unpulled(self, now: float) -> tuple[list[Effect | Notice], list[Record]]:
         """Drop superseded versions that nothing keeps; return effects and what is no longer held."""
@@ -295,10 +318,9 @@ class Versions:
         gone: list[Record] = []
         keys, self._unsettled = self._unsettled, {}
         for key in keys:
-            held = self.held(key)
-            passing = [record for record in self._superseded.get(key, ()) if record not in held]
+            passing = [record for record, reason in self.reasons(key).items() if reason is Reason.PASSING]
             pulled = [record for record in passing if self._is_pulled(record.root)][-MAX_SUPERSEDED:]
-            pulled += [record for record in passing if record == self._inventory.retained.get(key)]
+            pulled += [record for record in passing if record in self._inventory.retained]
             gone += [record for record in passing if record not in pulled]
             if pulled:
                 self._check(key, now + _RECHECK)
@@ -310,7 +332,7 @@ class Versions:
         """Drop our own superseded publications with this root: their file has been overwritten."""
         stale = [
             record
-            for record in self._superseded.get(key, ())
+            for record in self._superseded(key)
             if record.root == root and record.store == self._store and record not in self._leases
         ]
         for record in stale:

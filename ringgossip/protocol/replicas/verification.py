@@ -42,7 +42,7 @@ class Check:
 
 
 class Verification:
-    """Both sides of a verification. It has no timer: the caller polls with `advance`."""
+    """Both sides of a verification. It has no timer: the task of `offload` calls `advance`."""
 
     def __init__(
         self,

@@ -1,7 +1,9 @@
-"""Data classes for `sync` and `drain` requests and their reports."""
+"""The requests of users and their answers, as data."""
 
 from dataclasses import dataclass
+from typing import NamedTuple
 
+from ringgossip.content.record import Record
 from ringgossip.filters import Conditions, Value
 
 MOVED = "moved"
@@ -138,3 +140,89 @@ class DrainReport:
     copied: int
     below: tuple[Short, ...]
     duration: float
+
+
+# --- the requests of `PeerCore.request` -----------------------------------------------------------
+# A name may lack a folder's trailing slash. An `origin` of None means any author. Timeouts are in seconds.
+
+
+class WaitRequest(NamedTuple):
+    """Wait until a version is here. The answer is `Arrived`."""
+
+    kind: str
+    name: str
+    origin: str | None = None
+    newer_than: int | None = None
+    version: int | None = None
+    timeout: float = 60.0
+
+
+class Arrived(NamedTuple):
+    """A version that can be read here. `newer` should count instead, but is not here because of `why`."""
+
+    record: Record
+    newer: Record | None = None
+    why: str = ""
+
+
+class VersionsRequest(NamedTuple):
+    """List a name's history. The answer has each version with its living holders, the latest first."""
+
+    kind: str
+    name: str
+    origin: str | None = None
+
+
+class RollbackRequest(NamedTuple):
+    """Publish the content of version `to` again. The answer is `RolledBack`."""
+
+    kind: str
+    name: str
+    to: int
+    origin: str | None = None
+    timeout: float = 60.0
+
+
+class RolledBack(NamedTuple):
+    """The version that counts after a rollback."""
+
+    record: Record
+    unchanged: bool
+    warnings: tuple[str, ...] = ()
+
+
+class ArrivalRequest(NamedTuple):
+    """Wait for the content of a rollback that we published. The answer is a tuple of warnings."""
+
+    record: Record
+    timeout: float = 60.0
+
+
+class GcRequest(NamedTuple):
+    """Remove the copies of what has ended. The answer is a list of `GcRow`."""
+
+    dry_run: bool = False
+    force: bool = False
+    users_files: frozenset[Record] = frozenset()  # our versions whose copy is the user's own file
+
+
+class GcRow(NamedTuple):
+    """One copy that `gc` removed or, with an `obstacle`, kept. `ended` says how its artifact has ended."""
+
+    record: Record
+    is_newest: bool
+    ended: str
+    obstacle: str = ""
+
+
+class OffloadRequest(NamedTuple):
+    """Have our newest version verified elsewhere. The answer names the holders, and lets its file go."""
+
+    record: Record
+    root: bytes  # of the file that is to be deleted
+    copies: int = 2
+    force: bool = False
+    timeout: float = 3600.0
+
+
+Request = WaitRequest | VersionsRequest | RollbackRequest | ArrivalRequest | GcRequest | OffloadRequest

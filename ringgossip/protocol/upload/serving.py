@@ -557,7 +557,7 @@ class Serving:
 
     def is_pulled(self, root: bytes) -> bool:
         """Return whether a linked peer is downloading this root, or it is being uploaded to the bucket."""
-        if any(record.root == root for record in self._inventory.retained.values()):
+        if any(record.root == root for record in self._inventory.retained):
             return True
         return root in self._progress or any(
             wanted.root == root for requester in self._waiting.values() for wanted in requester.queue

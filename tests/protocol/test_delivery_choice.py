@@ -7,7 +7,7 @@ from cores import KB, core, world_of
 from ringgossip.config import RetentionRule
 from ringgossip.config.settings import Keep
 from ringgossip.content.record import ArtifactKey, Record
-from ringgossip.node.delivery.choice import Otherwise, Slot, choose
+from ringgossip.protocol.catalog.choice import Otherwise, Slot
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec, World
 from ringgossip.storage.delivery.contents import Content
@@ -28,7 +28,7 @@ def publish(world: World, index: int, name: str = "best", size: int = 100 * KB) 
 
 
 def chosen(world: World, entry: Entry | None = None) -> Record | Otherwise:
-    return choose(core(world, READER).query, "n2", SLOT, entry)
+    return core(world, READER).query.delivery(SLOT, entry)
 
 
 def delivered(record: Record, link: bool = False) -> Entry:

@@ -1,0 +1,79 @@
+"""Read our copies for the core: whether one is intact, and whether others have all its games."""
+
+import math
+import sqlite3
+from functools import partial
+from threading import Event
+
+import trio
+
+from ringgossip.collecting.containment import Version, missing_game
+from ringgossip.collecting.faults import describe
+from ringgossip.content.kinds.jsonl import is_start_of_any
+from ringgossip.content.record import Record
+from ringgossip.errors import OperationFailed
+from ringgossip.net.thread_pools import ThreadPools
+from ringgossip.node.disk_effects import DiskHost
+from ringgossip.protocol.core import CheckCopy, CompareGames, GameId
+from ringgossip.storage.store import Store
+
+_HASHED_AT_ONCE = 1 << 25  # Bytes hashed in one step. This is a multiple of every chunk size.
+
+
+class CopyChecks:
+    """Performs `CheckCopy` and `CompareGames`."""
+
+    def __init__(self, host: DiskHost, store: Store, pools: ThreadPools) -> None:
+        self._host = host
+        self._store = store
+        self._pools = pools
+        self.stop = Event()  # interrupts a comparison
+
+    async def verify(self, record: Record, deadline: float) -> bool:
+        """Return whether our copy has the published bytes; False also if hashing it outlasts `deadline`."""
+        step = partial(self._store.verify, record, _HASHED_AT_ONCE)
+        while (intact := await self._pools.readers.call(step)) is None:
+            if trio.current_time() >= deadline:
+                return False
+        if not intact and self._store.is_users_file(record):
+            # Our copy was the user's own file, which has been deleted. Report that to the core now, so that
+            # the caller's request downloads the artifact from another node.
+            self._host.perform(self._host.core.source_deleted(record, trio.current_time()))
+        return intact
+
+    async def check(self, effect: CheckCopy) -> None:
+        """Verify a copy that a request is about to return."""
+        result: bool | OperationFailed
+        try:
+            result = await self.verify(effect.record, trio.current_time() + effect.seconds)
+        except (OperationFailed, OSError) as error:
+            result = OperationFailed(f"{effect.record.key.text} cannot be checked: {describe(error)}")
+        self._host.perform(self._host.core.copy_checked(effect.ticket, result, trio.current_time()))
+
+    async def compare(self, effect: CompareGames) -> None:
+        """Look for a game of a predecessor that the other versions lack."""
+        try:
+            missing, problem = await self._missing(effect), ""
+        except (sqlite3.Error, OSError, OperationFailed, UnicodeError) as error:
+            missing, problem = None, describe(error)
+        self._host.perform(
+            self._host.core.games_compared(effect.record, missing, problem, trio.current_time())
+        )
+
+    async def _missing(self, effect: CompareGames) -> GameId | None:
+        record, paths = effect.record, []
+        for each in (record, *effect.others):
+            if not await self.verify(each, math.inf):
+                return None
+            if (path := self._store.path_of(each)) is None:
+                raise OperationFailed(f"version {each.sequence} is stored as a delta")
+            paths.append(path)
+        if record.is_jsonl:  # The whole file is the only witness.
+            is_start = await self._pools.copiers.call(
+                partial(is_start_of_any, paths[0], paths[1:], self.stop.is_set)
+            )
+            return () if is_start else ("",)
+        pairs = zip(paths[1:], effect.others, strict=True)
+        versions = [Version(path, other.sequence > record.sequence) for path, other in pairs]
+        compare = partial(missing_game, paths[0], versions, effect.witness, self.stop.is_set)
+        return await self._pools.copiers.call(compare) or ()

@@ -1,0 +1,1 @@
+"""The tasks that carry out users' requests; see `protocol/requests/tasks.py`."""

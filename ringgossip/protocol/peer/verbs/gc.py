@@ -1,0 +1,52 @@
+"""`gc`: remove the copies of artifacts that have ended, as far as the guard allows."""
+
+from typing import Final
+
+from ringgossip.content.record import Record
+from ringgossip.protocol.core import Cause, Out, RemoveCopy
+from ringgossip.protocol.peer.machines import Machines
+from ringgossip.protocol.replicas import guard
+from ringgossip.protocol.requests.answers import GcRequest, GcRow
+from ringgossip.protocol.requests.tasks import Pause, Task
+
+FORCE: Final = "--force removes it"
+_PLEDGE_SECONDS: Final = 10.0  # How long each batch waits for other nodes to promise to keep their copies.
+_BATCH: Final = 200
+_REASON: Final = "`gc` removed it"
+
+
+def collect(m: Machines, request: GcRequest) -> Task[list[GcRow]]:
+    """Return a row for each copy of an artifact that has ended."""
+    # Remove old versions first. Otherwise an outdated version could be left as the only local one.
+    held = sorted(m.inventory.versions(), key=lambda record: record.sequence)
+    ended = [record for record in held if m.guard.ended(record) and record not in request.users_files]
+    rows: list[GcRow] = []
+    for start in range(0, len(ended), _BATCH):
+        batch = [
+            GcRow(record, m.versions.visible(record.key) == record, m.guard.ended(record))
+            for record in ended[start : start + _BATCH]
+        ]
+        staying = yield from _remove(m, [row.record for row in batch], request)
+        rows += [row._replace(obstacle=staying.get(row.record, "")) for row in batch]
+    return rows
+
+
+def _remove(m: Machines, batch: list[Record], request: GcRequest) -> Task[dict[Record, str]]:
+    """Remove the copies in `batch` that may go; return the others, each with the reason."""
+    cause, deadline = Cause.FORCED_GC if request.force else Cause.GC, m.tasks.now + _PLEDGE_SECONDS
+
+    def obstacle(record: Record) -> str:
+        removal = RemoveCopy(record, cause, _REASON, tuple(m.guard.other_holders(record)))
+        why = m.guard.obstacle(removal, m.tasks.now)
+        return why if why in ("", guard.PINNED, guard.LISTED) else f"{why}; {FORCE}"
+
+    batch = list(filter(m.inventory.holds, batch))
+    staying = {record: why for record in batch if (why := obstacle(record))}
+    # A dry run requests no pledges, because they would be binding.
+    pending = [] if request.dry_run else [record for record in batch if record not in staying]
+    while (pending := list(filter(m.inventory.holds, pending))) and m.tasks.now < deadline:
+        out: Out = []
+        for record in pending:
+            out += m.retention.release(RemoveCopy(record, cause, _REASON), m.tasks.now)
+        yield Pause(out, deadline)
+    return staying | {one: obstacle(one) or f"no other node pledged to keep it; {FORCE}" for one in pending}

@@ -1,0 +1,65 @@
+"""`offload`: have lasting nodes verify their copies of a version, so that its author may delete the file.
+
+The driver first asks for the `plan`, then publishes the file's final state, and then makes the request. Its
+answer is the permission to delete the file.
+"""
+
+from typing import Final
+
+from ringgossip.content.record import NO_LIFE, ArtifactKey, Life
+from ringgossip.errors import OperationFailed, TimedOut
+from ringgossip.protocol.bucket.contents import BUCKET_NAME
+from ringgossip.protocol.peer.machines import Machines
+from ringgossip.protocol.replicas.verification import Check
+from ringgossip.protocol.requests.answers import OffloadRequest
+from ringgossip.protocol.requests.tasks import Pause, Task
+
+_RESEND: Final = 1.0  # seconds until requests that got no answer are considered again
+
+
+def plan(m: Machines, key: ArtifactKey, copies: int, force: bool) -> list[str]:
+    """Return the nodes, and perhaps the bucket, that could verify a copy; or raise `OperationFailed`."""
+    before = m.catalog.get(key)
+    _require_lasting(m, key, NO_LIFE if before is None or before.withdrawn else before.life, force)
+    eligible = m.verification.eligible(key.kind, before)
+    disks = len({each.place for each in eligible})
+    # The bucket is read back only if it is needed, because that download may cost money.
+    bucket = disks < copies and m.placement.bucket.takes_offload(key.kind)
+    if (disks := disks + bucket) < copies:
+        raise OperationFailed(
+            f"{key.text} is not offloaded: it needs {copies} lasting nodes with separate disks, and {disks} "
+            f"can take {key.kind} now (nodes of 0.2.0 and older cannot verify); start more, or lower --copies"
+        )
+    return sorted([each.name for each in eligible] + [BUCKET_NAME] * bucket)
+
+
+def offload(m: Machines, request: OffloadRequest) -> Task[list[str]]:
+    """Return the holders that have verified the version."""
+    record, copies, deadline = request.record, request.copies, m.tasks.now + request.timeout
+    key = record.key
+    bucket = BUCKET_NAME in plan(m, key, copies, request.force)
+    check = Check(record, copies - bucket)
+    try:
+        while True:
+            now = m.tasks.now
+            if m.catalog.get(key) != record:
+                raise OperationFailed(f"{key.text} changed meanwhile: offload it again")
+            holders = [holder.name for holder in m.verification.verified(check)]
+            holders += [BUCKET_NAME] * (bucket and m.bucket.is_verified(record, now))
+            if len(holders) >= copies:
+                _require_lasting(m, key, record.life, request.force)
+                return sorted(holders)
+            if now >= deadline:
+                raise TimedOut(
+                    f"{key.text} is published, but only {len(holders)} of {copies} lasting nodes "
+                    "verified a copy in time, so the file stays; offload it again to continue"
+                )
+            out = m.verification.advance(check, now) + (m.bucket.verify(record, now) if bucket else [])
+            yield Pause(out, min(deadline, now + _RESEND))
+    finally:
+        m.verification.end(check)
+
+
+def _require_lasting(m: Machines, key: ArtifactKey, life: Life, force: bool) -> None:
+    if why := m.guard.original_obstacle(key, not force and m.retention_rules.will_expire(key, life)):
+        raise OperationFailed(why)

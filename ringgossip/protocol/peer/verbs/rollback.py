@@ -1,0 +1,106 @@
+"""`rollback`: publish the content of an older version, and its sidecars, as the next version."""
+
+from ringgossip.content.record import Record
+from ringgossip.content.sidecars import belongs_to, bundle_key
+from ringgossip.errors import OperationFailed, TimedOut, UsageError
+from ringgossip.kinds import KINDS
+from ringgossip.protocol.bucket.contents import BUCKET
+from ringgossip.protocol.catalog.choice import Slot
+from ringgossip.protocol.core import Published, PublishRefused
+from ringgossip.protocol.peer import on_records
+from ringgossip.protocol.peer.machines import Machines
+from ringgossip.protocol.peer.verbs import versions
+from ringgossip.protocol.peer.verbs.wait import slot_of
+from ringgossip.protocol.requests.answers import ArrivalRequest, RollbackRequest, RolledBack
+from ringgossip.protocol.requests.tasks import Pause, Task
+
+
+def roll_back(m: Machines, ticket: int, request: RollbackRequest) -> Task[RolledBack]:
+    """Publish the rollback. `arrival` then waits for its content."""
+    slot, sequence, deadline = slot_of(request), request.to, m.tasks.now + request.timeout
+    kind, name = slot.kind, slot.name
+    if KINDS[kind].live:
+        raise UsageError(
+            f"{kind} cannot be rolled back, because the next snapshot of the live database would undo "
+            f"it: get the file with `ringgossip wait {kind} {name} --version {sequence}`"
+        )
+    target = yield from versions.resolve(m, slot, sequence, deadline)
+    if target is None or not _is_available(m, target):
+        why = versions.why_unavailable(m, slot, sequence)
+        raise OperationFailed(f"cannot roll {kind} {name} back to version {sequence}: {why}")
+    current = m.catalog.latest(kind, target.name) or target
+    if current.root == target.root and m.history.available(current.key)[0][0] == current:
+        return RolledBack(current, unchanged=True)
+    yield from _fetch_if_only_in_bucket(m, target, deadline)
+    warnings = yield from _roll_back_sidecars(m, ticket, target, deadline)
+    answer = yield from _publish(m, ticket, target, current, deadline)
+    return RolledBack(answer.record, answer.unchanged, warnings)
+
+
+def arrival(m: Machines, request: ArrivalRequest) -> Task[tuple[str, ...]]:
+    """Wait until a rollback is complete here, or anywhere if this node refuses it; return warnings."""
+    record, deadline = request.record, m.tasks.now + request.timeout
+    while m.catalog.get(record.key) == record:
+        if versions.is_shown(m, record) or record in m.versions.held(record.key):
+            break
+        if m.placement.current(record) != record:
+            raise OperationFailed(
+                f"{record.kind} {record.name} was not rolled back: the last copy of the older version was "
+                f"lost before version {record.sequence} was made from it; see `ringgossip versions`"
+            )
+        if m.fetching.refusal(m.me, record) and m.replica_map.holders(record):
+            break
+        if m.tasks.now >= deadline:
+            why = m.explainer.why_not_here(record, m.tasks.now)
+            return (f"it is published, but not on this node yet: {why.rstrip('.')}",)
+        yield Pause([], deadline)
+    return ()
+
+
+def _is_available(m: Machines, record: Record) -> bool:
+    return any(one == record for one, _ in m.history.available(record.key))
+
+
+def _publish(m: Machines, ticket: int, target: Record, current: Record, deadline: float) -> Task[Published]:
+    # The negative ticket routes the answer to this task.
+    out = on_records.roll_back(m, -ticket, target, current, m.tasks.now)
+    answer: Published | PublishRefused | None = yield Pause(out, deadline, awaits_result=True)
+    if answer is None:
+        raise TimedOut(f"{target.kind} {target.name} is not rolled back yet: its record is not on disk")
+    if isinstance(answer, PublishRefused):
+        raise OperationFailed(f"{target.kind} {target.name} was not rolled back: {answer.reason}")
+    return answer
+
+
+def _fetch_if_only_in_bucket(m: Machines, record: Record, deadline: float) -> Task[None]:
+    """Download a version that no member holds: a rollback takes its content from a member's copy."""
+    what = f"cannot roll back to {record.key.text}@{record.sequence}"
+    while (record, [BUCKET]) in m.history.available(record.key):
+        refusal, out = versions.fetch(m, record)
+        is_over = bool(refusal) or m.tasks.now >= deadline
+        yield Pause(out, m.tasks.now if is_over else min(deadline, m.tasks.now + versions.RENEW))
+        if is_over:
+            why = refusal or "it was not downloaded in time; try again"
+            raise OperationFailed(f"{what}, which only the bucket has: {why}")
+    if not _is_available(m, record):
+        raise OperationFailed(f"{what}: no copy is intact")
+
+
+def _roll_back_sidecars(m: Machines, ticket: int, target: Record, deadline: float) -> Task[tuple[str, ...]]:
+    """Republish the sidecars of a version, if any are left; return warnings."""
+    slot = Slot(*bundle_key(target.key))
+    current = m.catalog.latest(slot.kind, slot.name)
+    if current is None:
+        return ()
+    found = yield from versions.find(m, slot, deadline)
+    bundle = next((record for record, _ in found if belongs_to(record, target)), None)
+    if bundle is None:
+        return (f"version {target.sequence} has no sidecars, or no living member holds them",)
+    try:
+        yield from _fetch_if_only_in_bucket(m, bundle, deadline)
+        yield from _publish(m, ticket, bundle, current, deadline)
+    except TimedOut:
+        raise
+    except OperationFailed as error:
+        return (f"it has no sidecars: {error}",)
+    return ()

@@ -1,0 +1,110 @@
+"""`versions` and `wait --version`. `protocol/replicas/history.py` finds and downloads older versions."""
+
+from typing import Final
+
+from ringgossip.content.record import Record
+from ringgossip.errors import TimedOut, UsageError
+from ringgossip.identity import PeerId
+from ringgossip.protocol.catalog.choice import Slot
+from ringgossip.protocol.core import Out
+from ringgossip.protocol.peer.machines import Machines
+from ringgossip.protocol.peer.verbs.wait import ask, first_exchange, is_intact, slot_of
+from ringgossip.protocol.policy.eligibility import CODES
+from ringgossip.protocol.requests.answers import Arrived, WaitRequest
+from ringgossip.protocol.requests.tasks import Pause, Task
+
+_QUERY_TIMEOUT: Final = 5.0  # seconds that a listing waits for records from other peers
+RENEW: Final = 1.0  # seconds between the renewals of a fetch, which lapses without them
+_MAX_NAMED: Final = 10  # Most version numbers that an error message lists.
+
+
+def find(
+    m: Machines, slot: Slot, deadline: float, sequence: int | None = None
+) -> Task[list[tuple[Record, list[PeerId]]]]:
+    """Query peers for the records that we lack, and return the available versions with their holders.
+
+    With `sequence`, wait only for the records with that version number.
+    """
+    yield from first_exchange(m, deadline)
+    deadline = min(deadline, m.tasks.now + _QUERY_TIMEOUT)
+    keys = [record.key for record in m.choice.records(slot)]
+    if out := [effect for key in keys for effect in m.history.request(key, m.tasks.now)]:
+        yield Pause(out, m.tasks.now)
+    while any(m.history.is_pending(key, sequence) for key in keys) and m.tasks.now < deadline:
+        yield Pause([], deadline)
+    return m.choice.available(slot)
+
+
+def resolve(m: Machines, slot: Slot, sequence: int, deadline: float) -> Task[Record | None]:
+    """Return the version with this number; raise `UsageError` if several authors have one."""
+    found = yield from find(m, slot, deadline, sequence)
+    # Also consider each author's newest listed version, even if we know of no node that holds it yet.
+    newest = [one for one in m.choice.records(slot) if not m.catalog.unlisted(one)]
+    matches = {one.key: one for one in (*(one for one, _ in found), *newest) if one.sequence == sequence}
+    if len(matches) > 1:
+        origins = " and ".join(sorted(key.origin for key in matches))
+        raise UsageError(f"{origins} each have a version {sequence} of {slot.name}: choose one with --origin")
+    return next(iter(matches.values()), None)
+
+
+def why_unavailable(m: Machines, slot: Slot, sequence: int) -> str:
+    """Return why no living member can provide a version."""
+    newest = m.choice.records(slot)
+    if not newest:
+        return f"{slot.origin} has not published it" if slot.origin else "no node has published it"
+    if all(map(m.catalog.unlisted, newest)):
+        return f"it is {m.catalog.unlisted(newest[0])}"
+    numbers = sorted({record.sequence for record, _ in m.choice.available(slot)})
+    listing = "..., " * (len(numbers) > _MAX_NAMED) + ", ".join(map(str, numbers[-_MAX_NAMED:]))
+    if all(record.sequence < sequence for record in newest):
+        return f"it is not published yet (available: {listing or 'none'})"
+    return (
+        f"no living member is known to hold it (available: {listing or 'none'}); "
+        "holders keep older versions if they are published with --keep-versions"
+    )
+
+
+def fetch(m: Machines, record: Record) -> tuple[str, Out]:
+    """Request a version's download; return why this node refuses to receive it, if it does, and effects."""
+    newest = m.catalog.get(record.key)
+    assert newest is not None
+    code, out = m.fetching.refusal(m.me, newest), Out()
+    is_refused = code not in ("", "storage_group")
+    if record == newest:
+        out = ask(m, record)
+    elif not is_refused or record in m.versions.held(record.key):
+        out = m.history.fetch(record, m.tasks.now)
+    return f"{m.name}: {CODES.get(code, code)}" if is_refused else "", out
+
+
+def is_shown(m: Machines, record: Record) -> bool:
+    """Return whether another node has put this very version on our shared disk."""
+    shown = m.shared_storage.shown(record.key)
+    return shown is not None and shown.record == record
+
+
+def wait(m: Machines, ticket: int, request: WaitRequest) -> Task[Arrived]:
+    """Return exactly the requested version once a verified copy is here."""
+    slot, sequence, deadline = slot_of(request), request.version or 0, m.tasks.now + request.timeout
+    while True:
+        record = yield from resolve(m, slot, sequence, deadline)
+        if record is not None:
+            # Fetch even if the version is already here, because that renews the lease that keeps it.
+            refusal, out = fetch(m, record)
+            if out:
+                yield Pause(out, m.tasks.now)
+            if is_shown(m, record):
+                return Arrived(record)
+            is_here = record in m.versions.held(record.key)
+            is_here = is_here and (yield from is_intact(m, ticket, record, deadline))
+            if is_here and record in m.versions.held(record.key):
+                return Arrived(record)
+        now = m.tasks.now
+        if now >= deadline:
+            if record is None:
+                why = why_unavailable(m, slot, sequence)
+            else:
+                why = refusal or m.transfer.progress_of(record.key, now) or "its download has not begun"
+            what = f"version {sequence} of {slot.kind} {slot.name}"
+            raise TimedOut(f"{what} is not here after {request.timeout:g} s: {why}")
+        yield Pause([], min(deadline, now + RENEW))

@@ -1,0 +1,119 @@
+"""`wait`: wait until the newest obtainable version of a name is here.
+
+The target version is fixed when the request begins, so an author that publishes faster than we download
+cannot make the caller wait forever. The target only moves to an older version, if it has no live holder.
+"""
+
+from typing import Final
+
+from ringgossip.config.settings import PRIORITIES
+from ringgossip.content.order import is_older, latest
+from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.errors import TimedOut
+from ringgossip.protocol.catalog.choice import Slot
+from ringgossip.protocol.core import NEVER, CheckCopy, Out
+from ringgossip.protocol.peer.machines import Machines
+from ringgossip.protocol.policy.eligibility import No
+from ringgossip.protocol.requests.answers import Arrived, RollbackRequest, VersionsRequest, WaitRequest
+from ringgossip.protocol.requests.tasks import Pause, Task
+
+# For up to this many seconds after startup, a request first waits for a comparison of catalogs.
+FIRST_EXCHANGE: Final = 10.0
+# The Merkle roots of folders and of token nodes' records arrive within this time after the main root.
+_OTHER_ROOTS: Final = 0.1
+
+
+def slot_of(request: WaitRequest | VersionsRequest | RollbackRequest) -> Slot:
+    """Return the artifacts that a request is about."""
+    return Slot(request.kind, request.origin or "", request.name)
+
+
+def first_exchange(m: Machines, deadline: float) -> Task[None]:
+    """After startup, wait until our catalog has been compared with a member's: it may be stale."""
+    tasks, end = m.tasks, min(deadline, m.started_at + FIRST_EXCHANGE)
+    while m.bucket.is_loading() and tasks.now < end:
+        yield Pause([], end)
+    settled_at = end
+    while not m.was_caught_up and m.membership.seeds() and tasks.now < end:
+        settled_at = min(settled_at, tasks.now + _OTHER_ROOTS) if m.anti_entropy.is_settled() else end
+        if tasks.now >= settled_at:
+            m.was_caught_up = True
+        else:
+            yield Pause([], settled_at)
+
+
+def ask(m: Machines, record: Record) -> Out:
+    """Request this version of an artifact, or a later one. Idempotent."""
+    if m.rules.is_asked(record):
+        return []
+    return m.fetching.fetch(record, PRIORITIES.index("normal"), None, m.tasks.now)[1]
+
+
+def is_intact(m: Machines, ticket: int, record: Record, deadline: float) -> Task[bool]:
+    """Return whether our copy has the published bytes; False also if hashing it outlasts `deadline`."""
+    intact: bool = yield Pause([CheckCopy(ticket, record, deadline - m.tasks.now)], NEVER, awaits_result=True)
+    return intact
+
+
+def wait(m: Machines, ticket: int, request: WaitRequest) -> Task[Arrived]:
+    """Return a version that can be read here, with the newer one that is missing, if any."""
+    slot, deadline, above = slot_of(request), m.tasks.now + request.timeout, request.newer_than or 0
+    yield from first_exchange(m, deadline)
+    target: Record | None = None
+    while True:
+        listed = m.choice.listed(slot)
+        best = m.choice.counting(listed)
+        if target is None or best is None or is_older(best, target) or target.sequence <= above:
+            target = best
+        local = latest(map(m.choice.readable, listed))
+        local = local if local is not None and local.sequence > above else None
+        if local is not None and local == m.versions.visible(local.key):
+            # A check is needed only for a copy that could be the answer.
+            settles = target is None or not is_older(local, target) or m.tasks.now >= deadline
+            if settles or _is_refused(m, _wanted(listed, best)):
+                intact = yield from is_intact(m, ticket, local, deadline)
+                if local != m.versions.visible(local.key) or (not intact and listed != m.choice.listed(slot)):
+                    continue  # It was lost or superseded meanwhile.
+                local = local if intact else None
+            else:
+                local = None
+        now = m.tasks.now
+        if local is not None and (target is None or not is_older(local, target)):
+            is_gone = best != listed[0] and is_older(local, listed[0])
+            return Arrived(local, listed[0], "no living node holds it") if is_gone else Arrived(local)
+
+        wanted = _wanted(listed, best)
+        if wanted is None or wanted.sequence <= above:
+            out = m.flags.expect(ArtifactKey(*slot), above + 1)
+        else:
+            out = ask(m, wanted)
+        is_final = now >= deadline or (local is not None and _is_refused(m, wanted))
+        if is_final and out:
+            yield Pause(out, now)
+        if not is_final:
+            yield Pause(out, deadline)
+        elif local is not None and wanted is not None:
+            return Arrived(local, wanted, m.explainer.why_not_here(wanted, now))
+        else:
+            why = _why_not(m, slot, wanted, above)
+            raise TimedOut(f"{slot.kind} {slot.name} is not here after {request.timeout:g} s: {why}")
+
+
+def _wanted(listed: list[Record], best: Record | None) -> Record | None:
+    """Return the chosen author's newest version. If no live node holds it, an older one is downloaded."""
+    return next((one for one in listed if best is None or one.key == best.key), None)
+
+
+def _is_refused(m: Machines, record: Record | None) -> bool:
+    """Return whether this node's rules keep a version out, so that waiting is pointless."""
+    verdict = None if record is None else m.rules.wanting_of(m.me, record, asked=True)
+    return isinstance(verdict, No) and verdict.code != "storage_group"
+
+
+def _why_not(m: Machines, slot: Slot, wanted: Record | None, above: int) -> str:
+    if wanted is None:
+        ended = m.choice.records(slot) if slot.origin else []
+        return f"it is {m.catalog.unlisted(ended[0])}" if ended else "no node has published it"
+    if wanted.sequence <= above:
+        return f"version {wanted.sequence} is the newest"
+    return m.explainer.why_not_here(wanted, m.tasks.now)

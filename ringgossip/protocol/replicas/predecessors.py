@@ -1,0 +1,143 @@
+"""Find the kept predecessors of databases (`NAME@N`) whose games are all in versions that stay here.
+
+A predecessor that stays has a witness: one game that no other version has. Later rounds look up only that
+game, and only in versions that are new, so a large database is not compared again with every version.
+
+A file that is rotated every hour leaves thousands of predecessors. To keep the work linear, each is compared
+only with its neighbours and the oldest, and only the newest few with every new version. Those of JSON Lines
+also go when they are older than the artifact's lifetime, which restarts with every version.
+"""
+
+from collections.abc import Callable, Generator
+from typing import Final, NamedTuple
+
+from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.kinds import KINDS
+from ringgossip.protocol.core import NEVER, Cause, CompareGames, GameId, Out, RemoveCopy
+from ringgossip.protocol.policy.persisted_flags import PersistedFlags
+from ringgossip.protocol.replicas.inventory import Inventory, Versions
+
+INTERVAL: Final = 10.0
+_RETRY: Final = 600.0  # seconds until a comparison that failed is tried again
+_NEIGHBOURS: Final = 4  # on each side
+
+
+class Stays(NamedTuple):
+    """Why a predecessor was not removed."""
+
+    reason: str
+    witness: GameId = ()  # a game that no other version has
+    checked: frozenset[int] = frozenset()  # the sequences of the versions known to lack that game
+    retry_at: float = 0.0
+
+
+class _Compared(NamedTuple):
+    missing: GameId | None
+    problem: str
+
+
+# One round over all predecessors. It yields a removal, or a comparison whose result it then receives.
+_Round = Generator[RemoveCopy | CompareGames, _Compared, None]
+
+
+class Predecessors:
+    """The state machine that compares kept predecessors, one at a time, and proposes their removal."""
+
+    def __init__(
+        self,
+        flags: PersistedFlags,
+        inventory: Inventory,
+        versions: Versions,
+        is_past_lifetime: Callable[[Record], bool],
+        now: float,
+    ) -> None:
+        self._flags = flags
+        self._inventory = inventory
+        self._versions = versions
+        self._is_past_lifetime = is_past_lifetime
+        self._stays: dict[Record, Stays] = {}
+        self._round: _Round | None = None
+        self._now = now
+        self._due = now + INTERVAL
+
+    def kept(self) -> list[tuple[Record, Stays]]:
+        """Return the kept predecessors of databases, each with why it stays."""
+        unknown = Stays("it has not been compared yet")
+        return [(record, self._stays.get(record, unknown)) for record in self._records()]
+
+    def _records(self) -> list[Record]:
+        return [record for record in self._versions.pinned() if KINDS[record.kind].live]
+
+    def wake(self, now: float) -> Out:
+        """Begin a round, or continue it after a removal."""
+        return [] if now < self._due else self.compared(None, "", now)
+
+    def compared(self, missing: GameId | None, problem: str, now: float) -> Out:
+        """Handle the result of `CompareGames`, and take the round's next step."""
+        self._now = now
+        try:
+            if self._round is None:
+                self._round = self._consider_all()
+                step = next(self._round)
+            else:
+                step = self._round.send(_Compared(missing, problem))
+        except StopIteration:
+            self._round, self._due = None, now + INTERVAL
+            return []
+        self._due = now if isinstance(step, RemoveCopy) else NEVER
+        return [step]
+
+    def next_wakeup(self) -> float:
+        """Return the nearest deadline."""
+        return self._due if self._round or self._versions.has_predecessors() else NEVER
+
+    def _consider_all(self) -> _Round:
+        by_key: dict[ArtifactKey, list[Record]] = {}
+        kept = self._records()
+        self._stays = {record: self._stays[record] for record in kept if record in self._stays}
+        for record in kept:
+            by_key.setdefault(record.key, []).append(record)
+        for records in by_key.values():
+            # Try to remove the newest predecessor first. The oldest usually has the most games, so keeping it
+            # lets the others go.
+            records.sort(key=lambda record: -record.sequence)
+            newer: list[Record] = []
+            for index, record in enumerate(records, 1):
+                near = (*newer[-_NEIGHBOURS:], *records[index : index + _NEIGHBOURS], records[-1])
+                yield from self._consider(record, list(dict.fromkeys(near)), len(newer))
+                if self._inventory.holds(record):
+                    newer.append(record)
+
+    def _consider(self, record: Record, siblings: list[Record], newer: int) -> _Round:
+        """Propose the removal of `record` if it is redundant. `newer` is the number of later predecessors."""
+        visible, before = self._versions.visible(record.key), self._stays.get(record, Stays(""))
+        if visible is None or self._now < before.retry_at or not self._inventory.holds(record):
+            return
+        others = (visible, *(one for one in siblings if one != record and self._inventory.holds(one)))
+        watched = others[1:] if before.witness and newer >= _NEIGHBOURS else others
+        new = tuple(other for other in watched if other.sequence not in before.checked)
+        if self._flags.is_pinned(record.key):
+            self._stays[record] = Stays("the artifact is pinned")
+        elif newer + (visible.sequence > record.sequence) < visible.life.versions:
+            self._stays[record] = Stays(f"its author keeps {visible.life.versions} versions")
+        elif record.is_jsonl and self._is_past_lifetime(record):
+            yield self._removal(record, Cause.OUTLIVED, "it has expired")
+        elif new:
+            found = (yield CompareGames(record, new, before.witness)) if before.witness else _Compared((), "")
+            if found == ((), ""):
+                found = yield CompareGames(record, others, ())
+            if found.problem:
+                reason = f"its games cannot be compared: {found.problem}"
+                self._stays[record] = Stays(reason, retry_at=self._now + _RETRY)
+            elif found.missing:
+                checked = frozenset(other.sequence for other in others)
+                self._stays[record] = Stays("", found.missing, checked)
+            elif found.missing is not None:
+                reason = "each of its games is in another version here"
+                yield self._removal(record, Cause.CONTAINED, reason, others)
+
+    def _removal(
+        self, record: Record, cause: Cause, reason: str, within: tuple[Record, ...] = ()
+    ) -> RemoveCopy:
+        self._stays[record] = Stays("another node is downloading it, or relies on it for now")
+        return RemoveCopy(record, cause, reason, within=within)
