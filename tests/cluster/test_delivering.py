@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from cluster import Cluster, Node
 from games import add_games, create_games_db
-from releases import each_release, python_of
+from releases import each_early_release, python_of
 from waiting import until
 
 LOG_RUN = 'echo "$RINGGOSSIP_KIND $RINGGOSSIP_ORIGIN $RINGGOSSIP_SEQUENCE $RINGGOSSIP_PATH" >> "$0"'
@@ -231,7 +231,7 @@ def test_reload_adds_rules_and_a_hanging_command_blocks_nothing(nodes: list[Node
     assert names(folder) == ["hang-1", "hang-2"]
 
 
-@each_release
+@each_early_release
 def test_older_peer_carries_sidecars_to_a_node_that_starts_later(tmp_path: Path, version: str) -> None:
     python, cluster = python_of(version), Cluster(tmp_path)
     try:

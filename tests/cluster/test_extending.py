@@ -6,7 +6,7 @@ import sys
 from pathlib import Path
 
 from cluster import Cluster
-from releases import VARIABLES, python_of
+from releases import EARLY, python_of
 from waiting import until
 
 from ringgossip.identity.authority import enroll
@@ -20,7 +20,7 @@ def run(*words: object, given: str = "") -> subprocess.CompletedProcess[str]:
 
 def test_extend_names_older_peers_and_never_sends_them_the_order(cluster: Cluster, tmp_path: Path) -> None:
     one, two = cluster.node("one").start(), cluster.node("two").start()
-    old = [cluster.node(f"old-{version}").start(python=python_of(version)) for version in VARIABLES]
+    old = [cluster.node(f"old-{version}").start(python=python_of(version)) for version in EARLY]
     cluster.meet(one, two, *old)
     token = make_token(cluster.authority, seeds=(one.address,))
     signed = run(

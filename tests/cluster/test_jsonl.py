@@ -8,7 +8,7 @@ from pathlib import Path
 
 from cluster import Cluster, everywhere, probe_rounds
 from games import add_games, create_games_db
-from releases import VARIABLES
+from releases import EARLY, VARIABLES
 from waiting import until
 
 KEY = "games/player/games.jsonl"
@@ -26,7 +26,7 @@ def test_jsonl_grows_rotates_and_disturbs_no_collector_or_old_peer(cluster: Clus
     share = [{"kind": "games", "folder": str(folder)}]
     player = cluster.node("player", share=share, min_interval_seconds=0).start(wait=False)
     trainer = cluster.node("trainer", collect=True).start(wait=False)
-    pythons = {version: os.environ[name] for version, name in VARIABLES.items() if os.environ.get(name)}
+    pythons = {version: path for version in EARLY if (path := os.environ.get(VARIABLES[version]))}
     old = [cluster.node(f"old-{name[2]}").start(wait=False, python=path) for name, path in pythons.items()]
     nodes = [node.ready() for node in (player, trainer, *old)]
     cluster.meet(*nodes)

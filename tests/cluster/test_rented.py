@@ -6,7 +6,7 @@ from pathlib import Path
 
 from cluster import Cluster, everywhere
 from games import large_games
-from releases import each_release, python_of
+from releases import each_early_release, python_of
 from waiting import TIMEOUT, until
 
 from ringgossip.identity.authority import enroll
@@ -18,7 +18,7 @@ def model(folder: Path, name: str, size: int = 100_000) -> Path:
     return folder / name
 
 
-@each_release
+@each_early_release
 def test_released_peers_accept_read_rights_and_are_held_to_them(
     cluster: Cluster, tmp_path: Path, version: str
 ) -> None:

@@ -7,7 +7,7 @@ import sys
 
 import pytest
 from peers import PeerProcess, make_cluster, write_config
-from releases import each_release, python_of
+from releases import each_early_release, python_of
 from waiting import TIMEOUT, until
 
 from ringgossip.cli import main
@@ -86,7 +86,7 @@ def test_impossible_terms_are_refused(pair, tmp_path, terms):
         pair[0].client.publish("models", tmp_path / "m.pth", **terms)
 
 
-@each_release
+@each_early_release
 def test_released_peer_keeps_its_copy_of_an_expired_artifact_and_goes_on(cluster, tmp_path, version):
     author = cluster.node("author", retention=[{"kind": "models", "newest": 1}]).start()
     old, new = cluster.node("old").start(python=python_of(version)), cluster.node("new").start()

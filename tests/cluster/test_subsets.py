@@ -5,7 +5,7 @@ import sqlite3
 from contextlib import closing
 
 import pytest
-from releases import VARIABLES, python_of
+from releases import EARLY, python_of
 from waiting import TIMEOUT, until
 
 from ringgossip.cli import main
@@ -23,7 +23,7 @@ def held(node):
     return {each.name for each in node.catalog().values() if each.complete}
 
 
-@pytest.mark.parametrize("versions", [(), tuple(VARIABLES)], ids=["alone", "beside the releases"])
+@pytest.mark.parametrize("versions", [(), tuple(EARLY)], ids=["alone", "beside the releases"])
 def test_filters_select_by_board_and_metadata(cluster, tmp_path, capsys, versions):
     pythons = [python_of(version) for version in versions]
     games = tmp_path / "games"

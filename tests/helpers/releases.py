@@ -7,9 +7,16 @@ import os
 
 import pytest
 
-VARIABLES = {"0.1.0": "RINGGOSSIP_RELEASED", "0.2.0": "RINGGOSSIP_RELEASED_0_2"}
+VARIABLES = {
+    "0.1.0": "RINGGOSSIP_RELEASED",
+    "0.2.0": "RINGGOSSIP_RELEASED_0_2",
+    "0.3.0": "RINGGOSSIP_RELEASED_0_3",
+}
+# These know nothing of expiry, version history, read rights, filters, JSON Lines, sidecars or buckets.
+EARLY = ("0.1.0", "0.2.0")
 
 each_release = pytest.mark.parametrize("version", VARIABLES)
+each_early_release = pytest.mark.parametrize("version", EARLY)
 
 
 def python_of(version: str) -> str:
