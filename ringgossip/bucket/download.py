@@ -9,13 +9,14 @@ import os
 import tempfile
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack
-from itertools import takewhile
+from functools import partial
+from itertools import islice, takewhile
 from pathlib import Path
 from typing import Final, NamedTuple, Protocol
 
 from ringgossip.bucket import layout
 from ringgossip.bucket.backend import PART_BYTES, Bytes, Missing, listing, prefetched
-from ringgossip.bucket.index import Damaged, Index
+from ringgossip.bucket.index import Damaged, Index, Throttle, unthrottled
 from ringgossip.bucket.layout import Description, Form, Stored
 from ringgossip.bucket.patches import PAGE_BYTES, read_patch
 from ringgossip.content.chunks import HASH_BYTES, chunk_count, chunk_length, hash_bytes
@@ -27,6 +28,7 @@ from ringgossip.protocol.replicas.replica_map import entry_of
 
 CHANGE_BYTES: Final = 4 + HASH_BYTES  # one (index, hash) in the record object of a patch
 _PARTS_AT_ONCE: Final = 4
+_PROBED_FILES: Final = 16  # of a folder. Lifecycle rules select by age and size, so these are the largest.
 
 
 class Content(Protocol):
@@ -68,6 +70,7 @@ class Download:
         self._index = index
         self._scratch = scratch
         self._content: Content | None = None  # set if a local version serves as the base
+        self._throttle: Throttle = unthrottled
         self.listing: Listing | None = None
         self.chain = index.chain(entry_of(record))
         try:
@@ -128,9 +131,9 @@ class Download:
 
     # --- the content ------------------------------------------------------------------------------
 
-    def verify(self) -> None:
+    def verify(self, throttle: Throttle) -> None:
         """Download everything and check every byte."""
-        self.fetch(range(self.manifest.chunk_count), self._matches)
+        self.fetch(range(self.manifest.chunk_count), self._matches, throttle)
 
     def save(self, path: Path) -> None:
         """Write the verified version to a file."""
@@ -138,14 +141,17 @@ class Download:
             self.fetch(
                 range(self.manifest.chunk_count),
                 lambda index, chunk: self._matches(index, chunk) and file.write(chunk) > 0,
+                unthrottled,
             )
 
     def _matches(self, index: int, chunk: memoryview) -> bool:
         return hash_bytes(chunk) == self.manifest.chunk_hash(index)
 
-    def fetch(self, indices: Iterable[int], accept: Callable[[int, memoryview], object]) -> None:
+    def fetch(
+        self, indices: Iterable[int], accept: Callable[[int, memoryview], object], throttle: Throttle
+    ) -> None:
         """Pass these chunks, in ascending order, to `accept`, which returns whether a chunk is right."""
-        record = self.record
+        record, self._throttle = self.record, throttle
         try:
             with ExitStack() as stack:
                 overlay = None
@@ -223,49 +229,64 @@ class Download:
         if not wanted.key:
             assert self.listing is not None
             return self.listing.packed[wanted.start : wanted.start + wanted.length]
-        try:
-            data = self._index.backend.get(wanted.key, wanted.start, wanted.length)
-        except Missing as error:
-            raise Damaged(str(error), wanted.link.stored) from None
-        if len(data) != wanted.length:
-            raise Damaged(f"{wanted.key} is truncated", wanted.link.stored)
-        return data
+        parts, at, end = [], wanted.start, wanted.start + wanted.length
+        while at < end:
+            length = self._throttle(end - at)
+            parts.append(_read(self._index, wanted.link.stored, wanted.key, at, length))
+            if len(parts[-1]) != length:
+                raise Damaged(f"{wanted.key} is truncated", wanted.link.stored)
+            at += length
+        return parts[0] if len(parts) == 1 else b"".join(parts)
+
+
+def _read(index: Index, stored: Stored, key: str, start: int, length: int) -> Bytes:
+    try:
+        return index.backend.get(key, start, length)
+    except Missing as error:
+        raise Damaged(str(error), stored, key) from None
 
 
 def require_present(index: Index, record: Record) -> list[int]:
     """Check that every object of a version exists, and return the sizes of its patches. Raises `Damaged`.
 
-    Only listings and the base's record are read, so a chain of 10,000 patches takes about 20 requests.
+    An object in an archive class is listed but cannot be read, so one byte of the base and of the oldest
+    patch is read. The rest comes from listings: a chain of 10,000 patches takes about 20 requests.
     """
     backend, chain = index.backend, index.chain(entry_of(record))
     patches = {layout.patch_key(record.key, one): one for one in reversed(chain) if one.form is Form.PATCH}
     try:
         base = index.read(chain[-1])[0].record
+        sizes = {layout.file_key(base): base.size}
         if base.is_folder and (folder := Download(index, base, Path()).listing) is not None:
-            sizes = {
-                layout.file_key(base, entry.path): entry.size for entry in folder.entries if entry.is_file
-            }
-            found: dict[str, int | None] = {
-                one.key: one.size for one in listing(backend, layout.files_of(base))
-            }
-        else:
-            sizes = {layout.file_key(base): base.size}
-            found = {key: backend.size(key) for key in sizes}
-        for key, size in sizes.items():
-            if found.get(key) != size:
-                fault = "is missing" if found.get(key) is None else f"has {found[key]} bytes, not {size}"
-                raise Damaged(f"{key} {fault}", chain[-1])
+            sizes = {layout.file_key(base, one.path): one.size for one in folder.entries if one.is_file}
+            found = {one.key: one.size for one in listing(backend, layout.files_of(base))}
+            for key, size in sizes.items():
+                if key not in found:
+                    raise Damaged(f"{key} is missing", chain[-1], key)
+                if found[key] != size:
+                    raise Damaged(f"{key} has {found[key]} bytes, not {size}", chain[-1])
+        largest = sorted(sizes.items(), key=lambda file: -file[1])[:_PROBED_FILES]
+        list(prefetched(partial(_probe, index, chain[-1]), largest, min(len(largest), index.threads)))
         if patches:
             after, last = min(patches).rpartition("/")[0], max(patches)
             listed = takewhile(lambda one: one.key <= last, listing(backend, after.rpartition("/")[0], after))
             sizes = {one.key: one.size for one in listed}
         for key, stored in patches.items():
             if key not in sizes:
-                raise Damaged(f"{key} is missing", stored)
+                raise Damaged(f"{key} is missing", stored, key)
+        for key, stored in islice(patches.items(), 1):
+            _read(index, stored, key, 0, 1)
     except Damaged as damage:
         index.condemn(chain, damage)
         raise
     return [sizes[key] for key in patches]
+
+
+def _probe(index: Index, stored: Stored, file: tuple[str, int]) -> None:
+    """Read the last byte of a (key, size), which also shows that the object ends there."""
+    key, size = file
+    if len(_read(index, stored, key, max(0, size - 1), 2)) != min(1, size):
+        raise Damaged(f"{key} does not have {size} bytes", stored)
 
 
 def _held(content: Content, record: Record) -> Manifest | None:

@@ -2,10 +2,12 @@
 
 Nothing read here is trusted. A record object counts only if its key matches its record and the record's
 signature is valid. One that is found invalid, or whose content is found damaged, is skipped from then on,
-until a writer replaces it.
+until a writer replaces it. If an object could not be read, each scan tries it again.
 """
 
+import re
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from itertools import islice
 from typing import Final
 
@@ -13,10 +15,10 @@ from ringgossip.bucket import layout
 from ringgossip.bucket.backend import PAGE, Backend, Listed, Missing, listing, prefetched
 from ringgossip.bucket.layout import Description, Form, Stored, short
 from ringgossip.content.chunks import hash_bytes
-from ringgossip.content.record import Record
+from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import OperationFailed, PeerMisbehaved
 from ringgossip.kinds import KINDS
-from ringgossip.protocol.bucket.jobs import Announce, Describe, Described, Head, Scanned, StoredVersions
+from ringgossip.protocol.bucket.jobs import Announce, Describe, Described, Head, Names, Scanned, StoredVersions
 from ringgossip.protocol.replicas.replica_map import entry_of
 
 _MAX_SMALL: Final = 4096  # bytes of an order or a member object
@@ -24,13 +26,26 @@ _MAX_MEMBERS: Final = 32  # Only the most recently written member objects are re
 _MEMBER_LIFE: Final = 3 * 86400.0  # Writers renew theirs daily, so a much older one is of a dead node.
 _MAX_HISTORY: Final = 32  # older versions of a file that `describe` reads
 _MAX_SKIPPED: Final = 100_000
+_MAX_RETRIED: Final = 20  # unreadable objects per scan
+_ORDER_KEY: Final = re.compile(f"{layout.ORDERS}/[0-9a-f]{{32}}")
+
+# Called by a job with the bytes of content that it is about to download, or with 0 as a sign of life. It may
+# block, and returns how many of those bytes the job may download now.
+Throttle = Callable[[int], int]
+
+
+def unthrottled(length: int) -> int:
+    """The `Throttle` that allows everything."""
+    return length
 
 
 class Damaged(OperationFailed):
     """An object of a version is missing or invalid. `stored` is that version's record object, if any."""
 
-    def __init__(self, reason: str, stored: Stored | None = None) -> None:
+    def __init__(self, reason: str, stored: Stored | None = None, unreadable: str = "") -> None:
+        """`unreadable` is the key of an object that is absent or archived, and so may come back."""
         super().__init__(reason)
+        self.unreadable = unreadable
         self.stored = stored
 
 
@@ -43,6 +58,7 @@ class Index:
         self.threads = threads
         self._verify = verify
         self._skipped: dict[str, float] = {}  # key -> its modification time when it was found unusable
+        self._unreadable: dict[bytes, str] = {}  # key hash -> the object because of which it was skipped
         self._heads: dict[bytes, Stored] = {}  # from the last scan; saves `describe` a listing
         self._orders: dict[str, float] = {}  # key -> its modification time when it was read
         self._intact_orders: set[str] = set()
@@ -50,12 +66,15 @@ class Index:
 
     # --- the whole bucket -------------------------------------------------------------------------
 
-    def scan(self) -> Scanned:
+    def scan(self, throttle: Throttle = unthrottled) -> Scanned:
         """List the bucket. The cost grows with the number of artifacts, not with their histories."""
-        heads, bases, requests, after = dict[bytes, Stored](), dict[bytes, int](), 0, ""
+        retried = list(self._unreadable.copy().items())[:_MAX_RETRIED]
+        readable = tuple(key_hash for key_hash, key in retried if self._retry(key_hash, key))
+        heads, bases, requests, after = dict[bytes, Stored](), dict[bytes, int](), len(retried), ""
         while True:
             page = self.backend.list(layout.RECORDS, after)
             requests += 1
+            throttle(0)
             for stored in filter(None, map(self._usable, page)):
                 heads.setdefault(stored.key_hash, stored)
                 bases[stored.key_hash] = bases.get(stored.key_hash, 0) + (stored.form is Form.FILE)
@@ -64,13 +83,40 @@ class Index:
             after, last = page[-1].key, Stored.parse(page[-1].key)
             if last is not None and last.key_hash in heads:
                 after = f"{layout.records_of(last.key_hash)}/z"
-        orders = list(listing(self.backend, layout.ORDERS))
-        members = list(listing(self.backend, layout.MEMBERS))
+        orders = [one for one in listing(self.backend, layout.ORDERS) if _ORDER_KEY.fullmatch(one.key)]
+        members = [one for one in listing(self.backend, layout.MEMBERS) if 0 < one.size <= _MAX_SMALL]
         requests += 2 + len(orders) // PAGE + len(members) // PAGE
         cards = self._read_members(members)
         self._heads = heads
-        found = tuple(Head(stored.entry, bases[key_hash]) for key_hash, stored in heads.items())
-        return Scanned(found, self._read_orders(orders), cards, requests)
+        latest = sorted(heads.values(), key=lambda stored: -stored.modified)
+        found = tuple(Head(stored.entry, bases[stored.key_hash]) for stored in latest)
+        return Scanned(found, self._read_orders(orders), cards, requests, readable)
+
+    def _retry(self, key_hash: bytes, key: str) -> bool:
+        """Stop skipping an artifact's versions if their object can be read again; return whether it can."""
+        with suppress(Missing):
+            self.backend.get(key, 0, 1)
+            self._unreadable.pop(key_hash, None)
+            for skipped in self._skipped.copy():
+                if skipped.startswith(layout.records_of(key_hash)):
+                    self._skipped.pop(skipped, None)
+            return True
+        self._unreadable[key_hash] = self._unreadable.pop(key_hash, key)  # Its next turn comes last.
+        return False
+
+    def names(self, kind: str, throttle: Throttle = unthrottled) -> Names:
+        """List the files of a kind. Like a scan, this skips the rest of a long history."""
+        keys, after = dict[ArtifactKey, None](), ""
+        while True:
+            page = self.backend.list(f"{layout.FILES}/{kind}", after)
+            throttle(0)
+            keys |= dict.fromkeys(filter(None, (layout.artifact_of(one.key) for one in page)))
+            if len(page) < PAGE or page[-1].key <= after:
+                break
+            last = layout.artifact_of(page[-1].key)
+            after = max(page[-1].key, "" if last is None else f"{layout.FILES}/{last.text}@:")
+        both = ((key.name, key._replace(name=key.name + end).hash) for key in keys for end in ("", "/"))
+        return Names(tuple(both))
 
     def _usable(self, listed: Listed) -> Stored | None:
         skipped = self._skipped.get(listed.key) == listed.modified
@@ -148,7 +194,7 @@ class Index:
             if (problem := self._verify(record, description.certificate)) is not None:
                 raise PeerMisbehaved(problem)
         except Missing as error:
-            raise Damaged(str(error), stored) from None
+            raise Damaged(str(error), stored, stored.key) from None
         except PeerMisbehaved as error:
             raise Damaged(f"{stored.key} is invalid: {error}", stored) from None
         return description, start, data[start:]
@@ -160,12 +206,15 @@ class Index:
         self.put(stored.key, description._replace(manifest_bytes=sum(map(len, manifest))).pack(), *manifest)
         self._skipped.pop(stored.key, None)
         self._heads.pop(stored.key_hash, None)
+        if form is Form.FILE:
+            self._unreadable.pop(stored.key_hash, None)
         return stored
 
     def skip(self, objects: Sequence[Stored]) -> None:
         """Ignore these record objects until they are written again."""
         if len(self._skipped) > _MAX_SKIPPED:
             self._skipped.clear()
+            self._unreadable.clear()
         for stored in objects:
             self._skipped[stored.key] = stored.modified
             self._heads.pop(stored.key_hash, None)
@@ -173,8 +222,10 @@ class Index:
     def condemn(self, chain: Sequence[Stored], damage: Damaged) -> None:
         """Skip the damaged link of a chain, and the newer ones that build on it."""
         self.skip(chain[: chain.index(damage.stored) + 1] if damage.stored in chain else chain[:1])
+        if damage.unreadable and chain:
+            self._unreadable[chain[0].key_hash] = damage.unreadable
 
-    def describe(self, job: Describe) -> Described:
+    def describe(self, job: Describe, throttle: Throttle = unthrottled) -> Described:
         """Read the newest valid record of each artifact, and with `history` the older ones that matter."""
         problems: list[str] = []
 
@@ -186,7 +237,7 @@ class Index:
                         yield self.read(stored)[0]
                         last = stored.entry
                 except Damaged as error:
-                    self.skip([stored])
+                    self.condemn([stored], error)
                     problems.append(str(error))
 
         def read(key_hash: bytes) -> list[Description]:
@@ -209,6 +260,7 @@ class Index:
 
         artifacts, certificates = [], dict[bytes, None]()
         for key_hash, found in zip(job.key_hashes, prefetched(read, job.key_hashes, self.threads)):
+            throttle(0)
             records = tuple(one.record for one in found)
             artifacts.append(StoredVersions(key_hash, records, found[0].kept if found else ()))
             certificates |= {one.certificate: None for one in found}

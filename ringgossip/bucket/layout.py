@@ -24,7 +24,7 @@ import msgpack
 from ringgossip.content.record import MAX_SEQUENCE, ArtifactKey, Record, unpack_record
 from ringgossip.errors import PeerMisbehaved
 
-RECORDS, ORDERS, MEMBERS, SCRIPT = "records", "orders", "members", "restore.py"
+FILES, RECORDS, ORDERS, MEMBERS, SCRIPT = "files", "records", "orders", "members", "restore.py"
 MAX_DESCRIPTION: Final = 16 * 1024
 MAX_KEPT: Final = 1000
 MAX_KEY_BYTES: Final = 1024  # S3's limit
@@ -34,6 +34,7 @@ _LAST: Final = 10**16 - 1
 _RECORD_KEY: Final = re.compile(
     r"records/([0-9a-f]{64})/([0-9]{16})-([0-9a-f]{64})\.(file|same|withdrawn|patch-([0-9a-f]{16}))"
 )
+_FILE_KEY: Final = re.compile(r"files/([^/]+)/([^/]+)/(.+?)@[0-9]{16}/[0-9a-f]{16}/")
 
 
 class Form(Enum):
@@ -91,7 +92,13 @@ def _version(key: ArtifactKey, sequence: int, root: bytes) -> str:
 
 def files_of(record: Record) -> str:
     """Return the folder of a version's plain files."""
-    return f"files/{_version(record.key, record.sequence, record.root)}"
+    return f"{FILES}/{_version(record.key, record.sequence, record.root)}"
+
+
+def artifact_of(key: str) -> ArtifactKey | None:
+    """Return the artifact that a plain file belongs to, without the `/` of a folder's name."""
+    found = _FILE_KEY.match(key)
+    return None if found is None else ArtifactKey(*found.groups())
 
 
 def file_key(record: Record, path: str = "") -> str:

@@ -11,11 +11,12 @@ A base (`files/KIND/NODE/NAME@SEQUENCE/ROOT/NAME`) is an ordinary SQLite file. A
 (`patches/KIND/NODE/NAME@SEQUENCE/ROOT-PARENT.gz`) turns the content PARENT into the content ROOT. It holds
 `RGPATCH1`, the new size, and (offset, length, bytes) for the changed pages.
 
-The script checks the patches' checksums and SQLite's `integrity_check`, but no signatures. Games in a
-`.jsonl` file are restored the same way, without the integrity check.
+The script checks the patches' checksums and SQLite's `quick_check`, but no signatures. What `publish`
+accepts is restored, with a warning. Games in a `.jsonl` file are restored the same way, without that check.
 """
 
 import gzip
+import re
 import shutil
 import sqlite3
 import struct
@@ -28,6 +29,14 @@ from typing import NamedTuple
 
 MAX_RUN = 16 * 2**20
 SQLITE = b"SQLite format 3\0"
+MAX_CHECKED = 256 * 2**20  # `publish` does not check the pages of a larger database.
+# Findings that are about a row's values, not about a damaged page. `publish` accepts such a database.
+BROKEN_RULE = re.compile(
+    r"NULL value in |CHECK constraint failed in |non-\w+ value in |(TEXT|NUMERIC) value in "
+    r"|non-unique entry in |unable to validate "
+)
+# How an older SQLite reports a schema that it cannot parse.
+TOO_NEW = re.compile(r"malformed database schema .*(syntax error|unknown table option|unrecognized|no such)")
 
 
 class Version(NamedTuple):
@@ -93,15 +102,26 @@ def restore(chain: "list[Version]", target: Path) -> "Version | None":
             return patch
     if is_jsonl(chain[0]):
         return None
+    finding, is_damage = check(target)
+    is_refused = is_damage and target.stat().st_size <= MAX_CHECKED
+    if finding:
+        subject = f"{chain[0].path} is damaged" if is_refused else f"warning: version {chain[-1].sequence}"
+        print(f"{subject}: {' '.join(finding.split())}", file=sys.stderr)
+    return chain[0] if is_refused else None
+
+
+def check(path: Path) -> "tuple[str, bool]":
+    """Return what SQLite finds wrong with a database, if anything, and whether that is a damaged page."""
+    if not path.stat().st_size:
+        return "it is empty", True
     try:
-        with closing(sqlite3.connect(f"{target.resolve().as_uri()}?immutable=1", uri=True)) as database:
-            verdict = database.execute("PRAGMA integrity_check(1)").fetchone()[0]
+        with closing(sqlite3.connect(f"{path.resolve().as_uri()}?immutable=1", uri=True)) as database:
+            findings = [str(row[0]) for row in database.execute("PRAGMA quick_check") if row[0] != "ok"]
     except sqlite3.DatabaseError as error:
-        verdict = str(error)
-    if verdict == "ok" and target.stat().st_size:
-        return None
-    print(f"{chain[0].path} is damaged: {' '.join(verdict.split())}", file=sys.stderr)
-    return chain[0]
+        # An `OperationalError` means that the schema needs a function, collation or module that we lack.
+        return str(error), not (isinstance(error, sqlite3.OperationalError) or TOO_NEW.match(str(error)))
+    damage = [finding for finding in findings if not BROKEN_RULE.match(finding)]
+    return next(iter(damage + findings), ""), bool(damage)
 
 
 def databases(found: "dict[str, list[Version]]") -> "Iterator[str]":

@@ -4,16 +4,18 @@ obstore's async calls need asyncio, so only the blocking ones are used. Its erro
 reply, which may repeat the access key: they are never passed on, only classified.
 """
 
+import builtins
 import configparser
 import contextlib
 import os
 import re
-from collections.abc import Iterable, Iterator, Mapping
-from datetime import timedelta
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any, Final
 
 from ringgossip.bucket.backend import PAGE, BucketError, Bytes, Listed, Missing, Refused, part_bytes
+from ringgossip.config.proxy import is_socks
 
 NO_KEYS: Final = (
     "this node has no keys: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, write ~/.aws/credentials, "
@@ -25,8 +27,12 @@ _SMALL_TIMEOUT: Final = 30.0  # seconds for a whole request with a small body
 _LARGE_TIMEOUT: Final = 900.0  # enough for `_PARTS_AT_ONCE` parts of 8 MiB at 40 kB/s
 _SILENCE: Final = 60.0  # seconds without a byte until a download fails
 _PARTS_AT_ONCE: Final = 4
-# The core retries a failed job with backoff, but obstore cannot resume an upload, so its parts try harder.
-_RETRIES, _RETRIES_OF_PARTS = 2, 8
+_RETRIES: Final = 2  # The core retries a failed job with backoff.
+# obstore cannot resume an upload, so each part is retried for this many seconds. A retry is not signed again,
+# and S3 accepts a signature for 15 minutes.
+_PART_RETRY_SECONDS: Final = 720.0
+_PART_BACKOFF: Final = {"init_backoff": timedelta(seconds=0.5), "max_backoff": timedelta(seconds=15)}
+_EVERY_HOST: Final = "*,0.0.0.0/0,::/0"
 
 _WRONG_KEYS: Final = "its keys are refused: check AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
 _WRONG_REGION: Final = "it is in another region: set `bucket.region`"
@@ -64,46 +70,111 @@ def find_keys(environment: Mapping[str, str]) -> dict[str, str]:
     return {name: value for name, value in keys.items() if value}
 
 
+def _renewing(environment: Mapping[str, str]) -> Callable[[], dict[str, Any]]:
+    """Return a credential provider that reads the keys again for each request. Raises like `find_keys`."""
+    keys = find_keys(environment)
+
+    def provide() -> dict[str, Any]:
+        nonlocal keys
+        with contextlib.suppress(BucketError):  # The file may be half written.
+            keys = find_keys(environment)
+        found = {("token" if name == "session_token" else name): value for name, value in keys.items()}
+        return {"token": None, **found, "expires_at": datetime.now(UTC)}
+
+    return provide
+
+
+def proxy_options(environment: Mapping[str, str], endpoint: str | None) -> dict[str, str]:
+    """Return the client options that make obstore ignore a SOCKS proxy, which it cannot use.
+
+    Naming a proxy turns off those from the environment. It is the HTTP proxy if there is one, and otherwise
+    one that no host uses.
+    """
+    scheme = "http" if (endpoint or "").startswith("http:") else "https"
+    own, general, excluded = (
+        environment.get(name.upper()) or environment.get(name, "")
+        for name in (f"{scheme}_proxy", "all_proxy", "no_proxy")
+    )
+    usable = next((one for one in (own, general) if one and not is_socks(one)), "")
+    if not (is_socks(own) or is_socks(general)):
+        return {}
+    if usable:
+        return {"proxy_url": usable, "proxy_excludes": excluded}
+    return {"proxy_url": "http://unused.invalid", "proxy_excludes": _EVERY_HOST}
+
+
 def arguments_of(
-    url: str, endpoint: str | None, region: str | None, instance: bool, environment: Mapping[str, str]
+    url: str,
+    endpoint: str | None,
+    region: str | None,
+    instance: bool,
+    environment: Mapping[str, str],
+    virtual_hosted: bool = False,
 ) -> dict[str, Any]:
     """Return the arguments of `S3Store`. Without keys it would ask the machine's metadata service."""
     bucket, _, prefix = url.removeprefix("s3://").partition("/")
     arguments: dict[str, Any] = {"bucket": bucket, "prefix": prefix.strip("/") or None}
     arguments["disable_bulk_delete"] = True  # Not every provider has it.
+    if virtual_hosted:
+        arguments["virtual_hosted_style_request"] = True
+        if endpoint and f"://{bucket}." not in endpoint:  # obstore expects the name in the endpoint.
+            endpoint = endpoint.replace("://", f"://{bucket}.", 1)
     if endpoint:  # Set both, or AWS_ENDPOINT_URL_S3 would override the configuration.
         arguments |= {"endpoint": endpoint, "aws_endpoint_url_s3": endpoint}
     if region:
         arguments["region"] = region
-    return arguments if instance else arguments | find_keys(environment)
+    if instance:
+        return arguments
+    if environment.get("AWS_ACCESS_KEY_ID") and environment.get("AWS_SECRET_ACCESS_KEY"):
+        return arguments | find_keys(environment)
+    return arguments | {"credential_provider": _renewing(environment)}
+
+
+class _InvalidKey(BucketError):
+    """A page of a listing has a key that obstore refuses, such as `a//b`, so it returns none of the page."""
+
+    def __init__(self, key: str) -> None:
+        super().__init__(f"its client cannot list objects beside the key {key[:200]!r}: delete that object")
+        self.key = key
 
 
 class S3Backend:
     """An S3-compatible bucket. `patience` scales every timeout."""
 
     def __init__(
-        self, url: str, endpoint: str | None, region: str | None, instance: bool, patience: float = 1.0
+        self,
+        url: str,
+        endpoint: str | None,
+        region: str | None,
+        instance: bool,
+        patience: float = 1.0,
+        virtual_hosted: bool = False,
     ) -> None:
-        arguments = arguments_of(url, endpoint, region, instance, os.environ)
+        arguments = arguments_of(url, endpoint, region, instance, os.environ, virtual_hosted)
         try:
             from obstore.exceptions import BaseError
             from obstore.store import S3Store
         except ImportError:
             raise BucketError("its client is not installed: pip install 'ringgossip[bucket]'") from None
         self._errors = (BaseError, OSError, ValueError)
+        self._prefix = f"{arguments['prefix']}/" if arguments["prefix"] else ""
 
-        def client(retries: int, **timeouts: float) -> Any:
+        def client(retry: Any = None, **timeouts: float) -> Any:
             options: Any = {name: timedelta(seconds=patience * each) for name, each in timeouts.items()}
-            options["allow_http"] = True  # only has an effect if the user named an http:// endpoint
             # A request that timed out is not repeated here, so that `status` reports it at once.
-            window = min(timedelta(seconds=240), *(options[name] / 2 for name in timeouts))
-            retry: Any = {"max_retries": retries, "retry_timeout": window}
+            window = min(timedelta(seconds=240), *(each / 2 for each in options.values()))
+            retry = retry or {"max_retries": _RETRIES, "retry_timeout": window}
+            options["allow_http"] = True  # only has an effect if the user named an http:// endpoint
+            options |= proxy_options(os.environ, endpoint)
             return S3Store(**arguments, client_options=options, retry_config=retry)
 
+        window = timedelta(seconds=patience * _PART_RETRY_SECONDS)
+        persistent = {"max_retries": 10_000, "retry_timeout": window, "backoff": _PART_BACKOFF}
         try:
-            self._small = client(_RETRIES, timeout=_SMALL_TIMEOUT)
-            self._downloads = client(_RETRIES, timeout=_LARGE_TIMEOUT, read_timeout=_SILENCE)
-            self._uploads = client(_RETRIES_OF_PARTS, timeout=_LARGE_TIMEOUT)
+            self._small = client(timeout=_SMALL_TIMEOUT)
+            self._downloads = client(timeout=_LARGE_TIMEOUT, read_timeout=_SILENCE)
+            self._uploads = client(timeout=_LARGE_TIMEOUT)
+            self._parts = client(persistent, timeout=_LARGE_TIMEOUT)
         except self._errors:
             raise BucketError(
                 "its client refuses the settings: check `bucket:` and AWS_* variables"
@@ -116,6 +187,8 @@ class S3Backend:
         except self._errors as error:
             if isinstance(error, FileNotFoundError) and verb == "read" and "NoSuchBucket" not in str(error):
                 raise Missing(f"{key} is missing") from None
+            if found := re.match(r'Encountered object with invalid path: .*?Path "(.*?)"[ :]', str(error), re.S):
+                raise _InvalidKey(found[1].removeprefix(self._prefix)) from None
             line = describe(str(error), verb)
             if "InvalidObjectState" in line:
                 raise Missing(f"{key} is in an archive storage class, and must be restored first") from None
@@ -142,7 +215,7 @@ class S3Backend:
 
         try:
             with self._using("write", key):
-                self._uploads.put(key, watched(), chunk_size=part, max_concurrency=_PARTS_AT_ONCE)
+                self._parts.put(key, watched(), chunk_size=part, max_concurrency=_PARTS_AT_ONCE)
         except Exception as error:
             raise (raised[0] if raised else error) from None
 
@@ -162,14 +235,37 @@ class S3Backend:
         return None
 
     def list(self, folder: str, after: str = "") -> list[Listed]:
-        # obstore follows continuation tokens until it has `PAGE` objects, so only the last page is short.
+        try:
+            # obstore follows continuation tokens until it has `PAGE` objects, so only the last page is short.
+            with self._using("list", folder):
+                page = next(iter(self._small.list(folder, offset=after or None, chunk_size=PAGE)), ())
+            return [_listed(one) for one in page]
+        except _InvalidKey as invalid:
+            first = invalid.key.removeprefix(f"{folder}/").partition("/")[0]
+            if first in ("", ".", "..") and after < f"{folder}/0":  # These sort before all of our keys.
+                return self.list(folder, f"{folder}/0")
+            if not first.isprintable():
+                raise
+            return self._list_around(folder, after, f"{folder}/{first}")
+
+    def _list_around(self, folder: str, after: str, spoiled: str) -> "builtins.list[Listed]":
+        """List the subfolders up to `spoiled`, which has an invalid key, one by one; then the rest."""
         with self._using("list", folder):
-            page = next(iter(self._small.list(folder, offset=after or None, chunk_size=PAGE)), ())
-        return [Listed(one["path"], one["size"], one["last_modified"].timestamp()) for one in page]
+            level = self._small.list_with_delimiter(folder)
+        end = f"{spoiled}/\U0010ffff"
+        page = [one for one in map(_listed, level["objects"]) if after < one.key < end]
+        for inner in level["common_prefixes"]:
+            if inner != folder and after < f"{inner}/\U0010ffff" <= end:
+                page += self.list(inner, after if after.startswith(f"{inner}/") else "")
+        return sorted(page + (self.list(folder, end) if len(page) < PAGE and after < end else []))[:PAGE]
 
     def delete(self, key: str) -> None:
         with self._using("delete", key), contextlib.suppress(FileNotFoundError):
             self._small.delete(key)
+
+
+def _listed(found: Mapping[str, Any]) -> Listed:
+    return Listed(found["path"], found["size"], found["last_modified"].timestamp())
 
 
 def describe(error: str, verb: str) -> str:

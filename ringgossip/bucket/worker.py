@@ -11,7 +11,7 @@ from ringgossip.bucket import layout
 from ringgossip.bucket.backend import PAGE, PART_BYTES, Backend, BucketError
 from ringgossip.bucket.download import Content, Download, require_present
 from ringgossip.bucket.folder import FolderBackend
-from ringgossip.bucket.index import Damaged, Index
+from ringgossip.bucket.index import Damaged, Index, Throttle, unthrottled
 from ringgossip.bucket.patches import remove_unused_digests
 from ringgossip.bucket.prune import Pruner
 from ringgossip.bucket.s3 import S3Backend
@@ -28,6 +28,7 @@ from ringgossip.protocol.bucket.jobs import (
     FetchChunks,
     FetchManifest,
     Job,
+    ListNames,
     Prune,
     Result,
     Scan,
@@ -39,17 +40,20 @@ _SMALL_REQUESTS_AT_ONCE: Final = 8
 _MAX_PLANNED: Final = 16
 
 
-def open_backend(url: str, endpoint: str | None, region: str | None, instance: bool) -> Backend:
+def open_backend(
+    url: str, endpoint: str | None, region: str | None, instance: bool, virtual_hosted: bool = False
+) -> Backend:
     """Return the backend for a URL; no request is made yet. Raises `BucketError`."""
     if url.startswith("file://"):
         return FolderBackend(Path(unquote(url.removeprefix("file://"))))
-    return S3Backend(url, endpoint, region, instance)
+    return S3Backend(url, endpoint, region, instance, virtual_hosted=virtual_hosted)
 
 
 def open_bucket(settings: Bucket | None) -> Backend:
     """Return the backend for the `bucket:` block of node.yaml. Raises `BucketError`."""
     assert settings is not None
-    return open_backend(settings.url, settings.endpoint, settings.region, settings.credentials == "instance")
+    instance = settings.credentials == "instance"
+    return open_backend(settings.url, settings.endpoint, settings.region, instance, settings.virtual_hosted)
 
 
 class LocalStore(Content, Protocol):
@@ -79,10 +83,12 @@ class Worker:
         self._pruner = Pruner(self._index, store, folder, contains)
         self._planned: dict[Record, Download] = {}  # between `FetchManifest` and `FetchChunks`
 
-    def run(self, job: Job, copied: Callable[[int], None] = lambda chunks: None) -> Result:
+    def run(
+        self, job: Job, copied: Callable[[int], None] = lambda chunks: None, throttle: Throttle = unthrottled
+    ) -> Result:
         """Run a job. `copied` receives the bit sets of the chunks that `FetchChunks` has written."""
         try:
-            return self._run(job, copied)
+            return self._run(job, copied, throttle)
         except BucketError as error:
             return Failed(Cause.BUCKET, str(error))
         except Damaged as error:
@@ -92,13 +98,15 @@ class Worker:
         except OSError as error:
             return Failed(Cause.LOCAL, f"{self._folder} cannot be used: {os.strerror(error.errno or 0)}")
 
-    def _run(self, job: Job, copied: Callable[[int], None]) -> Result:
+    def _run(self, job: Job, copied: Callable[[int], None], throttle: Throttle) -> Result:
         match job:
             case Scan():
                 remove_unused_digests(self._folder)
-                return self._index.scan()
+                return self._index.scan(throttle)
+            case ListNames():
+                return self._index.names(job.kind, throttle)
             case Describe():
-                return self._index.describe(job)
+                return self._index.describe(job, throttle)
             case Upload():
                 return self._uploader.upload(job)
             case FetchManifest():
@@ -108,15 +116,15 @@ class Worker:
                 return download.manifest
             case Audit():
                 patches = len(require_present(self._index, job.record))
-                return 3 + bool(patches) + 2 * (patches // PAGE)
+                return 3 + 2 * bool(patches) + 2 * (patches // PAGE)
             case FetchChunks():
-                self._fetch(job, copied)
+                self._fetch(job, copied, throttle)
             case Announce():
                 self._index.announce(job, self._name)
                 if job.card and self._index.backend.size(layout.SCRIPT) is None:
                     self._index.put(layout.SCRIPT, Path(__file__).with_name(layout.SCRIPT).read_bytes())
             case Verify():
-                Download(self._index, job.record, self._folder).verify()
+                Download(self._index, job.record, self._folder).verify(throttle)
             case Prune():
                 self._pruner.prune(job)
         return None
@@ -124,7 +132,7 @@ class Worker:
     def _download(self, record: Record) -> Download:
         return Download(self._index, record, self._folder, self._store)
 
-    def _fetch(self, job: FetchChunks, copied: Callable[[int], None]) -> None:
+    def _fetch(self, job: FetchChunks, copied: Callable[[int], None], throttle: Throttle) -> None:
         record, written = job.record, list[int]()
 
         def accept(index: int, chunk: memoryview) -> bool:
@@ -136,6 +144,7 @@ class Worker:
                 written.clear()
             return True
 
-        (self._planned.pop(record, None) or self._download(record)).fetch(bits_of(job.chunks), accept)
+        download = self._planned.pop(record, None) or self._download(record)
+        download.fetch(bits_of(job.chunks), accept, throttle)
         if written:
             copied(set_of(written))

@@ -28,6 +28,7 @@ class Bucket:
     url: str = key(TEXT.then(check_url), "s3://BUCKET/PREFIX or file:///FOLDER")
     endpoint: str | None = key(TEXT.then(_endpoint), "the server's URL; none: Amazon S3", default=None)
     region: str | None = key(TEXT, "none: AWS_REGION, else us-east-1", default=None)
+    virtual_hosted: bool = key(SWITCH, "put the bucket's name into the host name", default=False)
     credentials: str = key(
         one_of(("keys", "instance")),
         "keys: from AWS_* or ~/.aws; instance: the machine's role",
@@ -43,3 +44,5 @@ class Bucket:
     def __post_init__(self) -> None:
         if self.prune and not self.write:
             raise UsageError("prune: deleting needs `write: true`")
+        if self.virtual_hosted and re.match(r"https?://(\[|[\d.]+(:|/|$))", self.endpoint or ""):
+            raise UsageError("virtual_hosted: `endpoint` is an IP address: give the provider's host name")

@@ -5,6 +5,8 @@ Nothing here shares a thread pool with replication, so a bucket that hangs delay
 
 import queue
 import threading
+import time
+from collections.abc import Callable
 from contextlib import suppress
 from functools import cached_property, partial
 from typing import Any, Final
@@ -22,13 +24,18 @@ from ringgossip.errors import PeerGone, PeerMisbehaved
 from ringgossip.net.thread_pools import Mailbox, Workers
 from ringgossip.node.disk_effects import DiskHost
 from ringgossip.node.faults import Faults
-from ringgossip.protocol.bucket.jobs import Cause, Failed, FetchChunks, Result
+from ringgossip.protocol.bucket.jobs import Cause, Failed, FetchChunks, Progress, Result
 from ringgossip.protocol.core import NEVER, Signer, UseBucket
 from ringgossip.storage.store import Store
 
 _THREADS: Final = 20  # more than the core ever runs jobs; they start on demand
 _YIELDS: Final = 3
 _STOP_POLL: Final = 0.5
+_SIGN_OF_LIFE: Final = 1.0  # seconds between a job's reports of progress
+# Under a rate limit, bytes are charged in portions of this many seconds, so that a base does not hold up a
+# patch. A download makes one request per portion, so its portions are longer.
+_SEND_SECONDS, _RECEIVE_SECONDS = 0.25, 1.0
+_MIN_PORTION: Final = 4096
 _BUDGET_SPENT: Final = "this node's send budget is used up: raise `budget:`, or wait for the next day"
 
 
@@ -80,7 +87,18 @@ class BucketDriver:
                 lambda: self._host.perform(core.chunks_copied(root, chunks, 0, trio.current_time()))
             )
 
-        self._threads.submit(partial(self._worker.run, job, copied), done, failed)
+        report_at = time.monotonic() + _SIGN_OF_LIFE
+
+        def throttle(length: int) -> int:
+            nonlocal report_at
+            if length:
+                return self._take_turn(partial(self._charge_received, effect.ticket, length))
+            if time.monotonic() >= report_at:
+                report_at = time.monotonic() + _SIGN_OF_LIFE
+                self._mailbox.post(lambda: done(Progress()))
+            return 0
+
+        self._threads.submit(partial(self._worker.run, job, copied, throttle), done, failed)
 
     def close(self) -> None:
         """End the running transfers. A request that hangs is not waited for."""
@@ -93,36 +111,53 @@ class BucketDriver:
         except PeerMisbehaved as error:
             return str(error)
 
-    def _pace(self, length: int) -> None:
-        """Block an uploading thread until `bandwidth:` allows more, and charge the bytes to the budgets.
+    # --- rate limits ------------------------------------------------------------------------------
 
-        Peers go first, but only `_YIELDS` times in a row, so that neither they nor the bucket starve.
+    def _pace(self, length: int) -> None:
+        """Block an uploading thread until `bandwidth:` allows `length` bytes, and charge the budgets."""
+        while length:
+            length -= self._take_turn(partial(self._charge_sent, length))
+
+    def _take_turn(self, charge: Callable[[bool], tuple[int, float]]) -> int:
+        """Block a job's thread until `charge(insist)` grants bytes; return how many.
+
+        `charge` runs in the event loop, and also returns the seconds to wait. Peers go first, but only
+        `_YIELDS` times in a row, so that neither they nor the bucket starve.
         """
-        for turn in range(_YIELDS + 1):
-            wait = self._charge(length, insist=turn == _YIELDS)
+        answers: queue.SimpleQueue[tuple[int, float]] = queue.SimpleQueue()
+        turn = granted = 0
+        while not granted:
+            self._mailbox.post(partial(lambda insist: answers.put(charge(insist)), turn >= _YIELDS))
+            turn, wait = turn + 1, -1.0
+            while wait < 0 and not self._stopped.is_set():
+                with suppress(queue.Empty):
+                    granted, wait = answers.get(timeout=_STOP_POLL)
             if wait == NEVER:
                 raise BucketError(_BUDGET_SPENT)
-            if not wait or self._stopped.wait(wait):
-                break
-        if self._stopped.is_set():
-            raise PeerGone("this peer was closed")
+            if self._stopped.wait(max(0.0, wait)):
+                raise PeerGone("this peer was closed")
+        return granted
 
-    def _charge(self, length: int, insist: bool) -> float:
-        """Return the seconds until we may send; charge `length` if that is now, or with `insist`."""
-        answers: queue.SimpleQueue[float] = queue.SimpleQueue()
+    def _charge_sent(self, length: int, insist: bool) -> tuple[int, float]:
+        core, now = self._host.core, trio.current_time()
+        wait = core.query.may_send(now)
+        if wait == NEVER or (wait and not insist):
+            return 0, wait
+        length = _portion(length, core.query.rule_settings().bandwidth.send_bytes_per_second, _SEND_SECONDS)
+        self._host.perform(core.sent(length, now))
+        return length, wait
 
-        def charge() -> None:
-            core, now = self._host.core, trio.current_time()
-            wait = core.query.may_send(now)
-            if not wait or (insist and wait != NEVER):
-                self._host.perform(core.sent(length, now))
-            answers.put(wait)
-
-        self._mailbox.post(charge)
-        while not self._stopped.is_set():
-            with suppress(queue.Empty):
-                return answers.get(timeout=_STOP_POLL)
-        return 0.0
+    def _charge_received(self, ticket: int, length: int, insist: bool) -> tuple[int, float]:
+        core, now = self._host.core, trio.current_time()
+        wait = core.query.may_receive(now)
+        if wait == NEVER:  # The limit is 0, until the configuration is reloaded.
+            return 0, _RECEIVE_SECONDS
+        if wait and not insist:
+            return 0, wait
+        if (rate := core.query.rule_settings().bandwidth.receive_bytes_per_second) is not None:
+            length = _portion(length, rate, _RECEIVE_SECONDS)
+            self._host.perform(core.bucket_done(ticket, Progress(length), now))
+        return length, wait
 
     # --- status -----------------------------------------------------------------------------------
 
@@ -154,3 +189,8 @@ class BucketDriver:
             "bytes_uploaded": self._backend.bytes_uploaded,
             "bytes_downloaded": self._backend.bytes_downloaded,
         }
+
+
+def _portion(length: int, rate: float | None, seconds: float) -> int:
+    """Return how many of `length` bytes to charge at once."""
+    return length if rate is None else min(length, max(_MIN_PORTION, int(rate * seconds)))

@@ -120,6 +120,8 @@ class BucketJobs:
             match job:
                 case jobs.Scan():
                     return self._index.scan()
+                case jobs.ListNames():
+                    return self._index.names(job.kind)
                 case jobs.Describe():
                     return self._index.describe(job)
                 case jobs.Upload():
@@ -168,8 +170,9 @@ class BucketJobs:
     def _manifest(self, record: Record) -> Manifest:
         chain = self._index.chain(entry_of(record))
         if self.backend.size(layout.file_key(record)) is None:
-            self._index.skip(chain)
-            raise Damaged(f"{layout.file_key(record)} is missing")
+            damage = Damaged(f"{layout.file_key(record)} is missing", chain[-1], layout.file_key(record))
+            self._index.condemn(chain, damage)
+            raise damage
         return self._bucket.manifests[record.root]
 
     def _fetch(self, job: jobs.FetchChunks) -> Failed | None:

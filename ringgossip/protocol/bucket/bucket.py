@@ -18,10 +18,11 @@ from ringgossip.protocol.bucket.claims import Claims
 from ringgossip.protocol.bucket.contents import Contents
 from ringgossip.protocol.bucket.discovery import SCAN_INTERVAL, Discovery
 from ringgossip.protocol.bucket.fetches import Fetches
+from ringgossip.protocol.bucket.first_read import FirstRead
 from ringgossip.protocol.bucket.key_holders import READS, WRITES, ability, bucket_id
 from ringgossip.protocol.bucket.uploads import Uploads
 from ringgossip.protocol.connections import Dialing, Unsent
-from ringgossip.protocol.core import LINK, NEVER, Draw, Out, Send, Signer
+from ringgossip.protocol.core import LINK, NEVER, BucketProgressed, Draw, Out, Send, Signer
 from ringgossip.protocol.download.transfer import Transfer
 from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.policy.persisted_flags import PersistedFlags
@@ -83,8 +84,10 @@ class BucketMachine:
         self.access = access = Access(rng)
         self._claims = claims = Claims(rules.me, self._holders, access, unsent)
         writes = settings is not None and settings.write
+        self.first_read = first_read = FirstRead(rules, access)
+        self._transfer = transfer
         self.discovery = discovery = Discovery(
-            writes, signer, catalog, membership, dialing, unsent, contents, access, orders, rng
+            writes, signer, catalog, membership, dialing, unsent, contents, access, first_read, orders, rng
         )
         self.uploads = Uploads(
             settings, self._name, catalog, unsent, rules, flags, versions, placement, transfer, contents,
@@ -114,14 +117,12 @@ class BucketMachine:
     def ability(self) -> str:
         """Return the word that advertises our access; empty until the bucket has answered."""
         settings, mode = self._settings, self.access.mode
-        if settings is None or not mode or not self.discovery.is_loaded:
+        if settings is None or not mode or not self.first_read.is_scanned:
             return ""
+        if mode == WRITES and not self.first_read.is_loaded:
+            mode = READS  # We can fetch what we have read, but do not know yet what the bucket lacks.
         kinds = tuple(KINDS) if settings.kinds is None else settings.kinds
         return ability(bucket_id(settings.url, self._name), mode, kinds, self._rules.facts().abilities)
-
-    def is_loading(self) -> bool:
-        """Return whether the bucket may be about to add records to our catalog."""
-        return self._settings is not None and not self.discovery.is_loaded and not self.access.problem
 
     def drain(self, now: float) -> Out:
         """Upload everything that we hold at once, and audit what the drain relies on."""
@@ -147,6 +148,31 @@ class BucketMachine:
             len(self.contents.newest),
             self.uploads.waiting(),
         )
+
+    # --- the first read; `BucketProgressed` follows whenever one of these answers may have changed ---
+
+    def awaited(self, kind: str, name: str, now: float) -> Out:
+        """Read the records of a name before the others, and fetch it first, because a caller waits for it."""
+        if self.first_read.awaited(kind, name):
+            self._due = now
+            self.fetches.awaited(kind, name, now)
+        return []
+
+    def is_loading(self) -> bool:
+        """Return whether the first read is incomplete, and progressing."""
+        return self.first_read.is_loading()
+
+    def is_reading(self, kind: str, name: str, now: float) -> bool:
+        """Return whether the first read is progressing, and may still add a record of this name."""
+        return self.first_read.is_reading(kind, name)
+
+    def has_loaded(self) -> bool:
+        """Return whether the first read is complete; true also on a node without a bucket."""
+        return self._settings is None or self.first_read.is_loaded
+
+    def first_read_warning(self, now: float) -> str:
+        """Return why callers go on without the first read; empty if they do not, or a member has made it."""
+        return "" if self._holders.writers() else self.first_read.warning()
 
     # --- members ----------------------------------------------------------------------------------
 
@@ -199,6 +225,7 @@ class BucketMachine:
             out += self._read_back(newest, sender, now) if stored == entry == entry_of(newest) else []
         elif message.action == wire.HURRY:
             self.uploads.changed(newest, now, urgent=True)
+            self.fetches.hurried(newest.key, now)
         # The sender's belief about the bucket may be out of date.
         believes_stored = message.action in (wire.FETCH, wire.VERIFY)
         if believes_stored and stored < entry:
@@ -259,9 +286,19 @@ class BucketMachine:
 
     def done(self, ticket: int, result: Any, now: float) -> Out:
         """Handle the result of a job, whose type `jobs.py` names."""
+        if isinstance(result, jobs.Progress):
+            self._transfer.scheduler.received(result.length, now)
+            if not result.length:
+                self.first_read.progressed(now)
+            return []
         job, _ = self.access.running.pop(ticket)
+        was_loading = self.is_loading()
         out = self.access.done(job, result, now)
+        if was_loading and not self.is_loading():
+            out.append(BucketProgressed())
         match job:
+            case jobs.ListNames():
+                out += self.first_read.listed(job.kind, result, now)
             case jobs.Scan():
                 out += self.discovery.scanned(result, now)
                 self.uploads.listed(result.heads if isinstance(result, jobs.Scanned) else ())

@@ -16,6 +16,7 @@ from ringgossip.content.record import Record, record_signed_bytes, signer_proble
 from ringgossip.identity import Address, PeerId
 from ringgossip.protocol.bucket.access import Access
 from ringgossip.protocol.bucket.contents import Contents
+from ringgossip.protocol.bucket.first_read import BATCH, FirstRead
 from ringgossip.protocol.bucket.jobs import (
     Announce,
     Describe,
@@ -44,7 +45,6 @@ _FIRST_RESCAN: Final = 3.0  # for a node that is alone; doubles up to `SCAN_INTE
 _ANNOUNCE_INTERVAL: Final = 86400.0  # keeps our member object among the most recently written
 _LIST_RETRY: Final = 20.0
 _DESCRIBE_TIMEOUT: Final = 30.0
-_BATCH: Final = 64  # records per job
 _MAX_DESCRIBING: Final = 256
 _MAX_DAMAGED: Final = 1000
 _MAX_ENTRIES: Final = 2_000_000
@@ -63,6 +63,7 @@ class Discovery:
         unsent: Unsent,
         contents: Contents,
         access: Access,
+        first_read: FirstRead,
         orders: Callable[[], Iterable[bytes]],
         rng: Draw,
     ) -> None:
@@ -78,13 +79,12 @@ class Discovery:
         self._access = access
         self._orders = orders
         self._rng = rng
-        self.is_loaded = False  # whether the records of the first scan have been read
+        self.first_read = first_read
         self._scan_at = self._announce_at = self._list_at = NEVER
         self._scan_began = self._scanned_at = -NEVER
         self._alone = Backoff(_FIRST_RESCAN, SCAN_INTERVAL)
         self._announced: tuple[tuple[Address, ...], float] = (), -NEVER
-        self._unread: dict[bytes, None] = {}  # key hashes whose newest record we must read
-        self._histories: dict[bytes, None] = {}  # the same, with older versions
+        self._histories: dict[bytes, None] = {}  # key hashes whose older versions we must read
         self._foreign: set[bytes] = set()  # entries of kinds that we do not know
         self._reported_at: dict[bytes, float] = {}  # key hash -> time of the last first-hand news
         self.damaged: dict[bytes, bytes] = {}  # key hash -> a stored entry that cannot be fetched
@@ -101,6 +101,7 @@ class Discovery:
     def start(self, now: float) -> None:
         """Schedule the first scan; only for a node that has a bucket configured."""
         self._scan_at = now
+        self.first_read.progressed(now)
 
     # --- scanning ---------------------------------------------------------------------------------
 
@@ -113,7 +114,11 @@ class Discovery:
         self._scan_at = now + delay * max(1.0, result.requests / _SCAN_REQUESTS) * (
             1 + self._rng.random() / 10
         )
-        entries = []
+        entries, unread = [], []
+        for key_hash in result.readable:
+            self.damaged.pop(key_hash, None)
+            self._contents.forget_description(key_hash)
+            self._access.fixed(key_hash)
         self._foreign &= {head.entry for head in result.heads}
         for head in result.heads:
             key_hash, known = head.entry[:32], self._catalog.with_key_hash(head.entry[:32])
@@ -121,14 +126,14 @@ class Discovery:
                 known.sequence <= version_of(head.entry)[0] and entry_of(known) != head.entry
             )
             if is_new and head.entry not in self._foreign:
-                self._unread[key_hash] = None
+                unread.append(key_hash)
             unusable = is_new or self.damaged.get(key_hash) == head.entry
             entries.append(self._contents.newest.get(key_hash, b"") if unusable else head.entry)
         self.orders_changed(now)
-        self.is_loaded |= not self._unread
         return [
             BucketRead(result.orders, (), result.members),
             *self._replace(entries, self._scan_began, True),
+            *self.first_read.scanned(unread, now),
         ]
 
     def _replace(self, entries: Iterable[bytes], since: float, report: bool) -> Out:
@@ -192,27 +197,27 @@ class Discovery:
             return []
         contents.describing[key_hash] = now + _DESCRIBE_TIMEOUT
         if self._access.reading.works:
-            return self._read_more(now)
+            return self._read_histories(now)
         return self._unsent.say(self._gateway or readers[0], BucketVersionsWanted(key_hash))
 
-    def _read_more(self, now: float) -> Out:
-        """Start the next `Describe`, if none is running."""
-        if not self._access.reading.works or self._access.count(lambda job: isinstance(job, Describe)):
+    def _read_histories(self, now: float) -> Out:
+        """Start the next `Describe` of older versions, if none is running."""
+        access = self._access
+        if not (self._histories and access.reading.works):
             return []
-        queue = self._histories or self._unread
-        if not queue:
+        if access.count(lambda job: isinstance(job, Describe) and job.history):
             return []
-        return self._access.run(Describe(tuple(islice(queue, _BATCH)), queue is self._histories), now)
+        return access.run(Describe(tuple(islice(self._histories, BATCH)), history=True), now)
 
     def described(self, job: Describe, result: Described | Failed, now: float) -> Out:
         """Handle the records that a job read."""
         if isinstance(result, Failed) and not self._access.reading.works:
             return []  # They are read when the bucket is back.
-        for key_hash in job.key_hashes:
-            (self._histories if job.history else self._unread).pop(key_hash, None)
+        for key_hash in job.key_hashes if job.history else ():
+            self._histories.pop(key_hash, None)
+        progressed = self.first_read.read(job.key_hashes, now)
         if isinstance(result, Failed):
-            self.is_loaded |= not self._unread
-            return self._access.fault(b"", f"its records cannot be read: {result.reason}", now)
+            return self._access.fault(b"", f"its records cannot be read: {result.reason}", now) + progressed
         newest = [one.records[0] for one in result.artifacts if one.records]
         self._foreign |= {entry_of(record) for record in newest if record.kind not in self._catalog.kinds}
         out: Out = [BucketRead(result.certificates, tuple(newest), ())]
@@ -230,8 +235,7 @@ class Discovery:
         out += self._change(table, True)
         for one in result.artifacts if job.history else ():
             out += self._learn(one)
-        self.is_loaded |= not self._unread
-        return out
+        return out + progressed
 
     def _learn(self, versions: StoredVersions) -> Out:
         key_hash = versions.key_hash
@@ -404,7 +408,7 @@ class Discovery:
             del self._contents.describing[key_hash]
             self._askers.pop(key_hash, None)
             out.append(BucketChanged(key_hash, b""))
-        return out + self._read_more(now)
+        return out + self._read_histories(now) + self.first_read.advance(now)
 
     def _next_scan(self) -> float:
         reading = self._access.reading
@@ -420,6 +424,5 @@ class Discovery:
 
     def next_wakeup(self) -> float:
         """Return the nearest deadline."""
-        return min(
-            self._next_scan(), self._next_announcement(), self._list_at, *self._contents.describing.values()
-        )
+        due = min(self._next_scan(), self._next_announcement(), self._list_at, self.first_read.next_wakeup())
+        return min(due, min(self._contents.describing.values(), default=NEVER))

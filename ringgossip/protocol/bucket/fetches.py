@@ -4,10 +4,15 @@ Only the responsible reader (see `key_holders`) fetches a version; the others as
 from it as from any member. A fetch is an ordinary download of `Transfer` whose manifest and chunks come from
 the bucket, so it has the same limits, checks and events, and it resumes after an interruption.
 
+Awaited names go first and alone, then those that a pattern selects, then the rest; within a kind, the newest
+first. What no caller asked for waits until the first read shows which versions are the newest, and which of
+them `keep:` would evict.
+
 If a database once shrank, the versions before that are fetched first, and kept like those of any other peer.
 """
 
 from collections.abc import Callable
+from heapq import heappop, heappush
 from itertools import islice
 from typing import Final
 
@@ -15,6 +20,7 @@ from ringgossip._base.backoff import Backoff
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.content.sidecars import bundle_key
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS, kinds_by_rank
 from ringgossip.protocol.bucket.access import Access
@@ -32,7 +38,7 @@ from ringgossip.protocol.replicas.placement import Placement
 from ringgossip.protocol.replicas.replica_map import entry_of
 from ringgossip.protocol.replicas.survivors import GRACE
 from ringgossip.protocol.timers import Deadlines
-from ringgossip.wire.messages import FETCH, BucketWanted
+from ringgossip.wire.messages import FETCH, HURRY, BucketWanted
 
 _LONGEST_GRACE: Final = 30.0  # while members keep joining
 _RECHECK, _LONGEST_RECHECK = 20.0, 240.0  # grows with the wait, since a whole catalog may be queued
@@ -44,6 +50,9 @@ _RETRY: Final = Backoff(10.0, 3600.0)
 _CAPACITY, _LARGE_WEIGHT, _LARGE = 8, 3, 8 * 2**20
 _BATCH: Final = 200
 _PAUSE: Final = 0.01
+
+_AWAITED, _ASKED, _SELECTED, _OTHER = range(4)
+_Turn = tuple[int, int, int, ArtifactKey]  # (one of the above, rank of the kind, -time of publication, key)
 
 
 class Fetches:
@@ -82,9 +91,13 @@ class Fetches:
         self._claims = claims
         self._is_held = is_held
         self._deadlines = Deadlines()  # by key hash
-        self._ready: dict[str, dict[ArtifactKey, None]] = {kind: {} for kind in kinds_by_rank()}
+        self._first_read = discovery.first_read
+        self._ranks = {kind: rank for rank, kind in enumerate(kinds_by_rank())}
+        self._ready: dict[ArtifactKey, _Turn] = {}
+        self._turns: list[_Turn] = []  # a heap; entries that are not in `_ready` are stale
         self._fetching: dict[ArtifactKey, Record] = {}
-        self._requested: dict[ArtifactKey, None] = {}  # by other members, which have already waited
+        # Requests of other members, which have already waited -> whether a caller there awaits the version.
+        self._requested: dict[ArtifactKey, bool] = {}
         self._failures: dict[ArtifactKey, tuple[int, float]] = {}  # -> (count, time of the next attempt)
         self._joined_at = self._next_at = -NEVER
 
@@ -98,6 +111,18 @@ class Fetches:
         """Check an artifact soon, if the bucket has it: its download waits, or has ended."""
         if self._contents.newest and (key.hash in self._contents.newest or key in self._fetching):
             self._deadlines.set(("", key.hash), now)
+
+    def awaited(self, kind: str, name: str, now: float) -> None:
+        """Move the versions of a name to the front."""
+        for record in (*self._catalog.named(kind, name), *self._catalog.named(kind, f"{name}/")):
+            self.check(record.key, now)
+            self.check(bundle_key(record.key), now)
+
+    def hurried(self, key: ArtifactKey, now: float) -> None:
+        """Move a version that another member has requested to the front."""
+        if key in self._requested:
+            self._requested[key] = True
+            self.check(key, now)
 
     def member_up(self, now: float) -> None:
         """Give a new member time to announce what it holds."""
@@ -125,7 +150,7 @@ class Fetches:
             return self._discovery.describe(key.hash, now)
         if record in self._versions.held(key) or not self._contents.has_exactly(record):
             return []
-        self._requested[key] = None
+        self._requested.setdefault(key, False)
         self.check(key, now)
         if record != self._placement.current(newest):
             return self._history.fetch(record, now)
@@ -187,12 +212,31 @@ class Fetches:
         timeout = _UNANSWERED if self._dialing.linked(fetcher) else _UNREACHABLE
         gave_up = waited >= timeout and not self._claims.is_busy(fetcher, now) and self._me in readers
         if fetcher != self._me and not gave_up:
-            return self._unsent.say(fetcher, BucketWanted(FETCH, entry_of(record)))
+            actions = (FETCH, HURRY) if self._is_awaited(record) else (FETCH,)
+            wishes = [BucketWanted(action, entry_of(record)) for action in actions]
+            return [each for wish in wishes for each in self._unsent.say(fetcher, wish)]
         if KINDS[key.kind].live and self._contents.described(key_hash) is None:
             return self._discovery.describe(key_hash, now)
         self._deadlines.cancel(("", key_hash))
-        self._ready[key.kind][key] = None
+        turn = self._urgency(record), self._ranks[key.kind], -record.life.published_at, key
+        if self._ready.get(key) != turn:
+            self._ready[key] = turn
+            heappush(self._turns, turn)
         return []
+
+    def _is_awaited(self, record: Record) -> bool:
+        if self._requested.get(record.key):
+            return True
+        if not self._first_read.is_awaited(record):
+            return False
+        return self._rules.is_asked(record) or not self._catalog.newer_author(record)
+
+    def _urgency(self, record: Record) -> int:
+        if self._is_awaited(record):
+            return _AWAITED
+        if self._rules.is_asked(record) or record != self._catalog.get(record.key):
+            return _ASKED
+        return _SELECTED if self._first_read.is_selected(record) else _OTHER
 
     def _follow(self, newest: Record, now: float) -> Out:
         """Free the capacity of a fetch that has ended. After a kept version, go on with the current one."""
@@ -206,18 +250,34 @@ class Fetches:
 
     def _start(self, now: float) -> Out:
         out: Out = []
-        for ready in self._ready.values() if self._access.reading.works else ():
-            while ready:
-                parked = self._transfer.unserved.get(key := next(iter(ready)))
-                used = sum(map(_weight, self._fetching.values()))
-                if parked is not None and used + _weight(parked.record) > _CAPACITY:
-                    break
-                del ready[key]
-                if parked is not None and key not in self._fetching and self._contents.serves(parked.record):
-                    out += self._fetch(parked.record, now)
-                else:
-                    self.check(key, now)
+        while self._turns and self._access.reading.works:
+            urgency, _, _, key = turn = self._turns[0]
+            parked = self._transfer.unserved.get(key)
+            is_stale = self._ready.get(key) != turn
+            if not is_stale and parked is not None and not self._may_start(parked.record, urgency):
+                break
+            heappop(self._turns)
+            if is_stale:
+                continue
+            del self._ready[key]
+            if parked is None or key in self._fetching or not self._contents.serves(parked.record):
+                self.check(key, now)
+            elif urgency >= _SELECTED and getattr(self._rules.wanting(parked.record), "code", "") == "evicted":
+                out += self._transfer.unwant(key, now)  # Newer versions have been read since it was wanted.
+            else:
+                out += self._fetch(parked.record, now)
         return out
+
+    def _may_start(self, record: Record, urgency: int) -> bool:
+        first_read, running = self._first_read, self._fetching.values()
+        used = sum(map(_weight, running)) + _weight(record)
+        if urgency == _AWAITED:
+            return used <= _CAPACITY + _LARGE_WEIGHT
+        if used > _CAPACITY or any(map(self._is_awaited, running)):
+            return False
+        if urgency == _ASKED or not first_read.is_loading():
+            return True
+        return urgency == _SELECTED and first_read.has_read_selected()
 
     def _fetch(self, wanted: Record, now: float) -> Out:
         key, out = wanted.key, Out()

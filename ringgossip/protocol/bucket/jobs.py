@@ -1,7 +1,7 @@
 """The jobs that the core gives to the bucket's driver, and their results.
 
 The effect `UseBucket(ticket, job)` is answered by the input `bucket_done(ticket, result)`, where the result
-is the one that the job's docstring names, or `Failed`.
+is the one that the job's docstring names, or `Failed`. Before that, a job may report `Progress` the same way.
 """
 
 from enum import Enum
@@ -16,6 +16,13 @@ MIN_BASES = 2  # whole copies of an artifact that pruning leaves
 @frozen
 class Scan:
     """List the bucket, and read the orders and members that are new. The result is `Scanned`."""
+
+
+@frozen
+class ListNames:
+    """List the names of a kind's artifacts, without reading their records. The result is `Names`."""
+
+    kind: str
 
 
 @frozen
@@ -75,7 +82,7 @@ class Verify:
 
 @frozen
 class Audit:
-    """Check that the objects of a version still exist. The result is the number of requests that it took."""
+    """Check that the objects of a version exist and can be read. The result is the number of requests."""
 
     record: Record
 
@@ -88,7 +95,7 @@ class Prune:
     expired: bool
 
 
-Job = Scan | Announce | Describe | Upload | FetchManifest | FetchChunks | Verify | Audit | Prune
+Job = Scan | ListNames | Announce | Describe | Upload | FetchManifest | FetchChunks | Verify | Audit | Prune
 
 
 @frozen
@@ -103,10 +110,25 @@ class Head:
 class Scanned:
     """The result of `Scan`. `requests` is its cost; orders and members are not verified yet."""
 
-    heads: tuple[Head, ...]
+    heads: tuple[Head, ...]  # the most recently written first
     orders: tuple[bytes, ...]
     members: tuple[tuple[bytes, bytes], ...]  # (card, certificate), the most recently written first
     requests: int
+    readable: tuple[bytes, ...] = ()  # key hashes of the artifacts whose unreadable object can be read again
+
+
+@frozen
+class Names:
+    """The result of `ListNames`: (name, key hash) for each author. A name is both a file's and a folder's."""
+
+    names: tuple[tuple[str, bytes], ...]
+
+
+@frozen
+class Progress:
+    """A job is still running, and is about to download `length` bytes of content."""
+
+    length: int = 0
 
 
 @frozen
@@ -152,4 +174,4 @@ class Failed:
     reason: str
 
 
-Result = Scanned | Described | Uploaded | Manifest | int | Failed | None
+Result = Scanned | Names | Described | Uploaded | Manifest | Progress | int | Failed | None

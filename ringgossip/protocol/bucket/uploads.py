@@ -273,7 +273,7 @@ class Uploads:
     def _start(self, now: float) -> Out:
         """Start uploads while slots are free, checkpoints first; prune when there is nothing to upload."""
         out: Out = []
-        if not (self._access.writing.works and self._discovery.is_loaded):
+        if not (self._access.writing.works and self._discovery.first_read.is_loaded):
             return out
         for ready in self._ready.values():
             for key_hash in list(islice(ready, _BATCH if len(self._running) < _AT_ONCE else 0)):

@@ -8,16 +8,20 @@ from ringgossip.identity import Address
 from ringgossip.identity.certificate import expired
 from ringgossip.protocol.bucket.contents import BUCKET, BUCKET_NAME
 from ringgossip.protocol.bucket.jobs import Result
-from ringgossip.protocol.core import BucketChanged, BucketRead, Out, Tell
+from ringgossip.protocol.core import BucketChanged, BucketRead, Out, Tell, VerifyRecords
 from ringgossip.protocol.membership.node_metadata import fault_of, read_card
-from ringgossip.protocol.peer import on_certificates, on_members
+from ringgossip.protocol.peer import on_certificates, on_members, on_records
 from ringgossip.protocol.peer.machines import Machines
 from ringgossip.protocol.replicas.replica_map import entry_of
 
 
 def done(m: Machines, ticket: int, result: Result, now: float) -> Out:
     """Handle the result of a job, and advertise our access if it has changed."""
+    first_read = m.bucket.first_read
+    had_read = first_read.has_read_selected(), first_read.is_loaded
     out = m.bucket.done(ticket, result, now)
+    if had_read != (first_read.has_read_selected(), first_read.is_loaded):
+        m.keep.tick(now)  # Fetches begin now, and must not rely on a cutoff from a part of the records.
     if (ability := m.bucket.ability()) != m.rules.bucket_ability:
         before, m.rules.bucket_ability = m.rules.facts(), ability
         out += on_members.facts_changed(m, before, now) + on_members.access_changed(m, m.me, now)
@@ -35,7 +39,12 @@ def read(m: Machines, notice: BucketRead, now: float) -> Out:
             line = "an object in orders/ is not an order of this cluster's authority; it is ignored"
             out += m.bucket.access.fault(b"", line, now) if problem else extended
     signed = tuple(record.packed for record in notice.records if m.catalog.certificate(record.signer))
-    out += m.admission.offer(signed, BUCKET).effects
+    for effect in m.admission.offer(signed, BUCKET).effects:
+        if isinstance(effect, VerifyRecords):
+            # The job has verified the signatures. Admitting at once keeps the catalog in step with the read.
+            out += on_records.verified(m, effect.batch, (None,) * len(effect.records), now)
+        else:
+            out.append(effect)
     if notice.members:
         out += m.membership.set_seeds("bucket", tuple(_addresses(m, notice.members, now)), now)
     return out

@@ -174,7 +174,10 @@ class KeepRules:
         records = list(self._catalog.records(kind))
         alive = frozenset(self._membership.alive())
         for record in filter(self._rules.takes, records):
-            if not self._catalog.unlisted(record) and not alive.isdisjoint(self._placement.sources(record)):
+            in_bucket = self._placement.bucket.is_source_of(record.key)
+            if not self._catalog.unlisted(record) and (
+                in_bucket or not alive.isdisjoint(self._placement.sources(record))
+            ):
                 coming[record.key] = record
         beyond = [found[-1][0] for rule in rules if (found := self.beyond(rule, coming.values()))]
         return max(map(self._order, beyond), default=None), len(records) // _STALE_SHARE
