@@ -135,15 +135,6 @@ class Download:
         """Download everything and check every byte."""
         self.fetch(range(self.manifest.chunk_count), self._matches, throttle)
 
-    def save(self, path: Path) -> None:
-        """Write the verified version to a file."""
-        with path.open("wb") as file:
-            self.fetch(
-                range(self.manifest.chunk_count),
-                lambda index, chunk: self._matches(index, chunk) and file.write(chunk) > 0,
-                unthrottled,
-            )
-
     def _matches(self, index: int, chunk: memoryview) -> bool:
         return hash_bytes(chunk) == self.manifest.chunk_hash(index)
 

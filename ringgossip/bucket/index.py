@@ -6,9 +6,10 @@ until a writer replaces it. If an object could not be read, each scan tries it a
 """
 
 import re
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from itertools import islice
+from itertools import islice, takewhile
 from typing import Final
 
 from ringgossip.bucket import layout
@@ -18,7 +19,15 @@ from ringgossip.content.chunks import hash_bytes
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import OperationFailed, PeerMisbehaved
 from ringgossip.kinds import KINDS
-from ringgossip.protocol.bucket.jobs import Announce, Describe, Described, Head, Names, Scanned, StoredVersions
+from ringgossip.protocol.bucket.jobs import (
+    Announce,
+    Describe,
+    Described,
+    Head,
+    Names,
+    Scanned,
+    StoredVersions,
+)
 from ringgossip.protocol.replicas.replica_map import entry_of
 
 _MAX_SMALL: Final = 4096  # bytes of an order or a member object
@@ -26,6 +35,7 @@ _MAX_MEMBERS: Final = 32  # Only the most recently written member objects are re
 _MEMBER_LIFE: Final = 3 * 86400.0  # Writers renew theirs daily, so a much older one is of a dead node.
 _MAX_HISTORY: Final = 32  # older versions of a file that `describe` reads
 _MAX_SKIPPED: Final = 100_000
+_MAX_CACHED: Final = 20_000
 _MAX_RETRIED: Final = 20  # unreadable objects per scan
 _ORDER_KEY: Final = re.compile(f"{layout.ORDERS}/[0-9a-f]{{32}}")
 
@@ -59,6 +69,8 @@ class Index:
         self._verify = verify
         self._skipped: dict[str, float] = {}  # key -> its modification time when it was found unusable
         self._unreadable: dict[bytes, str] = {}  # key hash -> the object because of which it was skipped
+        # (key hash, sequence) -> the versions with that sequence. A database may have hundreds of kept ones.
+        self._kept: dict[tuple[bytes, int], list[Description]] = {}
         self._heads: dict[bytes, Stored] = {}  # from the last scan; saves `describe` a listing
         self._orders: dict[str, float] = {}  # key -> its modification time when it was read
         self._intact_orders: set[str] = set()
@@ -71,8 +83,10 @@ class Index:
         retried = list(self._unreadable.copy().items())[:_MAX_RETRIED]
         readable = tuple(key_hash for key_hash, key in retried if self._retry(key_hash, key))
         heads, bases, requests, after = dict[bytes, Stored](), dict[bytes, int](), len(retried), ""
+        marks = Counter[bytes]()
         while True:
             page = self.backend.list(layout.RECORDS, after)
+            marks.update(mark[0] for one in page if (mark := layout.parse_mark(one.key)))
             requests += 1
             throttle(0)
             for stored in filter(None, map(self._usable, page)):
@@ -89,7 +103,7 @@ class Index:
         cards = self._read_members(members)
         self._heads = heads
         latest = sorted(heads.values(), key=lambda stored: -stored.modified)
-        found = tuple(Head(stored.entry, bases[stored.key_hash]) for stored in latest)
+        found = tuple(Head(one.entry, bases[one.key_hash], marks[one.key_hash]) for one in latest)
         return Scanned(found, self._read_orders(orders), cards, requests, readable)
 
     def _retry(self, key_hash: bytes, key: str) -> bool:
@@ -165,6 +179,16 @@ class Index:
         after = "" if up_to is None else Stored(key_hash, up_to, b"", Form.FILE).key.partition("-")[0]
         return filter(None, map(self._usable, listing(self.backend, layout.records_of(key_hash), after)))
 
+    def marked(self, key_hash: bytes) -> list[int]:
+        """Return the sequences of an artifact's versions that are marked as kept."""
+        folder = layout.records_of(key_hash)
+        first = takewhile(lambda one: one.key < f"{folder}/0", listing(self.backend, folder))
+        return [mark[1] for one in first if (mark := layout.parse_mark(one.key))]
+
+    def mark(self, record: Record) -> None:
+        """Mark a stored version as one that may have games which later versions lack."""
+        self.put(layout.mark_key(record.key.hash, record.sequence))
+
     def chain(self, entry: bytes) -> list[Stored]:
         """Return the record objects that make up a version, from its own down to a base. Raises `Damaged`."""
         chain: list[Stored] = []
@@ -205,6 +229,7 @@ class Index:
         stored = Stored(record.key.hash, record.sequence, record.root, form, parent)
         self.put(stored.key, description._replace(manifest_bytes=sum(map(len, manifest))).pack(), *manifest)
         self._skipped.pop(stored.key, None)
+        self._kept.pop((stored.key_hash, stored.sequence), None)
         self._heads.pop(stored.key_hash, None)
         if form is Form.FILE:
             self._unreadable.pop(stored.key_hash, None)
@@ -217,6 +242,7 @@ class Index:
             self._unreadable.clear()
         for stored in objects:
             self._skipped[stored.key] = stored.modified
+            self._kept.pop((stored.key_hash, stored.sequence), None)
             self._heads.pop(stored.key_hash, None)
 
     def condemn(self, chain: Sequence[Stored], damage: Damaged) -> None:
@@ -240,22 +266,34 @@ class Index:
                     self.condemn([stored], error)
                     problems.append(str(error))
 
+        def at(key_hash: bytes, sequence: int) -> list[Description]:
+            if not (found := self._kept.get((key_hash, sequence))):
+                if len(self._kept) >= _MAX_CACHED:
+                    self._kept.clear()
+                same = takewhile(lambda one: one.sequence == sequence, self.versions(key_hash, sequence))
+                found = self._kept[key_hash, sequence] = list(valid(same))
+            return found
+
         def read(key_hash: bytes) -> list[Description]:
             head = None if job.history else self._heads.pop(key_hash, None)
             if head is not None and (found := list(valid(iter([head])))):
                 return found
-            versions = valid(self.versions(key_hash))
+            objects = self.versions(key_hash)
+            versions = valid(objects)
             found = list(islice(versions, 1))
             if not found or not job.history or found[0].record.withdrawn:
                 return found
             kind = KINDS.get(found[0].record.kind)
             if kind is None or not kind.live:
                 return [*found, *islice(versions, _MAX_HISTORY)]
-            for sequence in sorted(set(found[0].kept), reverse=True):
-                exact = (
-                    one for one in islice(self.versions(key_hash, sequence), 4) if one.sequence == sequence
-                )
-                found += islice(valid(exact), 1)
+            newest = found[0].record
+            # The newest sequence may have a second version too, from another data folder.
+            same = takewhile(lambda one: one.sequence == newest.sequence, objects)
+            found += valid(one for one in same if one.root != newest.root)
+            for sequence in sorted(
+                {*found[0].kept, *self.marked(key_hash)} - {newest.sequence}, reverse=True
+            ):
+                found += at(key_hash, sequence)
             return found
 
         artifacts, certificates = [], dict[bytes, None]()

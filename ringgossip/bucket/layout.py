@@ -3,6 +3,7 @@
     files/KIND/NODE/NAME@SEQUENCE/ROOT/FILE            a plain file, or each file of a folder
     patches/KIND/NODE/NAME@SEQUENCE/ROOT-PARENT.gz     a database's changes since the content PARENT
     records/KEYHASH/COUNTDOWN-ROOT.FORM                the signed record and the manifest; written last
+    records/KEYHASH/-kept-SEQUENCE                     empty: this version may have games that later ones lack
     orders/HASH                                        an order of the authority
     members/NODE                                       signed node metadata; the only object that changes
     restore.py                                         restores a database without ringgossip
@@ -34,6 +35,7 @@ _LAST: Final = 10**16 - 1
 _RECORD_KEY: Final = re.compile(
     r"records/([0-9a-f]{64})/([0-9]{16})-([0-9a-f]{64})\.(file|same|withdrawn|patch-([0-9a-f]{16}))"
 )
+_MARK_KEY: Final = re.compile(r"records/([0-9a-f]{64})/-kept-([0-9]{16})")
 _FILE_KEY: Final = re.compile(r"files/([^/]+)/([^/]+)/(.+?)@[0-9]{16}/[0-9a-f]{16}/")
 
 
@@ -86,13 +88,29 @@ def records_of(key_hash: bytes) -> str:
     return f"{RECORDS}/{key_hash.hex()}"
 
 
+def mark_key(key_hash: bytes, sequence: int) -> str:
+    """Return the key that marks a version as kept. It sorts before the artifact's record objects."""
+    return f"{records_of(key_hash)}/-kept-{sequence:016}"
+
+
+def parse_mark(key: str) -> tuple[bytes, int] | None:
+    """Return the key hash and the sequence of a mark; None for any other key."""
+    found = _MARK_KEY.fullmatch(key)
+    return None if found is None else (bytes.fromhex(found[1]), int(found[2]))
+
+
 def _version(key: ArtifactKey, sequence: int, root: bytes) -> str:
     return f"{key.text.removesuffix('/')}@{sequence:016}/{short(root)}"
 
 
-def files_of(record: Record) -> str:
+def version_folder(key: ArtifactKey, version: Record | Stored) -> str:
     """Return the folder of a version's plain files."""
-    return f"{FILES}/{_version(record.key, record.sequence, record.root)}"
+    return f"{FILES}/{_version(key, version.sequence, version.root)}"
+
+
+def files_of(record: Record) -> str:
+    """Like `version_folder`, for a record."""
+    return version_folder(record.key, record)
 
 
 def artifact_of(key: str) -> ArtifactKey | None:
@@ -120,6 +138,8 @@ class Description(NamedTuple):
     kept: tuple[int, ...] = ()
     manifest_bytes: int = 0  # the length of the rest of this object
     patch_bytes: int = 0
+    # In a base: the first and last sequence of a chain whose games are all in this or a later version.
+    covers: tuple[int, ...] = ()
 
     def pack(self) -> bytes:
         """Return the description with its length in front."""
@@ -137,10 +157,12 @@ def unpack_description(data: bytes) -> tuple[Description, int]:
     except (ValueError, TypeError, RecursionError, msgpack.UnpackException):
         raise PeerMisbehaved("it is not valid msgpack") from None
     match fields:  # Later releases may append fields.
-        case (1, bytes(packed), bytes(certificate), tuple(kept), int(manifest), int(patch), *_) if len(
+        case (1, bytes(packed), bytes(certificate), tuple(kept), int(manifest), int(patch), *more) if len(
             kept
         ) <= MAX_KEPT and all(type(one) is int and one >= 0 for one in (*kept, manifest, patch)):
-            return Description(unpack_record(packed), certificate, kept, manifest, patch), end
+            is_note = more and type(more[0]) is tuple and [*map(type, more[0])] == [int, int]
+            covers = more[0] if is_note else ()
+            return Description(unpack_record(packed), certificate, kept, manifest, patch, covers), end
     raise PeerMisbehaved("it has an unknown format")
 
 

@@ -87,7 +87,10 @@ def remove_unused_digests(folder: Path) -> None:
     """Delete the caches of databases that have not been uploaded for a week. Never raises."""
     with contextlib.suppress(OSError):
         for path in folder.iterdir():
-            if path.suffix in (".hashes", ".pages") and path.stat().st_mtime < time.time() - _UNUSED:
+            if (
+                path.suffix in (".hashes", ".pages", ".games")
+                and path.stat().st_mtime < time.time() - _UNUSED
+            ):
                 path.unlink()
 
 

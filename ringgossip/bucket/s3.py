@@ -187,7 +187,9 @@ class S3Backend:
         except self._errors as error:
             if isinstance(error, FileNotFoundError) and verb == "read" and "NoSuchBucket" not in str(error):
                 raise Missing(f"{key} is missing") from None
-            if found := re.match(r'Encountered object with invalid path: .*?Path "(.*?)"[ :]', str(error), re.S):
+            if found := re.match(
+                r'Encountered object with invalid path: .*?Path "(.*?)"[ :]', str(error), re.S
+            ):
                 raise _InvalidKey(found[1].removeprefix(self._prefix)) from None
             line = describe(str(error), verb)
             if "InvalidObjectState" in line:

@@ -1,16 +1,18 @@
 """Write one version to a bucket: its content first, then its record object.
 
 An upload that is interrupted leaves no record object, so readers never see it. A database goes up as a patch
-to the newest stored version if that is cheaper than a new base and the chain below it is still complete.
+to the newest stored version if the chain below it is still complete. When the chain has become long, a
+separate job stores that same version whole, so that patches never wait for a base.
 """
 
 import tempfile
 import time
 from collections.abc import Callable, Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import lru_cache, partial
+from itertools import takewhile
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, Protocol
 
 from ringgossip.bucket import layout
 from ringgossip.bucket.backend import PART_BYTES, Bytes, prefetched
@@ -23,7 +25,7 @@ from ringgossip.content.manifest import Manifest, changed_chunks
 from ringgossip.content.record import Record
 from ringgossip.errors import ArtifactRefused
 from ringgossip.kinds import KINDS
-from ringgossip.protocol.bucket.jobs import Upload, Uploaded
+from ringgossip.protocol.bucket.jobs import Rebase, Upload, Uploaded
 from ringgossip.protocol.replicas.inventory import why_shrunk
 from ringgossip.protocol.replicas.replica_map import entry_of
 
@@ -37,6 +39,18 @@ _MAX_TIPS: Final = 4096
 _PIECE: Final = 2**20
 
 
+class Ledger(Protocol):
+    """Learns the games of the versions that are uploaded. See `collecting/ledger.py`."""
+
+    def forget(self, record: Record) -> None: ...
+
+    def add(self, record: Record, is_urgent: bool) -> None: ...
+
+    def covered(self, record: Record) -> set[bytes]: ...
+
+    def based(self, record: Record) -> None: ...
+
+
 class _Tip(NamedTuple):
     """The newest stored version of an artifact."""
 
@@ -47,12 +61,18 @@ class _Tip(NamedTuple):
     checked_at: float
     is_complete: bool = True
 
+    @property
+    def needs_base(self) -> bool:
+        return self.patches >= _MAX_PATCHES or self.cost > max(_MIN_CHAIN_COST, self.record.size)
+
 
 class Uploader:
     """Uploads versions from the local store, one at a time per artifact."""
 
-    def __init__(self, index: Index, content: Content, folder: Path) -> None:
-        """`folder` holds the digest caches and temporary files."""
+    def __init__(self, index: Index, content: Content, folder: Path, ledger: Ledger | None) -> None:
+        """`folder` holds the digest caches and temporary files. Only a writer that prunes has a `ledger`."""
+        self._ledger = ledger
+        self._rebased: set[bytes] = set()  # the key hashes whose tip counts patches that no longer matter
         self._index = index
         self._content = content
         self._folder = folder
@@ -67,40 +87,91 @@ class Uploader:
             self._tips.pop(record.key.hash, None)
             index.write(description, Form.WITHDRAWN)
             return Uploaded(is_base=False)
-        is_live = KINDS[record.kind].live and not record.is_folder
-        tip, problem = self._tip(job, is_live)
-        if tip is not None and is_live:
-            shrank = tip.record.sequence < record.sequence and (
-                tip.record.sequence in job.kept or why_shrunk(tip.record, record) is not None
-            )
+        if job.is_earlier:
+            return self._put_earlier(description)
+        if KINDS[record.kind].live and not record.is_folder:
+            return self._put_database(job, description)
+        tip, problem = self._tip(job, is_live=False)
+        if tip is None or not tip.is_complete or job.repair:
+            self._put_whole(description)
+            return Uploaded(True, problem)
+        if tip.record.sequence != record.sequence:
+            index.write(description, Form.SAME)
+        return Uploaded(False, problem)
+
+    def _put_database(self, job: Upload, description: Description) -> Uploaded:
+        record, key_hash = job.record, job.record.key.hash
+        tip, problem = self._tip(job, is_live=True)
+        shrank = tip is not None and may_lack_games(job, tip.record)
+        if tip is not None:
             kept = (*tip.kept, tip.record.sequence) if shrank else tip.kept
             description = description._replace(kept=kept[-layout.MAX_KEPT :])
-            tip = None if shrank else tip  # Within one chain the number of games never falls.
-        if job.repair or (tip is not None and not tip.is_complete):
+            if shrank:
+                self._index.mark(tip.record)
+        ledger = None if record.is_jsonl else self._ledger
+        if ledger is not None:
+            if tip is None or shrank:
+                ledger.forget(record)
+            ledger.add(record, job.is_urgent)
+        # Release 0.3.0 prunes on the assumption that the number of games never falls within a chain.
+        if job.repair or (shrank and not job.is_urgent) or (tip is not None and not tip.is_complete):
             tip = None
         if tip is not None and tip.record.root == record.root:
             if tip.record.sequence != record.sequence:
-                index.write(description, Form.SAME)
+                self._index.write(description, Form.SAME)
             new: _Tip | None = tip._replace(record=record)
         else:
-            new = self._put_patch(description, tip) if tip is not None and is_live else None
+            new = None if tip is None else self._put_patch(description, tip, job.is_urgent)
         if is_base := new is None:
-            self._put_whole(description, is_live)
-        if is_live:
-            new = new or _Tip(record, description.kept, 0, 0, time.monotonic())
-            self._tips.pop(record.key.hash, None)
-            self._tips[record.key.hash] = new
-            if len(self._tips) > _MAX_TIPS:
-                self._tips.pop(next(iter(self._tips)), None)
-        return Uploaded(is_base, problem)
+            self._put_base(description, None if tip is None or job.is_urgent else tip.record, remember=True)
+        new = (new or _Tip(record, (), 0, 0, time.monotonic()))._replace(kept=description.kept)
+        self._tips.pop(key_hash, None)
+        self._tips[key_hash] = new
+        if len(self._tips) > _MAX_TIPS:
+            self._tips.pop(next(iter(self._tips)), None)
+        return Uploaded(is_base, problem, new.needs_base)
+
+    def _put_earlier(self, description: Description) -> Uploaded:
+        """Store a kept version unless it is intact in the bucket, and mark it so that readers find it."""
+        try:
+            require_present(self._index, description.record)
+        except Damaged:
+            self._put_whole(description)
+        self._index.mark(description.record)
+        return Uploaded(is_base=False)
+
+    def rebase(self, job: Rebase) -> None:
+        """Begin a new chain with a stored version. Raises like `upload`, and `Damaged`."""
+        record, index = job.record, self._index
+        # A base that was completed during this version's upload has shortened the chain already.
+        if record.key.hash not in self._rebased:
+            description = index.read(index.chain(entry_of(record))[0])[0]
+            self._put_base(description._replace(patch_bytes=0), record, remember=False)
+            self._rebased.add(record.key.hash)
+
+    def _put_base(self, description: Description, tip: Record | None, remember: bool) -> None:
+        """Store a database whole, with a note if no game of the chain that ends in `tip` is lost."""
+        record, ledger = description.record, self._ledger
+        with suppress(Damaged):
+            if tip is not None and (chain := self._index.chain(entry_of(tip))):
+                if record.is_jsonl:  # Within an epoch, each version begins with the one before.
+                    is_covered = why_shrunk(self._index.read(chain[-1])[0].record, record) is None
+                else:
+                    is_covered = ledger is not None and {one.root for one in chain} <= ledger.covered(record)
+                description = description._replace(covers=(chain[-1].sequence, tip.sequence) * is_covered)
+        self._put_whole(description, remember)
+        if ledger is not None and tip is not None and not record.is_jsonl:
+            ledger.based(record)
 
     def _tip(self, job: Upload, is_live: bool) -> tuple[_Tip | None, str]:
         """Return the stored version to build on, if any, and the damage that was found in it."""
         record, index, now = job.record, self._index, time.monotonic()
         tip = self._tips.get(record.key.hash)
-        if tip is not None and entry_of(tip.record) == job.previous and now < tip.checked_at + _RECHECK:
+        if record.key.hash in self._rebased:
+            self._rebased.discard(record.key.hash)
+        elif tip is not None and entry_of(tip.record) == job.previous and now < tip.checked_at + _RECHECK:
             return tip, ""
-        stored = next(index.versions(record.key.hash, record.sequence), None)
+        stored = stored_tip(index, job)
         if stored is None or stored.form is Form.WITHDRAWN or not (is_live or stored.root == record.root):
             return None, ""
         tip = None
@@ -109,17 +180,16 @@ class Uploader:
             tip = _Tip(description.record, description.kept, 0, 0, now, is_complete=False)
             sizes = require_present(index, description.record)
         except Damaged as damage:
-            index.skip([stored])
+            index.condemn([stored], damage)
             return tip, str(damage)
         return _Tip(tip.record, tip.kept, len(sizes), sum(sizes) + len(sizes) * _PATCH_OVERHEAD, now), ""
 
     # --- patches ----------------------------------------------------------------------------------
 
-    def _put_patch(self, description: Description, tip: _Tip) -> _Tip | None:
+    def _put_patch(self, description: Description, tip: _Tip, is_urgent: bool) -> _Tip | None:
         """Store the version as a patch and return the new tip; return None if a base is the better choice."""
         record, parent = description.record, tip.record
-        worn = tip.patches >= _MAX_PATCHES or tip.cost > max(_MIN_CHAIN_COST, record.size)
-        if worn or parent.chunk_size != record.chunk_size or parent.sequence == record.sequence:
+        if parent.chunk_size != record.chunk_size or parent.sequence == record.sequence:
             return None
         manifest = local_manifest(self._content, record)
         with closing(DigestCache(self._folder, record)) as cache:
@@ -136,7 +206,7 @@ class Uploader:
                         digests.append(page_digests(chunk))
                         old = cache.digests(at, before.chunk_hash(at)) if at < before.chunk_count else b""
                         writer.add(at * record.chunk_size, chunk, digests[-1], old)
-                        if file.tell() > max(_MIN_CHAIN_COST, record.size // 2):
+                        if file.tell() > max(_MIN_CHAIN_COST, record.size if is_urgent else record.size // 2):
                             return None
                 size = file.tell()
                 file.seek(0)
@@ -163,12 +233,13 @@ class Uploader:
 
     # --- whole files ------------------------------------------------------------------------------
 
-    def _put_whole(self, description: Description, is_live: bool) -> None:
+    def _put_whole(self, description: Description, remember: bool = False) -> None:
+        """With `remember`, the next patch builds on this version, so its page digests are cached."""
         record = description.record
         manifest, listing = local_manifest(self._content, record), b""
         if record.is_folder:
             listing = self._put_folder(record).packed
-        elif is_live:
+        elif remember:
             with closing(DigestCache(self._folder, record)) as cache:
                 self._index.backend.put(
                     layout.file_key(record), self._remembered(manifest, cache), record.size
@@ -222,6 +293,22 @@ class Uploader:
         for file in files:
             put(file)
         return listing
+
+
+def stored_tip(index: Index, job: Upload) -> Stored | None:
+    """Return the newest stored version up to the job's. Of two with one sequence, prefer a known one."""
+    versions = index.versions(job.record.key.hash, job.record.sequence)
+    if (first := next(versions, None)) is None:
+        return None
+    same = [first, *takewhile(lambda one: one.sequence == first.sequence, versions)]
+    return min(same, key=lambda one: (one.root != job.record.root, one.entry != job.previous))
+
+
+def may_lack_games(job: Upload, tip: Record) -> bool:
+    """Return whether the version of a job may lack games of the stored one, which must then be kept."""
+    if tip.root == job.record.root:
+        return False
+    return tip.sequence in (job.record.sequence, *job.kept) or why_shrunk(tip, job.record) is not None
 
 
 def _slices(chunk: Callable[[int], memoryview], step: int, ranges: list[tuple[int, int]]) -> Iterator[Bytes]:

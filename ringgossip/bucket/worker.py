@@ -2,6 +2,7 @@
 
 import os
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Final, Protocol
 from urllib.parse import unquote
@@ -13,9 +14,9 @@ from ringgossip.bucket.download import Content, Download, require_present
 from ringgossip.bucket.folder import FolderBackend
 from ringgossip.bucket.index import Damaged, Index, Throttle, unthrottled
 from ringgossip.bucket.patches import remove_unused_digests
-from ringgossip.bucket.prune import Pruner
+from ringgossip.bucket.prune import prune
 from ringgossip.bucket.s3 import S3Backend
-from ringgossip.bucket.upload import Uploader
+from ringgossip.bucket.upload import Ledger, Uploader
 from ringgossip.config.bucket import Bucket
 from ringgossip.content.record import Record
 from ringgossip.errors import OperationFailed
@@ -30,6 +31,7 @@ from ringgossip.protocol.bucket.jobs import (
     Job,
     ListNames,
     Prune,
+    Rebase,
     Result,
     Scan,
     Upload,
@@ -63,7 +65,7 @@ class LocalStore(Content, Protocol):
 
 
 class Worker:
-    """Runs jobs in the caller's threads. The core gives it one job at a time per artifact."""
+    """Runs jobs in the caller's threads. The core gives it one upload at a time per artifact."""
 
     def __init__(
         self,
@@ -72,15 +74,14 @@ class Worker:
         store: LocalStore,
         folder: Path,
         verify: Callable[[Record, bytes], str | None],
-        contains: Callable[[Path, Path], bool],
+        ledger: Ledger | None = None,
     ) -> None:
-        """`name` is this node's, and `folder` is for caches. See `Index` and `Pruner` for the callbacks."""
+        """`name` is this node's, and `folder` is for caches. See `Index` and `Uploader` for the rest."""
         self._name = name
         self._store = store
         self._folder = folder
         self._index = Index(backend, verify, _SMALL_REQUESTS_AT_ONCE)
-        self._uploader = Uploader(self._index, store, folder)
-        self._pruner = Pruner(self._index, store, folder, contains)
+        self._uploader = Uploader(self._index, store, folder, ledger)
         self._planned: dict[Record, Download] = {}  # between `FetchManifest` and `FetchChunks`
 
     def run(
@@ -126,7 +127,9 @@ class Worker:
             case Verify():
                 Download(self._index, job.record, self._folder).verify(throttle)
             case Prune():
-                self._pruner.prune(job)
+                prune(self._index, job, partial(require_present, self._index))
+            case Rebase():
+                self._uploader.rebase(job)
         return None
 
     def _download(self, record: Record) -> Download:

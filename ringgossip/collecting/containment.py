@@ -69,14 +69,6 @@ def missing_game(
     return None
 
 
-def contains_all_games(newer: Path, older: Path) -> bool:
-    """Return whether a newer version has every game of an older one; False if they cannot be compared."""
-    try:
-        return missing_game(older, [Version(newer, is_newer=True)]) is None
-    except (sqlite3.Error, OperationFailed, UnicodeError):
-        return False
-
-
 def _uri(path: Path) -> str:
     return f"{uri_of(path)}?mode=ro&immutable=1"
 

@@ -17,7 +17,7 @@ from ringgossip._base.text import printable
 from ringgossip.bucket.backend import BucketError, Counted
 from ringgossip.bucket.s3 import NO_KEYS
 from ringgossip.bucket.worker import Worker, open_bucket
-from ringgossip.collecting.containment import contains_all_games
+from ringgossip.collecting.ledger import GameLedger
 from ringgossip.config import PeerConfig
 from ringgossip.content.record import Record, verify_record
 from ringgossip.errors import PeerGone, PeerMisbehaved
@@ -28,7 +28,7 @@ from ringgossip.protocol.bucket.jobs import Cause, Failed, FetchChunks, Progress
 from ringgossip.protocol.core import NEVER, Signer, UseBucket
 from ringgossip.storage.store import Store
 
-_THREADS: Final = 20  # more than the core ever runs jobs; they start on demand
+_THREADS: Final = 36  # more than the core ever runs jobs; they start on demand
 _YIELDS: Final = 3
 _STOP_POLL: Final = 0.5
 _SIGN_OF_LIFE: Final = 1.0  # seconds between a job's reports of progress
@@ -65,7 +65,8 @@ class BucketDriver:
     @cached_property
     def _worker(self) -> Worker:
         folder = self._store.data / "bucket"
-        return Worker(self._backend, self._config.node, self._store, folder, self._verify, contains_all_games)
+        ledger = GameLedger(folder, self._store.path_of) if self._settings and self._settings.prune else None
+        return Worker(self._backend, self._config.node, self._store, folder, self._verify, ledger)
 
     def perform(self, effect: UseBucket) -> None:
         """Start a job; its result becomes an input of the core."""

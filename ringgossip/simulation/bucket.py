@@ -1,8 +1,8 @@
 """A simulated bucket: an object store in memory, on which nodes run the production code for records.
 
 Content is synthetic, so a version's file is an empty object that stands for it, and a database has no
-patches; only the time of its upload depends on what changed. A job takes effect when it ends, unless its node
-has crashed.
+patches; only the time of its upload depends on what changed. Each version is thus a chain of its own, which
+the next one covers if it has all its games. A job takes effect when it ends, unless its node has crashed.
 """
 
 from collections.abc import Callable, Iterable
@@ -13,14 +13,15 @@ from ringgossip.bucket import layout
 from ringgossip.bucket.backend import PAGE, BucketError, Bytes, Counted, Listed, Missing
 from ringgossip.bucket.index import Damaged, Index
 from ringgossip.bucket.layout import Description, Form
+from ringgossip.bucket.prune import prune
+from ringgossip.bucket.upload import may_lack_games, stored_tip
 from ringgossip.content.manifest import Manifest, changed_chunks
 from ringgossip.content.record import Record
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.bucket import jobs
-from ringgossip.protocol.bucket.jobs import MIN_BASES, Cause, Failed, Result
+from ringgossip.protocol.bucket.jobs import Cause, Failed, Result
 from ringgossip.protocol.core import NEVER, Effect, UseBucket
 from ringgossip.protocol.peer import PeerCore
-from ringgossip.protocol.replicas.inventory import why_shrunk
 from ringgossip.protocol.replicas.replica_map import entry_of
 from ringgossip.simulation.disk_effects import DiskEffects
 
@@ -139,7 +140,7 @@ class BucketJobs:
                     self._manifest(job.record)
                     self._bucket.bytes_downloaded += job.record.size
                 case jobs.Prune():
-                    self._prune(job)
+                    prune(self._index, job, self._manifest)
         except BucketError as error:
             return Failed(Cause.BUCKET, str(error))
         except Damaged as error:
@@ -147,25 +148,34 @@ class BucketJobs:
         return None
 
     def _upload(self, job: jobs.Upload) -> Result:
-        record, index, kept = job.record, self._index, tuple[int, ...]()
+        record, index = job.record, self._index
+        description = Description(record, job.certificate)
         if record.withdrawn:
-            index.write(Description(record, job.certificate), Form.WITHDRAWN)
+            index.write(description, Form.WITHDRAWN)
             return jobs.Uploaded(is_base=False)
         if not self._disk.has(record.root) or self._disk.unreadable:
             return Failed(Cause.LOCAL, "it cannot be read")
-        tip = next(index.versions(record.key.hash, record.sequence), None)
+        tip = stored_tip(index, job)
+        if job.is_earlier:
+            index.mark(record)
         if tip is not None and tip.entry == entry_of(record) and self._bucket.has(record):
             return jobs.Uploaded(is_base=False)
         with suppress(Damaged):
-            if tip is not None and tip.form is Form.FILE and KINDS[record.kind].live:
-                before = index.read(tip)[0]
-                shrank = tip.sequence in job.kept or why_shrunk(before.record, record)
-                kept = (*before.kept, tip.sequence) if shrank else before.kept
+            if tip is not None and tip.form is Form.FILE and KINDS[record.kind].live and not job.is_earlier:
+                description = self._following(index.read(tip)[0], job)
         index.put(layout.file_key(record))
         self._bucket.manifests[record.root] = self._disk.manifests[record.root]
-        index.write(Description(record, job.certificate, kept), Form.FILE)
+        index.write(description, Form.FILE)
         self._bucket.uploads.append((self._core.name, record))
         return jobs.Uploaded(is_base=True)
+
+    def _following(self, tip: Description, job: jobs.Upload) -> Description:
+        """Return the description of a database's version that follows the stored `tip`."""
+        before, description = tip.record, Description(job.record, job.certificate, tip.kept)
+        if may_lack_games(job, before):
+            self._index.mark(before)
+            return description._replace(kept=(*tip.kept, before.sequence)[-layout.MAX_KEPT :])
+        return description
 
     def _manifest(self, record: Record) -> Manifest:
         chain = self._index.chain(entry_of(record))
@@ -186,12 +196,3 @@ class BucketJobs:
                 return Failed(Cause.LOCAL, trouble)
         self._effects.sync_soon()
         return None
-
-    def _prune(self, job: jobs.Prune) -> None:
-        """Delete old versions of files. Databases stay, because their games cannot be compared here."""
-        record, index = job.record, self._index
-        bases = [one for one in index.versions(record.key.hash, record.sequence) if one.form is Form.FILE]
-        stay = 0 if job.expired else max(MIN_BASES, record.life.versions)
-        for stored in () if KINDS[record.kind].live else bases[stay:]:
-            self.backend.delete(layout.file_key(index.read(stored)[0].record))
-            self.backend.delete(stored.key)

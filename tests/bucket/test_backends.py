@@ -1,10 +1,13 @@
 """The five verbs on each backend, where keys come from, and the one line that each failure gives."""
 
 import os
+import re
 import socket
 from collections.abc import Iterator
+from datetime import timedelta
 from importlib.resources import files
 from pathlib import Path
+from urllib.parse import parse_qs, urlsplit
 
 import buckets
 import pytest
@@ -12,9 +15,11 @@ import pytest
 from ringgossip.bucket import backend as backends
 from ringgossip.bucket.backend import PART_BYTES, Backend, BucketError, Missing, Refused, listing, prefetched
 from ringgossip.bucket.folder import FolderBackend
-from ringgossip.bucket.s3 import NO_KEYS, S3Backend, arguments_of, find_keys
+from ringgossip.bucket.s3 import NO_KEYS, S3Backend, arguments_of, find_keys, proxy_options
 from ringgossip.config import PeerConfig, load_config
 from ringgossip.errors import ConfigError
+
+MOMENT = timedelta(milliseconds=1)
 
 
 def put(backend: Backend, key: str, data: bytes = b"x") -> None:
@@ -119,6 +124,7 @@ def test_block_of_the_manual_is_valid(tmp_path: Path) -> None:
         "url: 'file://relative'",
         "url: 's3://bucket/../other'",
         "url: 's3://bucket', write: false, prune: true",
+        "url: 's3://bucket', endpoint: 'http://127.0.0.1:9', virtual_hosted: true",
         "write: true",
     ],
 )
@@ -152,6 +158,64 @@ def test_client_gets_no_arguments_without_keys_unless_instance_is_asked_for(tmp_
         arguments_of("s3://b/p", "http://127.0.0.1:9", None, False, empty)
     assert str(raised.value) == NO_KEYS
     assert "access_key_id" not in arguments_of("s3://b/p", "http://127.0.0.1:9", None, True, buckets.KEYS)
+
+
+def test_renewed_keys_apply_to_an_open_client(
+    server: buckets.Server, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    if not server.strict:
+        pytest.skip("moto accepts any keys")
+    monkeypatch.delenv("AWS_SECRET_ACCESS_KEY")
+    file, text = (
+        tmp_path / "credentials",
+        f"[default]\naws_access_key_id={buckets.KEY}\naws_secret_access_key=",
+    )
+    file.write_text(f"{text}outdated")
+    backend = S3Backend(**server.new_bucket(), instance=False)
+    with pytest.raises(BucketError, match="its keys are refused"):
+        backend.list("records")
+    for content in (text + buckets.SECRET, "half writ"):
+        file.write_text(content)
+        assert backend.list("records") == []
+
+
+# --- providers ------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("endpoint", ["https://host.invalid", "https://b-1.host.invalid"])
+def test_virtual_hosted_puts_the_name_into_the_endpoint_once(endpoint: str) -> None:
+    arguments = arguments_of("s3://b-1/p", endpoint, None, False, buckets.KEYS, virtual_hosted=True)
+    assert arguments["virtual_hosted_style_request"] and arguments["endpoint"] == "https://b-1.host.invalid"
+
+
+def test_socks_proxy_is_bypassed(server: buckets.Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        monkeypatch.setenv("ALL_PROXY", socks := f"socks5://127.0.0.1:{closed.getsockname()[1]}")
+        assert S3Backend(**server.new_bucket(), instance=False).list("records") == []
+    both = {"ALL_PROXY": socks, "https_proxy": "http://web.invalid", "NO_PROXY": "nas"}
+    assert proxy_options(both, None) == {"proxy_url": "http://web.invalid", "proxy_excludes": "nas"}
+
+
+@pytest.mark.parametrize("foreign", ["records//x", "records/../x", "records/b//x", "records/b/c/./x"])
+def test_key_that_the_client_refuses_is_ignored(server: buckets.Server, foreign: str) -> None:
+    bucket, keys = server.new_bucket(), [f"records/{folder}/1" for folder in "abc"]
+    foreign = f"{bucket['url'].split('/', 3)[3]}/{foreign}"
+
+    def with_foreign(path: str, status: int, body: bytes) -> tuple[int, bytes]:
+        query = {name: value for name, [value] in parse_qs(urlsplit(path).query).items()}
+        if "delimiter" in query or not foreign.startswith(query.get("prefix", "-")):
+            return status, body
+        row = f"<Key>{foreign}</Key><Size>1</Size><LastModified>2024-01-01T00:00:00Z</LastModified>"
+        row = f"<Contents>{row}</Contents>" * (foreign > query.get("start-after", ""))
+        return status, re.sub(rb"(?=<Contents>|</ListBucketResult>)", row.encode(), body, count=1)
+
+    with buckets.proxy_to(server) as proxy:
+        backend = S3Backend(bucket["url"], proxy.endpoint, "us-east-1", False)
+        for key in keys:
+            put(backend, key)
+        proxy.rewrite = with_foreign
+        assert [one.key for one in listing(backend, "records")] == keys
 
 
 # --- failures -------------------------------------------------------------------------------------
@@ -190,6 +254,20 @@ def test_failure_gives_one_line_without_the_key(server: buckets.Server, status: 
         with pytest.raises(BucketError) as raised:
             put(backend, "files/a")
     assert str(raised.value) == line
+
+
+def test_part_is_retried_without_sending_the_others_again(
+    server: buckets.Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(
+        "ringgossip.bucket.s3._PART_BACKOFF", {"init_backoff": MOMENT, "max_backoff": 2 * MOMENT}
+    )
+    refusals = iter([503] * 60)
+    with buckets.proxy_to(server) as proxy:
+        proxy.fault = lambda method, path: next(refusals, None) if "partNumber=2" in path else None
+        backend = S3Backend(server.new_bucket()["url"], proxy.endpoint, "us-east-1", False)
+        put(backend, "files/big", bytes(PART_BYTES + 1))
+    assert [sum(f"partNumber={part}" in path for _, path in proxy.seen) for part in (1, 2)] == [1, 61]
 
 
 def test_one_refused_object_is_not_a_failure_of_the_bucket(server: buckets.Server, tmp_path: Path) -> None:

@@ -32,6 +32,7 @@ IMPATIENT = patched("ringgossip.bucket.s3", "_SMALL_TIMEOUT = 1")
 LONE = patched(
     "ringgossip.protocol.catalog.authorship", "ALONE = 0.5"
 )  # publishes without waiting for members
+HASTY = "-c", f"import ringgossip.bucket.s3 as s3; s3._PART_RETRY_SECONDS = 1\n{LONE[1]}"
 
 
 @pytest.fixture
@@ -186,7 +187,7 @@ def test_upload_and_restore_through_short_pages_and_errors(
 ) -> None:
     with buckets.proxy_to(server) as proxy:
         bucket = server.new_bucket() | {"endpoint": proxy.endpoint}
-        author = cluster.node("author", bucket=bucket).start(program=LONE)
+        author = cluster.node("author", bucket=bucket).start(program=HASTY)
         # S3 can answer the last request of a multipart upload with 200 and an error.
         proxy.fault = lambda method, path: 200 if method == "POST" and "uploadId" in path else None
         large = checkpoint(tmp_path / "large.pt", 17 * MIB)
@@ -225,3 +226,17 @@ def test_uploads_wait_for_the_bandwidth_limit(cluster: Cluster, tmp_path: Path) 
     assert bucket_of(node)["bytes_uploaded"] < 4 * MIB and not bucket_of(node)["problem"]
     node.stop()  # A waiting upload does not delay the exit.
     assert not list(disk.rglob("a.pt"))
+
+
+def test_downloads_wait_for_the_bandwidth_limit(cluster: Cluster, tmp_path: Path) -> None:
+    (disk := tmp_path / "disk").mkdir()
+    bucket = {"url": f"file://{disk}"}
+    author = cluster.node("author", bucket=bucket).start(program=LONE)
+    author.client.publish("models", checkpoint(tmp_path / "a.pt", 8 * MIB), copies=1, timeout=60)
+    author.kill()
+    limit = {"receive_bytes_per_second": 20_000}  # 7 minutes for that file
+    new = cluster.node("new", bucket=bucket, seeds=[], bandwidth=limit)
+    new.start(program=patched("ringgossip.protocol.bucket.fetches", "GRACE = 0"))
+    until(lambda: bucket_of(new)["bytes_downloaded"] > 30_000, "the download to begin")
+    assert bucket_of(new)["bytes_downloaded"] < 4 * MIB
+    new.stop()

@@ -16,10 +16,10 @@ from games import large_games
 from stores import content, flip, manifest_of
 
 from ringgossip.bucket import restore, upload
-from ringgossip.bucket.backend import Backend, Counted, listing
+from ringgossip.bucket.backend import Backend, Bytes, Counted, Missing, listing
 from ringgossip.bucket.folder import FolderBackend
 from ringgossip.bucket.worker import Worker
-from ringgossip.collecting.containment import contains_all_games
+from ringgossip.collecting.ledger import GameLedger
 from ringgossip.content.chunks import hash_bytes
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record
@@ -27,6 +27,8 @@ from ringgossip.errors import StoreError
 from ringgossip.protocol.bucket import jobs
 from ringgossip.protocol.bucket.jobs import Cause, Failed, Uploaded
 from ringgossip.protocol.replicas.replica_map import entry_of
+from ringgossip.storage.snapshots.helper import CHECK_UP_TO
+from ringgossip.storage.snapshots.process import BROKEN_RULE
 
 CHUNK = 65536
 ALICE = Origin()
@@ -37,9 +39,10 @@ class Node:
 
     def __init__(self, backend: Backend, folder: Path) -> None:
         self.backend = Counted(lambda: backend)
-        self.worker = Worker(
-            self.backend, "alice", self, folder, ALICE.signer.verify_record, contains_all_games
-        )
+        self._folder = folder
+        ledger = GameLedger(folder, self._path_of)
+        self.worker = Worker(self.backend, "alice", self, folder, ALICE.signer.verify_record, ledger)
+        self.rebases = True  # whether `publish` stores a new base when one is due
         self.held: dict[bytes, tuple[bytes, Manifest]] = {}
         self.last: Record | None = None
         self._partial: tuple[bytearray, Manifest]
@@ -48,6 +51,11 @@ class Node:
         if root not in self.held:
             raise StoreError("not here")
         return self.held[root]
+
+    def _path_of(self, record: Record) -> Path:
+        self._folder.mkdir(exist_ok=True)
+        (path := self._folder / f"{record.root.hex()}.db").write_bytes(self._content(record.root)[0])
+        return path
 
     def pages(self, root: bytes, places: Iterable[tuple[int, int]]) -> list[bytes]:
         return [self._content(root)[1].page(*place) for place in places]
@@ -67,7 +75,12 @@ class Node:
             jobs.Upload(self.last, ALICE.signer.certificate.der, entry_of(before) if before else b"")
         )
         assert isinstance(self.result, Uploaded), self.result
+        if self.result.needs_base and self.rebases:
+            assert self.worker.run(jobs.Rebase(self.last)) is None
         return self.last
+
+    def bases(self) -> list[int]:
+        return [int(key.split("@")[1][:16]) for key in self.keys("files")]
 
     def fetch(self, record: Record) -> bytes | Failed:
         manifest = self.worker.run(jobs.FetchManifest(record))
@@ -243,9 +256,89 @@ def test_audit_finds_a_deleted_object_in_a_few_requests(
     for seed in range(20):
         data = folder_content({"a": content(99, seed), "b": b"b"}, CHUNK)
         record = writer.publish(data, name, "models" if name.endswith("/") else "games")
-    assert reader.worker.run(jobs.Audit(record)) in (3, 4) and sum(reader.backend.requests.values()) <= 5
+    assert reader.worker.run(jobs.Audit(record)) in (3, 5) and sum(reader.backend.requests.values()) <= 7
     (folder / writer.keys(top)[-1]).unlink()
     assert reader.worker.run(jobs.Audit(record)).reason.endswith("is missing")
+
+
+class Archiving(FolderBackend):
+    """A bucket in which the objects below `archived` are listed, but cannot be read."""
+
+    archived = "nothing"
+
+    def get(self, key: str, start: int, length: int) -> Bytes:
+        if key.startswith(self.archived):
+            raise Missing(f"{key} is in an archive storage class")
+        return super().get(key, start, length)
+
+
+@pytest.mark.parametrize(("name", "top"), [("games.db", "files"), ("games.db", "patches"), ("run/", "files")])
+def test_archived_object_fails_an_audit_and_is_tried_again_by_each_scan(
+    folder: Path, tmp_path: Path, name: str, top: str
+) -> None:
+    writer, reader = pair(bucket := Archiving(folder), tmp_path)
+    for seed in range(2):
+        data = folder_content({"a": content(99, seed), "b": b""}, CHUNK)
+        record = writer.publish(data, name, "models" if name.endswith("/") else "games")
+    bucket.archived = top
+    assert "archive" in reader.worker.run(jobs.Audit(record)).reason
+    assert entry_of(record) not in [head.entry for head in reader.worker.run(jobs.Scan()).heads]
+    bucket.archived = "nothing"
+    scanned = reader.worker.run(jobs.Scan())
+    assert (scanned.readable, scanned.heads[0].entry) == ((record.key.hash,), entry_of(record))
+
+
+def test_names_are_listed_without_walking_a_long_history(
+    folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    writer, reader = pair(folder, tmp_path)
+    records = [writer.publish(content(9, seed), "best.pt", "models") for seed in range(12)]
+    records.append(writer.publish(folder_content({"a": b"a"}, CHUNK), "hex8/run/", "models"))
+    for module in ("folder", "index"):
+        monkeypatch.setattr(f"ringgossip.bucket.{module}.PAGE", 3)
+    names = reader.worker.run(jobs.ListNames("models")).names
+    assert {("best.pt", records[0].key.hash), ("hex8/run", records[-1].key.hash)} < set(names)
+    assert reader.backend.requests["list"] == 2
+
+
+def test_patches_that_are_written_during_a_new_base_build_on_it(
+    folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    writer, reader = pair(folder, tmp_path)
+    monkeypatch.setattr(upload, "_MAX_PATCHES", 1)
+    writer.rebases = False
+    writer.publish(data := content(4 * CHUNK))
+    based, held = writer.publish(data := changed(data, 1)), writer.held
+    record = writer.publish(data := changed(data, 2))
+    assert writer.result == Uploaded(is_base=False, needs_base=True)
+    writer.held |= held
+    for job in (jobs.Rebase(based), jobs.Rebase(record)):  # The second was decided before the first ended.
+        assert writer.worker.run(job) is None
+    assert writer.bases() == [1, 2]
+    (folder / writer.keys("files")[0]).unlink()
+    assert reader.fetch(record) == data
+
+
+@pytest.mark.parametrize("seeds", [(0, 1), (1, 0)])
+def test_equal_sequence_from_a_new_data_folder_hides_no_version(
+    folder: Path, tmp_path: Path, seeds: tuple[int, int]
+) -> None:
+    old, new = pair(folder, tmp_path)
+    both = {node.publish(content(CHUNK, seed)) for node, seed in zip((old, new), seeds, strict=True)}
+    assert set(old.newest(old.last, history=True).records) == both
+    latest = new.publish(content(CHUNK, 2))
+    assert set(old.newest(latest, history=True).records) == {latest, *both}
+
+
+def test_earlier_epoch_that_is_uploaded_late_is_found(folder: Path, tmp_path: Path) -> None:
+    writer, reader = pair(folder, tmp_path)
+    writer.last = earlier = ALICE.record(manifest := manifest_of(data := content(CHUNK), CHUNK))
+    newest = writer.publish(content(CHUNK, 1), earlier.name, earlier.kind)
+    writer.held = {manifest.root: (data, manifest)}
+    writer.worker.run(jobs.Upload(earlier, ALICE.signer.certificate.der, is_earlier=True))
+    assert reader.worker.run(jobs.Scan()).heads == (jobs.Head(entry_of(newest), bases=2, kept=1),)
+    assert reader.newest(newest, history=True).records == (newest, earlier)
+    assert reader.fetch(earlier) == data
 
 
 def test_interrupted_upload_leaves_no_record(folder: Path, tmp_path: Path) -> None:
@@ -296,33 +389,87 @@ def test_prune_deletes_nothing_if_the_newest_version_is_damaged(folder: Path, tm
     assert len(writer.keys("files")) == 2
 
 
-def test_prune_keeps_a_database_with_a_game_that_no_remaining_version_has(
-    folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+PLAYED = """
+CREATE TABLE games(game_id INTEGER PRIMARY KEY, game_status TEXT, winner);
+CREATE TABLE game_moves(game_id REFERENCES games, move_number, move_json, PRIMARY KEY(game_id, move_number));
+INSERT INTO games VALUES(1, 'completed', 1), (2, 'active', NULL), (3, 'completed', 1);
+INSERT INTO game_moves VALUES(1, 0, 'a'), (1, 1, 'b'), (2, 0, 'c');
+"""
+ADD = "INSERT INTO games VALUES(9, 'completed', 1); INSERT INTO game_moves VALUES(9, 0, 'x')"
+FINISH = "UPDATE games SET game_status = 'completed', winner = 2 WHERE game_id = 2"
+
+
+def history(writer: Node, path: Path, *changes: str) -> None:
+    """Publish a version after each change."""
+    for change in changes:
+        with closing(sqlite3.connect(path)) as database:
+            database.executescript(f"{change}; PRAGMA user_version = {random.getrandbits(30)}")
+        writer.publish(path.read_bytes())
+
+
+@pytest.mark.parametrize(
+    ("second", "third", "is_lost"),
+    [
+        (ADD, "VACUUM", False),
+        ("INSERT INTO game_moves VALUES(2, 1, 'd')", FINISH, False),
+        ("UPDATE games SET winner = 2 WHERE game_id = 1", "ALTER TABLE game_moves ADD elo", False),
+        (ADD, "DELETE FROM games WHERE game_id = 9", True),
+        (ADD, "UPDATE game_moves SET move_json = 'y' WHERE game_id = 9", True),
+        ("INSERT INTO game_moves VALUES(2, 1, 'd')", "DELETE FROM game_moves WHERE move_json = 'd'", True),
+        ("", "UPDATE games SET winner = 2 WHERE game_id = 3", True),
+        ("INSERT INTO games VALUES(8, 'active', NULL)", "DELETE FROM games WHERE game_id = 8", True),
+    ],
+)
+def test_prune_keeps_exactly_the_chain_that_lost_a_game_and_downloads_no_content(
+    folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, second: str, third: str, is_lost: bool
 ) -> None:
     writer, reader = pair(folder, tmp_path)
+    monkeypatch.setattr(upload, "_MAX_PATCHES", 3)
+    history(writer, tmp_path / "games.db", PLAYED, second, third, *[""] * 7)
+    assert reader.worker.run(jobs.Prune(writer.last, expired=True)) is None
+    assert writer.bases() == [1, 4, 7, 10]
+    assert reader.worker.run(jobs.Prune(writer.last, expired=False)) is None
+    assert writer.bases() == [1] * is_lost + [7, 10]
+    assert len(writer.keys("patches")) == 3 + 3 * is_lost
+    assert reader.backend.bytes_downloaded < writer.last.size
+    assert isinstance(reader.fetch(writer.last), bytes)
+
+
+def test_prune_keeps_a_chain_with_a_version_that_its_writer_never_saw(
+    folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    first, second = pair(folder, tmp_path)
+    monkeypatch.setattr(upload, "_MAX_PATCHES", 3)
+    history(first, tmp_path / "games.db", PLAYED, ADD)
+    second.last = first.last
+    history(second, tmp_path / "games.db", "DELETE FROM games WHERE game_id = 9", *[""] * 7)
+    assert second.worker.run(jobs.Prune(second.last, expired=False)) is None
+    assert second.bases() == [1, 7, 10]
+
+
+@pytest.mark.parametrize(("deleted", "left"), [(1, [1, 3]), (2, [1, 2])])
+def test_prune_relies_only_on_bases_that_are_there(
+    folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, deleted: int, left: list[int]
+) -> None:
+    writer, _ = pair(folder, tmp_path)
     monkeypatch.setattr(upload, "_MAX_PATCHES", 1)
-    path = large_games(tmp_path / "games.db", 3)
-    lonely = [writer.publish(play(path)) for _ in range(2)][-1]
-    play(path, "DELETE FROM games WHERE game_id = 0")  # The count does not show it: a game is added too.
-    for _ in range(6):
-        writer.publish(play(path))
-    for expired in (False, True):
-        assert writer.worker.run(jobs.Prune(writer.last, expired)) is None
-        assert [int(key.split("@")[1][:16]) for key in writer.keys("files")] == [1, 5, 7]
-    assert len(writer.keys("patches")) == 3 and isinstance(reader.fetch(lonely), bytes)
+    history(writer, tmp_path / "games.db", PLAYED, "", "")
+    (folder / writer.keys("files")[deleted]).unlink()
+    writer.worker.run(jobs.Prune(writer.last, expired=False))
+    assert writer.bases() == left
 
 
-def test_prune_keeps_a_database_if_only_our_copy_of_the_newest_version_is_intact(
+def test_prune_keeps_the_last_chain_of_each_epoch_of_json_lines(
     folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     writer, _ = pair(folder, tmp_path)
-    monkeypatch.setattr(upload, "_MAX_PATCHES", 0)
-    path = large_games(tmp_path / "games.db", 3)
-    for _ in range(3):
-        writer.publish(play(path))
-    flip(folder / writer.keys("files")[-1], 5000)
-    assert writer.worker.run(jobs.Prune(writer.last, expired=False)).cause is Cause.OBJECT
-    assert len(writer.keys("files")) == 3
+    monkeypatch.setattr(upload, "_MAX_PATCHES", 2)
+    for epoch, lines in (("a", 4), ("b", 7)):
+        for count in range(1, lines + 1):
+            writer.publish(f'"{epoch}"\n'.encode() * count, "games.jsonl", metadata={"jsonl_epoch": epoch})
+    assert writer.bases() == [1, 3, 5, 7, 9, 11]
+    assert writer.worker.run(jobs.Prune(writer.last, expired=False)) is None
+    assert writer.bases() == [3, 9, 11]
 
 
 # --- the script -----------------------------------------------------------------------------------
@@ -364,3 +511,26 @@ def test_script_restores_jsonl_games(folder: Path, tmp_path: Path) -> None:
     ]
     assert restore.main([str(folder), "games/alice/games.jsonl", str(tmp_path / "out")]) is None
     assert (tmp_path / "out").read_bytes() == data
+
+
+@pytest.mark.parametrize(
+    ("schema", "warning"),
+    [
+        ("CREATE TABLE games(id, m NOT NULL)", "NULL value"),
+        ("CREATE TABLE games(id, m) OF THE FUTURE", "malformed database schema"),
+    ],
+)
+def test_script_restores_intact_pages_with_a_warning(
+    folder: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str], schema: str, warning: str
+) -> None:
+    changes = "CREATE TABLE games(id, m); INSERT INTO games VALUES(1, NULL); PRAGMA writable_schema = 1"
+    history(
+        pair(folder, tmp_path)[0], tmp_path / "g.db", f"{changes}; UPDATE sqlite_master SET sql = '{schema}'"
+    )
+    assert restore.main([str(folder), "games/alice/games.db", str(tmp_path / "out")]) is None
+    assert (tmp_path / "out").read_bytes() == (tmp_path / "g.db").read_bytes()
+    assert f"warning: version 1: {warning}" in capsys.readouterr().err
+
+
+def test_script_accepts_what_publish_accepts() -> None:
+    assert (restore.BROKEN_RULE, restore.MAX_CHECKED) == (BROKEN_RULE, CHECK_UP_TO)

@@ -9,13 +9,16 @@ from cores import act, core, drain, holders, told
 
 from ringgossip.bucket import layout
 from ringgossip.config.bucket import Bucket
-from ringgossip.config.settings import RetentionRule
+from ringgossip.config.settings import Keep, RetentionRule
 from ringgossip.content.record import ArtifactKey, Record
-from ringgossip.events import ArtifactLost, BucketRecovered, BucketTrouble
+from ringgossip.events import ArtifactCompleted, ArtifactLost, BucketRecovered, BucketTrouble
+from ringgossip.filters import Filter
 from ringgossip.protocol.bucket.contents import BUCKET
+from ringgossip.protocol.bucket.jobs import Rebase, Uploaded
+from ringgossip.protocol.core import UseBucket
 from ringgossip.protocol.replicas.replica_map import entry_of
 from ringgossip.protocol.settings import RuleSettings
-from ringgossip.simulation.bucket import SimulatedBucket
+from ringgossip.simulation.bucket import BucketJobs, SimulatedBucket
 from ringgossip.simulation.faults.builtin import BucketOutage
 from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import EPOCH, World
@@ -84,6 +87,22 @@ def test_database_is_uploaded_once_per_interval_and_at_once_for_a_drain() -> Non
     assert len(uploads(world)) == 3, "in 150 s"
     report = drain(world, 0, 5.0)
     assert (report.below, uploads(world)[-1][2]) == ((), record.sequence)
+
+
+def test_patches_and_a_drain_do_not_wait_for_a_new_base(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = started(spec("alice", replace(KEYS, interval_seconds=0), copies=2))
+    real, bases = BucketJobs.perform, []
+
+    def perform(self: BucketJobs, effect: UseBucket) -> None:
+        """Let every base take for ever."""
+        bases.append(effect.job.record.sequence) if isinstance(effect.job, Rebase) else real(self, effect)
+
+    upload = BucketJobs._upload
+    monkeypatch.setattr(BucketJobs, "perform", perform)
+    monkeypatch.setattr(BucketJobs, "_upload", lambda *given: upload(*given) and Uploaded(False, "", True))
+    for _ in range(3):
+        record = publish(world, 0, "games", "games.db", changed=0.1)
+    assert drain(world, 0, 5.0).below == () and bucket_of(world).has(record) and bases == [1]
 
 
 def test_drain_waits_for_the_version_after_a_running_upload() -> None:
@@ -294,7 +313,7 @@ def test_token_extension_survives_in_the_bucket_and_junk_beside_it_is_reported()
     world.nodes[0].give(3, 0, core(world, 0).extension_found, order)
     world.run(1.0)
     give_back(world, 0)
-    bucket_of(world).put("orders/junk", [b"junk"], 4)
+    bucket_of(world).put(f"orders/{0:032}", [b"junk"], 4)
     world.start(1)
     world.run(2.0)
     assert list(core(world, 1).query.extension_orders()) == [order]
@@ -335,6 +354,104 @@ def test_version_from_a_new_data_folder_during_an_outage_reaches_the_bucket(befo
     world.run(120.0)
     newest = bucket_of(world).uploads[-1][1]
     assert newest.root == record.root and newest.sequence > before
+
+
+# --- a new machine --------------------------------------------------------------------------------
+
+
+def new_machine(checkpoints: int, **rules: Any) -> World:
+    """Start node 2 on a bucket with two trainers' best.pt, which are older than all their checkpoints."""
+    new = PeerSpec("new", rules=RuleSettings(bucket=KEYS, want=("models",), copies=0, **rules))
+    world = started(spec("first", KEYS, want=()), spec("second", KEYS, want=()), new, first=2, seeds=())
+    for index in range(2):
+        publish(world, index, "models", "best.pt", size=1000)
+    give_back(world, 0)
+    for step in range(checkpoints):
+        publish(world, 1, "models", f"step-{step:03}.pt", wait=0.05, size=1000)
+    world.run(10.0)
+    give_back(world, 1)
+    bucket_of(world).latency = 1.0
+    world.start(2)
+    return world
+
+
+def completed(world: World) -> list[str]:
+    return [event.artifact.removeprefix("models/") for event in told(world, 2, ArtifactCompleted)]
+
+
+def test_awaited_name_is_read_and_fetched_before_the_history() -> None:
+    world = new_machine(300)
+    bucket, requests = core(world, 2).machines.bucket, world.nodes[2].bucket_jobs.backend.requests
+    bucket.awaited("models", "best.pt", world.now)
+    while bucket.is_reading("models", "best.pt", world.now):
+        world.run(0.1)
+    assert [record.origin for record in core(world, 2).query.listed()] in (
+        ["first", "second"],
+        ["second", "first"],
+    )
+    assert bucket.is_reading("models", "step-000.pt", world.now) and not bucket.has_loaded()
+    while not completed(world):
+        world.run(0.1)
+    assert completed(world) == ["second/best.pt"] and sum(requests.values()) < 30
+    world.run(40.0)
+    assert bucket.has_loaded() and completed(world)[1:4] == [f"second/step-{n}.pt" for n in (299, 298, 297)]
+
+
+def test_name_that_a_pattern_selects_is_fetched_before_the_history() -> None:
+    world = new_machine(100, want_filters=(Filter("models", "best.*"),))
+    world.run(15.0)
+    assert completed(world)[:2] == ["second/best.pt", "first/best.pt"]
+
+
+def test_what_keep_would_evict_is_not_fetched() -> None:
+    world = new_machine(100, keep=(Keep(kind="models", newest=2),))
+    world.run(120.0)
+    assert completed(world) == ["second/step-099.pt", "second/step-098.pt"]
+    assert bucket_of(world).bytes_downloaded == 2000
+
+
+@pytest.mark.parametrize(
+    ("outage", "seconds", "why"), [("", 30.0, "not answered"), ("it is gone", 1.0, "gone")]
+)
+def test_callers_go_on_with_a_warning_if_the_first_read_stalls_or_fails(
+    outage: str, seconds: float, why: str
+) -> None:
+    world = World([spec("new", KEYS)], seed=3, wire="real", seeds=())
+    bucket_of(world).outage, bucket_of(world).latency = outage, 1.0 if outage else 40.0
+    world.start(0)
+    bucket = core(world, 0).machines.bucket
+    world.run(seconds - 0.5)
+    assert bucket.is_reading("models", "best.pt", world.now) and not bucket.first_read_warning(world.now)
+    world.run(1.0)
+    assert not bucket.is_reading("models", "best.pt", world.now) and why in bucket.first_read_warning(
+        world.now
+    )
+    bucket_of(world).outage = ""
+    world.run(20.0)
+    assert bucket.has_loaded() and not bucket.first_read_warning(world.now)
+
+
+def test_version_that_could_not_be_read_is_fetched_when_it_is_back() -> None:
+    world = started(spec("old", KEYS), spec("new", KEYS), first=1, seeds=())
+    key = layout.file_key(publish(world, 0, "models", "net.pt"))
+    give_back(world, 0)
+    archived = bucket_of(world).objects.pop(key)
+    world.start(1)
+    world.run(100.0)
+    assert "is damaged" in core(world, 1).query.bucket(world.now).faults[0]
+    bucket_of(world).objects[key] = archived
+    world.run(200.0)
+    assert "new" in holders(world, "models", "old", "net.pt")
+    assert not core(world, 1).query.bucket(world.now).faults
+
+
+def test_folder_markers_and_foreign_keys_are_no_fault() -> None:
+    world = started(spec("a", KEYS), spec("new", KEYS), first=1, seeds=())
+    for key in ("orders/", "orders/.DS_Store", "members/", "records/", "records/notes.txt"):
+        bucket_of(world).put(key, [b"x" * ("." in key)], 0)
+    world.start(1)
+    world.run(5.0)
+    assert not core(world, 1).query.bucket(world.now).faults and len(core(world, 1).query.alive()) == 2
 
 
 # --- meeting, failing, idling ---------------------------------------------------------------------

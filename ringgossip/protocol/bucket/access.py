@@ -11,7 +11,7 @@ from typing import Final
 
 from ringgossip._base.backoff import Backoff
 from ringgossip.events import BucketRecovered, BucketTrouble
-from ringgossip.protocol.bucket.jobs import Announce, Cause, Failed, Job, Prune, Result, Scan, Upload
+from ringgossip.protocol.bucket.jobs import Announce, Cause, Failed, Job, Prune, Rebase, Result, Scan, Upload
 from ringgossip.protocol.bucket.key_holders import FAILS, READS, WRITES
 from ringgossip.protocol.core import NEVER, Draw, Out, Tell, UseBucket
 
@@ -70,8 +70,8 @@ class Access:
 
     def done(self, job: Job, result: Result, now: float) -> Out:
         """Update the health of reading or writing with the result of a job."""
-        if isinstance(job, Prune):
-            return []  # Keys that may not delete must not stop uploads.
+        if isinstance(job, Prune | Rebase):
+            return []  # Keys that may not delete, or a base that times out, must not stop patches.
         health = self.writing if isinstance(job, Announce | Upload) else self.reading
         is_probe, before = isinstance(job, Scan | Announce), health.problem
         if isinstance(result, Failed) and (result.cause is Cause.BUCKET or is_probe):

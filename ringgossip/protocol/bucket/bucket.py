@@ -304,7 +304,7 @@ class BucketMachine:
                 self.uploads.listed(result.heads if isinstance(result, jobs.Scanned) else ())
             case jobs.Describe():
                 out += self.discovery.described(job, result, now)
-            case jobs.Upload() | jobs.Prune():
+            case jobs.Upload() | jobs.Rebase() | jobs.Prune():
                 out += self.uploads.done(job, result, now)
                 if isinstance(result, jobs.Uploaded):
                     self._auditor.uploaded(job.record)

@@ -200,7 +200,8 @@ class Fetches:
             self._failures.pop(key, None)
             return []
         record, waited = parked.record, now - parked.since
-        settled = min(max(parked.since, self._joined_at) + GRACE, parked.since + _LONGEST_GRACE)
+        listed_at = self._first_read.listed_at(parked.since)
+        settled = min(max(listed_at, self._joined_at) + GRACE, parked.since + _LONGEST_GRACE)
         due = max(-NEVER if key in self._requested else settled, self._failures.get(key, (0, -NEVER))[1])
         self._deadlines.set(
             ("", key_hash), due if now < due else now + min(_RECHECK + waited / 4, _LONGEST_RECHECK)
@@ -262,7 +263,9 @@ class Fetches:
             del self._ready[key]
             if parked is None or key in self._fetching or not self._contents.serves(parked.record):
                 self.check(key, now)
-            elif urgency >= _SELECTED and getattr(self._rules.wanting(parked.record), "code", "") == "evicted":
+            elif (
+                urgency >= _SELECTED and getattr(self._rules.wanting(parked.record), "code", "") == "evicted"
+            ):
                 out += self._transfer.unwant(key, now)  # Newer versions have been read since it was wanted.
             else:
                 out += self._fetch(parked.record, now)

@@ -45,7 +45,7 @@ class FirstRead:
         # kind -> subject -> the key hashes that it may have; None if the kind cannot be listed.
         self._names: dict[str, dict[str, list[bytes]] | None] = {}
         self._to_list: dict[str, None] = {}  # kinds
-        self._stalls_at = NEVER
+        self._stalls_at = self._scanned_at = self._loaded_at = NEVER
         self._held_until = self._latest_hold = -NEVER
 
     # --- queries ----------------------------------------------------------------------------------
@@ -67,6 +67,10 @@ class FirstRead:
         why = "" if self.is_loaded else self._access.reading.problem or stalled
         return why and f"the bucket may have a later version, but is not read yet: {why}"
 
+    def listed_at(self, since: float) -> float:
+        """Return when a record that arrived at `since` was listed: those of the first read all at once."""
+        return min(since, self._scanned_at) if since <= self._loaded_at else since
+
     def is_awaited(self, record: Record) -> bool:
         """Return whether a caller has waited for this name."""
         return (record.kind, _subject(record.name)) in self._awaited
@@ -82,7 +86,9 @@ class FirstRead:
     def has_read_selected(self) -> bool:
         """Return whether all names that match a pattern have been read."""
         kinds = (one.kind for one in self._rules.settings.want_filters)
-        return self.is_loaded or (not self._selected and all(self._names.get(one) is not None for one in kinds))
+        return self.is_loaded or (
+            not self._selected and all(self._names.get(one) is not None for one in kinds)
+        )
 
     # --- inputs -----------------------------------------------------------------------------------
 
@@ -111,7 +117,7 @@ class FirstRead:
         """Queue the records that a scan found and the catalog lacks."""
         self._unread |= dict.fromkeys(key_hashes)
         if not self.is_scanned:
-            self.is_scanned = True
+            self.is_scanned, self._scanned_at = True, now
             self._to_list |= {one.kind: None for one in self._rules.settings.want_filters}
             if len(self._unread) > _MANY:
                 self._held_until, self._latest_hold = now + _FOR_CALLER, now + _LONGEST_HOLD
@@ -151,7 +157,7 @@ class FirstRead:
         self.progressed(now)
         if not self._unread:
             self.is_loaded, self._names, self._to_list = True, {}, {}
-            self._stalls_at, self._held_until = NEVER, -NEVER
+            self._stalls_at, self._held_until, self._loaded_at = NEVER, -NEVER, now
         return [BucketProgressed()]
 
     # --- time -------------------------------------------------------------------------------------

@@ -10,8 +10,6 @@ from ringgossip._base.frozen import frozen
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record
 
-MIN_BASES = 2  # whole copies of an artifact that pruning leaves
-
 
 @frozen
 class Scan:
@@ -49,6 +47,7 @@ class Upload:
     `previous` is the entry of the newest version that the core believes to be stored, or empty. With `repair`
     nothing that the bucket already has is relied on. `kept` has the sequences of the older versions that we
     keep because a later one shrank; the game count does not show that once the database has grown again.
+    With `is_earlier` the version is itself such a one. `is_urgent` means that a drain waits for it.
     """
 
     record: Record
@@ -56,6 +55,18 @@ class Upload:
     previous: bytes = b""
     repair: bool = False
     kept: tuple[int, ...] = ()
+    is_earlier: bool = False
+    is_urgent: bool = False
+
+
+@frozen
+class Rebase:
+    """Store a version of a database whole, which the bucket has as a patch. The result is None.
+
+    Uploads of later versions may run meanwhile; their patches then build on the new base.
+    """
+
+    record: Record
 
 
 @frozen
@@ -95,7 +106,19 @@ class Prune:
     expired: bool
 
 
-Job = Scan | ListNames | Announce | Describe | Upload | FetchManifest | FetchChunks | Verify | Audit | Prune
+Job = (
+    Scan
+    | ListNames
+    | Announce
+    | Describe
+    | Upload
+    | Rebase
+    | FetchManifest
+    | FetchChunks
+    | Verify
+    | Audit
+    | Prune
+)
 
 
 @frozen
@@ -104,6 +127,7 @@ class Head:
 
     entry: bytes  # key hash, sequence and root, as in the replica map
     bases: int  # a lower bound on the number of whole copies of this artifact in the bucket
+    kept: int = 0  # the number of older versions that are marked as having games of their own
 
 
 @frozen
@@ -156,6 +180,7 @@ class Uploaded:
 
     is_base: bool
     problem: str = ""
+    needs_base: bool = False  # The chain has become long: `Rebase` should follow.
 
 
 class Cause(Enum):

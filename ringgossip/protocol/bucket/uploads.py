@@ -4,7 +4,7 @@ The responsible writer (see `key_holders`) uploads the current version of an art
 the other members if it has to. A database goes up at most once per `interval_seconds`, unless a drain or an
 offload is waiting for it. Another writer that holds a version steps in if the responsible one has failed to
 get it for a long time. An origin without keys asks the responsible writer, which is how it learns of the
-copy.
+copy. New bases of a database, and its pruning, run beside its patches.
 """
 
 from collections.abc import Callable, Iterator
@@ -22,7 +22,8 @@ from ringgossip.protocol.bucket.access import Access
 from ringgossip.protocol.bucket.claims import Claims
 from ringgossip.protocol.bucket.contents import Contents
 from ringgossip.protocol.bucket.discovery import Discovery
-from ringgossip.protocol.bucket.jobs import MIN_BASES, Cause, Failed, Head, Prune, Upload, Uploaded
+from ringgossip.protocol.bucket.jobs import Cause, Failed, Head, Prune, Rebase, Upload, Uploaded
+from ringgossip.protocol.bucket.pruning import MIN_BASES, bases_to_leave
 from ringgossip.protocol.connections import Unsent
 from ringgossip.protocol.core import NEVER, Out
 from ringgossip.protocol.download.transfer import Transfer
@@ -41,6 +42,9 @@ _RECHECK: Final = Backoff(15.0, 600.0)
 _AT_ONCE: Final = 4
 _LARGE_AT_ONCE: Final = 3  # per kind, so that a new checkpoint never waits behind the bases of databases
 _LARGE: Final = 8 * 2**20
+_BASES_AT_ONCE: Final = 2
+_BASE_RETRY: Final = 600.0
+_MAX_STORED: Final = 4096
 _BATCH: Final = 200
 _PAUSE: Final = 0.01
 
@@ -96,9 +100,12 @@ class Uploads:
         self._deadlines = Deadlines()
         self._ready: dict[str, dict[bytes, None]] = {kind: {} for kind in kinds_by_rank()}
         self._running: dict[bytes, Upload | Prune] = {}
+        self._beside: dict[bytes, Rebase | Prune] = {}  # jobs that do not hold up a database's uploads
+        self._base_at = -NEVER  # the earliest time for a `Rebase`, after one has failed
         self._began: dict[bytes, float] = {}  # database -> when its last upload began; the oldest first
+        self._stored: dict[bytes, Record] = {}  # for pruning: the version of a database that we last uploaded
         self._to_prune: dict[bytes, None] = {}
-        self._pruned: dict[bytes, Head] = {}  # what each artifact looked like when we last pruned it
+        self._pruned: dict[bytes, int] = {}  # key hash -> the number of bases when we last pruned it
         self._scan: Iterator[Record] | None = None
         self._next_at = -NEVER
 
@@ -138,38 +145,53 @@ class Uploads:
     def listed(self, heads: tuple[Head, ...]) -> None:
         """Look for artifacts to prune in the result of a scan."""
         if self._settings is not None and self._settings.prune:
-            self._pruned = {
-                head.entry[:32]: head for head in heads if self._pruned.get(head.entry[:32]) == head
-            }
+            bases = {head.entry[:32]: head.bases for head in heads}
+            self._pruned = {one: count for one, count in self._pruned.items() if bases.get(one) == count}
             for head in heads:
                 record = self._catalog.with_key_hash(head.entry[:32])
                 if record is None or record.key.hash in self._pruned:
                     continue
-                if head.bases > (0 if self._is_expired(record) else max(MIN_BASES, record.life.versions)):
-                    self._pruned[record.key.hash], self._to_prune[record.key.hash] = head, None
+                if head.bases > (0 if self._is_expired(record) else bases_to_leave(record)):
+                    self._pruned[record.key.hash], self._to_prune[record.key.hash] = head.bases, None
 
-    def done(self, job: Upload | Prune, result: Uploaded | Failed | None, now: float) -> Out:
+    def done(self, job: Upload | Rebase | Prune, result: Uploaded | Failed | None, now: float) -> Out:
         """Handle the end of a job."""
         record, out = job.record, Out()
         key_hash, text = record.key.hash, f"{record.key.text}@{record.sequence}"
-        del self._running[key_hash]
-        self._versions.release(record)
+        del (self._beside if self._beside.get(key_hash) is job else self._running)[key_hash]
+        is_base = result.is_base if isinstance(result, Uploaded) else isinstance(job, Rebase) and not result
+        if is_base and record.sequence > MIN_BASES and self._settings and self._settings.prune:
+            self._to_prune[key_hash] = None
         if isinstance(result, Uploaded):
             out += self._discovery.uploaded(record, now)
+            if KINDS[record.kind].live and self._settings and self._settings.prune:
+                self._stored.pop(key_hash, None)
+                self._stored[key_hash] = record
+                if len(self._stored) > _MAX_STORED:
+                    del self._stored[next(iter(self._stored))]
             if result.problem:
                 out += self._access.fault(key_hash, f"{result.problem}; {text} was uploaded whole", now)
-            if result.is_base and record.sequence > MIN_BASES and self._settings and self._settings.prune:
-                self._to_prune[key_hash] = None
+            if result.needs_base and self._may_rebase(key_hash, now):
+                out += self._run(Rebase(record), now)
         elif isinstance(result, Failed):
             self._began.pop(key_hash, None)
             out += self._failed(job, result, now)
+        self._versions.release(record)
         self.changed(record, now)
         return out + self._decide(key_hash, now)  # at once, so that a drain sees what is left
 
-    def _failed(self, job: Upload | Prune, failed: Failed, now: float) -> Out:
+    def _may_rebase(self, key_hash: bytes, now: float) -> bool:
+        """Return whether to begin a new base now. If not, the next patch asks again."""
+        if self._placement.leaving or now < self._base_at or key_hash in self._beside:
+            return False
+        return sum(isinstance(job, Rebase) for job in self._beside.values()) < _BASES_AT_ONCE
+
+    def _failed(self, job: Upload | Rebase | Prune, failed: Failed, now: float) -> Out:
         record, key_hash = job.record, job.record.key.hash
         if isinstance(job, Prune):
             self._pruned.pop(key_hash, None)  # The next scan finds it again.
+        elif isinstance(job, Rebase):
+            self._base_at = now + _BASE_RETRY
         if failed.cause is Cause.OBJECT:
             return self._discovery.found_damaged(record, failed.reason, now)
         # A user's file that was overwritten during its upload is no fault: the next version follows.
@@ -179,7 +201,7 @@ class Uploads:
         if isinstance(job, Upload) and (pending := self._pending.get(key_hash)) is not None:
             pending.attempts += 1
             pending.not_before = now + _RECHECK.delay(pending.attempts)
-        verb = "pruned" if isinstance(job, Prune) else "uploaded"
+        verb = {Upload: "uploaded", Rebase: "uploaded whole", Prune: "pruned"}[type(job)]
         line = f"{record.key.text}@{record.sequence} cannot be {verb}: {failed.reason}"
         return self._access.fault(key_hash, line, now)
 
@@ -288,8 +310,9 @@ class Uploads:
                 elif self._has_slot(record):
                     del ready[key_hash]
                     out += self._upload(record, now)
-        while self._to_prune and not self._access.count(lambda job: isinstance(job, Prune)):
-            if (key_hash := next(iter(self._to_prune))) in self._running:
+        while not self._access.count(lambda job: isinstance(job, Prune)):
+            idle = (one for one in self._to_prune if one not in self._running and one not in self._beside)
+            if not (key_hash := next(idle, b"")):
                 break
             del self._to_prune[key_hash]
             out += self._prune(key_hash, now)
@@ -312,12 +335,13 @@ class Uploads:
             self._began[key_hash] = now
             while now > self._began[oldest := next(iter(self._began))] + self._settings.interval_seconds:
                 del self._began[oldest]
+        is_urgent = self._pending[key_hash].is_urgent or self._placement.leaving
         if record == self._catalog.get(record.key):
             self._pending[key_hash].is_urgent = False
         previous = self._contents.newest.get(key_hash, b"")
         repair = key_hash in self._discovery.damaged
         kept = tuple(one.sequence for one in self._versions.pinned_of(record.key))
-        return self._run(Upload(record, certificate.der, previous, repair, kept), now)
+        return self._run(Upload(record, certificate.der, previous, repair, kept, is_urgent=is_urgent), now)
 
     def _prune(self, key_hash: bytes, now: float) -> Out:
         newest, entry = self._catalog.with_key_hash(key_hash), self._contents.newest.get(key_hash)
@@ -327,13 +351,18 @@ class Uploads:
             return []
         if self._is_expired(newest) and self._is_caught_up():  # Else its author may have pinned it since.
             return self._run(Prune(newest, expired=True), now)
-        if entry == entry_of(newest) and not self._catalog.unlisted(newest):
-            return self._run(Prune(newest, expired=False), now)
+        # A database that changes every minute is rarely stored in its newest version.
+        stored = newest if entry == entry_of(newest) else self._stored.get(key_hash)
+        if stored is not None and entry_of(stored) == entry and not self._catalog.unlisted(newest):
+            return self._run(Prune(stored, expired=False), now)
         self._pruned.pop(key_hash, None)
         return []
 
-    def _run(self, job: Upload | Prune, now: float) -> Out:
-        self._running[job.record.key.hash] = job
+    def _run(self, job: Upload | Rebase | Prune, now: float) -> Out:
+        if isinstance(job, Rebase) or (isinstance(job, Prune) and KINDS[job.record.kind].live):
+            self._beside[job.record.key.hash] = job
+        else:
+            self._running[job.record.key.hash] = job
         self._versions.retain(job.record)
         return self._access.run(job, now)
 

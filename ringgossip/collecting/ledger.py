@@ -1,0 +1,185 @@
+"""A fingerprint of every game that the uploaded versions of a database have had, for pruning a bucket.
+
+The previous version is gone when the next one is uploaded, so the two cannot be compared. Instead each
+upload adds its new games to a ledger, and a new base is checked against the whole ledger. An upload reads
+the ids of all games, but the moves of only the new and the unfinished ones.
+
+A game survives as in `containment.py`: with its id and all the moves that it had, or, if it is finished
+without any move or the schema has no moves table, with the same rows.
+"""
+
+import sqlite3
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager, suppress
+from pathlib import Path
+from typing import Final
+
+from ringgossip.collecting.games import FINISHED, Shape, Table, index_rows, moves_of, quoted, read_shape, same
+from ringgossip.collecting.source import connect
+from ringgossip.content.chunks import hash_bytes
+from ringgossip.content.kinds.games import uri_of
+from ringgossip.content.record import Record
+from ringgossip.errors import OperationFailed
+
+_BUSY_SECONDS: Final = 120.0  # The check of a base and the upload of a patch share the ledger.
+_BY_MOVES, _BY_ROWS, _BY_ID = range(3)  # what a fingerprint covers; a game gets the first that applies
+_ERRORS: Final = (sqlite3.Error, OSError, OperationFailed, UnicodeError)
+# `top` is the highest move number that `digest` covers, and `seen` the sequence that it was taken from.
+_SCHEMA: Final = """
+CREATE TABLE IF NOT EXISTS ledger.games(
+    id PRIMARY KEY, method, top, digest, is_open, seen, is_lost DEFAULT 0) WITHOUT ROWID;
+CREATE TABLE IF NOT EXISTS ledger.versions(sequence, root, PRIMARY KEY(sequence, root));
+CREATE TEMP TABLE plan(source_id PRIMARY KEY, top) WITHOUT ROWID;
+CREATE TEMP TABLE found(id, method, top, digest, PRIMARY KEY(id, method)) WITHOUT ROWID;
+"""
+_SURVIVES: Final = (
+    "EXISTS (SELECT 1 FROM temp.found WHERE (found.id, found.method, found.digest) "
+    "= (known.id, known.method, known.digest))"
+)
+_PLANNED: Final = "known.id IN (SELECT source_id FROM temp.plan)"
+
+
+class GameLedger:
+    """The ledgers of one writer, a file per database. No method raises: an error only prevents pruning."""
+
+    def __init__(self, folder: Path, path_of: Callable[[Record], Path | None]) -> None:
+        """`path_of` returns the file of a version that is held, if it has one."""
+        self._folder = folder
+        self._path_of = path_of
+
+    def _file(self, record: Record) -> Path:
+        return self._folder / f"{record.key.hash.hex()}.games"
+
+    def forget(self, record: Record) -> None:
+        """Forget the versions of this artifact."""
+        with suppress(OSError):
+            self._file(record).unlink()
+
+    def add(self, record: Record, is_urgent: bool) -> None:
+        """Remember the games of a version. If it is urgent, do not begin a ledger, which reads them all."""
+        if is_urgent and not self._file(record).exists():
+            return
+        with suppress(*_ERRORS), self._opened(record) as (database, shape):
+            run = database.execute
+            run("BEGIN")
+            ids = f"SELECT +{quoted(shape.root.link)} FROM main.games"
+            run(f"UPDATE ledger.games SET is_lost = 1 WHERE NOT is_lost AND id NOT IN ({ids})")
+            _check(database, shape, "is_open AND NOT is_lost")
+            run(
+                "DELETE FROM ledger.games WHERE is_open AND NOT is_lost"
+            )  # They are added with their new moves.
+            _add_new(database, shape, record.sequence)
+            run("INSERT OR IGNORE INTO ledger.versions VALUES(?, ?)", (record.sequence, record.root))
+            run("COMMIT")
+
+    def covered(self, record: Record) -> set[bytes]:
+        """Return the roots of the added versions if no game of theirs is lost by this one; else nothing."""
+        with suppress(*_ERRORS), self._opened(record) as (database, shape):
+            _check(database, shape, f"seen < {record.sequence} AND NOT is_lost")
+            if not _has_lost(database):
+                return {root for (root,) in database.execute("SELECT root FROM ledger.versions")}
+        return set()
+
+    def based(self, record: Record) -> None:
+        """Begin a new chain with this version, which `covered` has checked and the bucket now has whole."""
+        with suppress(*_ERRORS), self._opened(record) as (database, shape):
+            run = database.execute
+            run("BEGIN")
+            run("DELETE FROM ledger.versions WHERE sequence < ?", (record.sequence,))
+            if _has_lost(database):
+                # A later version may have lost the game, or have had another one under its id.
+                if run("SELECT 1 FROM ledger.versions WHERE sequence > ?", (record.sequence,)).fetchone():
+                    run("DELETE FROM ledger.versions")
+                run("DELETE FROM ledger.games WHERE is_lost")
+                _add_new(database, shape, record.sequence)
+            run("COMMIT")
+
+    @contextmanager
+    def _opened(self, record: Record) -> Iterator[tuple[sqlite3.Connection, Shape]]:
+        """Open a version as `main`, with its ledger attached."""
+        if (path := self._path_of(record)) is None:
+            raise OperationFailed("it is stored as a delta")
+        self._folder.mkdir(exist_ok=True)
+        with closing(connect(f"{uri_of(path)}?mode=ro&immutable=1", 2**31 - 1, _BUSY_SECONDS)) as database:
+            shape = read_shape(database, "games")
+            if isinstance(shape, str) or self._path_of(record) != path:
+                raise OperationFailed("it has no games, or a newer version has taken its path")
+            database.create_function("digest", 1, _digest, deterministic=True)
+            try:
+                database.execute("ATTACH ? AS ledger", (f"{uri_of(self._file(record))}?mode=rwc",))
+                database.executescript(_SCHEMA)
+                yield database, shape
+            except sqlite3.DatabaseError as error:
+                if type(error) is sqlite3.DatabaseError:  # A file is damaged; it may be the ledger.
+                    self.forget(record)
+                raise
+
+
+def _has_lost(database: sqlite3.Connection) -> bool:
+    return database.execute("SELECT 1 FROM ledger.games WHERE is_lost").fetchone() is not None
+
+
+def _check(database: sqlite3.Connection, shape: Shape, which: str) -> None:
+    """Mark those of the selected games as lost that the version does not have."""
+    _fingerprint(database, shape, f"SELECT id, top FROM ledger.games WHERE {which}")
+    database.execute(
+        f"UPDATE ledger.games AS known SET is_lost = 1 WHERE {which} AND {_PLANNED} AND NOT {_SURVIVES}"
+    )
+
+
+def _add_new(database: sqlite3.Connection, shape: Shape, sequence: int) -> None:
+    """Add the games whose ids the ledger lacks. A game without an id raises `sqlite3.IntegrityError`."""
+    link = f"+theirs.{quoted(shape.root.link)}"  # The sign removes the column's affinity.
+    is_known = f"EXISTS (SELECT 1 FROM ledger.games AS known WHERE known.id = {link})"
+    _fingerprint(
+        database, shape, f"SELECT DISTINCT {link}, NULL FROM main.games AS theirs WHERE NOT {is_known}"
+    )
+    is_open = "0"
+    if moves_of(shape) is not None and any(same(one.name, "game_status") for one in shape.root.columns):
+        is_open = f"coalesce(lower(theirs.game_status) NOT IN {tuple(sorted(FINISHED))}, 1)"
+    database.execute(
+        "INSERT OR IGNORE INTO ledger.games(id, method, top, digest, is_open, seen) "
+        f"SELECT found.id, found.method, found.top, found.digest, {is_open}, ? "
+        f"FROM {shape.rows(shape.root, 'main')} CROSS JOIN temp.found ON found.id = plan.source_id "
+        f"WHERE NOT ({is_open} AND found.method = {_BY_ROWS}) ORDER BY found.method",
+        (sequence,),
+    )
+
+
+def _fingerprint(database: sqlite3.Connection, shape: Shape, games: str) -> None:
+    """Fill `temp.found` with each kind of fingerprint of the games that a query gives as (id, top)."""
+    run, moves = database.execute, moves_of(shape)
+    run("DELETE FROM temp.plan")
+    run("DELETE FROM temp.found")
+    run(f"INSERT INTO temp.plan {games}")
+    index_rows(database, "main", shape)
+    root = shape.rows(shape.root, "main")
+    run(f"INSERT INTO temp.found SELECT DISTINCT plan.source_id, {_BY_ID}, NULL, '' FROM {root}")
+    if moves is not None:
+        run(
+            f"INSERT INTO temp.found SELECT plan.source_id, {_BY_MOVES}, max(theirs.move_number), "
+            f"{_digest_of(['move_number', 'move_json'])} FROM {shape.rows(moves, 'main')} "
+            "WHERE coalesce(theirs.move_number <= plan.top, 1) GROUP BY plan.source_id"
+        )
+    tables = shape.tables() if moves is None else (shape.root,)
+    run(
+        f"INSERT INTO temp.found SELECT id, {_BY_ROWS}, NULL, "
+        "digest(CAST(group_concat(part, char(30)) AS BLOB)) "
+        f"FROM ({' UNION ALL '.join(_rows_of(shape, table) for table in tables)}) GROUP BY id"
+    )
+
+
+def _rows_of(shape: Shape, table: Table) -> str:
+    """Return a query for (id, part): a digest of each planned game's rows in one table."""
+    part = f"hex({_digest_of(table.carried())})"
+    return f"SELECT plan.source_id AS id, {part} AS part FROM {shape.rows(table, 'main')} GROUP BY 1"
+
+
+def _digest_of(columns: list[str]) -> str:
+    row = " || ',' || ".join(["''", *(f"quote(theirs.{quoted(name)})" for name in columns)])
+    return f"digest(CAST(group_concat({row}, char(30)) AS BLOB))"
+
+
+def _digest(rows: bytes) -> bytes:
+    """Hash concatenated rows, whose order SQLite does not define."""
+    return hash_bytes(b"\x1e".join(sorted(rows.split(b"\x1e"))))[:16]

@@ -1,0 +1,52 @@
+"""The rule of `prune: true`: which chains of an artifact may be deleted from the bucket.
+
+A chain is a base with the versions that build on it. A database's chain goes only if the writer of a later
+base noted that it had seen each version of the chain, and that each of their games is in that base or in a
+later version. The newest chains always stay, so by induction every game remains in some version.
+"""
+
+from collections.abc import Collection, Sequence
+from typing import Final, NamedTuple
+
+from ringgossip.content.record import Record
+from ringgossip.kinds import KINDS
+
+MIN_BASES: Final = 2  # whole copies of an artifact that pruning leaves
+
+
+class Chain(NamedTuple):
+    """A chain, by the sequences of its base and of its last version."""
+
+    first: int
+    last: int
+    is_linear: bool = True  # Each version builds on the one before, so no second writer has added any.
+    covers: tuple[int, ...] = ()  # the note in its base: (first, last) of an earlier chain
+
+    def vouches_for(self, other: "Chain") -> bool:
+        """Return whether the note in this chain's base covers all versions of another chain."""
+        if len(self.covers) != 2 or not other.is_linear or other.first >= self.first:
+            return False
+        return other.first == self.covers[0] and other.last <= self.covers[1]
+
+
+def bases_to_leave(newest: Record) -> int:
+    """Return how many chains of a listed artifact always stay."""
+    return max(MIN_BASES, newest.life.versions)
+
+
+def removable(newest: Record, expired: bool, chains: Sequence[Chain], kept: Collection[int]) -> list[int]:
+    """Return the indices of the chains that may go, the oldest first. `chains` starts with the newest.
+
+    `kept` has the sequences of the last versions of earlier epochs, and of those before a database shrank.
+    """
+    older = range(0 if expired else bases_to_leave(newest), len(chains))[::-1]
+    if not KINDS[newest.kind].live:
+        return list(older)
+    if expired:
+        return []  # No version would remain to have its games.
+    return [
+        index
+        for index in older
+        if any(later.vouches_for(chains[index]) for later in chains[:index])
+        and not any(chains[index].first <= sequence <= chains[index].last for sequence in kept)
+    ]
