@@ -6,8 +6,12 @@
     spread   a model that only the bucket holds, wanted by 9 nodes  at most 1.2 copies downloaded
     idle     three nodes with keys, for 22 minutes                  at most 60 requests an hour each
     memory   peak memory of a peer that uploads 5 GB                at most 150 MB more
+    first    a new node waits for best.pth behind 5,000 checkpoints at most 100 requests
+             the same with `keep: newest: 2`                        at most 4 checkpoints downloaded
+    prune    a growing database through five bases                  at most 5 % downloaded; three bases go
 
-Bytes and requests are counted by a proxy in front of the server, so they include retries.
+Bytes and requests are counted by a proxy in front of the server, so they include retries. In the last two
+rows it delays each request by 50 ms.
 
     python benchmarks/bucket.py                 all rows; needs 17 GB of disk
     python benchmarks/bucket.py speed games     some rows
@@ -245,7 +249,67 @@ def memory(run: Run) -> list[Row]:
     return [Row(f"peak memory while uploading {size / MB:.0f} MB", more / MB, "MB more", 150)]
 
 
-ROWS = {row.__name__: row for row in (speed, games, spread, idle, memory)}
+def delayed(method: str, path: str) -> None:
+    time.sleep(0.05)
+
+
+def first(run: Run) -> list[Row]:
+    count, bucket = 5 if run.quick else 5000, run.server.new_bucket()
+    (shared := run.folder / "models").mkdir()
+    random_file(best := run.folder / "best.pth", MB)
+    share = f"share: [{{kind: models, folder: '{shared}', settle_seconds: 1}}]\n"
+    with cluster(run.folder, 1, block(bucket) + share, prefix="author", settle=0) as [author]:
+        run.wait_for_server()
+        stored(author, "models", best)  # It is the oldest, so reading the newest first does not find it.
+        for step in range(count):
+            (shared / f"step-{step:05}.pth").write_bytes(os.urandom(2000))
+        wait_until(lambda: author.client.status()["bucket"]["artifacts"] > count, _TIMEOUT, "uploads", 1.0)
+
+    def new_node(keep: bool) -> Row:
+        with buckets.proxy_to(run.server) as proxy:
+            proxy.fault = delayed
+            settings = block(bucket, endpoint=proxy.endpoint, write=False)
+            settings += "keep: [{kind: models, newest: 2}]\n" * keep
+            with cluster(run.folder, 1, settings, prefix="keeper" if keep else "new", settle=0) as [new]:
+                path = new.client.wait_for("models", "best.pth", timeout=_TIMEOUT).path
+                requests = len(proxy.seen)
+                assert filecmp.cmp(best, path, shallow=False)
+                if not keep:
+                    return Row(f"until a new node has best.pth, of {count + 1}", requests, "requests", 100)
+                wait_until(lambda: len(new.client.artifacts(complete=True)) > 2, _TIMEOUT, "the newest", 2.0)
+                time.sleep(0 if run.quick else 30)  # for downloads that should not happen
+            files = {path for _, path in proxy.seen if "/files/" in path.partition("?")[0]}
+            return Row("  with `keep: newest: 2`, downloaded, with best.pth", len(files), "checkpoints", 4)
+
+    with ThreadPoolExecutor(2) as pool:
+        return list((pool.map if run.quick else map)(new_node, (False, True)))
+
+
+def prune(run: Run) -> list[Row]:
+    rng, path, wanted = random.Random(1), run.folder / "games.db", 3 if run.quick else 5
+    # A self-check does not wait until 64 patches make a base due.
+    program = "import ringgossip.bucket.upload as upload; upload._MAX_PATCHES = 1" * run.quick
+    with buckets.proxy_to(run.server) as proxy:
+        proxy.fault = delayed
+
+        def bases(method: str) -> int:
+            paths = (path for verb, path in list(proxy.seen) if verb == method)
+            return sum("/records/" in path and path.endswith(".file") for path in paths)
+
+        settings = block(run.server.new_bucket(), endpoint=proxy.endpoint, interval_seconds=0, prune=True)
+        with cluster(run.folder, 1, settings, settle=0, last_program=program) as [peer]:
+            run.wait_for_server()
+            while bases("PUT") < wanted:
+                add_games(path, 2, rng)
+                stored(peer, "games", path)
+            wait_until(lambda: bases("DELETE") >= wanted - 2, 120, "the old bases to go", pause=0.2)
+    up, down = map(sum, zip(*proxy.sizes))
+    what = f"{bases('PUT')} bases and their patches, {up / MB:.0f} MB: downloaded, with listings"
+    left = Row(f"  {bases('DELETE')} bases were removed", bases("PUT") - bases("DELETE"), "left", 2)
+    return [Row(what, 100 * down / up, "%", 5), left]
+
+
+ROWS = {row.__name__: row for row in (speed, games, spread, idle, memory, first, prune)}
 
 
 def main() -> int:
