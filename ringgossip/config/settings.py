@@ -310,8 +310,16 @@ class RetentionRule:
     seconds: int | None = key(
         whole(1, MAX_LIFETIME, "seconds"), "lifetime after the last version", default=None
     )
+    authors: str = key(one_of(("own", "all")), "whose names `newest` counts and expires", default="own")
 
     def __post_init__(self) -> None:
+        if self.authors == "all" and self.newest is None:
+            raise UsageError("`authors: all` says whose names `newest` counts: add `newest`, or remove it")
+        if self.authors == "all" and KINDS[self.kind].live:
+            raise UsageError(
+                f"`authors: all` is for checkpoints: a node's {self.kind} never replace another's; "
+                "use `seconds`"
+            )
         if self.versions is None and self.newest is None and self.seconds is None:
             raise UsageError("a retention rule needs `versions`, `newest` or `seconds`")
 

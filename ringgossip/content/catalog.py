@@ -15,9 +15,9 @@ certificates ever offered to it. Otherwise two catalogs might never converge.
 
 An artifact is *unlisted* if its newest record is a withdrawal, has expired, was signed with a retired
 certificate, or is outside the author's publishing rights. Its record stays in the catalog, so that catalogs
-agree. `unlisted` depends only on the record, its certificate and the authority's retirement orders, which are
-replicated with the certificates. The one exception is expiry, which depends on `expired_until`, advanced by
-each peer's own clock.
+agree. `unlisted` depends only on the records, their certificates and the authority's retirement orders, which
+are replicated with the certificates. The one exception is expiry by age, which depends on `expired_until`,
+advanced by each peer's own clock.
 
 Credentials are revoked (`ended`) when a newer certificate for the same name is known, or when the authority
 has retired the name or the token that the node joined with. Their holder is no longer a member.
@@ -38,6 +38,7 @@ from enum import Enum, auto
 from typing import TYPE_CHECKING, Final
 
 from ringgossip.content.chunks import hash_bytes, hash_tagged
+from ringgossip.content.cutoffs import Cutoffs
 from ringgossip.content.digest import ROOT_WIRE_BYTES, Digest
 from ringgossip.content.order import precedence
 from ringgossip.content.record import MAX_SEQUENCE, MAX_STAMP, ArtifactKey, Record, signer_problem
@@ -141,6 +142,7 @@ class Catalog:
         self._limited = False  # whether any certificate has restricted rights
         self._counts: dict[str, int] = {}
         self._keys_of: dict[str, set[bytes]] = {}  # only for origins that `keys_of` was called with
+        self.cutoffs = Cutoffs(self._may_end)
         self.expired_until = 0  # Unix seconds; records that expire by then are unlisted
         # Only for origins at their limit: a heap of (inverted key hash, kind) of their records.
         self._full: dict[str, list[tuple[bytes, str]]] = {}
@@ -253,13 +255,33 @@ class Catalog:
                 return "not_permitted"
             if self._order_against(signer) and self._own_end(record) != "expired":
                 return "retired"
-        return self._own_end(record) if record.withdrawn or record.expires_at else ""
+        return self._own_end(record) if record.withdrawn or record.expires_at or record.series else ""
 
     def _own_end(self, record: Record) -> str:
         """Return `expired`, `withdrawn` or an empty string, ignoring the signer's status."""
         if 0 < record.expires_at <= self.expired_until or (record.withdrawn and record.life.expired):
             return "expired"
-        return "withdrawn" if record.withdrawn else ""
+        return "withdrawn" if record.withdrawn else "expired" if self.cutoffs.ends(record) else ""
+
+    def _may_end(self, carrier: Record, name: str) -> bool:
+        signer = self._certificates[carrier.signer]
+        return allows(signer.may, carrier.kind, name) and self._order_against(signer) is None
+
+    def is_counted_out(self, record: Record) -> bool:
+        """Return whether a record has expired by count. Those of 0.3.0 do not say so."""
+        if not record.series or self.unlisted(record) != "expired":
+            return False
+        return record.life.expired if record.withdrawn else self.cutoffs.ends(record)
+
+    def hides_older(self, record: Record) -> bool:
+        """Return whether an unlisted record keeps earlier authors' versions of its name from counting.
+
+        A user who withdraws a version wants the one before it. One whose file expired by count, or was
+        renamed, does not.
+        """
+        if KINDS[record.kind].live or not (record.withdrawn or record.series):
+            return False
+        return self.is_counted_out(record) or (self.unlisted(record) == "withdrawn" and record.life.renamed)
 
     def _is_retired(self, record: Record) -> bool:
         signer = self._certificates.get(record.signer)
@@ -280,12 +302,22 @@ class Catalog:
         records = (held,) if isinstance(held, Record) else held
         return tuple(sorted(records, key=precedence))
 
+    def contenders(self, kind: str, name: str) -> list[Record]:
+        """Return the listed records of this name that may count, the latest first."""
+        found = []
+        for record in self.named(kind, name):
+            if not self.unlisted(record):
+                found.append(record)
+            elif self.hides_older(record):
+                break
+        return found
+
     def latest(self, kind: str, name: str) -> Record | None:
-        """Return the listed record of this name with the highest stamp; the smaller origin wins a tie."""
+        """Return the record of this name that counts, whether or not a living member holds it."""
         held = self._names[kind].get(name)
         if isinstance(held, Record):
             return None if self.unlisted(held) else held
-        return next((record for record in self.named(kind, name) if not self.unlisted(record)), None)
+        return next(iter(self.contenders(kind, name)), None)
 
     def newer_author(self, record: Record) -> str:
         """Return the other origin whose publication of this name supersedes `record`, or an empty string.
@@ -452,6 +484,7 @@ class Catalog:
         else:
             self._counts[origin] = count + 1
         self._records[kind][key_hash] = record
+        self.cutoffs.replace(None, record)
         if origin in self._keys_of:
             self._keys_of[origin].add(key_hash)
         self._changing(self.set_of(record)).insert(key_hash, record.hash)
@@ -465,6 +498,7 @@ class Catalog:
     def _replace(self, key_hash: bytes, held: Record, record: Record) -> None:
         kind, name = record.kind, record.name
         self._records[kind][key_hash] = record
+        self.cutoffs.replace(held, record)
         before, after = self.set_of(held), self.set_of(record)
         if before != after:
             self._changing(before).remove(key_hash)
@@ -477,6 +511,7 @@ class Catalog:
     def _remove(self, key_hash: bytes, record: Record) -> None:
         kind, name = record.kind, record.name
         del self._records[kind][key_hash]
+        self.cutoffs.replace(record, None)
         if record.origin in self._keys_of:
             self._keys_of[record.origin].remove(key_hash)
         self._changing(self.set_of(record)).remove(key_hash)

@@ -56,10 +56,16 @@ MAX_STAMP: Final = 2**48
 STORE_BYTES: Final = 8
 SIGNATURE_BYTES: Final = 64
 JSONL_EPOCH: Final = "jsonl_epoch"  # the metadata key that marks games in JSON Lines
+# Databases mark their epoch with the same key, because 0.3.0 keeps the predecessor whenever it changes.
+EPOCH: Final = JSONL_EPOCH
 
 _DOMAIN: Final = b"ringgossip record 1\0"
 _KEY_CONTEXT: Final = "ringgossip artifact key"
+_SERIES_CONTEXT: Final = "ringgossip series"
 _FIELDS: Final = 11
+_FIRST_TERMS: Final = (
+    8  # the fields of `Life` in 0.3.0; later ones are left out while they have their defaults
+)
 _LIFE: Final = 12  # index of the `life` field in the body
 _TRIES: Final = 4096  # nonces tried by `_smaller` (about 10 ms), needed only at the maximum sequence
 
@@ -111,6 +117,20 @@ class Life(NamedTuple):
     # The sequence of the last withdrawal or expiry; versions up to that sequence are no longer valid.
     since: int = 0
     preexisting: bool = False  # The source was already there when its shared folder was first scanned.
+    # Since 0.4.0:
+    series: int = 0  # identifies the `newest` rule that counts the artifact: see `series_id`
+    # With `authors: all`, its N and the version's place in the series. See `content/cutoffs.py`.
+    newest: int = 0
+    position: int = 0
+    cutoff: int = 0
+    cutoff_count: int = 0
+    renamed: bool = False  # Set in a withdrawal if the file was renamed; the name then keeps its history.
+    one_version: bool = False  # The publisher asked for one version, so no rule raises `versions`.
+
+    @property
+    def saved_at(self) -> int:
+        """When the source was modified, in Unix milliseconds, but no later than its publication."""
+        return min(self.modified_ns // 10**6, self.published_at)
 
     @property
     def expires_at(self) -> int:
@@ -123,14 +143,29 @@ class Life(NamedTuple):
 NO_LIFE: Final = Life()
 
 
+@lru_cache(maxsize=256)
+def series_id(kind: str, pattern: str) -> int:
+    """Return the number that stands for a `newest` rule in records. It is never 0."""
+    return int.from_bytes(hash_tagged(_SERIES_CONTEXT, f"{kind}/{pattern}".encode())[:7]) | 1
+
+
+def _encoded(life: Life) -> tuple[int, ...]:
+    length = len(life)
+    while length > _FIRST_TERMS and life[length - 1] == NO_LIFE[length - 1]:
+        length -= 1
+    return life[:length]
+
+
 def _life(fields: tuple[Any, ...]) -> Life:
     """Read the `Life` of a body. A malformed one is ignored: older peers admit the record, so we must too."""
     if len(fields) <= _LIFE or type(fields[_LIFE]) is not tuple:
         return NO_LIFE
     values = fields[_LIFE][: len(NO_LIFE)]
-    valid = all(type(value) is type(usual) and 0 <= value < 2**63 for value, usual in zip(values, NO_LIFE))
-    if not valid:
-        return NO_LIFE
+    valid = [type(value) is type(usual) and 0 <= value < 2**63 for value, usual in zip(values, NO_LIFE)]
+    if not all(valid):
+        if not all(valid[:_FIRST_TERMS]):
+            return NO_LIFE
+        values = values[:_FIRST_TERMS]  # as 0.3.0 reads it
     life = Life(*values)
     return life if 1 <= life.versions <= MAX_VERSIONS else NO_LIFE
 
@@ -154,6 +189,7 @@ class Record:
     signature: bytes
     withdrawn: bool = False  # the origin has withdrawn the artifact
     expires_at: int = 0  # `life.expires_at`, decoded once because every listing checks it
+    series: int = 0  # `life.series`, likewise
     key: ArtifactKey = field(init=False, repr=False, compare=False)
     # The hash of the body, which represents this record in the catalog's Merkle digest.
     hash: bytes = field(init=False, repr=False, compare=False)
@@ -202,6 +238,16 @@ def is_jsonl_name(kind: str, name: str) -> bool:
     return kind == "games" and name.endswith(".jsonl")
 
 
+def without_epoch(metadata: Mapping[str, Scalar]) -> dict[str, Scalar]:
+    """Return a record's metadata without the mark of its epoch."""
+    return {label: value for label, value in metadata.items() if label != EPOCH}
+
+
+def publication_of(record: Record) -> tuple[bytes, int, int]:
+    """Return what a version and its amendments have in common."""
+    return record.root, record.stamp, record.life.published_at
+
+
 def make_record(
     *,
     kind: str,
@@ -234,7 +280,14 @@ def make_record(
         fields: tuple[Any, ...] = (
             kind, origin, name, sequence, stamp, store, size, chunk_size, root, packed_metadata, signer,
         )  # fmt: skip
-        extended = (*fields, withdrawn, tuple(life))
+        extended = (*fields, withdrawn, _encoded(life))
+        if (
+            life.series
+            and not (life.newest or life.cutoff)
+            and _length(msgpack.packb(extended)) > MAX_RECORD_BYTES
+        ):
+            life = life._replace(series=0)  # rather than refuse a name and metadata that fitted in 0.3.0
+            extended = (*fields, withdrawn, _encoded(life))
         # Drop the timestamps rather than refuse a name and metadata that fitted in 0.2.0.
         only_times = life._replace(published_at=0, modified_ns=0, since=0, preexisting=False) == NO_LIFE
         if life == NO_LIFE or (only_times and _length(msgpack.packb(extended)) > MAX_RECORD_BYTES):
@@ -344,6 +397,7 @@ def _record(fields: tuple[Any, ...], body: bytes, signature: bytes) -> Record:
     kind, origin, name, sequence, stamp, store, size, chunk_size, root, packed_metadata, signer = fields[
         :_FIELDS
     ]
+    life = _life(fields)
     return Record(
         # A few kinds, origins and names recur in many records: intern them to save memory.
         sys.intern(kind),
@@ -361,7 +415,8 @@ def _record(fields: tuple[Any, ...], body: bytes, signature: bytes) -> Record:
         signature,
         # Any value other than `true` is treated as an unknown field, not as an error.
         len(fields) > _FIELDS and fields[_FIELDS] is True,
-        _life(fields).expires_at,
+        life.expires_at,
+        life.series,
     )
 
 

@@ -56,6 +56,7 @@ def bundle_life(bundle: Life, subject: Life) -> Life:
     Holders keep twice as many versions, because sidecars that are written one after the other make two.
     """
     versions = min(2 * subject.versions, MAX_VERSIONS) if subject.versions > 1 else 1
+    bundle = bundle._replace(series=subject.series, newest=subject.newest, position=subject.position)
     return bundle._replace(versions=versions, lifetime=subject.lifetime, pinned=subject.pinned)
 
 

@@ -66,6 +66,8 @@ class CopyChecks:
             if not await self.verify(each, math.inf):
                 return None
             if (path := self._store.path_of(each)) is None:
+                if each == record:
+                    return None  # It is being made whole; the next round tries again.
                 raise OperationFailed(f"version {each.sequence} is stored as a delta")
             paths.append(path)
         if record.is_jsonl:  # The whole file is the only witness.

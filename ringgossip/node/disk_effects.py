@@ -97,7 +97,7 @@ class DiskEffects:
         self._writing = False
         self._page_reads: dict[PeerId, int] = {}
         self._own = Batches(pools.index, self._persist_own)
-        self._tiny_finishing: Batches[tuple[Record, bool], Path] = Batches(
+        self._tiny_finishing: Batches[tuple[Record, bool, bool], Path] = Batches(
             pools.tiny, lambda versions: store.finalise_all(versions)
         )
         self._tiny_queue: _Queue = Batches(pools.tiny, one_by_one)
@@ -318,7 +318,7 @@ class DiskEffects:
         def done(path: Path) -> None:
             self._perform(self._host.core.finalised(record, str(path), _now()))
 
-        version = record, effect.keep_predecessor
+        version = record, effect.keep_predecessor, effect.as_predecessor
         if record.size <= TINY_BYTES:
             self._tiny_finishing.submit(version, done, failed)
         else:

@@ -47,8 +47,9 @@ async def offload(
 
     # Reuse the metadata and retention settings, so that an unchanged file stays the same version.
     metadata = {} if before is None else before.metadata
+    versions = life.versions if life.versions > 1 or life.one_version else 0
     publication = Publication(
-        kind, path, key.name, metadata, revive=False, versions=life.versions, lifetime=life.lifetime
+        kind, path, key.name, metadata, revive=False, versions=versions, lifetime=life.lifetime
     )
     answer, prepared = only(await publisher.publish([publication], workers, deadline))
     record = answer.record
@@ -59,7 +60,9 @@ async def offload(
         await workers.call(partial(original.require_content, record))
     request = OffloadRequest(record, prepared.root, copies, force, deadline - trio.current_time())
     holders = await engine.request(request)
+    await engine.pools.index.call(lambda: None)  # The core's note of the offload is on disk before this.
     await workers.call(original.delete)
+    engine.perform(core.source_deleted(record, trio.current_time()))
     return result | {"deleted": True, "sequence": record.sequence, "holders": holders}
 
 

@@ -393,7 +393,7 @@ class Peer:
                     copies=copies,
                     timeout=deadline - started,
                     progress=progress,
-                    versions=keep_versions or 1,
+                    versions=keep_versions or 0,
                     lifetime=round(expires or 0),
                 )
             except SnapshotPostponed:
@@ -418,7 +418,7 @@ class Peer:
         revive: bool = True,
         inside: Path | None = None,
         crew: Workers | None = None,
-        versions: int = 1,
+        versions: int = 0,
         lifetime: int = 0,
     ) -> Receipt:
         """Publish `source` with arbitrary metadata; see `publish`.
@@ -435,7 +435,10 @@ class Peer:
         deadline, readers = trio.current_time() + timeout, crew or self._engine.pools.publishers
         answer, prepared = only(await self._publisher.publish([what], readers, deadline))
         await self._await_copies(answer.record, copies, deadline, progress)
-        return self._receipt(answer, copies, prepared.warnings, prepared.snapshot_seconds)
+        warnings = prepared.warnings
+        if self._engine.core.query.is_beyond_count(answer.record):
+            warnings += ("its file is older than those that `newest` keeps, so it expires at once: `pin` it",)
+        return self._receipt(answer, copies, warnings, prepared.snapshot_seconds)
 
     async def rollback(
         self,
@@ -910,6 +913,7 @@ class Peer:
             "warnings": [
                 *sum((one.warnings() for one in self._share_records.values()), self._warnings[:]),
                 *(text for text in self.membership_problems() if text != health.message),
+                *core.query.rule_problems(now),
                 *self.forecast.warnings(self.config.disk),
             ],
             "awaits_seeds": self.other_seeds > 0 and len(core.query.members()) == 1,

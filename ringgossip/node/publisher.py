@@ -6,6 +6,7 @@ message, which are most of the cost for tiny files. One failing file does not fa
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 from functools import cached_property, partial
 from itertools import count
 from pathlib import Path
@@ -22,6 +23,7 @@ from ringgossip.net.thread_pools import Workers, one_by_one
 from ringgossip.node.engine import Engine
 from ringgossip.protocol.core import Draft, Effect, Published, PublishRefused
 from ringgossip.protocol.requests.answers import RollbackRequest, RolledBack
+from ringgossip.storage.disk import only
 from ringgossip.storage.publishing import Prepared, Progress
 
 _Answer = Published | PublishRefused
@@ -41,10 +43,11 @@ class Publication:
     progress: Progress | None = None
     revive: bool = True  # False: a withdrawn artifact stays so until its content or metadata change
     inside: Path | None = None  # `source` must resolve to a path under this folder
-    versions: int = 1  # How many versions holders keep. The default, 1, defers to `retention:`.
+    versions: int = 0  # How many versions holders keep. The default, 0, defers to `retention:`.
     lifetime: int = 0  # Seconds until the version expires. The default, 0, defers to `retention:`.
     # True if the file was already in its shared folder at startup, so it may be outdated.
     preexisting: bool = False
+    restores: bool = False  # bring back the expired version of this file, pinned
     # Files are read concurrently, but must be signed in order. A publication waits for the event `after`, and
     # then sets the event `signed` to let the next one proceed.
     after: trio.Event | None = None
@@ -94,10 +97,12 @@ class Publisher:
             if each.signed is not None:
                 each.signed.set()
 
-    async def withdraw(self, key: ArtifactKey, deadline: float) -> Record:
+    async def withdraw(self, key: ArtifactKey, deadline: float, renamed: bool = False) -> Record:
         """Withdraw one of this node's artifacts, and return its last record."""
         core = self._engine.core
-        [answer] = await self._ask([(lambda ticket, now: core.withdraw(ticket, key, now), None)], deadline)
+        [answer] = await self._ask(
+            [(lambda ticket, now: core.withdraw(ticket, key, now, renamed), None)], deadline
+        )
         if answer is None:
             raise TimedOut(f"{key.text} is not withdrawn yet: its record is not on disk")
         if isinstance(answer, PublishRefused):
@@ -106,6 +111,8 @@ class Publisher:
 
     async def pin(self, key: ArtifactKey, pinned: bool, deadline: float) -> Record:
         """Set or clear a pin, and return the artifact's newest record once the pin is on disk."""
+        if pinned:
+            await self._restore(key, deadline)
         core, done = self._engine.core, "pinned" if pinned else "unpinned"
         question = partial(core.pin, key=key, pinned=pinned)
         [answer] = await self._ask([(lambda ticket, now: question(ticket, now=now), None)], deadline)
@@ -114,7 +121,20 @@ class Publisher:
         if isinstance(answer, PublishRefused):
             raise OperationFailed(f"{key.text} was not {done}: {answer.reason}")
         await self._engine.pools.index.call(lambda: None)  # The index thread writes the flag before this.
-        return answer.record
+        # It may have expired while the pin waited for its turn.
+        return (pinned and await self._restore(key, deadline)) or answer.record
+
+    async def _restore(self, key: ArtifactKey, deadline: float) -> Record | None:
+        """Publish an expired artifact of ours again, pinned, if its file is still there."""
+        engine, workers = self._engine, self._engine.pools.publishers
+        record = engine.core.query.record(key)
+        if record is None or not engine.core.query.is_restorable(key):
+            return None
+        source = await workers.call(partial(engine.store.source_of, key.kind, key.name))
+        if source is None or not await workers.call(Path(source).exists):
+            return None
+        what = Publication(key.kind, Path(source), key.name, record.metadata, restores=True)
+        return only(await self.publish([what], workers, deadline))[0].record
 
     async def roll_back(self, request: RollbackRequest) -> RolledBack:
         """Republish an older version's content, between the other publications of that name."""
@@ -179,9 +199,10 @@ class Publisher:
 
     def _sign(self, one: Prepared, what: Publication, ticket: int, now: float) -> list[Effect]:
         content = (one.size, one.chunk_size, one.root, one.metadata)
-        life = Life(modified_ns=one.modified_ns, versions=what.versions, lifetime=what.lifetime)
-        life = life._replace(preexisting=what.preexisting)
+        life = Life(modified_ns=one.modified_ns, versions=what.versions or 1, lifetime=what.lifetime)
+        life = life._replace(preexisting=what.preexisting, one_version=what.versions == 1)
         draft = Draft(ticket, one.kind, one.name, *content, revive=what.revive, life=life)
+        draft = replace(draft, begun_again=one.begun_again, restores=what.restores)
         return self._engine.core.publish(draft, now)
 
     async def _ask(

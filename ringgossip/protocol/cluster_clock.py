@@ -70,13 +70,17 @@ class ClusterClock:
 
     def confirmed(self, now: float) -> float | None:
         """Return Unix seconds if the cluster confirms our clock; None if we are alone, or ours is wrong."""
+        return None if self._own is None or self.doubt(now) else now + self._own
+
+    def doubt(self, now: float) -> str:
+        """Return why the cluster does not confirm our clock; empty if it does."""
         if self._own is None or len(self._membership.alive()) <= 1:
-            return None
+            return "no other member is there to confirm this node's clock"
         if not self._living() and not self._is_only_enrolled():
-            return None
+            return "only enrolled members can confirm the clock, and none is connected; start one"
         if any(abs(median - self._own) > MAX_SKEW for median in self._medians(self._own)):
-            return None
-        return now + self._own
+            return "the clocks of this node and of the others are over ten minutes apart; correct them"
+        return ""
 
     def _is_only_enrolled(self) -> bool:
         """Return whether we are enrolled and no other living member is going to send its clock."""

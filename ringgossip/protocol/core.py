@@ -262,6 +262,7 @@ class Finalise:
 
     record: Record
     keep_predecessor: bool
+    as_predecessor: bool = False  # It is older than the visible version, and is itself kept that way.
 
 
 @frozen
@@ -348,6 +349,7 @@ class Published:
     ticket: int
     record: Record
     unchanged: bool
+    leftover: bool = False  # The file was not published, because it is older than `record`.
 
 
 @frozen
@@ -786,6 +788,10 @@ class Draft:
     life: Life = NO_LIFE  # `published_at` defaults to the current time
     # An amendment: changes only the terms in `life`, and keeps the newest version's content, times and stamp.
     amends: bool = False
+    begun_again: bool = False  # a database that has none of the sampled games of our last version
+    restores: bool = False  # Bring back our expired version, pinned; refused if the content is another.
+    forced: bool = False  # Sign it even if nothing has changed.
+    stamp: int | None = None  # None: above every stamp of the name
 
 
 @frozen

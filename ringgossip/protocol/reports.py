@@ -1,14 +1,15 @@
 """Members' status reports, and the cluster overview that is built from them."""
 
+import re
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from heapq import nlargest
 from itertools import islice
 
 from ringgossip._base.text import bytes_text, estimate_text, names_text
 from ringgossip.content.catalog import Catalog
-from ringgossip.content.record import Record
+from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.identity import PeerId
 from ringgossip.identity.certificate import TOKEN_NAMES
 from ringgossip.identity.member import MemberFacts
@@ -18,8 +19,10 @@ from ringgossip.protocol.core import LINK, NEVER, Out, Send
 from ringgossip.protocol.download.pull import Pull
 from ringgossip.protocol.download.transfer import Transfer
 from ringgossip.protocol.membership.membership import Member, Membership
-from ringgossip.protocol.membership.node_metadata import REPORTS
+from ringgossip.protocol.membership.node_metadata import LIFECYCLE, REPORTS
+from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.replicas.inventory import Versions
+from ringgossip.protocol.replicas.replica_map import ReplicaMap
 from ringgossip.protocol.upload.serving import Serving
 from ringgossip.wire.messages import Arriving, Message, Report, ReportWanted
 
@@ -40,6 +43,8 @@ _MAX_GIVERS = 4
 _MAX_PROBLEM_BYTES = 500  # The warning text in a status report is truncated to this many bytes.
 # Totals are recomputed at no more than this many versions per second, to limit CPU use.
 _COUNTED_EACH_SECOND = 20_000
+# How 0.2.0 and 0.3.0 word the problems that a missing artifact causes.
+_ABOUT_MISSING = re.compile(r"nothing arrived for \d+ s while |\d+ of the last \d+ transfers failed")
 
 Sums = tuple[tuple[str, int, int], ...]  # totals per kind, as (kind, artifact count, bytes)
 
@@ -81,6 +86,8 @@ class Reports:
         versions: Versions,
         transfer: Transfer,
         serving: Serving,
+        rules: Rules,
+        replica_map: ReplicaMap,
         traffic: Callable[[], tuple[int, int]],
         now: float,
     ) -> None:
@@ -91,6 +98,8 @@ class Reports:
         self._dialing = dialing
         self._transfer = transfer
         self._serving = serving
+        self._rules = rules
+        self._replica_map = replica_map
         self._traffic = traffic
         self.last_day = LastDay(now)
         self._trouble = ""
@@ -108,6 +117,7 @@ class Reports:
         self._held = _Total(versions.all_visible)
         self.listed = _Total(catalog.listed)
         self._own: tuple[float, Report] | None = None
+        self._in_vain: dict[PeerId, _Total] = {}  # for members of older releases: see `_wanted_in_vain`
 
     # --- polling ----------------------------------------------------------------------------------
 
@@ -173,7 +183,9 @@ class Reports:
     def known(self, now: float) -> dict[PeerId, Report]:
         """Return the recent reports of all members, including our own."""
         self._heard = {peer: entry for peer, entry in self._heard.items() if now < entry[0] + STALE}
-        return {self._me: self.own(now), **{peer: report for peer, (_, report) in self._heard.items()}}
+        self._in_vain = {peer: total for peer, total in self._in_vain.items() if peer in self._heard}
+        heard = {peer: self._corrected(peer, report, now) for peer, (_, report) in self._heard.items()}
+        return {self._me: self.own(now), **heard}
 
     def receive(self, message: Message, sender: PeerId, now: float) -> Out:
         """Handle a report request or a report."""
@@ -199,6 +211,43 @@ class Reports:
     def _note(self, peer: PeerId, report: Report, now: float) -> None:
         self._heard[peer] = (now, report)
         self._awaited.pop(peer, None)
+
+    # --- older releases ---------------------------------------------------------------------------
+    # A release that does not know how an artifact expired goes on wanting it after its replicas are gone. No
+    # operator can fix that, so the overview leaves it out.
+
+    def _corrected(self, peer: PeerId, report: Report, now: float) -> Report:
+        """Return a member's report without the expired artifacts that it lacks."""
+        member = self._membership.member(peer)
+        if member is None or not report.lacked or LIFECYCLE in member.facts.abilities:
+            return report
+        total = self._in_vain.setdefault(peer, _Total(lambda: self._wanted_in_vain(peer)))
+        expired = {kind: (count, size) for kind, count, size in total.at(now)}
+        if not expired:
+            return report
+        lacked = []
+        for kind, count, size in report.lacked:
+            fewer, smaller = expired.get(kind, (0, 0))
+            if count > fewer:
+                lacked.append((kind, count - fewer, max(0, size - smaller)))
+        arriving = tuple(one for one in report.arriving if not self._is_over(one[0]))
+        trouble = "" if not lacked and _ABOUT_MISSING.match(report.trouble) else report.trouble
+        return replace(report, lacked=tuple(lacked), arriving=arriving, trouble=trouble)
+
+    def _wanted_in_vain(self, peer: PeerId) -> Iterator[Record]:
+        """Yield the versions that have expired unknown to this member, and that it wants and lacks."""
+        for record in self._catalog.records():
+            if (
+                not record.withdrawn
+                and self._catalog.unlisted(record) == "expired"
+                and not self._replica_map.has_copy(peer, record)
+                and self._rules.census_of(record).wanting(peer, record.key.hash, record.origin, False)
+            ):
+                yield record
+
+    def _is_over(self, artifact: str) -> bool:
+        parts = artifact.split("/", 2)
+        return len(parts) == 3 and self._catalog.is_over(ArtifactKey(*parts))
 
     # --- relaying ---------------------------------------------------------------------------------
 

@@ -119,9 +119,9 @@ class Views:
 
     def receipt(self, key: ArtifactKey, record: Record) -> ReceiptView:
         """Return the living members that confirmed a copy of this or a later version."""
-        living = self._placement.living(self._replica_map.confirmed(record))
+        living = self._placement.living(self._placement.confirmed(record))
         holders = {self._name_of(peer) for peer in living if peer != self._me}
-        if self._placement.bucket.has(record):
+        if self._placement.in_bucket(record):
             holders.add(BUCKET_NAME)
         return ReceiptView(record, tuple(sorted(holders)))
 

@@ -383,6 +383,17 @@ class OfferAnswered(Message):
 
 
 @frozen
+class EarlierOffer(Message):
+    """Offers a version of a database whose games the newest version lacks. Answered by `OfferAnswered`.
+
+    Unless it is `needed` to reach the target number of copies, only a collector takes it.
+    """
+
+    record: Packed
+    needed: bool
+
+
+@frozen
 class SignalTold(Message):
     """Forwards a signal that a program reported about `node`. `kind` is a key of `events.SIGNALS`."""
 
@@ -853,6 +864,7 @@ MESSAGES: dict[int, type[Message]] = {
     74: BridgeOffered,
     75: WallClock,
     76: VersionsWanted,
+    77: EarlierOffer,
     80: VerifyWanted,
     81: Verified,
     90: StreamsWanted,

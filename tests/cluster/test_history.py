@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from checkpoints import checkpoint
 from cluster import Cluster, Node, everywhere
-from releases import each_release, python_of
+from releases import each_early_release, python_of
 from waiting import TIMEOUT, until
 
 from ringgossip.artifacts import Artifact
@@ -159,7 +159,7 @@ def test_a_coordinator_rolls_a_folder_back_without_receiving_it(cluster: Cluster
         operator.client.rollback("games", "games.db", to=1)
 
 
-@each_release
+@each_early_release
 def test_history_beside_released_peers(cluster: Cluster, tmp_path: Path, version: str) -> None:
     python = python_of(version)
     trainer, old = cluster.node("trainer", copies=1, retention=KEEP_THREE), cluster.node("old", copies=1)

@@ -97,3 +97,28 @@ def test_released_peer_keeps_its_copy_of_an_expired_artifact_and_goes_on(cluster
         until(lambda step=step: replicas(new, "step-*") == [f"step-{step}"])
     assert {"step-1", "step-2", "step-3"} <= set(replicas(old, "step-*"))
     assert not any(node.events("PeerProtocolError") for node in (author, old, new))
+
+
+def test_0_2_peer_that_wants_what_expired_before_it_joined_raises_no_alarm(cluster, tmp_path):
+    python = python_of("0.2.0")
+    author, new = cluster.start(2)
+    (tmp_path / "expired.bin").write_bytes(os.urandom(100_000))
+    author.client.publish("models", tmp_path / "expired.bin", expires=2, copies=1, timeout=TIMEOUT)
+    new.event("ArtifactExpired")
+    until(
+        lambda: (
+            not any(one.complete for node in (author, new) for one in node.client.artifacts(unlisted=True))
+        )
+    )
+    old = cluster.node("old", interval_seconds=1).start(python=python)
+    until(lambda: "nothing arrived" in str(old.client.cluster()["trouble"]), "its own alarm")
+
+    def seen():
+        found = new.client.cluster()
+        return (
+            found if all(node["reported"] for node in found["nodes"]) and len(found["nodes"]) == 3 else None
+        )
+
+    found = until(seen, "every report")
+    assert (found["verdict"], found["mood"]) == ("3 nodes, all hold everything", "good")
+    assert found["trouble"] == found["transfers"] == []

@@ -4,8 +4,9 @@ from collections.abc import Callable, Mapping
 from itertools import count
 from typing import Any
 
+from ringgossip.config.settings import PRIORITIES
 from ringgossip.content.catalog import Catalog
-from ringgossip.content.record import ArtifactKey
+from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.identity import PeerId
 from ringgossip.identity.member import Member
 from ringgossip.protocol.core import Draw, Out
@@ -113,6 +114,11 @@ def act(world: World, index: int, step: Callable[[Machines, float], Out]) -> Non
     """Run one step of a state machine of peer `index` as an input."""
     m = core(world, index).machines
     world.nodes[index].give(3, 0, lambda now: finish(m, step(m, now), now))
+
+
+def ask(world: World, index: int, record: Record, priority: str = "normal") -> None:
+    """Have peer `index` request this version or a later one, as `wait` does."""
+    act(world, index, lambda m, now: m.fetching.fetch(record, PRIORITIES.index(priority), None, now)[1])
 
 
 def rows(report: SyncReport) -> dict[tuple[str, str], str]:

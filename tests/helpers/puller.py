@@ -69,7 +69,7 @@ class Puller:
             breakers or Breakers(BreakerSettings(), rng, lambda peer: peer.hex()[:2]),
             rng,
             lambda record: list(self.known.get(record.root) or [ORIGIN]),
-            lambda record: False,
+            lambda record: Finalise(record, False),
             lambda peer: peer.hex()[:2],
             suspected.__contains__,
             self.now,

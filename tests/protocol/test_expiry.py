@@ -68,18 +68,16 @@ def checkpoints(world, steps):
         world.run(4.0)
 
 
-def test_older_version_passes_the_lifetime_while_newer_ones_keep_the_artifact_listed():
+def test_older_version_of_the_same_epoch_lives_as_long_as_the_newest():
     world = aging()
-    query, expiry = core(world, 1).query, core(world, 1).machines.expiry
+    query, guard = core(world, 1).query, core(world, 1).machines.guard
     first = query.record(KEY)
     for _ in range(2):
-        assert not expiry.is_past_lifetime(first)
+        assert not guard.is_outlived(first)
         world.run(170.0)
         world.publish(0, "games", "g.db", size=query.record(KEY).size + KB)
         world.run(5.0)
-    assert expiry.is_past_lifetime(first) and not expiry.is_past_lifetime(query.record(KEY))
-    pin(world, 0)
-    assert not expiry.is_past_lifetime(first)
+    assert not guard.is_outlived(first)
 
 
 def test_manual_example_is_a_valid_configuration(tmp_path):

@@ -224,7 +224,9 @@ def test_expiry_removes_the_history_too() -> None:
     world.nodes[0].give(
         3,
         0,
-        lambda now: finish(author.machines, author.machines.authorship.withdraw(900, KEY, now, True), now),
+        lambda now: finish(
+            author.machines, author.machines.authorship.withdraw(900, KEY, now, Life(expired=True)), now
+        ),
     )
     world.run(120.0)
     assert on_disk(world, 1) == []

@@ -3,7 +3,7 @@
 from dataclasses import replace
 from pathlib import Path
 
-from cores import KB, core, rows, sync, told, world_of
+from cores import KB, ask, core, rows, sync, told, world_of
 
 import ringgossip
 from ringgossip.config.settings import DiskRules, Quota
@@ -78,7 +78,7 @@ def test_requested_version_that_does_not_fit_is_explained_by_the_quota() -> None
     world.run(8.0)
     hub = core(world, HUB)
     record = hub.query.record(ArtifactKey("games", "one", "a.db"))
-    world.nodes[HUB].give(3, 0, hub.ask, record, "normal")
+    ask(world, HUB, record)
     world.run(8.0)
     assert held(world) == [] and "quota.bytes_per_origin" in hub.query.why_not_here(record, world.now)
 

@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 import pytest
-from cores import KB, core, drain, holders, rows, sync, told, world_of
+from cores import KB, ask, core, drain, holders, rows, sync, told, world_of
 
 from ringgossip.config.bucket import Bucket
 from ringgossip.content.record import ArtifactKey, Record
@@ -84,9 +84,7 @@ def test_node_gets_its_own_publication_back() -> None:
     world.wipe(RENTED)
     world.restart(RENTED)
     world.run(30.0)
-    world.nodes[RENTED].give(
-        3, 0, core(world, RENTED).ask, newest(world, "games", "rented", "own.db"), "normal"
-    )
+    ask(world, RENTED, newest(world, "games", "rented", "own.db"))
     world.run(10.0)
     assert holders(world, "games", "rented", "own.db") == {"owner", "hub", "rented"}
 
@@ -130,7 +128,7 @@ def test_publishing_the_root_of_a_forbidden_artifact_yields_nothing(hub_has_it: 
         Send(asker.peer, Busy(get.request, 1.0), LINK)
     ]
     world.run(30.0)
-    world.nodes[HUB].give(3, 0, hub.ask, secret, "normal")
+    ask(world, HUB, secret)
     world.run(30.0)
     assert hub.query.holds(secret), "the false claim must not block the real artifact"
 

@@ -3,6 +3,7 @@
 from dataclasses import replace
 from functools import partial
 from random import Random
+from types import SimpleNamespace
 
 from artifacts import CLUSTER, Origin, manifest_of, peer
 from cores import KB, core, drain, holders, quiet, rows, sync, told, world_of
@@ -20,6 +21,7 @@ from ringgossip.strategies import PLANS, Plan
 from ringgossip.wire.messages import News
 
 NONE = RuleSettings(copies=0)
+NO_EARLIER = SimpleNamespace(drain=lambda now: ([], [], False))
 
 
 def ephemeral(*others: PeerSpec, seed: int = 1, carrier: str = "unlimited") -> World:
@@ -299,7 +301,7 @@ class Refusers:
 def test_drain_asks_each_refuser_once_per_round_and_ignores_unsolicited_refusals() -> None:
     origin = Origin("n0", Authority(CLUSTER))
     scene = Refusers(origin.record(manifest_of(1), "games.db", "games"), 3)
-    machine, now = Repair(ReplicaSettings(), scene, scene, scene, scene, Random(1), 0.0), 0.0
+    machine, now = Repair(ReplicaSettings(), scene, scene, scene, scene, NO_EARLIER, Random(1), 0.0), 0.0
     key = scene.record.key
     machine.drain(1, 9.0, now)
     for tick in range(100):
@@ -343,7 +345,7 @@ def test_unattainable_second_copies_do_not_block_first_copies_in_drain() -> None
     origin = Origin("n0", Authority(CLUSTER))
     names = [f"{number}.db" for number in range(700)]
     scene = OnePlace([origin.record(manifest_of(1, name), name, "games") for name in names])
-    machine, now = Repair(ReplicaSettings(), scene, scene, scene, scene, Random(1), 0.0), 0.0
+    machine, now = Repair(ReplicaSettings(), scene, scene, scene, scene, NO_EARLIER, Random(1), 0.0), 0.0
     machine.drain(1, 60.0, now)
     keys = {record.name: record.key for record in scene.records}
     while now < 30.0 and len(scene.safe) < len(names):

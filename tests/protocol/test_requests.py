@@ -1,12 +1,12 @@
 """`sync` on full peers: every artifact reaches every target, and the report gives each outcome."""
 
 import pytest
-from cores import KB, core, quiet, rows, sync, told, world_of
+from cores import KB, core, quiet, rows, start, sync, told, world_of
 
 from ringgossip.content.record import ArtifactKey
 from ringgossip.events import DataSyncCompleted, DataSyncFailed, OrphanGamesRegistered, signal
 from ringgossip.protocol.replicas.replica_map import entry_of
-from ringgossip.protocol.requests.answers import SyncRequest
+from ringgossip.protocol.requests.answers import SyncRequest, WaitRequest
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec
 from ringgossip.wire.messages import Offer
@@ -292,8 +292,8 @@ def test_unanswered_offer_survives_restart_of_both_ends() -> None:
 @pytest.mark.parametrize("origin", ["n0", None])
 def test_expectation_of_unpublished_artifact_survives_restart(origin: str | None) -> None:
     world = world_of(*quiet(2))
-    world.nodes[1].give(3, 0, core(world, 1).expect, "games", "games.db", origin, None)
-    world.nodes[1].give(3, 0, core(world, 1).expect, "games", "next.db", origin, 1)
+    start(world, 1, WaitRequest("games", "games.db", origin, timeout=1.0))
+    start(world, 1, WaitRequest("games", "next.db", origin, newer_than=1, timeout=1.0))
     world.run(1.0)
     world.crash(1)
     world.restart(1)

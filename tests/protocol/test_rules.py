@@ -4,7 +4,7 @@ from dataclasses import replace
 from random import Random
 
 from artifacts import CLUSTER, Origin, manifest_of, peer
-from cores import rules_of, wanting_of
+from cores import ask, rules_of, wanting_of
 
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import ArtifactKey
@@ -182,7 +182,7 @@ def test_request_overrides_role_for_one_version_only() -> None:
     key = published(world, 0, "games")
     outside = next(node for node in world.nodes if node.name not in placed(world, key))
     record = core(world, outside.name).machines.catalog.get(key)
-    world.nodes[outside.index].give(3, 0, core(world, outside.name).ask, record, "high")
+    ask(world, outside.index, record, "high")
     world.run(5.0)
     assert outside.name in placed(world, key)
     second = world.publish(0, "games", "a", changed=0.5)

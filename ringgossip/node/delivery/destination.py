@@ -229,7 +229,9 @@ class Destination:
             return
         entry = files.ledger.entries.get(path)
         entry = entry if entry is not None and entry.key.kind == slot.kind and not entry.subject else None
-        record = core.query.delivery(slot, entry)
+        record = core.query.delivery(slot, entry, trio.current_time())
+        if record is Otherwise.LATER:
+            raise Unsettled
         if record is Otherwise.REMOVE:
             if await self._thread.call(partial(files.remove, path)):
                 log.info("%s is removed: it has expired, or its replica is gone", self.folder / path)
@@ -244,6 +246,8 @@ class Destination:
                     return
             job = self._job(files, rule, path, record, bundle)
             if job is not None and await self._thread.call(job):
+                if warning := core.query.first_read_warning(trio.current_time()):
+                    log.warning("%s is delivered; %s", self.folder / path, warning)
                 event = ArtifactDelivered(record.key.text, record.sequence, str(self.folder / path))
                 self._engine.perform([Tell(event)])
                 self._announced.pop(path, None)

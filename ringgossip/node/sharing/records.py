@@ -13,7 +13,7 @@ import trio
 from ringgossip._base.log import log
 from ringgossip.config import ShareFolder
 from ringgossip.content.metadata import with_facts
-from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.content.record import ArtifactKey, Record, without_epoch
 from ringgossip.errors import OperationFailed, StoreError, TimedOut
 from ringgossip.node.engine import Engine
 from ringgossip.node.publisher import Publisher
@@ -70,9 +70,9 @@ class ShareRecords:
                 if record.life.published_at > modified[name] // 10**6:
                     names.append(name)
                     self._leftovers[name] = name, record
-            elif record.metadata == with_facts(share.metadata, source.facts) and store.serves(
-                record, folder / name, source.signature
-            ):
+            elif without_epoch(record.metadata) == without_epoch(
+                with_facts(share.metadata, source.facts)
+            ) and store.serves(record, folder / name, source.signature):
                 names.append(name)
                 self.published(name, record)
         return names
@@ -86,9 +86,9 @@ class ShareRecords:
         # every later file look outdated.
         return modified_ns < min(record.life.modified_ns, record.life.published_at * 10**6)
 
-    def published(self, file: str, record: Record) -> None:
-        """Note the record that a file was published with."""
-        if record.stamp == LEFTOVER_STAMP:
+    def published(self, file: str, record: Record, is_leftover: bool = False) -> None:
+        """Note the record that a file was published with or, if `is_leftover`, that it did not displace."""
+        if is_leftover or record.stamp == LEFTOVER_STAMP:
             self._leftovers[record.name] = file, record
 
     def warnings(self) -> list[str]:
@@ -122,7 +122,7 @@ class ShareRecords:
 
     async def _withdraw(self, key: ArtifactKey, new: str) -> None:
         try:
-            await self._publisher.withdraw(key, trio.current_time() + _WITHDRAW_TIMEOUT)
+            await self._publisher.withdraw(key, trio.current_time() + _WITHDRAW_TIMEOUT, renamed=True)
         except (OperationFailed, StoreError, TimedOut) as error:
             log.warning("%s was renamed to %s, but is still listed: %s", key.text, new, error)
         else:

@@ -271,7 +271,7 @@ class Sidecars:
             {label: value for label, value in metadata.items() if label not in (ROLLBACK_OF, ROLLBACK_OVER)},
             replace=True,
             revive=before is None or bool(self._query.unlisted(before)) or not belongs_to(before, record),
-            versions=terms.versions,
+            versions=terms.versions if terms.versions > 1 else 0,
             lifetime=0 if terms.pinned else terms.lifetime,
         )
 

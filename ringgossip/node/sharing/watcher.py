@@ -422,7 +422,7 @@ class SharedFolder:
                 raise outcome
             published, prepared = outcome
             if self._records is not None:
-                self._records.published(name, published.record)
+                self._records.published(name, published.record, published.leftover)
             if self._sidecars is not None and prepared.root == published.record.root:
                 self._sidecars.published(name, look, published.record)
             seen.done, seen.done_at = look, started

@@ -46,6 +46,7 @@ class Admitted:
     effects: Out
     # Valid records that were not admitted, because the catalog has a later version.
     older: list[Record] = field(default_factory=list)
+    tied: list[Record] = field(default_factory=list)  # likewise, but it has another with the same sequence
 
 
 class Admission:
@@ -163,6 +164,7 @@ class Admission:
             if outcome is Outcome.OLDER:
                 admitted.older.append(record)
             if outcome is Outcome.EQUIVOCATION:
+                admitted.tied += [] if self._catalog.get(record.key) == record else [record]
                 admitted.effects.append(Tell(OriginEquivocated(record.key.text, record.sequence)))
             if why is not None and not crowded:
                 admitted.refused.append((sender, why))

@@ -9,9 +9,11 @@ A withdrawal is numbered and signed like a publication, and a later publication 
 does an amendment, which changes a version's retention terms but keeps its stamp, so that it never changes
 which author's version is current. Both also reach the artifact's sidecars. A retired node cannot publish.
 
-A leftover is a file that the first scan of a shared folder found, and that is older than another author's
-current version. It gets stamp 0, so it displaces nothing, even on older peers. Detecting one needs an
-up-to-date catalog, so after every start such files wait for the first exchange.
+A leftover is a file that the first scan of a shared folder found, and that is older than the current version.
+Beside another author's version it gets stamp 0, so it displaces nothing, even on older peers. Beside our own,
+from an earlier data folder or a rollback, it is not published. Detecting one needs an up-to-date catalog, so
+after every start such files wait for the first exchange. What is published before the catalog is known is
+judged again once it is.
 """
 
 from collections import deque
@@ -19,12 +21,14 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 
 from ringgossip.content.catalog import Catalog
-from ringgossip.content.record import ArtifactKey, Life, Record, make_record
+from ringgossip.content.order import is_older
+from ringgossip.content.record import NO_LIFE, ArtifactKey, Life, Record, make_record
 from ringgossip.content.sidecars import bundle_key, bundle_life, is_bundle
 from ringgossip.errors import UsageError
 from ringgossip.identity.certificate import allows
 from ringgossip.kinds import KINDS
-from ringgossip.protocol.catalog.rollback import was_rolled_back
+from ringgossip.protocol.catalog.drafts import draft_of, following, is_leftover, with_epoch
+from ringgossip.protocol.catalog.rollback import is_rollback, rollback_draft, was_rolled_back
 from ringgossip.protocol.core import (
     NEVER,
     Draft,
@@ -34,6 +38,7 @@ from ringgossip.protocol.core import (
     PublishRefused,
     Signer,
 )
+from ringgossip.protocol.policy.persisted_flags import PersistedFlags
 from ringgossip.protocol.replicas.inventory import Inventory
 
 ALONE = 10.0  # seconds without any other member after which a fresh store may publish
@@ -64,8 +69,20 @@ class Authorship:
         alone: Callable[[], bool],
         now: float,
         wall: Callable[[float], float] = lambda now: 0.0,
+        flags: PersistedFlags | None = None,
+        with_terms: Callable[[Draft], Draft] = lambda draft: draft,
+        is_reading: Callable[[str, str, float], bool] = lambda kind, name, now: False,
     ) -> None:
-        """`wall` converts `now` to Unix seconds."""
+        """`wall` converts `now` to Unix seconds. `with_terms` applies our `retention:` to a new version.
+
+        `is_reading(kind, name, now)` returns whether the first read of the bucket may still find that name.
+        """
+        self._is_reading = is_reading
+        self._unread: list[Draft] = []  # drafts that wait for that
+        self._flags = flags or PersistedFlags()
+        self._with_terms = with_terms
+        # What we published while the catalog may have lacked other authors' versions; None once it is known.
+        self._blind: dict[ArtifactKey, None] | None = {}
         self._wall = wall
         self._cluster = cluster
         self._signer = signer
@@ -87,11 +104,12 @@ class Authorship:
 
     def publish(self, draft: Draft, now: float) -> Out:
         """Number, sign and persist a publication."""
-        if not self.informed and (self._fresh or (draft.life.preexisting and not draft.amends)):
-            if len(self._held_back) >= 100_000:
+        needs_catalog = self._fresh or (draft.life.preexisting and not draft.amends)
+        if needs_catalog and (not self.informed or self._is_reading(draft.kind, draft.name, now)):
+            if len(self._held_back) + len(self._unread) >= 100_000:
                 reason = "too many publications wait for the first exchange"
                 return [PublishRefused(draft.ticket, reason, again=True)]
-            self._held_back.append(draft)
+            (self._unread if self.informed else self._held_back).append(draft)
             return self.wake(now)
         if not draft.life.published_at:
             draft = replace(draft, life=draft.life._replace(published_at=int(1000 * self._wall(now))))
@@ -101,8 +119,8 @@ class Authorship:
         return self._write_next(key, queue)
 
     def amend(self, ticket: int, record: Record, life: Life, now: float) -> Out:
-        """Give our newest version of an artifact the `versions`, `lifetime` and `pinned` of `life`."""
-        out = self.publish(replace(_draft_of(ticket, record), life=life, amends=True), now)
+        """Give our newest version of an artifact the retention terms of `life`."""
+        out = self.publish(replace(draft_of(ticket, record), life=life, amends=True), now)
         if (bundle := self._bundle_of(record.key)) is not None:
             out += self.amend(REPUBLICATION, bundle, bundle_life(bundle.life, life), now)
         return out
@@ -111,14 +129,18 @@ class Authorship:
         bundle = self._catalog.get(bundle_key(key))
         return bundle if bundle is not None and is_bundle(bundle) else None
 
+    def may_publish(self, kind: str, name: str) -> bool:
+        """Return whether our certificate has the right to this name."""
+        return allows(self._signer.certificate.may, kind, name)
+
     def is_busy(self, key: ArtifactKey) -> bool:
         """Return whether a record of this artifact is being written."""
         return key in self._queues
 
-    def withdraw(self, ticket: int, key: ArtifactKey, now: float, expired: bool = False) -> Out:
+    def withdraw(self, ticket: int, key: ArtifactKey, now: float, end: Life = NO_LIFE) -> Out:
         """Publish a withdrawal of one of our artifacts. A later publication starts a new history.
 
-        With `expired`, holders also remove their replicas.
+        With `end.expired`, holders also remove their replicas. With `end.renamed`, the history goes on.
         """
         known = self._catalog.get(key)
         if key.origin != self._signer.certificate.name:
@@ -128,11 +150,11 @@ class Authorship:
             return [PublishRefused(ticket, f"nobody has published {key.text}: see `ringgossip artifacts`")]
         draft = Draft(
             ticket, key.kind, key.name, known.size, known.chunk_size, known.root, known.metadata,
-            withdrawn=True, life=Life(expired=expired),
+            withdrawn=True, life=end,
         )  # fmt: skip
         # The sidecars go first: after a crash in between, the caller withdraws the artifact again.
         bundle = self._bundle_of(key)
-        out = [] if bundle is None else self.withdraw(REPUBLICATION, bundle.key, now, expired)
+        out = [] if bundle is None else self.withdraw(REPUBLICATION, bundle.key, now, end)
         return out + self.publish(draft, now)
 
     def _write_next(self, key: ArtifactKey, queue: _PublishQueue) -> Out:
@@ -140,9 +162,17 @@ class Authorship:
         while queue.waiting and queue.writing is None:
             draft = queue.waiting.popleft()
             known = self._catalog.get(key)
-            if known is not None:
-                draft = _following(known, draft, self._catalog.unlisted(known))
-            if known is not None and self._same(known, draft):
+            draft = self._completed(key, draft, known)
+            if known is not None and draft.restores and known.root != draft.root:
+                reason = (
+                    f"its file has changed since {key.text} expired: `ringgossip publish` it, then pin it"
+                )
+                out.append(PublishRefused(draft.ticket, reason))
+                continue
+            if known is not None and self._is_own_leftover(known, draft):
+                out.append(Published(draft.ticket, known, unchanged=True, leftover=True))
+                continue
+            if known is not None and not draft.forced and self._same(known, draft):
                 out.append(Published(draft.ticket, known, unchanged=True))
                 continue
             order = self._catalog.ended(self._signer.certificate)
@@ -151,7 +181,7 @@ class Authorship:
                 reason = f"the authority has revoked the credentials of {key.origin}: {renewal}"
                 out.append(PublishRefused(draft.ticket, reason))
                 continue
-            if not draft.withdrawn and not allows(self._signer.certificate.may, draft.kind, draft.name):
+            if not draft.withdrawn and not self.may_publish(draft.kind, draft.name):
                 may = ", ".join(self._signer.certificate.may or ())
                 renewal = self._signer.certificate.renewal
                 reason = f"{key.origin} may publish only {may}: {renewal}, with other rights (--may)"
@@ -161,11 +191,7 @@ class Authorship:
                 reason = f"{key.origin} has reached the maximum number of artifacts per node"
                 out.append(PublishRefused(draft.ticket, reason))
                 continue
-            stamp = self._catalog.stamp_after(draft.kind, draft.name)
-            if draft.amends and known is not None:
-                stamp = known.stamp
-            elif self._is_leftover(key, draft.life):
-                stamp = LEFTOVER_STAMP
+            stamp = self._stamp(key, draft, known)
             if not self._catalog.would_follow(key, stamp, self._signer.certificate.generation):
                 # The counters are exhausted, which only deliberate misuse of our key can cause.
                 remedy = f"`ringgossip revoke` {key.origin}, and enroll it again"
@@ -198,21 +224,50 @@ class Authorship:
                 out.append(PublishRefused(draft.ticket, str(error)))
                 continue
             queue.writing = (draft.ticket, record)
+            if self._blind is not None and not (draft.amends or draft.withdrawn or KINDS[key.kind].live):
+                self._blind[key] = None
             out.append(Persist(record))
         if not queue.waiting and queue.writing is None:
             self._queues.pop(key, None)
         return out
 
-    def _is_leftover(self, key: ArtifactKey, life: Life) -> bool:
-        current = self._catalog.latest(key.kind, key.name) if life.preexisting else None
-        if current is None or current.origin == key.origin or KINDS[key.kind].live:
+    def _completed(self, key: ArtifactKey, draft: Draft, known: Record | None) -> Draft:
+        """Return a draft with its terms, its epoch, and what it inherits."""
+        if not (draft.amends or draft.withdrawn):
+            draft = self._with_terms(
+                replace(draft, life=draft.life._replace(pinned=draft.life.pinned or draft.restores))
+            )
+        is_source_gone = known is not None and (known.store != self._store or self._flags.is_offloaded(key))
+        draft = with_epoch(known, draft, self._catalog.sequence_after(key), is_source_gone)
+        return draft if known is None else following(known, draft, self._catalog.unlisted(known))
+
+    def _stamp(self, key: ArtifactKey, draft: Draft, known: Record | None) -> int:
+        if draft.stamp is not None:
+            return draft.stamp
+        if known is not None and (draft.amends or draft.restores or draft.life.expired or draft.life.renamed):
+            return known.stamp  # These never change whose version counts.
+        rival = self._top(key.kind, key.name) if draft.life.preexisting else None
+        if rival is not None and rival.origin != key.origin and is_leftover(draft.life, rival):
+            return LEFTOVER_STAMP
+        return self._catalog.stamp_after(key.kind, key.name)
+
+    def _top(self, kind: str, name: str, but: str = "") -> Record | None:
+        """Return the record that a publication of this name would displace, ignoring the origin `but`."""
+        catalog = self._catalog
+        records = (
+            one for one in (() if KINDS[kind].live else catalog.named(kind, name)) if one.origin != but
+        )
+        return next((one for one in records if not catalog.unlisted(one) or catalog.hides_older(one)), None)
+
+    def _is_own_leftover(self, known: Record, draft: Draft) -> bool:
+        """Return whether a draft is a leftover beside a version of ours that is not from this file."""
+        if not draft.life.preexisting or draft.amends or draft.forced or KINDS[known.kind].live:
             return False
-        theirs = current.life
-        if theirs.preexisting:  # Both files predate their nodes' starts, so compare mtimes, not start order.
-            return life.modified_ns <= theirs.modified_ns
-        # Records from older releases have no publication time. Keep their version current: that does less
-        # harm, because the next change to our file replaces it anyway.
-        return not theirs.published_at or life.modified_ns // 10**6 < theirs.published_at
+        if known.root == draft.root or self._catalog.unlisted(known) == "not_permitted":
+            return False
+        is_from_elsewhere = known.store != self._store or is_rollback(known)
+        is_valid = known.life.published_at > 0 and self._catalog.unlisted(known) != "retired"
+        return is_from_elsewhere and is_valid and is_leftover(draft.life, known)
 
     def _same(self, known: Record, draft: Draft) -> bool:
         if draft.withdrawn:
@@ -223,8 +278,12 @@ class Authorship:
             return True
         equal = known.root == draft.root and known.metadata == dict(draft.metadata)
         if known.withdrawn or self._catalog.unlisted(known) == "expired":
-            return equal and not draft.revive
-        if draft.revive and self._catalog.newer_author(known):
+            return known.root == draft.root and not draft.revive
+        if (
+            draft.revive
+            and not KINDS[known.kind].live
+            and self._catalog.latest(known.kind, known.name) != known
+        ):
             return False  # Another node published this name later; publishing makes ours current again.
         terms = known.life
         if draft.revive and (terms.versions, terms.lifetime) != (draft.life.versions, draft.life.lifetime):
@@ -244,7 +303,7 @@ class Authorship:
 
     def again(self, ticket: int, record: Record) -> Out:
         """Renumber a record that was overtaken, while being persisted, by one from our previous store."""
-        draft = _draft_of(ticket, record)
+        draft = draft_of(ticket, record)
         queue = self._queues.setdefault(record.key, _PublishQueue())
         queue.waiting.appendleft(draft)
         return self._write_next(record.key, queue)
@@ -272,11 +331,50 @@ class Authorship:
         copied = ours is not None and ours.signer == me != record.signer
         if ours is None or ours.store != self._store or (record.store == self._store and not copied):
             return []
-        return self.publish(_draft_of(REPUBLICATION, ours), now)
+        return self.publish(draft_of(REPUBLICATION, ours), now)
+
+    def tied(self, rival: Record, now: float) -> Out:
+        """Sign above a record of our previous store that has our sequence, and lost the tie."""
+        ours = self._catalog.get(rival.key)
+        if ours is None or ours.store != self._store or rival.store == self._store or self.is_busy(ours.key):
+            return []
+        if rival.withdrawn or ours.withdrawn or rival.root == ours.root:
+            return []
+        if not KINDS[ours.kind].live and is_leftover(ours.life, rival):
+            return self.publish(rollback_draft(REPUBLICATION, rival, rival, ours, self._wall(now)), now)
+        draft = replace(draft_of(REPUBLICATION, ours), begun_again=True, forced=True, stamp=ours.stamp)
+        return self.publish(draft, now) if self._inventory.holds(ours) else []
+
+    @property
+    def is_blind(self) -> bool:
+        """Whether `judge_again` has yet to be called."""
+        return self._blind is not None
+
+    def judge_again(self, now: float) -> Out:
+        """Correct the stamps of what we published before the catalog was known. Call this once it is."""
+        blind, self._blind = self._blind or {}, None
+        out: Out = []
+        for ours in filter(None, map(self._catalog.get, blind)):
+            rival = self._top(ours.kind, ours.name, but=ours.origin)
+            if rival is None or self.is_busy(ours.key) or not self._inventory.holds(ours):
+                continue
+            draft, life = replace(draft_of(REPUBLICATION, ours), forced=True), ours.life
+            if is_older(rival, ours) and ours.stamp != LEFTOVER_STAMP and is_leftover(life, rival):
+                out += self.publish(replace(draft, stamp=LEFTOVER_STAMP), now)
+            elif (
+                is_older(ours, rival) and not life.preexisting and life.published_at > rival.life.published_at
+            ):
+                out += self.publish(draft, now)
+        return out
 
     def exchange_completed(self, now: float) -> Out:
         """Release held publications: after one catalog exchange we have seen our own history."""
         return self._release(now)
+
+    def bucket_progressed(self, now: float) -> Out:
+        """Release the publications whose names the first read of the bucket has covered, or given up on."""
+        drafts, self._unread = self._unread, []
+        return [effect for draft in drafts for effect in self.publish(draft, now)]
 
     def _release(self, now: float) -> Out:
         self.informed = True
@@ -303,32 +401,3 @@ class Authorship:
         if not self._is_waiting():
             return NEVER
         return min(self._alone_since + ALONE, self._started + UNHEARD)
-
-
-def _following(known: Record, draft: Draft, unlisted: str) -> Draft:
-    """Complete a draft with what it inherits from our newest record, which may be newer than the draft."""
-    before = known.life
-    life = draft.life._replace(since=known.sequence if unlisted in ("withdrawn", "expired") else before.since)
-    if draft.amends:
-        published_at = before.published_at or life.published_at
-        life = life._replace(published_at=published_at, modified_ns=before.modified_ns)
-        life = life._replace(preexisting=before.preexisting)
-    elif not known.withdrawn:
-        life = life._replace(pinned=before.pinned)
-        if draft.withdrawn and not life.expired and known.expires_at:
-            # Keep the original expiry time, so that withdrawing does not delay the removal of replicas.
-            life = life._replace(published_at=before.published_at, lifetime=before.lifetime)
-    if not (draft.amends or draft.withdrawn):
-        return replace(draft, life=life)
-    return replace(
-        draft, size=known.size, chunk_size=known.chunk_size, root=known.root, metadata=known.metadata,
-        life=life,
-    )  # fmt: skip
-
-
-def _draft_of(ticket: int, record: Record) -> Draft:
-    """Return a draft that republishes this record."""
-    return Draft(
-        ticket, record.kind, record.name, record.size, record.chunk_size, record.root, record.metadata,
-        record.withdrawn, life=record.life,
-    )  # fmt: skip

@@ -1,8 +1,11 @@
-"""The author's side of `retention:`: put the terms into our records, and expire our names by count.
+"""The author's side of `retention:`: put the terms into our records, and expire names by count.
 
-A rule with `newest: N` expires a name once N newer names that match are safe. Names are ordered by the
-mtime of their source. A rule that is added later also reaches artifacts that were published without
-terms, by an amendment; terms that a version already has change only with its next version.
+A rule with `newest: N` defines a series. It expires one of our names once N newer ones are safe. They are
+ordered by the mtime of their source, but no later than their publication. With `authors: all`, it also signs
+a cutoff that ends the older names of other authors (`content/cutoffs.py`).
+
+A rule that is added later also reaches artifacts that were published without terms, by an amendment; terms
+that a version already has change only with its next version.
 """
 
 from dataclasses import replace
@@ -11,32 +14,47 @@ from typing import Final
 
 from ringgossip.config.settings import RetentionRule
 from ringgossip.content.catalog import Catalog
-from ringgossip.content.record import ArtifactKey, Life, Record
-from ringgossip.content.sidecars import subject_of
+from ringgossip.content.record import ArtifactKey, Life, Record, series_id
+from ringgossip.content.sidecars import bundle_life, is_bundle, subject_of
 from ringgossip.protocol.catalog.authorship import REPUBLICATION, Authorship
+from ringgossip.protocol.catalog.series import Series
 from ringgossip.protocol.core import NEVER, Draft, Out
+from ringgossip.protocol.policy.persisted_flags import PersistedFlags
 from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.replicas.placement import Placement
 
 _DELAY: Final = 1.0  # seconds to wait, so that one pass handles many publications and receipts
 _RETRY: Final = 30.0  # recheck delay, in case a record that we signed fails to persist
 _BATCH: Final = 200  # records signed per pass
+_STUCK: Final = 60.0  # seconds until a rule that waits for safe copies is reported
 
 
 class RetentionRules:
     """The state machine that applies this node's `retention:` to its own artifacts."""
 
     def __init__(
-        self, name: str, catalog: Catalog, rules: Rules, placement: Placement, authorship: Authorship
+        self,
+        name: str,
+        catalog: Catalog,
+        series: Series,
+        rules: Rules,
+        flags: PersistedFlags,
+        placement: Placement,
+        authorship: Authorship,
     ) -> None:
         self._name = name
         self._catalog = catalog
+        self._series = series
         self._rules = rules
+        self._flags = flags
         self._placement = placement
         self._authorship = authorship
         # Our listed artifacts, so that a pass skips the expired ones; None until a pass needs it.
         self._own: dict[ArtifactKey, None] | None = None
+        self._stuck: dict[RetentionRule, float] = {}  # rule -> since when too few of its names are safe
         self._due = NEVER
+
+    # --- the terms of one artifact ----------------------------------------------------------------
 
     def _matching(self, kind: str, name: str) -> list[RetentionRule]:
         if subject_of(name) != name:
@@ -48,32 +66,48 @@ class RetentionRules:
             if rule.kind == kind and fnmatchcase(name, rule.match.removesuffix("/"))
         ]
 
-    def _terms(self, kind: str, name: str, life: Life) -> Life:
-        """Fill in each term that has its default from the first rule that sets it."""
-        for rule in self._matching(kind, name):
-            if rule.versions is not None and life.versions == 1:
-                life = life._replace(versions=rule.versions)
-            if rule.seconds is not None and not life.lifetime:
-                life = life._replace(lifetime=rule.seconds)
-        return life
+    def _counting(self, kind: str, name: str) -> RetentionRule | None:
+        return next((rule for rule in self._matching(kind, name) if rule.newest is not None), None)
+
+    def _terms(self, key: ArtifactKey, life: Life) -> Life:
+        """Fill in each term that is not set from the first rule that sets it."""
+        rules = self._matching(key.kind, key.name)
+        if life.versions == 1 and not life.one_version:
+            life = life._replace(versions=next((rule.versions for rule in rules if rule.versions), 1))
+        if not life.lifetime:
+            life = life._replace(lifetime=next((rule.seconds for rule in rules if rule.seconds), 0))
+        rule = self._counting(key.kind, key.name)
+        if rule is not None and rule.authors == "all" and not life.newest:
+            life = life._replace(series=_series_of(rule), newest=rule.newest or 0)
+        return life._replace(pinned=life.pinned or self._flags.is_pinned(key))
 
     def will_expire(self, key: ArtifactKey, life: Life) -> bool:
         """Return whether an artifact of ours with these terms can expire, by age or by count."""
-        by_count = any(rule.newest is not None for rule in self._matching(key.kind, key.name))
-        return not life.pinned and (by_count or self._terms(key.kind, key.name, life).lifetime > 0)
+        life = self._terms(key, life)
+        return not life.pinned and bool(self._counting(key.kind, key.name) or life.newest or life.lifetime)
 
     def applied(self, draft: Draft) -> Draft:
-        """Return a draft with our rules applied; terms that the publisher gave take precedence."""
-        return replace(draft, life=self._terms(draft.kind, draft.name, draft.life))
+        """Return a new version with our rules applied; terms that the publisher gave take precedence."""
+        key = ArtifactKey(draft.kind, self._name, draft.name)
+        life = self._terms(key, draft.life)
+        if (rule := self._counting(key.kind, key.name)) is not None and not life.series:
+            life = life._replace(series=_series_of(rule))
+        if life.newest and not life.position:
+            life = life._replace(position=self._series.position_of(key.kind, key.name, life))
+        subject = self._catalog.get(key._replace(name=subject_of(key.name)))
+        if subject is not None and subject.key != key and subject.series:
+            life = bundle_life(life, subject.life)
+        return replace(draft, life=life)
+
+    # --- passes -----------------------------------------------------------------------------------
 
     def changed(self, record: Record | None, now: float) -> None:
         """Schedule a pass after a record was admitted or copied; None: after the rules changed."""
-        if record is not None:
-            if record.origin != self._name:
-                return
-            if self._own is not None:
-                self._own[record.key] = None
-        if self._rules.settings.retention:
+        if record is not None and record.origin != self._name and not record.series:
+            return
+        if record is not None and record.origin == self._name and self._own is not None:
+            self._own[record.key] = None
+        if self._rules.settings.retention or (record is None and self._flags.has_pins()):
             self._due = min(self._due, now + _DELAY)
 
     def wake(self, now: float) -> Out:
@@ -85,20 +119,33 @@ class RetentionRules:
             self._due = now + _DELAY
             return []
         listed = self._listed()
-        expiring = self._beyond_count(listed)
+        expiring: dict[ArtifactKey, int] = {}  # -> series
+        amended = {record.key: self._terms(record.key, record.life) for record in listed}
+        was_stuck, self._stuck = self._stuck, {}
+        for rule, records in self._groups(listed).items():
+            count = self._count(rule)
+            staying, beyond = self._split(records, count)
+            expiring |= {record.key: _series_of(rule) for record in beyond}
+            if len(staying) > count:
+                self._stuck[rule] = was_stuck.get(rule, now)
+            if rule.authors == "all" and (found := self._cutoff(rule, staying, count)) is not None:
+                key, cutoff = found
+                amended[key] = amended[key]._replace(cutoff=cutoff, cutoff_count=count)
         out: Out = []
         signed = 0
         for record in listed:
-            terms = self._terms(record.kind, record.name, record.life)
-            if record.key not in expiring and terms == record.life:
+            life = amended[record.key]
+            if record.key not in expiring and life == record.life:
                 continue
             self._due = min(self._due, now + _RETRY)
             if self._authorship.is_busy(record.key):
                 continue  # A newer version is being persisted, and is evaluated separately.
             if record.key in expiring:
-                out += self._authorship.withdraw(REPUBLICATION, record.key, now, expired=True)
+                end = Life(expired=True, series=expiring[record.key])
+                out += self._authorship.withdraw(REPUBLICATION, record.key, now, end)
             else:
-                out += self._authorship.amend(REPUBLICATION, record, terms, now)
+                position = life.position or (max(1, life.saved_at) if life.newest else 0)
+                out += self._authorship.amend(REPUBLICATION, record, life._replace(position=position), now)
             signed += 1
             if signed == _BATCH:
                 break
@@ -112,29 +159,85 @@ class RetentionRules:
         self._own = {record.key: None for record in listed}
         return listed
 
-    def _beyond_count(self, listed: list[Record]) -> dict[ArtifactKey, None]:
-        """Return the artifacts that a `newest: N` rule expires, because N newer ones are safely copied."""
+    def _groups(self, listed: list[Record]) -> dict[RetentionRule, list[Record]]:
+        """Return the records that each `newest` rule counts."""
         groups: dict[RetentionRule, list[Record]] = {}
         for record in listed:
-            counting = [rule for rule in self._matching(record.kind, record.name) if rule.newest is not None]
-            if counting and not record.life.pinned:
-                groups.setdefault(counting[0], []).append(record)
-        beyond: dict[ArtifactKey, None] = {}
-        for rule, records in groups.items():
-            safe = 0
-            for record in sorted(records, key=_source_order, reverse=True):
-                if safe == rule.newest:
-                    beyond[record.key] = None
-                else:
-                    safe += self._placement.is_safe(record)
-        return beyond
+            rule = self._counting(record.kind, record.name)
+            if rule is not None and not record.life.pinned and not self._flags.is_pinned(record.key):
+                groups.setdefault(rule, []).append(record)
+        return groups
+
+    def _others(self, rule: RetentionRule) -> list[Record]:
+        """Return the other authors' records that our cutoff could end."""
+        members = self._series.members(rule.kind, _series_of(rule)) if rule.authors == "all" else []
+        return [
+            record
+            for record in members
+            if record.origin != self._name and not record.life.pinned and not is_bundle(record)
+            if self._authorship.may_publish(record.kind, record.name)
+        ]
+
+    def _count(self, rule: RetentionRule) -> int:
+        """Return how many names stay. We keep as many as others consented to, until theirs have ended."""
+        return max([rule.newest or 0, *(record.life.newest for record in self._others(rule))])
+
+    def _split(self, records: list[Record], count: int) -> tuple[list[Record], list[Record]]:
+        """Return those of our records that stay, and those that `count` newer, safe ones make expire."""
+        ordered, safe = sorted(records, key=_source_order, reverse=True), 0
+        for index, record in enumerate(ordered):
+            if safe == count:
+                return ordered[:index], ordered[index:]
+            safe += self._placement.is_safe(record)
+        return ordered, []
+
+    def _cutoff(
+        self, rule: RetentionRule, staying: list[Record], count: int
+    ) -> tuple[ArtifactKey, int] | None:
+        """Return a cutoff that ends another author's name, and our record that is to carry it."""
+        others = self._others(rule)
+        own = [record for record in staying if record.series == _series_of(rule) and record.life.newest]
+        safe: dict[str, Record] = {}
+        # Count down from our newest safe name: names above it are for their own authors to count.
+        for record in sorted([*own, *others] if others else [], key=lambda one: -one.life.position):
+            is_counted = (safe or record.origin == self._name) and not record.life.preexisting
+            if is_counted and self._placement.is_safe(record):
+                safe.setdefault(record.name, record)
+            if len(safe) == count:
+                carrier, cutoff = next(iter(safe.values())), record.life.position
+                is_news = any(one.life.position < cutoff for one in others) and cutoff >= carrier.life.cutoff
+                return (carrier.key, cutoff) if is_news else None
+        return None
 
     def next_wakeup(self) -> float:
         """Return the nearest deadline."""
         return self._due
 
+    # --- reporting --------------------------------------------------------------------------------
 
-def _source_order(record: Record) -> tuple[int, int, int, str]:
+    def is_beyond_count(self, record: Record) -> bool:
+        """Return whether one of our records is older than the names that its rule keeps."""
+        rule = self._counting(record.kind, record.name) if record.series else None
+        if rule is None or record.life.pinned:
+            return False
+        records = self._groups(self._listed()).get(rule, [])
+        return sum(_source_order(one) > _source_order(record) for one in records) >= self._count(rule)
+
+    def problems(self, now: float) -> list[str]:
+        """Return a line for each rule that cannot act."""
+        return [
+            f"`newest: {rule.newest}` cannot expire older {rule.kind} that match {rule.match}: too few of "
+            "the newer ones are safe; they need a copy on one lasting node or on two others"
+            for rule, since in self._stuck.items()
+            if now >= since + _STUCK and rule in self._rules.settings.retention
+        ]
+
+
+def _series_of(rule: RetentionRule) -> int:
+    return series_id(rule.kind, rule.match.removesuffix("/"))
+
+
+def _source_order(record: Record) -> tuple[int, int, int, int, str]:
     """Order by source mtime, then by publication; among equals `step-9` comes before `step-10`."""
     life = record.life
-    return life.modified_ns, life.published_at, len(record.name), record.name
+    return life.saved_at, life.modified_ns, life.published_at, len(record.name), record.name

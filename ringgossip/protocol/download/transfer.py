@@ -102,7 +102,7 @@ class Transfer:
         breakers: Breakers,
         rng: Draw,
         holders: Callable[[Record], Iterable[PeerId]],
-        keep_predecessor: Callable[[Record], bool],
+        finalising: Callable[[Record], Finalise],
         name_of: Callable[[PeerId], str],
         suspected: Callable[[PeerId], bool],
         now: float,
@@ -124,7 +124,7 @@ class Transfer:
         self._alive = alive
         self._confirmed = confirmed
         self._breakers = breakers
-        self._keep_predecessor = keep_predecessor
+        self._finalising = finalising
         self._name_of = name_of
         self._pulls: dict[bytes, Pull] = {}  # active downloads, by content root hash
         self._keys: dict[ArtifactKey, Pull] = {}
@@ -332,7 +332,7 @@ class Transfer:
         if self._inventory.holds_content(record):
             # Only the metadata is new, so no chunk is transferred or copied.
             pull.phase = Phase.FINISHING
-            return [Finalise(record, keep_predecessor=False)]
+            return [self._finalising(record)]
         if self._needs_proof(record):
             pull.vouches = lambda peer: self._name_of(peer) == record.origin or self._confirmed(peer, record)
         return [*self._delete_partials(self.quotas.begin(record)), Reserve(record)]
@@ -580,7 +580,7 @@ class Transfer:
     def _continue(self, pull: Pull, now: float) -> Out:
         if pull.complete:
             pull.phase = Phase.FINISHING
-            return [Finalise(pull.record, self._keep_predecessor(pull.record)), *self.scheduler.fill(now)]
+            return [self._finalising(pull.record), *self.scheduler.fill(now)]
         return self._search.look(pull, now) + self.scheduler.fill(now)
 
     def finalised(self, record: Record, now: float) -> Out:

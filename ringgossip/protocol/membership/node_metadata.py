@@ -53,6 +53,7 @@ from ringgossip.protocol.core import Signer
 # leaf             Uses relays, but does not act as one.
 # reports          Answers requests for a status report.
 # lifecycle        Supports expiry and older versions, and the related messages.
+# epochs           Accepts offers of the earlier versions of databases.
 # extend           Accepts the orders that extend tokens.
 # streams:<count>  Accepts chunks in segments, on up to <count> bulk connections.
 # want:<filter>    Downloads the part of a kind that this filter selects (see `filters.py`).
@@ -72,6 +73,7 @@ LEAF = "leaf"
 FOLDERS = "folders"
 JSONL = "jsonl"
 LIFECYCLE = "lifecycle"
+EPOCHS = "epochs"
 EXTENSIONS = "extend"
 _KIND = "kind:"
 _HTTPS = "https:"
@@ -87,7 +89,7 @@ def our_abilities(
     peer.
     """
     others = (JOINED if joined else HEARS_KEYS, REFERRALS, EXTENSIONS, f"{_STREAMS}{streams}")
-    words = (TOKENS, SHOWS_ITSELF, REPORTS, KNOCKS, BRIDGES, FOLDERS, JSONL, LIFECYCLE, *others)
+    words = (TOKENS, SHOWS_ITSELF, REPORTS, KNOCKS, BRIDGES, FOLDERS, JSONL, LIFECYCLE, EPOCHS, *others)
     optional: tuple[str, ...] = (COMPRESSION,) if can_compress() else ()
     optional += () if https is None else (f"{_HTTPS}{https}",)
     return frozenset((*words, *optional, *[_KIND + kind.name for kind in added_kinds()]))

@@ -134,6 +134,7 @@ _MESSAGES: dict[type, _Row] = {
     **_message(_tagged(100, 109), lambda m, x, peer, _, now: m.bucket.receive(x, peer, now)),
     # Requests.
     **_message([wire.Offer], lambda m, x, peer, _, now: m.offers.heard(x, peer, now)),
+    **_message([wire.EarlierOffer], on_copies.earlier_offered),
     **_message([wire.OfferAnswered], on_copies.offer_answered),
     **_message([wire.SyncWanted], lambda m, x, peer, _, now: m.offers.list_for(x, peer, now)),
     **_message([wire.SyncDone], lambda m, x, peer, _, now: m.requests.list_heard(peer, x, now)),
@@ -162,7 +163,7 @@ _NOTICES: dict[type, _Row] = {
     **_notice(UnreadableHere, on_copies.unreadable_here),
     **_notice(BucketNeeded, lambda m, x, now: m.bucket.fetches.needed(x, now)),
     **_notice(BucketVersionsNeeded, lambda m, x, now: m.bucket.discovery.describe(x.key.hash, now)),
-    **_notice(BucketProgressed, lambda m, x, now: []),
+    **_notice(BucketProgressed, on_records.bucket_progressed),
     **_notice(BucketRead, on_bucket.read),
     **_notice(BucketChanged, on_bucket.changed),
 }

@@ -8,7 +8,7 @@ an event.
 from collections.abc import Iterable
 
 from ringgossip.content.manifest import Manifest
-from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.content.record import ArtifactKey, Life, Record
 from ringgossip.errors import OperationFailed, PeerMisbehaved, UsageError
 from ringgossip.events import (
     SIGNALS,
@@ -122,6 +122,7 @@ class PeerCore:
         m = self.machines
         m.retention_rules.changed(None, now)
         m.bucket.start(now)
+        m.earlier.changed(now)
         proof = m.catalog.ended(m.signer.certificate)
         out: Out = [] if proof is None else on_certificates.ours_ended(m, proof)
         out += [PersistCertificate(m.signer.certificate.der), *m.membership.start(now)]
@@ -413,12 +414,13 @@ class PeerCore:
     def publish(self, draft: Draft, now: float) -> list[Effect]:
         """Publish content that the store has prepared; `Published` or `PublishRefused` answers."""
         m = self.machines
-        return finish(m, m.authorship.publish(m.retention_rules.applied(draft), now), now)
+        out = m.bucket.awaited(draft.kind, draft.name, now) if m.bucket.is_loading() else []
+        return finish(m, out + m.authorship.publish(draft, now), now)
 
-    def withdraw(self, ticket: int, key: ArtifactKey, now: float) -> list[Effect]:
+    def withdraw(self, ticket: int, key: ArtifactKey, now: float, renamed: bool = False) -> list[Effect]:
         """Withdraw one of our artifacts; `Published` (with the withdrawal) or `PublishRefused` answers."""
         m = self.machines
-        return finish(m, m.authorship.withdraw(ticket, key, now), now)
+        return finish(m, m.authorship.withdraw(ticket, key, now, Life(renamed=renamed)), now)
 
     def pin(self, ticket: int, key: ArtifactKey, pinned: bool, now: float) -> list[Effect]:
         """Set or clear a pin; `Published` or `PublishRefused` answers. An author signs it for all nodes."""

@@ -20,6 +20,7 @@ from ringgossip.protocol.catalog.authorship import Authorship
 from ringgossip.protocol.catalog.choice import Choice
 from ringgossip.protocol.catalog.retention_rules import RetentionRules
 from ringgossip.protocol.catalog.rumors import Rumors
+from ringgossip.protocol.catalog.series import Series
 from ringgossip.protocol.cluster_clock import ClusterClock
 from ringgossip.protocol.connections import Dialing, Overlay, Unsent
 from ringgossip.protocol.core import (
@@ -53,6 +54,7 @@ from ringgossip.protocol.policy.persisted_flags import TRIES, PersistedFlags
 from ringgossip.protocol.policy.quotas import Quotas
 from ringgossip.protocol.policy.rules import DISK_STOPPED, OUR_DISK, Rules
 from ringgossip.protocol.reachability import Reachability
+from ringgossip.protocol.replicas.earlier import EarlierVersions
 from ringgossip.protocol.replicas.expiry import Expiry
 from ringgossip.protocol.replicas.guard import Guard
 from ringgossip.protocol.replicas.history import History
@@ -65,6 +67,7 @@ from ringgossip.protocol.replicas.repair import Pushes, Repair
 from ringgossip.protocol.replicas.replica_map import ReplicaMap
 from ringgossip.protocol.replicas.retention import Retention
 from ringgossip.protocol.replicas.shared_storage import SharedStorage
+from ringgossip.protocol.replicas.stragglers import Stragglers
 from ringgossip.protocol.replicas.survivors import Survivors
 from ringgossip.protocol.replicas.verification import Verification
 from ringgossip.protocol.reports import Reports
@@ -195,7 +198,7 @@ class Machines:
             breakers,
             rng,
             placement.sources,
-            lambda record: versions.shrinks(record) is not None,
+            versions.finalising,
             membership.name_of,
             membership.suspected,
             now,
@@ -219,7 +222,7 @@ class Machines:
         self.history = History(
             catalog, membership, dialing, unsent, rules, versions, replica_map, transfer, placement.bucket
         )
-        self.admission = Admission(catalog, self.history.awaits)
+        self.admission = Admission(catalog, lambda one: self.history.awaits(one) or self.earlier.awaits(one))
         self.authorship = authorship = Authorship(
             cluster,
             signer,
@@ -227,16 +230,18 @@ class Machines:
             restored.fresh,
             catalog,
             inventory,
-            lambda: len(membership.alive()) <= 1 and not self.bucket.is_loading(),
+            lambda: len(membership.alive()) <= 1,
             now,
             self.clock.wall,
+            flags,
+            lambda draft: self.retention_rules.applied(draft),
+            lambda kind, name, now: self.bucket.is_reading(kind, name, now),
         )
 
         # Repair, retention and verification of copies.
         self.shared_storage = shared_storage = SharedStorage(
             settings.replicas, catalog, membership, dialing, rules, replica_map, placement, rng, now
         )
-        self.repair = Repair(settings.replicas, placement, rules, versions, serving, rng, now)
         self.keep = KeepRules(name, catalog, membership, self.clock, rules, flags, versions, placement)
         rules.would_evict = self.keep.would_evict
         self.guard = guard = Guard(
@@ -244,11 +249,20 @@ class Machines:
             self._has_compared,
         )  # fmt: skip
         self.expiry = Expiry(catalog, self.clock, inventory, guard, rules, self._has_compared)
-        self.predecessors = Predecessors(flags, inventory, versions, self.expiry.is_past_lifetime, now)
-        self.retention_rules = RetentionRules(name, catalog, rules, placement, authorship)
+        self.predecessors = Predecessors(flags, inventory, versions, guard.is_outlived, now)
+        self.stragglers = Stragglers(catalog, transfer, guard)
+        self.series = Series(catalog)
+        self.retention_rules: RetentionRules = RetentionRules(
+            name, catalog, self.series, rules, flags, placement, authorship
+        )
         self.retention = Retention(
             settings.replicas, self.keep, guard, dialing, rules, versions, serving, placement, rng, now
         )
+        self.earlier: EarlierVersions = EarlierVersions(
+            catalog, membership, unsent, rules, versions, replica_map, placement, transfer, self.history,
+            guard, self.retention, restored.flags,
+        )  # fmt: skip
+        self.repair = Repair(settings.replicas, placement, rules, versions, serving, self.earlier, rng, now)
         self.verification = Verification(
             self.membership,
             self.unsent,
@@ -260,8 +274,8 @@ class Machines:
             serving.is_pulled,
         )
         self.survivors = Survivors(
-            catalog, membership, dialing, rules, flags, inventory, replica_map, placement, self.history,
-            transfer, self.repair,
+            catalog, membership, dialing, rules, flags, inventory, versions, replica_map, placement,
+            self.history, transfer, self.repair,
         )  # fmt: skip
         transfer.substitute, rules.is_spared = self.survivors.substitute, placement.is_spared
         self.relaying = Relaying(
@@ -292,7 +306,17 @@ class Machines:
 
         # Requests from users and other nodes.
         self.tasks = Tasks()
-        self.choice = Choice(name, catalog, flags, versions, placement, self.history, shared_storage)
+        self.choice = Choice(
+            name,
+            catalog,
+            flags,
+            versions,
+            placement,
+            self.history,
+            shared_storage,
+            guard,
+            self.bucket.is_reading,
+        )
         self.explainer = Explainer(
             catalog, inventory, membership, breakers, rules, serving, replica_map, placement, transfer,
             shared_storage, dialing.retry_in,
@@ -326,6 +350,8 @@ class Machines:
             versions,
             transfer,
             serving,
+            rules,
+            self.replica_map,
             lambda: (
                 self.counters.get("chunk_bytes_received", 0),
                 self.counters.get("chunk_bytes_sent", 0),
@@ -351,7 +377,7 @@ class Machines:
             self.anti_entropy, authorship, self.requests, self.pushes, self.repair, self.retention,
             self.relaying, shared_storage, self.key_rotation, self.expiry, self.retention_rules,
             self.refusal_summary, self.history, self.survivors, self.bucket, self.remembered,
-            self.predecessors,
+            self.predecessors, self.stragglers, self.earlier,
         )  # fmt: skip
         of_transfers = (breakers, dialing, serving, transfer, self.survivors, self.bucket)
         self.schedule = Schedule(membership, timed, of_transfers, versions.next_wakeup, self.tasks)
@@ -370,6 +396,7 @@ class Machines:
         self.versions.restore(restored.holdings, restored.unpinned)
         self.replica_map.restore()
         self.expiry.restore(restored.flags)
+        self.series.restore()
         self.keep.restore(restored.flags, restored.holdings)
         self.membership.catalog_changed(lambda: self.catalog.root)
         for key, sequence, priority in self.flags.asked():
@@ -384,6 +411,12 @@ class Machines:
     def _has_compared(self) -> bool:
         """Return whether our catalog has been compared with a member's since the start."""
         return self.anti_entropy.exchanges > 0
+
+    def knows_catalog(self) -> bool:
+        """Return whether we have read the bucket or, without one, another member's catalog."""
+        if self.rules.settings.bucket is not None:
+            return self.bucket.has_loaded()
+        return self.anti_entropy.is_settled() and not self.admission.waiting()
 
     def _route(self, peer: PeerId) -> Address | bool | None:
         """Return True if the peer is linked, otherwise its datagram address or None."""

@@ -79,6 +79,8 @@ def arrived(m: Machines, certificate: NodeCertificate, now: float) -> Out:
         m.bucket.discovery.orders_changed(now)
     if catalog.retired(name) != retired:
         out.append(Tell(NodeRetired(name, certificate.generation)))
+        m.series.restore()
+        m.retention_rules.changed(None, now)
         # A token's name is not an origin, so revoking a token requires checking every record.
         named = [one for one in catalog.records() if one.origin == name or name.startswith(TOKEN_NAMES)]
         for record in named:

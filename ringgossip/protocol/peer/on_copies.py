@@ -1,7 +1,7 @@
 """Reactions to copies: ours appearing and disappearing, and other peers' reports about theirs."""
 
 from ringgossip.config.settings import PRIORITIES
-from ringgossip.content.record import Record
+from ringgossip.content.record import Record, unpack_record
 from ringgossip.events import (
     ArtifactCompleted,
     ArtifactEvicted,
@@ -24,6 +24,7 @@ from ringgossip.protocol.peer.machines import Machines
 from ringgossip.protocol.peer.schedule import ALL
 from ringgossip.protocol.replicas.replica_map import entries_of, entry_of, version_of
 from ringgossip.wire.messages import (
+    EarlierOffer,
     Holding,
     Message,
     OfferAnswered,
@@ -70,7 +71,9 @@ def became_visible(m: Machines, record: Record, now: float) -> Out:
     m.bucket.uploads.changed(record, now)
     m.bucket.fetches.check(record.key, now)
     out += m.requests.held(m.me, record.key.hash, record.sequence, now)
-    m.expiry.check(record.key, now)
+    m.expiry.check(record, now)
+    if shrank is not None or record in m.inventory.as_predecessors or m.placement.is_irreplaceable(record):
+        m.earlier.changed(now)
     m.relaying.held(record, now)
     if record.origin == m.name and m.versions.visible(record.key) == record:
         out += m.repair.published(record, now)
@@ -112,7 +115,7 @@ def remove(m: Machines, leaving: RemoveCopy, now: float) -> Out:
     if newest:
         m.rules.forget(record.key)
         out += [] if m.catalog.is_over(record.key) else m.flags.evict(record)
-    out += no_longer_held(m, record, now)
+    out += m.earlier.removed(leaving) + no_longer_held(m, record, now)
     told = ArtifactEvicted(record.key.text, record.sequence, leaving.reason, names)
     return [*out, Evict(record), Tell(told)]
 
@@ -205,11 +208,21 @@ def confirmed(m: Machines, holder: PeerId, entries: list[bytes], now: float) -> 
     return out + m.shared_storage.copied(holder, entries, now)
 
 
+def earlier_offered(m: Machines, offer: EarlierOffer, sender: PeerId, source: Source, now: float) -> Out:
+    """Answer the offer of an earlier version of a database, and have its record verified if we take it."""
+    record = unpack_record(offer.record)
+    if record.kind not in m.catalog.kinds or (newest := m.catalog.get(record.key)) is None:
+        return []
+    out, is_taken = m.earlier.offered(record, offer.needed, sender, m.fetching.refusal(m.me, newest))
+    return out + (m.admission.offer((offer.record,), sender).effects if is_taken else [])
+
+
 def offer_answered(m: Machines, message: OfferAnswered, sender: PeerId, source: Source, now: float) -> Out:
     """Handle a peer's answer to our offer."""
     out: Out = []
     for entry in entries_of(message.entries):
         out += m.offers.answered(sender, entry)
+        m.earlier.answered(entry, sender, message.code, now)
     out += m.requests.answered(sender, message.entries, message.code, now)
     if message.code in ("", "present"):
         return out

@@ -4,7 +4,7 @@ from collections.abc import Iterable
 
 from ringgossip.config.settings import PRIORITIES
 from ringgossip.content.order import is_older
-from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.content.record import ArtifactKey, Record, publication_of
 from ringgossip.events import (
     ArtifactAnnounced,
     ArtifactConflict,
@@ -19,6 +19,7 @@ from ringgossip.protocol.catalog.admission import Offered
 from ringgossip.protocol.catalog.rollback import is_rollback, rollback_draft
 from ringgossip.protocol.core import (
     LINK,
+    BucketProgressed,
     Drop,
     Expired,
     HeartbeatReceived,
@@ -46,7 +47,11 @@ from ringgossip.wire.messages import (
 
 def heartbeat(m: Machines, notice: HeartbeatReceived, now: float) -> Out:
     """Compare a member's catalog root with ours. In an idle cluster they agree, which moves no deadline."""
-    if m.authorship.ready and m.anti_entropy.agrees(notice.peer, notice.root, now):
+    if (
+        not (m.authorship.is_blind and m.knows_catalog())
+        and m.authorship.ready
+        and m.anti_entropy.agrees(notice.peer, notice.root, now)
+    ):
         m.tasks.changed |= m.anti_entropy.exchanges == 1
         return []
     m.schedule.touch(ALL)
@@ -54,10 +59,17 @@ def heartbeat(m: Machines, notice: HeartbeatReceived, now: float) -> Out:
 
 
 def compared(m: Machines, out: Out, now: float) -> Out:
-    """Release held publications once the first catalog exchange has completed."""
+    """Release held publications after the first catalog exchange; judge again those that did not wait."""
     if m.anti_entropy.exchanges and not m.authorship.informed:
         out = out + m.authorship.exchange_completed(now)
+    if m.authorship.is_blind and m.knows_catalog():
+        out = out + m.authorship.judge_again(now)
     return out
+
+
+def bucket_progressed(m: Machines, notice: BucketProgressed, now: float) -> Out:
+    """Go on with the publications that waited for the first read of the bucket."""
+    return compared(m, m.authorship.bucket_progressed(now), now)
 
 
 def comparison_received(m: Machines, message: Message, sender: PeerId, source: Source, now: float) -> Out:
@@ -91,7 +103,9 @@ def verified(m: Machines, batch: int, reasons: tuple[str | None, ...], now: floa
         out.append(Persist(record))
         out += admitted(m, record, before, sender, now)
     for record in result.older:
-        out += m.history.verified(record)
+        out += m.history.verified(record) + m.earlier.verified(record, now)
+    for record in result.tied:
+        out += m.authorship.tied(record, now) if record.origin == m.name else []
     for sender, reason in result.refused:
         out += on_members.misbehaved(m, sender, reason, now)
     return out
@@ -100,11 +114,15 @@ def verified(m: Machines, batch: int, reasons: tuple[str | None, ...], now: floa
 def admitted(m: Machines, record: Record, before: Record | None, sender: PeerId | None, now: float) -> Out:
     """Handle a record that entered the catalog. It replaced `before`, and came from `sender`."""
     was_listed = before is not None and not m.catalog.unlisted(before)
-    out = m.expiry.admitted(record, now)
+    out = m.expiry.admitted(record, now) + m.series.admitted(record)
     m.retention_rules.changed(record, now)
     m.bucket.uploads.changed(record, now)
     if before is not None:
         m.history.replaced(before, record)
+        if m.flags.is_evicted(before) and publication_of(before) == publication_of(record):
+            out += m.flags.evict(record)  # An amendment brings back nothing that was offloaded or evicted.
+        if (held := m.versions.visible(record.key)) is not None and m.placement.is_irreplaceable(held):
+            m.earlier.changed(now)
     unlisted = m.catalog.unlisted(record)
     listed = not unlisted
     if unlisted == "not_permitted":
@@ -167,6 +185,8 @@ def want_changed(m: Machines, change: WantChanged, now: float) -> Out:
     record = change.record
     if m.catalog.get(record.key) != record:
         return []
+    if m.stragglers.is_finishing(record.key) and not change.wanted:
+        return []
     if change.wanted:
         return m.transfer.want(record, now)
     # A full disk stops only downloads that have not begun; running ones already have their space.
@@ -179,13 +199,13 @@ def ended(m: Machines, record: Record, now: float) -> Out:
     Unless it expired, its files stay and are still served; only this node's own `keep` removes them.
     """
     key = record.key
-    m.expiry.check(key, now)
+    m.expiry.check(record, now)
     m.shared_storage.forget(key)
     m.rules.forget(key)
     m.repair.gone(key)
     m.survivors.ended(key)
     out = m.flags.forget(key)
-    out += m.transfer.ended(key, now)
+    out += m.stragglers.ended(key, now) + m.earlier.ended(key)
     return out + m.requests.ended(key.hash, m.catalog.unlisted(record), now)
 
 
@@ -207,7 +227,7 @@ def persisted(m: Machines, record: Record, now: float) -> Out:
     m.catalog.admit(record)
     if m.catalog.get(record.key) != record:
         return m.authorship.again(ticket, record)
-    out: Out = []
+    out = m.flags.offload(record.key, 0) if before is not None and before.root != record.root else []
     amended = before is not None and (before.root, before.stamp) == (record.root, record.stamp)
     if amended and before is not None:  # Leftovers share a stamp, so compare the times too.
         amended = before.life.published_at in (0, record.life.published_at)
@@ -220,7 +240,7 @@ def persisted(m: Machines, record: Record, now: float) -> Out:
         out += m.transfer.superseded(record, now)
         out += admitted(m, record, before, None, now)
         if rollback:
-            out += m.history.offer_rollback(record)
+            out += m.history.offer_rollback(record, m.placement.rollback_sources(record))
             out += m.fetching.pull(record, PRIORITIES.index("high"), None, now)[1]
         targets, refusals = m.rules.push_targets(record, now)
         out += _announce(m, record, targets) + refusals
@@ -255,7 +275,9 @@ def pin(m: Machines, ticket: int, key: ArtifactKey, pinned: bool, now: float) ->
     if pinned and m.catalog.unlisted(record) and m.versions.visible(key) is None:
         return [PublishRefused(ticket, f"it is {m.catalog.unlisted(record)}, and no copy is here")]
     out = m.flags.pin(key, pinned)
-    m.expiry.check(key, now)
+    if pinned and key.origin != m.name:  # An author has deleted or offloaded its file on purpose.
+        out += m.flags.forget_eviction(key)
+    m.expiry.check(record, now)
     m.retention.rules_changed(now)
     if key.origin == m.name:
         out += m.authorship.amend(ticket, record, record.life._replace(pinned=pinned), now)

@@ -4,8 +4,9 @@ A query moves no deadline and causes no effect, and its caller must not modify t
 state machine's own method, which has the signature and the documentation; adding one takes one line.
 """
 
-from ringgossip.content.record import ArtifactKey
+from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.identity import PeerId
+from ringgossip.protocol.catalog.choice import Slot
 from ringgossip.protocol.explaining import Waiting
 from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.membership.node_metadata import BRIDGES, LEAF, max_streams
@@ -84,6 +85,7 @@ class Queries(MemberQueries):
         self.unlisted = m.catalog.unlisted  # why a record is not listed; empty if it is
         self.is_over = m.catalog.is_over
         self.set_root = m.catalog.added_root
+        self.is_beyond_count = m.retention_rules.is_beyond_count
         self.delivery = m.choice.delivery
         self.sidecars = m.choice.sidecars
 
@@ -123,6 +125,7 @@ class Queries(MemberQueries):
         self.bucket = m.bucket.view
         self.bucket_takes = m.placement.bucket.takes_offload
         self.is_bucket_loading = m.bucket.is_loading
+        self.first_read_warning = m.bucket.first_read_warning
         self.is_verified_in_bucket = m.bucket.is_verified
 
         # Policy.
@@ -190,9 +193,27 @@ class Queries(MemberQueries):
         """Return the artifacts that are pinned on this node."""
         return [key for key, _ in self._m.flags.table(PINNED)]
 
+    def counting(self, slot: Slot) -> Record | None:
+        """Return the version that counts for a name, which `wait` aims at."""
+        return self._m.choice.counting(self._m.choice.listed(slot))
+
     def offload_plan(self, key: ArtifactKey, copies: int, force: bool) -> list[str]:
         """Return who could verify a copy for `offload`. Raises `OperationFailed` if the file must stay."""
         return offload.plan(self._m, key, copies, force)
+
+    def is_restorable(self, key: ArtifactKey) -> bool:
+        """Return whether this is an expired artifact of ours, which a pin brings back from its file."""
+        newest = self.record(key)
+        return key.origin == self._m.name and newest is not None and self.unlisted(newest) == "expired"
+
+    def rule_problems(self, now: float) -> list[str]:
+        """Return a line for each rule of `keep:` and `retention:` that cannot act, with the reason."""
+        m = self._m
+        return [
+            *m.retention.problems(),
+            *m.retention_rules.problems(now),
+            *filter(None, [m.expiry.problem(now)]),
+        ]
 
     def pending_offers(self) -> int:
         """Return how many offers wait for nodes that are offline."""

@@ -16,6 +16,7 @@ EVICTED = "evicted"
 EXPECTED = "expected"  # requested before it was published; an empty origin matches any origin
 URGENCY = "priority"  # flag for a request's priority, stored as its index in `PRIORITIES` plus one
 PINNED = "pinned"  # exempt from expiry and `keep:` on this node; the stored value is always 1
+OFFLOADED = "offloaded"  # the version of our database whose file `offload` deleted
 TRIES = "tries"  # number of failed disk writes; written by `transfer`
 
 # Entries per flag. Equals the artifact limit per origin, and bounds what a peer's offers can store here.
@@ -30,7 +31,7 @@ class PersistedFlags:
 
     def __init__(self, restored: Iterable[tuple[ArtifactKey, str, int]] = ()) -> None:
         self._tables: dict[str, dict[ArtifactKey, int]] = {
-            flag: {} for flag in (ASKED, EVICTED, EXPECTED, URGENCY, TRIES, PINNED)
+            flag: {} for flag in (ASKED, EVICTED, EXPECTED, URGENCY, TRIES, PINNED, OFFLOADED)
         }
         for key, flag, sequence in restored:
             if flag in self._tables:
@@ -48,11 +49,21 @@ class PersistedFlags:
         """Return whether a user pinned this artifact on this node."""
         return key in self._tables[PINNED]
 
+    def has_pins(self) -> bool:
+        """Return whether a user pinned anything on this node."""
+        return bool(self._tables[PINNED])
+
     def pin(self, key: ArtifactKey, pinned: bool) -> list[Effect | Notice]:
-        """Set or clear a pin. A pin cancels an earlier eviction."""
-        if not pinned:
-            return self._forget(PINNED, key)
-        return [*self._put(PINNED, key, 1), *self._forget(EVICTED, key)]
+        """Set or clear a pin."""
+        return self._put(PINNED, key, 1) if pinned else self._forget(PINNED, key)
+
+    def is_offloaded(self, key: ArtifactKey) -> bool:
+        """Return whether `offload` has deleted the file of our newest version."""
+        return key in self._tables[OFFLOADED]
+
+    def offload(self, key: ArtifactKey, sequence: int) -> list[Effect | Notice]:
+        """Record that the file of this version is offloaded; with 0, that another has taken its name."""
+        return self._put(OFFLOADED, key, sequence) if sequence else self._forget(OFFLOADED, key)
 
     def ask(self, record: Record, priority: str = "normal") -> list[Effect | Notice]:
         """Record a request for this version or a later one, and cancel any earlier eviction."""

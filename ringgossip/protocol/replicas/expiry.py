@@ -15,12 +15,14 @@ from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.protocol.cluster_clock import MAX_SKEW, ClusterClock
 from ringgossip.protocol.core import NEVER, Cause, Expired, Out, Remember, RemoveCopy
 from ringgossip.protocol.policy.rules import OUR_DISK, Rules
-from ringgossip.protocol.replicas.guard import Guard
+from ringgossip.protocol.replicas.guard import RELIED_ON, WITH_SUBJECT, Guard
 from ringgossip.protocol.replicas.inventory import Inventory
 from ringgossip.protocol.timers import Deadlines
 
 _HORIZON: Final = "expired_until"  # name of the flag that persists the time up to which records have expired
 _SWEEP_DELAY: Final = 1.0  # seconds to wait, so that one sweep removes many expired replicas
+_RESWEEP: Final = 5.0  # seconds until a copy that a peer was downloading is tried again
+_OVERDUE: Final = 10.0  # seconds after which an expiry that waits for the clock is reported
 _BATCH: Final = 200  # replicas removed per sweep
 
 
@@ -72,9 +74,10 @@ class Expiry:
         self._advance_at = min(self._advance_at, now + max(0.0, record.expires_at - self._clock.wall(now)))
         return out
 
-    def check(self, key: ArtifactKey, now: float) -> None:
-        """Schedule a sweep if this artifact is expired."""
-        if self._is_expired(key):
+    def check(self, record: Record, now: float) -> None:
+        """Schedule a sweep if this artifact is expired, or may relieve an expired one of its series."""
+        others = self._inventory.of_series(record.series) if record.series else ()
+        if self._is_expired(record.key) or any(self._is_expired(one.key) for one in others):
             self._sweep_at = min(self._sweep_at, now + _SWEEP_DELAY)
 
     def clock_changed(self, now: float) -> Out:
@@ -118,11 +121,11 @@ class Expiry:
         newest = self._catalog.get(key)
         return newest is not None and self._catalog.unlisted(newest) == "expired"
 
-    def is_past_lifetime(self, record: Record) -> bool:
-        """Return whether an older version is older than the lifetime that its artifact has now."""
-        terms = (self._catalog.get(record.key) or record).life
-        ends_at = terms._replace(published_at=record.life.published_at).expires_at
-        return 0 < ends_at <= self._catalog.expired_until and self._caught_up()
+    def problem(self, now: float) -> str:
+        """Return why artifacts that have passed their lifetime do not expire; empty if they do."""
+        if self._clock.wall(now) < self._deadlines.next() + _OVERDUE or not (why := self._clock.doubt(now)):
+            return ""
+        return f"artifacts have passed their lifetime, but nothing can expire by age: {why}"
 
     def wake(self, now: float) -> Out:
         """Expire what is due, and remove replicas."""
@@ -132,7 +135,11 @@ class Expiry:
         self._sweep_at = NEVER
         held = (record for record in self._inventory.versions() if self._is_expired(record.key))
         removals = (RemoveCopy(record, Cause.EXPIRED, "it has expired") for record in held)
-        expired = [removal for removal in removals if not self._guard.obstacle(removal, now)]
+        judged = [(removal, self._guard.obstacle(removal, now)) for removal in removals]
+        expired = [removal for removal, obstacle in judged if not obstacle]
+        obstacles = {obstacle for _, obstacle in judged}
+        if RELIED_ON in obstacles or (WITH_SUBJECT in obstacles and (expired or self._inventory.partial)):
+            self._sweep_at = now + (_SWEEP_DELAY if expired else _RESWEEP)
         if len(expired) > _BATCH:
             self._sweep_at = now + _SWEEP_DELAY / 10
         # Oldest first: removing the visible version first would make its predecessor the only one.

@@ -7,15 +7,20 @@ that it is carried out, so whatever happened since the proposal counts. A propos
 |---|---|
 | `EXPIRED` | its artifact is expired, and our catalog has been compared since the start |
 | `KEEP` | `copies` other disks have pledged it, or its author has ended it |
-| `GC` | its artifact is unlisted, and another disk has pledged it |
-| `FORCED_GC` | its artifact is unlisted |
+| `GC` | its artifact has ended, and another disk has pledged it; or it is a superseded model |
+| `FORCED_GC` | its artifact has ended |
 | `SOURCE_DELETED` | the version is safe, and another disk has pledged it |
 | `CONTAINED` | it is a predecessor whose games are all in versions that are still here |
-| `OUTLIVED` | it is a predecessor that is older than its artifact's lifetime |
+| `OUTLIVED` | it is an earlier epoch whose last version is older than the artifact's lifetime |
+
+- A pledge is for the same content, or for a later version that has all its games. A lasting node needs one
+  from a lasting node, unless the bucket has the version.
+- After an expiry by count, the newest checkpoint of a series that we hold stays, and so does one that a peer
+  is downloading. Sidecars stay with their file.
 
 A pin stops all of them, except the release of a deleted source. A copy that another node is downloading, or
-that we have pledged, goes only by expiry or by force. `inventory.py` has the reasons for which a superseded
-version stays.
+that we have pledged, goes only by an expiry or by force. `inventory.py` has the reasons for which a
+superseded version stays.
 """
 
 from collections.abc import Callable, Collection, Iterable
@@ -23,12 +28,13 @@ from typing import Final
 
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.content.sidecars import is_bundle, subject_of
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.core import Cause, RemoveCopy
 from ringgossip.protocol.policy.persisted_flags import PersistedFlags
 from ringgossip.protocol.policy.rules import Rules
-from ringgossip.protocol.replicas.inventory import Inventory, Versions
+from ringgossip.protocol.replicas.inventory import Inventory, Reason, Versions, is_earlier_epoch, why_shrunk
 from ringgossip.protocol.replicas.placement import Placement
 from ringgossip.protocol.replicas.replica_map import ReplicaMap, entry_of
 
@@ -37,6 +43,9 @@ LISTED: Final = "it is listed again"
 RELIED_ON: Final = "another node relies on this copy for a few minutes"
 NO_HOLDER: Final = "no other living node holds it"
 TOO_FEW: Final = "too few other nodes hold it"
+ONLY_EPHEMERAL: Final = "all its other holders are ephemeral"
+LAST_OF_SERIES: Final = "it is the newest checkpoint of its series on this node"
+WITH_SUBJECT: Final = "the file of these sidecars is still here"
 UNREAD: Final = "the collector has yet to read it"
 
 _MAX_PLEDGES: Final = 100_000
@@ -105,9 +114,11 @@ class Guard:
             return PINNED
         if cause is Cause.FORCED_GC:
             return ""
+        if cause in (Cause.EXPIRED, Cause.GC) and self.is_last_of_series(record):
+            return LAST_OF_SERIES
         if cause is Cause.EXPIRED:
             # A newer version may have been published while this peer was down.
-            return "" if ended == "expired" and self._caught_up() else LISTED
+            return self._expiry_obstacle(record) if ended == "expired" and self._caught_up() else LISTED
         if self._pledges.get(entry_of(record), now) > now or self._is_pulled(record.root):
             return RELIED_ON
         if cause in (Cause.CONTAINED, Cause.OUTLIVED):
@@ -117,31 +128,115 @@ class Guard:
         return self._too_few_pledges(record, cause, removal.holders)
 
     def ended(self, record: Record) -> str:
-        """Return one word that says how a copy's artifact has ended; empty if it is listed."""
+        """Return one word that says how a copy has ended; empty if it has not."""
         newest = self._catalog.get(record.key)
-        return "" if newest is None else self._catalog.unlisted(newest)
+        if newest is None or newest is record or self._catalog.unlisted(newest):
+            return "" if newest is None else self._catalog.unlisted(newest)
+        if self._versions.reason(record) is not Reason.PREDECESSOR:
+            return ""
+        if not KINDS[record.kind].live:
+            return "superseded"
+        return "withdrawn" if record.sequence <= newest.life.since else ""
+
+    def is_last_of_series(self, record: Record) -> bool:
+        """Return whether a checkpoint that expired by count is the newest that we have of a wanted series."""
+        newest = self._catalog.get(record.key)
+        if not record.series or newest is None or not self._catalog.is_counted_out(newest):
+            return False
+        if is_bundle(record) or self._versions.is_ours(record) or not self._rules.takes(record):
+            return False
+        life = record.life
+        for other in self._inventory.of_series(record.series):
+            if other.key == record.key:
+                if other.sequence > record.sequence:
+                    return False
+            elif not is_bundle(other):
+                theirs, is_listed = other.life, not self._catalog.is_over(other.key)
+                is_later = (theirs.saved_at, theirs.modified_ns, other.name) > (
+                    life.saved_at,
+                    life.modified_ns,
+                    record.name,
+                )
+                # A listed name of the same author is newer by the author's own order.
+                is_above = other.origin == record.origin or 0 < life.position < theirs.position
+                if is_later or (is_listed and is_above and not theirs.pinned):
+                    return False
+        return True
+
+    def _expiry_obstacle(self, record: Record) -> str:
+        newest = self._catalog.get(record.key)
+        if newest is None or not self._catalog.is_counted_out(newest):
+            return ""
+        if is_bundle(record):
+            subject = record.key._replace(name=subject_of(record.name))
+            is_coming = any(one.key == subject for one, _ in self._inventory.partial.values())
+            return WITH_SUBJECT if is_coming or self._versions.visible(subject) else ""
+        return RELIED_ON if self._is_pulled(record.root) else ""
+
+    def is_outlived(self, record: Record) -> bool:
+        """Return whether an earlier epoch, or an earlier JSON Lines file, has passed the lifetime."""
+        newest = self._catalog.get(record.key)
+        if newest is None or not newest.expires_at or not self._caught_up():
+            return False
+        last = record
+        if not record.is_jsonl:
+            if not is_earlier_epoch(record, newest):
+                return False
+            epoch = (one for one in self._versions.held(record.key) if not is_earlier_epoch(record, one))
+            last = max([record, *epoch], key=lambda one: one.sequence)
+        ends_at = newest.life._replace(published_at=last.life.published_at).expires_at
+        return 0 < ends_at <= self._catalog.expired_until
 
     def _predecessor_obstacle(self, removal: RemoveCopy) -> str:
-        # The newest of the compared versions may have been superseded: its successor then has its games.
-        has_newest = self._versions.visible(removal.record.key) is not None
-        if has_newest and all(map(self._inventory.holds, removal.within[1:])):
-            return ""
-        return "a version that has its games is gone"
+        record = removal.record
+        if removal.cause is Cause.OUTLIVED:
+            return "" if self.is_outlived(record) else LISTED
+        # The newest of the compared versions may have been superseded by one that has its games.
+        compared, *others = removal.within
+        visible = self._versions.visible(record.key)
+        has_newest = self._inventory.holds(compared) or (visible and why_shrunk(compared, visible) is None)
+        return (
+            ""
+            if has_newest and all(map(self._inventory.holds, others))
+            else "a version with its games is gone"
+        )
 
     def _too_few_pledges(self, record: Record, cause: Cause, holders: Collection[PeerId]) -> str:
-        if cause is Cause.KEEP:
-            newest = self._catalog.get(record.key)
-            # Ending a node's credentials says nothing about the value of its data.
-            if newest is not None and (newest.withdrawn or self.ended(record) not in ("", "retired")):
-                return ""
-            return "" if self._placement.enough(record, holders) else TOO_FEW
-        if cause is Cause.SOURCE_DELETED and not self._placement.is_safe(record):
+        newest, ended = self._catalog.get(record.key), self.ended(record)
+        if cause is Cause.GC and ended == "superseded":
+            return ""
+        # Ending a node's credentials says nothing about the value of its data.
+        is_given_up = newest is not None and (newest.withdrawn or ended not in ("", "retired", "superseded"))
+        if cause is Cause.KEEP and is_given_up:
+            return ""
+        if not holders:
+            return NO_HOLDER
+        if cause is Cause.KEEP and not self._placement.enough(record, holders):
             return TOO_FEW
-        return "" if holders else NO_HOLDER
+        if cause is Cause.SOURCE_DELETED:
+            if not self._placement.is_safe(record):
+                return TOO_FEW
+            if not KINDS[record.kind].live:
+                return ""  # The user has deleted a finished file, and expects its space back.
+        is_lasting = any(map(self._placement.is_lasting, holders)) or self._placement.in_bucket(record)
+        return "" if is_lasting or self._rules.myself().ephemeral else ONLY_EPHEMERAL
 
     def needs_exact(self, record: Record) -> bool:
         """Return whether only this very version, and no later one, can stand in for our copy."""
-        return self._versions.visible(record.key) != record
+        return self._versions.visible(record.key) != record or self._placement.is_irreplaceable(record)
+
+    def irreplaceable(self) -> list[tuple[Record, Record]]:
+        """Return our copies whose data their listed artifact's newest record may lack, with that record.
+
+        Beside the newest versions, these are what would be lost with this machine.
+        """
+        outdated = filter(self._placement.is_irreplaceable, self._versions.all_visible())
+        pairs = ((one, self._catalog.get(one.key)) for one in (*self._versions.pinned(), *outdated))
+        return [
+            (record, newest)
+            for record, newest in pairs
+            if newest is not None and not self._catalog.unlisted(newest) and not self.is_outlived(record)
+        ]
 
     def other_holders(self, record: Record) -> list[PeerId]:
         """Return the living members on other disks whose copies could stand in for ours."""
@@ -153,11 +248,16 @@ class Guard:
 
     # --- a user's file ----------------------------------------------------------------------------
 
-    def original_obstacle(self, key: ArtifactKey, may_expire: bool) -> str:
-        """Return why other nodes could drop their copies of a file that `offload` is to delete."""
+    def original_obstacle(self, key: ArtifactKey, may_expire: bool, root: bytes | None = None) -> str:
+        """Return why a file that `offload` is to delete would not stay available. `root` is the file's."""
         newest = self._catalog.get(key)
         if newest is not None and (why := self._catalog.unlisted(newest)):
             return f"{key.text} is {why}, so no node would keep it: publish it again first"
+        if newest is not None and root not in (None, newest.root):
+            return (
+                f"{key.text} was rolled back to other content, so no node would verify this file: "
+                "offload it under another name with --name"
+            )
         if may_expire:
             remedy = "`ringgossip pin` it, or use --force"
             return f"{key.text} will expire, and then no copy would be left: {remedy}"

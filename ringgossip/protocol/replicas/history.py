@@ -152,13 +152,13 @@ class History:
         """Handle the catalog replacing `before` with `record`."""
         if before.withdrawn:
             self._ended_at.pop(record.key, None)
-            if record.life.since < before.sequence:
+            if record.life.since < before.sequence and not before.life.renamed:
                 self._ended_at[record.key] = before.sequence
             if len(self._ended_at) > MAX_CACHED:
                 del self._ended_at[next(iter(self._ended_at))]
-        if before.withdrawn or record.withdrawn:
+        if any(one.withdrawn and not one.life.renamed for one in (before, record)):
             self._cached -= len(self._cache.pop(record.key, ()))
-        else:
+        elif not before.withdrawn:
             self._remember(before)
 
     def _remember(self, record: Record) -> None:
@@ -275,10 +275,10 @@ class History:
         if self._fetches.get(record.key, (None,))[0] == record:
             self._fetches[record.key], self._due = (record, now), now
 
-    def offer_rollback(self, record: Record) -> Out:
+    def offer_rollback(self, record: Record, sources: list[PeerId]) -> Out:
         """Offer our rollback to the peers that hold its content, even if their roles would not take it."""
         out: Out = []
-        for peer in self._replica_map.rollback_sources(record):
+        for peer in sources:
             if peer in self._membership.alive():
                 out += self._unsent.say(peer, News((record.packed,)))
                 out += self._unsent.say(peer, Offer(entry_of(record), PRIORITIES.index("high"), True, 0))

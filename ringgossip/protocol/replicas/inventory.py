@@ -12,9 +12,10 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 
 from ringgossip._base.bit_set import BitSet
-from ringgossip.content.record import JSONL_EPOCH, ArtifactKey, Record
+from ringgossip.content.record import EPOCH, ArtifactKey, Record, publication_of
 from ringgossip.identity import PeerId
-from ringgossip.protocol.core import NEVER, Drop, Effect, Notice
+from ringgossip.kinds import KINDS
+from ringgossip.protocol.core import NEVER, Drop, Effect, Finalise, Notice
 
 MAX_SUPERSEDED = 2
 LEASE = 600.0
@@ -44,6 +45,9 @@ class Inventory:
     elsewhere: dict[bytes, Mapping[PeerId, int]] = field(default_factory=dict)
     # How many jobs of the bucket are reading each version. Those are neither dropped nor evicted.
     retained: dict[Record, int] = field(default_factory=dict)
+    # The versions that are downloaded in order to be kept as predecessors.
+    as_predecessors: dict[Record, None] = field(default_factory=dict)
+    _series: dict[int, dict[Record, None]] = field(default_factory=dict)
     # Called with a version and whether it is now held, whenever that changes.
     on_change: Callable[[Record, bool], None] = lambda record, is_held: None
 
@@ -52,6 +56,8 @@ class Inventory:
         records = self._complete.setdefault(record.root, [])
         if record not in records:
             records.append(record)
+            if record.series:
+                self._series.setdefault(record.series, {})[record] = None
             self.on_change(record, True)
         self.partial.pop(record.root, None)
 
@@ -60,6 +66,10 @@ class Inventory:
         records = self._complete.get(record.root)
         if records and record in records:
             records.remove(record)
+            if record.series:
+                del self._series[record.series][record]
+                if not self._series[record.series]:
+                    del self._series[record.series]
             self.on_change(record, False)
             if not records:
                 del self._complete[record.root]
@@ -84,6 +94,14 @@ class Inventory:
         """Return every version held that has this root."""
         return list(self._complete.get(root, ()))
 
+    def of_series(self, series: int) -> list[Record]:
+        """Return every version held that a `newest` rule has put into this series."""
+        return list(self._series.get(series, ()))
+
+    def is_late_predecessor(self, record: Record, visible: Record | None) -> bool:
+        """Return whether a version is expected as a predecessor, and arrives after a newer one."""
+        return record in self.as_predecessors and visible is not None and visible.sequence > record.sequence
+
     def versions(self) -> list[Record]:
         """Return every version held, in insertion order of their roots."""
         return [record for records in self._complete.values() for record in records]
@@ -101,9 +119,13 @@ def why_shrunk(before: Record, record: Record) -> str | None:
     if before.root == record.root:
         return None
     if before.store != record.store:
-        return "its origin published it from another data folder"
-    if before.metadata.get(JSONL_EPOCH) != record.metadata.get(JSONL_EPOCH):
-        return "its file was truncated, replaced or rewritten"
+        if KINDS[record.kind].live:
+            return "its origin published it from another data folder"
+        # Authors of 0.3.0 publish a leftover over their own version from another data folder.
+        if record.life.preexisting and record.life.saved_at < before.life.saved_at:
+            return "its origin published an older file from another data folder"
+    if before.metadata.get(EPOCH) != record.metadata.get(EPOCH):
+        return "its file was truncated, replaced or rewritten" if record.is_jsonl else "it was begun again"
     # Fall back to the total count if the database does not mark games as completed.
     for fact, games in (("games_completed", "completed games"), ("games_total", "games")):
         had, has = before.metadata.get(fact), record.metadata.get(fact)
@@ -113,6 +135,13 @@ def why_shrunk(before: Record, record: Record) -> str | None:
             return None
         return f"it has {has if isinstance(has, int) else 'an unknown number of'} {games}, not {had}"
     return None
+
+
+def is_earlier_epoch(record: Record, later: Record) -> bool:
+    """Return whether a database was begun again between two of its versions."""
+    if record.root == later.root or not KINDS[record.kind].live or record.is_jsonl:
+        return False
+    return record.metadata.get(EPOCH) != later.metadata.get(EPOCH)
 
 
 class Versions:
@@ -163,6 +192,12 @@ class Versions:
                 found[record] = reason
         return found
 
+    def reason(self, record: Record) -> Reason | None:
+        """Return why one version stays; None if it is not held."""
+        if self._older.get(record.key, {}).get(record) is Reason.PREDECESSOR:
+            return Reason.PREDECESSOR
+        return self.reasons(record.key).get(record)
+
     def has_predecessors(self) -> bool:
         """Return whether any version is kept as a predecessor."""
         return self._predecessors > 0
@@ -182,6 +217,21 @@ class Versions:
         """Pin a version whatever its successor is, because a version between the two lacked some games."""
         self._to_pin[record.key] = record
 
+    def expect_predecessor(self, record: Record, is_expected: bool = True) -> None:
+        """Keep a version as a predecessor when it arrives, also if a newer one is already here."""
+        self._inventory.as_predecessors.pop(record, None)
+        if is_expected:
+            self._inventory.as_predecessors[record] = None
+
+    def is_ours(self, record: Record) -> bool:
+        """Return whether this data folder published a version."""
+        return record.store == self._store
+
+    def finalising(self, record: Record) -> Finalise:
+        """Return the effect that makes a complete download visible, or stores it as a predecessor."""
+        is_late = self._inventory.is_late_predecessor(record, self._visible.get(record.key))
+        return Finalise(record, self.shrinks(record) is not None, is_late)
+
     def retain(self, record: Record) -> None:
         """Keep a version until `release`, even if it is superseded."""
         self._inventory.retained[record] = self._inventory.retained.get(record, 0) + 1
@@ -192,9 +242,9 @@ class Versions:
             self._inventory.retained[record] = jobs - 1
 
     def kept(self) -> list[Record]:
-        """Return the older versions kept as pinned or as history, except those that are leased."""
+        """Return the older versions kept as predecessors, or as history unless they are leased."""
         history = (record for key in self._older for record in self._history(key))
-        return [record for record in (*self.pinned(), *history) if record not in self._leases]
+        return [*self.pinned(), *(record for record in history if record not in self._leases)]
 
     def held(self, key: ArtifactKey) -> list[Record]:
         """Return an artifact's retained versions, without those that only a peer's download keeps."""
@@ -205,11 +255,11 @@ class Versions:
         visible = self._visible.get(key)
         if visible is None or visible.life.versions <= 1:
             return []
-        life, distinct = visible.life, {_publication(visible): visible}
+        life, distinct = visible.life, {publication_of(visible): visible}
         for record in sorted(self._superseded(key), key=lambda record: -record.sequence):
             if record.store != self._store and record.sequence > life.since:
                 # An amendment (a pin, for example) takes the place of the version that it amends.
-                distinct.setdefault(_publication(record), record)
+                distinct.setdefault(publication_of(record), record)
         return list(distinct.values())[1 : life.versions]
 
     def lease(self, record: Record, now: float) -> None:
@@ -258,13 +308,16 @@ class Versions:
             return None
         if before is not None and before.sequence > record.sequence:
             # It was fetched on request, or finished after a newer one: it is already superseded.
-            self._add_older(record, False, now)
+            self._add_older(record, self._inventory.is_late_predecessor(record, before), now)
             return None
         self._visible[record.key] = record
+        self._remove_older(record)
         if before is None:
             self._mark(record.key, Reason.PASSING, now)
         if before is not None and self._to_pin.get(record.key) == before:
             del self._to_pin[record.key]
+        if record in self._inventory.as_predecessors:
+            self.pin_when_superseded(record)
         if before is not None and before.sequence == record.sequence:
             self._inventory.remove(before)
             return before
@@ -342,8 +395,3 @@ class Versions:
     def next_wakeup(self) -> float:
         """Return the nearest deadline."""
         return self._check_at
-
-
-def _publication(record: Record) -> tuple[bytes, int, int]:
-    """Return what a version and its amendments have in common."""
-    return record.root, record.stamp, record.life.published_at

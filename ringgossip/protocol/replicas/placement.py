@@ -14,6 +14,7 @@ from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.bucket.contents import BUCKET, Contents
 from ringgossip.protocol.bucket.key_holders import KeyHolders
+from ringgossip.protocol.catalog.rollback import source_of
 from ringgossip.protocol.connections import Dialing, Unsent
 from ringgossip.protocol.core import Draw, Out
 from ringgossip.protocol.membership.membership import Membership
@@ -21,7 +22,7 @@ from ringgossip.protocol.policy.eligibility import Candidate, No, may_push
 from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.policy.wanting import is_spot
 from ringgossip.protocol.policy.weights import push_weight, sample
-from ringgossip.protocol.replicas.inventory import Versions
+from ringgossip.protocol.replicas.inventory import Versions, why_shrunk
 from ringgossip.protocol.replicas.replica_map import ReplicaMap, entry_of, version_of
 from ringgossip.wire.messages import News, Offer
 
@@ -82,15 +83,39 @@ class Placement:
         held = None if record is None else self._versions.visible(record.key)
         return held if held is not None and held.sequence >= version_of(entry)[0] else None
 
+    def is_irreplaceable(self, record: Record) -> bool:
+        """Return whether the later versions of an artifact may lack data that this one has."""
+        newest = self._catalog.get(record.key)
+        if newest is None or newest is record or newest.sequence < record.sequence:
+            return False
+        return why_shrunk(record, newest) is not None
+
+    def confirmed(self, record: Record) -> list[PeerId]:
+        """Return the other peers that hold this version, or a later one that has its data."""
+        exact = self.is_irreplaceable(record)
+        return self._replica_map.holders(record) if exact else self._replica_map.confirmed(record)
+
+    def in_bucket(self, record: Record) -> bool:
+        """Return whether the bucket has this version, or a later one that has its data."""
+        return self.bucket.has_exactly(record) if self.is_irreplaceable(record) else self.bucket.has(record)
+
     def holders(self, record: Record) -> list[PeerId]:
-        """Return the peers that hold this or a later version, including this peer."""
-        holders = [peer for peer in self._replica_map.confirmed(record) if peer != self._me]
+        """Like `confirmed`, including this peer."""
+        holders = [peer for peer in self.confirmed(record) if peer != self._me]
         return [*holders, self._me] if self.held_sequence(record.key) >= record.sequence else holders
+
+    def rollback_sources(self, record: Record) -> list[PeerId]:
+        """Return the peers that can complete a rollback from their copy of the older version."""
+        source = source_of(record)
+        reader = None if source is None else self._rules.reader(record.signer)
+        if source is None or (reader is not None and not reader.may_read(*source)):
+            return []  # They take a root only from a signer that may read it.
+        return self._replica_map.rollback_sources(record)
 
     def sources(self, record: Record) -> list[PeerId]:
         """Return the other peers that may serve this exact version: its known holders and its origin."""
         known = self._replica_map.holders(record)
-        known += [peer for peer in self._replica_map.rollback_sources(record) if peer not in known]
+        known += [peer for peer in self.rollback_sources(record) if peer not in known]
         origin = self._membership.peer_named(record.origin)
         if origin is not None and origin not in known:
             known.append(origin)
@@ -143,7 +168,7 @@ class Placement:
             if not holder.ephemeral:
                 return True
             places[holder.place] = None
-        return len(places) >= 2 or self.bucket.has(record)
+        return len(places) >= 2 or self.in_bucket(record)
 
     def wanted(self, record: Record) -> int:
         """Return the target number of copies in other failure domains."""
@@ -176,7 +201,7 @@ class Placement:
     def attainable(self, record: Record) -> int:
         """Return how many of the wanted copies are possible with the members that are alive now."""
         places = self._places(record)
-        for candidate in self._receivers(record):
+        for candidate in self.receivers(record):
             places[candidate.place] = None
         if self.bucket.takes(record.kind) or self.bucket.serves(record):
             places[BUCKET] = None
@@ -216,14 +241,19 @@ class Placement:
         if record.origin == self._name:
             return True
         there = self._membership.alive()
-        if record == newest and self._membership.peer_named(record.origin) in there:
+        origin = self._membership.peer_named(record.origin)
+        if record == newest and origin is not None and origin in there and self._may_hold(origin, record):
             return False
         others = [peer for peer in self._replica_map.confirmed(record) if peer in there and peer != self._me]
         return not others if self.leaving else all(self._me < peer for peer in others)
 
+    def _may_hold(self, origin: PeerId, record: Record) -> bool:
+        """Return whether an author may still have its version; not after it offloaded or deleted the file."""
+        return not self._dialing.linked(origin) or self._replica_map.has_copy(origin, record)
+
     # --- offers -----------------------------------------------------------------------------------
 
-    def _receivers(self, record: Record) -> list[Candidate]:
+    def receivers(self, record: Record) -> list[Candidate]:
         """Return the live peers that we may push this version to, whether or not they already hold it."""
         me, set_ = self._rules.myself(), self._rules.catalog.set_of(record)
         found, archived = [], self.spares_spots and self.is_archived(record)
@@ -268,7 +298,7 @@ class Placement:
         chosen = {candidate.peer for candidate in holders}
         pool = {
             candidate.peer: candidate
-            for candidate in self._receivers(record)
+            for candidate in self.receivers(record)
             if candidate.peer not in tried
             and candidate.place not in places
             and (insist or candidate.peer in chosen)

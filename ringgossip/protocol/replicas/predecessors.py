@@ -4,8 +4,9 @@ A predecessor that stays has a witness: one game that no other version has. Late
 game, and only in versions that are new, so a large database is not compared again with every version.
 
 A file that is rotated every hour leaves thousands of predecessors. To keep the work linear, each is compared
-only with its neighbours and the oldest, and only the newest few with every new version. Those of JSON Lines
-also go when they are older than the artifact's lifetime, which restarts with every version.
+only with its neighbours and the oldest, and only the newest few with every new version. Earlier epochs, and
+those of JSON Lines, also go when they are older than the artifact's lifetime, which restarts with every
+version.
 """
 
 from collections.abc import Callable, Generator
@@ -48,13 +49,13 @@ class Predecessors:
         flags: PersistedFlags,
         inventory: Inventory,
         versions: Versions,
-        is_past_lifetime: Callable[[Record], bool],
+        is_outlived: Callable[[Record], bool],
         now: float,
     ) -> None:
         self._flags = flags
         self._inventory = inventory
         self._versions = versions
-        self._is_past_lifetime = is_past_lifetime
+        self._is_outlived = is_outlived
         self._stays: dict[Record, Stays] = {}
         self._round: _Round | None = None
         self._now = now
@@ -120,7 +121,7 @@ class Predecessors:
             self._stays[record] = Stays("the artifact is pinned")
         elif newer + (visible.sequence > record.sequence) < visible.life.versions:
             self._stays[record] = Stays(f"its author keeps {visible.life.versions} versions")
-        elif record.is_jsonl and self._is_past_lifetime(record):
+        elif self._is_outlived(record):
             yield self._removal(record, Cause.OUTLIVED, "it has expired")
         elif new:
             found = (yield CompareGames(record, new, before.witness)) if before.witness else _Compared((), "")

@@ -17,6 +17,7 @@ from ringgossip.kinds import KINDS
 from ringgossip.protocol.core import NEVER, DrainAnswered, Draw, Out, Tell
 from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.policy.weights import endangerment
+from ringgossip.protocol.replicas.earlier import EarlierVersions
 from ringgossip.protocol.replicas.inventory import Versions
 from ringgossip.protocol.replicas.placement import Placement
 from ringgossip.protocol.requests.answers import DrainReport, Short, config_key
@@ -46,6 +47,7 @@ _OUT_OF_REACH = 2.0
 # Limits on the artifacts and bytes in flight during a drain.
 _DRAIN_ITEMS = 256
 _DRAIN_BYTES = 2 * 2**20
+_EARLIER_INTERVAL = 0.5
 
 
 @dataclass(slots=True, eq=False)
@@ -78,6 +80,10 @@ class _Drain:
     window: dict[ArtifactKey, _Item] = field(default_factory=dict)
     bare_left: bool = False  # whether an artifact with no other copy is still waiting for a drain slot
     look_at: float = NEVER
+    # The earlier versions of databases that lack copies, whether more are coming, and when to count again.
+    earlier: list[Short] = field(default_factory=list)
+    awaits_earlier: bool = False
+    earlier_at: float = -NEVER
 
 
 class Repair:
@@ -90,9 +96,11 @@ class Repair:
         rules: Rules,
         versions: Versions,
         serving: Serving,
+        earlier: EarlierVersions,
         rng: Draw,
         now: float,
     ) -> None:
+        self._earlier = earlier
         self._settings = settings
         self._placement = placement
         self._rules = rules
@@ -316,6 +324,7 @@ class Repair:
         self._drain = self._drain or _Drain(now)
         self._drain.deadlines[ticket] = now + seconds
         self._drain.awaits_more[ticket] = awaits_more
+        self._drain.earlier_at = now
         self._placement.leaving = True
         return self.continue_drain(now)
 
@@ -336,6 +345,10 @@ class Repair:
                 drain.copied += 1
             else:
                 drain.window[key] = item  # It may be a newer version by now.
+        out: Out = []
+        if now >= drain.earlier_at or not drain.window:
+            out, drain.earlier, drain.awaits_earlier = self._earlier.drain(now)
+            drain.earlier_at = now + _EARLIER_INTERVAL
         if now >= max(drain.deadlines.values()):
             return self._end_drain(now)
         # Refill only a half-empty window: sorting is costly, and exact order gains little.
@@ -343,11 +356,11 @@ class Repair:
         if min(len(drain.window), bare) < _DRAIN_ITEMS // 2:
             self._refill(drain)
             awaits_more = any(drain.awaits_more[ticket] for ticket in drain.deadlines)
-            if not drain.window and not awaits_more and not self.is_uploading():
+            if not drain.window and not (awaits_more or drain.awaits_earlier or self.is_uploading()):
                 return self._end_drain(now)
-        drain.look_at = NEVER
+        drain.look_at = drain.earlier_at
         window = self._in_order(drain.began, drain.window.values())
-        out = self._serving.give_first([item.record.root for item in window], now)
+        out += self._serving.give_first([item.record.root for item in window], now)
         for item in window:
             if now >= item.offered_at + self._settings.drain_patience:
                 out += self._offer_to_next(item)
@@ -360,7 +373,7 @@ class Repair:
         return out
 
     def _report(self, drain: _Drain, now: float) -> DrainReport:
-        return DrainReport(drain.copied, tuple(self.below(now)), now - drain.began)
+        return DrainReport(drain.copied, (*drain.earlier, *self.below(now)), now - drain.began)
 
     def _refill(self, drain: _Drain) -> None:
         # An artifact with one copy can spread from there, so it yields its slot to those with none.

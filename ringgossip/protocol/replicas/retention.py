@@ -12,7 +12,8 @@ other holders pledge that exact version.
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 
-from ringgossip.content.record import Record
+from ringgossip._base.text import names_text
+from ringgossip.content.record import EPOCH, Record
 from ringgossip.identity import PeerId
 from ringgossip.protocol.connections import Dialing
 from ringgossip.protocol.core import (
@@ -28,11 +29,11 @@ from ringgossip.protocol.core import (
     SendPledges,
 )
 from ringgossip.protocol.policy.rules import Rules
-from ringgossip.protocol.replicas.guard import Guard
+from ringgossip.protocol.replicas.guard import NO_HOLDER, ONLY_EPHEMERAL, TOO_FEW, Guard
 from ringgossip.protocol.replicas.inventory import Versions
 from ringgossip.protocol.replicas.keep_rules import KeepRules
 from ringgossip.protocol.replicas.placement import Placement
-from ringgossip.protocol.replicas.replica_map import entries_of, entry_of
+from ringgossip.protocol.replicas.replica_map import entries_of, entry_of, version_of
 from ringgossip.protocol.settings import ReplicaSettings
 from ringgossip.protocol.upload.serving import Serving
 from ringgossip.wire.messages import Message, Pledged, PledgeWanted
@@ -79,11 +80,13 @@ class Retention:
         self._placement = placement
         self._rng = rng
         self._leaving: dict[bytes, _Eviction] = {}  # evictions that wait for pledges, by version entry
+        self._blocked: dict[Record, tuple[str, bool]] = {}  # -> (obstacle, whether the last scan saw it too)
         self._look_at = now + settings.evict_interval * (0.5 + rng.random())
 
     def gone(self, record: Record) -> None:
         """Cancel the pending eviction of a copy that is no longer here."""
         self._leaving.pop(entry_of(record), None)
+        self._blocked.pop(record, None)
 
     def rules_changed(self, now: float) -> None:
         """Schedule an eviction scan soon, because `keep:` changed."""
@@ -125,12 +128,28 @@ class Retention:
         self._look_at = now + self._settings.evict_interval * (0.5 + self._rng.random())
         self._keep.tick(now)
         out = self._keep.persist()
+        before, self._blocked = self._blocked, {}
         for record, reason in self._beyond():
             if len(self._leaving) >= _MAX_PENDING:
                 break
             if entry_of(record) not in self._leaving:
                 out += self.release(RemoveCopy(record, Cause.KEEP, reason), now)
+            at_best = RemoveCopy(record, Cause.KEEP, reason, tuple(self._guard.other_holders(record)))
+            if (obstacle := self._guard.obstacle(at_best, now)) in (NO_HOLDER, TOO_FEW, ONLY_EPHEMERAL):
+                self._blocked[record] = obstacle, record in before
         return out
+
+    def problems(self) -> list[str]:
+        """Return a line for each obstacle that has kept `keep:` from evicting copies in two scans."""
+        blocked: dict[str, list[Record]] = {}
+        for record, (obstacle, is_lasting) in self._blocked.items() if self._rules.settings.keep else ():
+            if is_lasting or obstacle == ONLY_EPHEMERAL:
+                blocked.setdefault(obstacle, []).append(record)
+        return [
+            f"`keep:` cannot evict {names_text([record.key.text for record in records])}: "
+            f"{obstacle}; add a lasting node or a bucket, lower `copies`, or let it expire with `retention:`"
+            for obstacle, records in blocked.items()
+        ]
 
     def _beyond(self) -> list[tuple[Record, str]]:
         """Return the copies that are beyond a rule and that no peer is pulling, each with the reason."""
@@ -173,7 +192,7 @@ class Retention:
 
     def _pledge(self, entry: bytes, exact: bool, now: float) -> Record | None:
         held = self._versions.stays(entry) if exact else self._placement.held_version(entry)
-        if held is None:
+        if held is None or (not exact and _is_later_epoch(held, entry)):
             return None
         ours = entry_of(held)
         if ours in self._leaving and now < self._leaving[ours].until:
@@ -189,6 +208,12 @@ class Retention:
         leaving.pledged[sender] = None
         removal = replace(leaving.removal, holders=tuple(leaving.pledged))
         return [] if self._guard.obstacle(removal, now) else [removal]
+
+
+def _is_later_epoch(held: Record, entry: bytes) -> bool:
+    """Return whether our database was begun again after the version that an entry names."""
+    began = held.metadata.get(EPOCH)
+    return type(began) is int and version_of(entry)[0] < began
 
 
 def pledge_answers(effect: SendPledges, intact: Iterable[bool]) -> list[Effect]:

@@ -25,7 +25,7 @@ from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.policy.persisted_flags import PersistedFlags
 from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.replicas.history import History
-from ringgossip.protocol.replicas.inventory import Inventory
+from ringgossip.protocol.replicas.inventory import Inventory, Versions, why_shrunk
 from ringgossip.protocol.replicas.placement import Placement
 from ringgossip.protocol.replicas.repair import Repair
 from ringgossip.protocol.replicas.replica_map import ReplicaMap, entry_of
@@ -48,6 +48,7 @@ class Survivors:
         rules: Rules,
         flags: PersistedFlags,
         inventory: Inventory,
+        versions: Versions,
         replica_map: ReplicaMap,
         placement: Placement,
         history: History,
@@ -60,6 +61,7 @@ class Survivors:
         self._rules = rules
         self._flags = flags
         self._inventory = inventory
+        self._versions = versions
         self._replica_map = replica_map
         self._placement = placement
         self._history = history
@@ -80,6 +82,10 @@ class Survivors:
 
     def substitute(self, record: Record) -> Record | None:
         """Return the version to download in place of a wanted one; None if there is nothing to get."""
+        held = self._versions.visible(record.key)
+        is_twin = held is not None and held.sequence == record.sequence and held.store != record.store
+        if held is not None and is_twin and why_shrunk(held, record):
+            return None  # It would overwrite our copy; `earlier.py` has its author renumber it.
         if record.key not in self._fallbacks or self._catalog.get(record.key) != record:
             return record
         fallback = self._fallbacks[record.key]
@@ -164,7 +170,7 @@ class Survivors:
         alive = self._membership.alive()
         if any(peer in alive for peer in self._replica_map.confirmed(record)):
             return True
-        if any(peer in alive for peer in self._replica_map.rollback_sources(record)):
+        if any(peer in alive for peer in self._placement.rollback_sources(record)):
             return True
         origin = self._membership.peer_named(record.origin)
         if origin is None or origin == self._membership.me:

@@ -158,7 +158,7 @@ class WaitRequest(NamedTuple):
 
 
 class Arrived(NamedTuple):
-    """A version that can be read here. `newer` should count instead, but is not here because of `why`."""
+    """A version that can be read here. `why` is a warning: why `newer` is not here, if that is known."""
 
     record: Record
     newer: Record | None = None

@@ -102,7 +102,7 @@ class _Peer:
             Breakers(BreakerSettings(), rng, lambda peer: ""),
             rng,
             lambda record: (swarm.peers[0].id,),
-            lambda record: False,
+            lambda record: Finalise(record, False),
             lambda peer: "",
             lambda peer: False,
             0.0,

@@ -8,6 +8,7 @@ from typing import Final
 
 from ringgossip.content.record import NO_LIFE, ArtifactKey, Life
 from ringgossip.errors import OperationFailed, TimedOut
+from ringgossip.kinds import KINDS
 from ringgossip.protocol.bucket.contents import BUCKET_NAME
 from ringgossip.protocol.peer.machines import Machines
 from ringgossip.protocol.replicas.verification import Check
@@ -37,6 +38,7 @@ def offload(m: Machines, request: OffloadRequest) -> Task[list[str]]:
     """Return the holders that have verified the version."""
     record, copies, deadline = request.record, request.copies, m.tasks.now + request.timeout
     key = record.key
+    _require_lasting(m, key, record.life, request.force, request.root)
     bucket = BUCKET_NAME in plan(m, key, copies, request.force)
     check = Check(record, copies - bucket)
     try:
@@ -47,7 +49,11 @@ def offload(m: Machines, request: OffloadRequest) -> Task[list[str]]:
             holders = [holder.name for holder in m.verification.verified(check)]
             holders += [BUCKET_NAME] * (bucket and m.bucket.is_verified(record, now))
             if len(holders) >= copies:
-                _require_lasting(m, key, record.life, request.force)
+                if KINDS[key.kind].live and not m.flags.is_offloaded(key):
+                    # The next file of this name starts a new epoch.
+                    yield Pause(m.flags.offload(key, record.sequence), now)
+                    continue
+                _require_lasting(m, key, record.life, request.force, request.root)
                 return sorted(holders)
             if now >= deadline:
                 raise TimedOut(
@@ -60,6 +66,8 @@ def offload(m: Machines, request: OffloadRequest) -> Task[list[str]]:
         m.verification.end(check)
 
 
-def _require_lasting(m: Machines, key: ArtifactKey, life: Life, force: bool) -> None:
-    if why := m.guard.original_obstacle(key, not force and m.retention_rules.will_expire(key, life)):
+def _require_lasting(
+    m: Machines, key: ArtifactKey, life: Life, force: bool, root: bytes | None = None
+) -> None:
+    if why := m.guard.original_obstacle(key, not force and m.retention_rules.will_expire(key, life), root):
         raise OperationFailed(why)

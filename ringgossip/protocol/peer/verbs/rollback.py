@@ -28,9 +28,16 @@ def roll_back(m: Machines, ticket: int, request: RollbackRequest) -> Task[Rolled
     if target is None or not _is_available(m, target):
         why = versions.why_unavailable(m, slot, sequence)
         raise OperationFailed(f"cannot roll {kind} {name} back to version {sequence}: {why}")
-    current = m.catalog.latest(kind, target.name) or target
-    if current.root == target.root and m.history.available(current.key)[0][0] == current:
-        return RolledBack(current, unchanged=True)
+    counting = m.catalog.latest(kind, target.name)
+    current = counting or target
+    if counting and counting.root == target.root and _is_available(m, counting):
+        return RolledBack(counting, unchanged=True)
+    reader = m.rules.reader(m.me)
+    if reader is not None and not reader.may_read(*target.key):
+        raise OperationFailed(
+            f"cannot roll {kind} {name} back to version {sequence}: {m.name} may not read it, so no node "
+            "would complete the rollback; run it on a node that may"
+        )
     yield from _fetch_if_only_in_bucket(m, target, deadline)
     warnings = yield from _roll_back_sidecars(m, ticket, target, deadline)
     answer = yield from _publish(m, ticket, target, current, deadline)

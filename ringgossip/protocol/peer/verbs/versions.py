@@ -25,7 +25,7 @@ def find(
 
     With `sequence`, wait only for the records with that version number.
     """
-    yield from first_exchange(m, deadline)
+    yield from first_exchange(m, slot, deadline)
     deadline = min(deadline, m.tasks.now + _QUERY_TIMEOUT)
     keys = [record.key for record in m.choice.records(slot)]
     if out := [effect for key in keys for effect in m.history.request(key, m.tasks.now)]:

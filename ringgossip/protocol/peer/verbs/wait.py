@@ -28,11 +28,13 @@ def slot_of(request: WaitRequest | VersionsRequest | RollbackRequest) -> Slot:
     return Slot(request.kind, request.origin or "", request.name)
 
 
-def first_exchange(m: Machines, deadline: float) -> Task[None]:
-    """After startup, wait until our catalog has been compared with a member's: it may be stale."""
+def first_exchange(m: Machines, slot: Slot, deadline: float) -> Task[None]:
+    """After startup, wait until the bucket and a member have had their say about a name."""
     tasks, end = m.tasks, min(deadline, m.started_at + FIRST_EXCHANGE)
-    while m.bucket.is_loading() and tasks.now < end:
-        yield Pause([], end)
+    if out := m.bucket.awaited(slot.kind, slot.name, tasks.now):
+        yield Pause(out, tasks.now)
+    while m.bucket.is_reading(slot.kind, slot.name, tasks.now) and tasks.now < deadline:
+        yield Pause([], deadline)
     settled_at = end
     while not m.was_caught_up and m.membership.seeds() and tasks.now < end:
         settled_at = min(settled_at, tasks.now + _OTHER_ROOTS) if m.anti_entropy.is_settled() else end
@@ -58,7 +60,7 @@ def is_intact(m: Machines, ticket: int, record: Record, deadline: float) -> Task
 def wait(m: Machines, ticket: int, request: WaitRequest) -> Task[Arrived]:
     """Return a version that can be read here, with the newer one that is missing, if any."""
     slot, deadline, above = slot_of(request), m.tasks.now + request.timeout, request.newer_than or 0
-    yield from first_exchange(m, deadline)
+    yield from first_exchange(m, slot, deadline)
     target: Record | None = None
     while True:
         listed = m.choice.listed(slot)
@@ -80,7 +82,11 @@ def wait(m: Machines, ticket: int, request: WaitRequest) -> Task[Arrived]:
         now = m.tasks.now
         if local is not None and (target is None or not is_older(local, target)):
             is_gone = best != listed[0] and is_older(local, listed[0])
-            return Arrived(local, listed[0], "no living node holds it") if is_gone else Arrived(local)
+            if is_gone:
+                return Arrived(local, listed[0], "no living node holds it")
+            if m.bucket.is_reading(slot.kind, slot.name, now):
+                return Arrived(local, why="the bucket may have a later version, but is still being read")
+            return Arrived(local, why=m.bucket.first_read_warning(now))
 
         wanted = _wanted(listed, best)
         if wanted is None or wanted.sequence <= above:
@@ -112,7 +118,7 @@ def _is_refused(m: Machines, record: Record | None) -> bool:
 
 def _why_not(m: Machines, slot: Slot, wanted: Record | None, above: int) -> str:
     if wanted is None:
-        ended = m.choice.records(slot) if slot.origin else []
+        ended = [one for one in m.choice.records(slot) if slot.origin or m.catalog.hides_older(one)]
         return f"it is {m.catalog.unlisted(ended[0])}" if ended else "no node has published it"
     if wanted.sequence <= above:
         return f"version {wanted.sequence} is the newest"

@@ -1,0 +1,71 @@
+"""Cutoffs: how one author ends the checkpoints of others, under `retention:` with `authors: all`.
+
+Such a record consents by stating `newest` and its `position` in the series. Any record of the series may
+carry a `cutoff`, which says that `cutoff_count` names at or above that position are safe. It ends a record if
+
+- that record is another author's, has consented to at most `cutoff_count` names, and is not pinned;
+- its position is below the cutoff;
+- the signer of the cutoff may publish its name, and has not been retired.
+
+Like all of the catalog, the result depends only on the set of records and certificates.
+"""
+
+from collections.abc import Callable, Iterator
+from typing import NamedTuple
+
+from ringgossip.content.record import ArtifactKey, Record
+
+
+class _Cutoff(NamedTuple):
+    position: int
+    names: int
+    carrier: Record
+
+
+class Cutoffs:
+    """The cutoffs that the catalog's records carry."""
+
+    def __init__(self, may_end: Callable[[Record, str], bool]) -> None:
+        """`may_end(carrier, name)` returns whether the signer of `carrier` has the right to that name."""
+        self._may_end = may_end
+        self._by_series: dict[tuple[str, int], dict[ArtifactKey, _Cutoff]] = {}
+        self._sorted: dict[tuple[str, int], list[_Cutoff]] = {}  # cache: the highest first
+
+    def replace(self, before: Record | None, record: Record | None) -> None:
+        """Note that `record` has taken the place of `before` in the catalog."""
+        if before is not None and before.key in self._by_series.get((before.kind, before.series), ()):
+            del self._by_series[before.kind, before.series][before.key]
+            self._sorted.pop((before.kind, before.series), None)
+        if record is not None and record.series and (life := record.life).cutoff:
+            series = record.kind, record.series
+            self._by_series.setdefault(series, {})[record.key] = _Cutoff(
+                life.cutoff, life.cutoff_count, record
+            )
+            self._sorted.pop(series, None)
+
+    def _of(self, kind: str, series: int) -> Iterator[_Cutoff]:
+        if (kind, series) in self._by_series:
+            if (kind, series) not in self._sorted:
+                found = self._by_series[kind, series].values()
+                self._sorted[kind, series] = sorted(found, key=lambda cutoff: -cutoff.position)
+            yield from self._sorted[kind, series]
+
+    def highest(self, kind: str, series: int, name: str) -> int:
+        """Return the highest cutoff that could end a record of this name; 0 if there is none."""
+        return next((one.position for one in self._of(kind, series) if self._may_end(one.carrier, name)), 0)
+
+    def ends(self, record: Record) -> bool:
+        """Return whether a cutoff ends this record."""
+        if record.withdrawn or (record.kind, record.series) not in self._by_series:
+            return False
+        life = record.life
+        for position, names, carrier in self._of(record.kind, record.series):
+            if position <= life.position or life.pinned or not life.newest:
+                break
+            if (
+                names >= life.newest
+                and carrier.origin != record.origin
+                and self._may_end(carrier, record.name)
+            ):
+                return True
+        return False

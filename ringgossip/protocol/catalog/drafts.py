@@ -1,0 +1,73 @@
+"""What a new record of ours takes from the one before it: terms, times, and a database's epoch.
+
+An epoch is the run of versions that continue one database. A database that is begun again under its old name
+starts a new one, so that holders keep the last version of the earlier epoch (`inventory.why_shrunk`).
+"""
+
+from dataclasses import replace
+
+from ringgossip.content.record import EPOCH, Life, Record, is_jsonl_name, without_epoch
+from ringgossip.kinds import KINDS
+from ringgossip.protocol.cluster_clock import MAX_SKEW
+from ringgossip.protocol.core import Draft
+
+
+def draft_of(ticket: int, record: Record) -> Draft:
+    """Return a draft that republishes this record."""
+    return Draft(
+        ticket, record.kind, record.name, record.size, record.chunk_size, record.root, record.metadata,
+        record.withdrawn, life=record.life,
+    )  # fmt: skip
+
+
+def following(known: Record, draft: Draft, unlisted: str) -> Draft:
+    """Complete a draft with what it inherits from our newest record, which may be newer than the draft."""
+    before = known.life
+    has_ended = unlisted in ("withdrawn", "expired") and not before.renamed
+    life = draft.life._replace(since=known.sequence if has_ended else before.since)
+    if before.cutoff > life.cutoff and life.series in (0, before.series):
+        life = life._replace(series=before.series, cutoff=before.cutoff, cutoff_count=before.cutoff_count)
+    if draft.amends:
+        published_at = before.published_at or life.published_at
+        life = life._replace(published_at=published_at, modified_ns=before.modified_ns)
+        life = life._replace(preexisting=before.preexisting, position=before.position or life.position)
+    elif not known.withdrawn:
+        life = life._replace(pinned=life.pinned or before.pinned)
+        if draft.withdrawn and not life.expired and known.expires_at:
+            # Keep the original expiry time, so that withdrawing does not delay the removal of replicas.
+            life = life._replace(published_at=before.published_at, lifetime=before.lifetime)
+    if not (draft.amends or draft.withdrawn):
+        return replace(draft, life=life)
+    return replace(
+        draft, size=known.size, chunk_size=known.chunk_size, root=known.root, metadata=known.metadata,
+        life=life,
+    )  # fmt: skip
+
+
+def with_epoch(known: Record | None, draft: Draft, sequence: int, is_source_gone: bool) -> Draft:
+    """Mark a database's draft with its epoch: the sequence that began it, or nothing for the first.
+
+    `is_source_gone`: the file of `known` was offloaded, or belonged to another data folder.
+    """
+    if not KINDS[draft.kind].live or is_jsonl_name(draft.kind, draft.name) or draft.amends or draft.withdrawn:
+        return draft
+    metadata = without_epoch(draft.metadata)
+    if known is not None:
+        is_new = draft.begun_again or (is_source_gone and known.root != draft.root)
+        if is_new or EPOCH in known.metadata:
+            metadata[EPOCH] = sequence if is_new else known.metadata[EPOCH]
+    return replace(draft, metadata=metadata)
+
+
+def is_leftover(life: Life, rival: Record) -> bool:
+    """Return whether a file with these times was found at startup, and must not displace `rival`."""
+    if not life.preexisting:
+        return False
+    theirs = rival.life
+    if life.modified_ns // 10**6 > life.published_at + 1000 * MAX_SKEW:
+        return True  # Its time is in the future, and so says nothing about its age.
+    if theirs.preexisting:  # Both files predate their nodes' starts, so compare mtimes, not start order.
+        return life.modified_ns <= min(theirs.modified_ns, 10**6 * theirs.published_at)
+    # Records from older releases have no publication time. Keep their version current: that does less harm,
+    # because the next change to our file replaces it anyway.
+    return not theirs.published_at or life.modified_ns // 10**6 < theirs.published_at

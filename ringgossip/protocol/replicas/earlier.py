@@ -1,0 +1,329 @@
+"""Replicate the earlier versions of databases whose games the newest version lacks.
+
+The catalog names only the newest version, so repair does not cover these. Their holders offer them with the
+signed record: an earlier epoch always, any other predecessor in a drain. One holder is responsible, as in
+repair. It offers a version until `copies` disks have it, and to every node that might collect games. A
+receiver keeps the version as a predecessor, and remembers when it lets one go.
+"""
+
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from typing import Final
+
+from ringgossip.content.catalog import Catalog
+from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.identity import PeerId
+from ringgossip.kinds import KINDS
+from ringgossip.protocol.bucket.contents import BUCKET
+from ringgossip.protocol.connections import Unsent
+from ringgossip.protocol.core import NEVER, BucketVersionsNeeded, Cause, Out, Remember, RemoveCopy
+from ringgossip.protocol.download.transfer import Transfer
+from ringgossip.protocol.membership.membership import Membership
+from ringgossip.protocol.membership.node_metadata import EPOCHS
+from ringgossip.protocol.policy.eligibility import Candidate
+from ringgossip.protocol.policy.rules import Rules
+from ringgossip.protocol.policy.wanting import rendezvous, wanted_kinds
+from ringgossip.protocol.replicas.guard import Guard
+from ringgossip.protocol.replicas.history import History
+from ringgossip.protocol.replicas.inventory import Versions, is_earlier_epoch, why_shrunk
+from ringgossip.protocol.replicas.placement import Placement
+from ringgossip.protocol.replicas.replica_map import ReplicaMap, entry_of
+from ringgossip.protocol.replicas.retention import Retention
+from ringgossip.protocol.requests.answers import Short
+from ringgossip.wire.messages import EarlierOffer, OfferAnswered, Records
+
+_SOON: Final = 2.0
+_INTERVAL: Final = 20.0  # seconds between rounds of offers
+_DRAIN_INTERVAL: Final = 3.0
+_RENEW: Final = 1.0  # `History.fetch` lapses unless it is repeated
+_GIVE_UP: Final = 90.0  # seconds without progress or a new offer until a download ends
+_DECLINED: Final = 600.0  # seconds until a peer that declined gets another offer
+_MAX_OFFERS: Final = 50  # per round
+_MAX_PENDING: Final = 1000
+# The flag `had SEQUENCE` says why a version is no longer here.
+_HAD: Final = "had "
+_EVICTED, _REDUNDANT = 1, 2
+
+
+@dataclass(slots=True)
+class _Answers:
+    """What other peers said about one version that we offered."""
+
+    covered: dict[PeerId, None] = field(default_factory=dict)  # They have its games in other versions.
+    # (peer, whether its copy was needed) -> when it may get that offer again
+    declined: dict[tuple[PeerId, bool], float] = field(default_factory=dict)
+    offered: dict[PeerId, bool] = field(default_factory=dict)  # -> whether its copy was needed
+
+
+class EarlierVersions:
+    """The state machine that offers and fetches earlier versions of databases."""
+
+    def __init__(
+        self,
+        catalog: Catalog,
+        membership: Membership,
+        unsent: Unsent,
+        rules: Rules,
+        versions: Versions,
+        replica_map: ReplicaMap,
+        placement: Placement,
+        transfer: Transfer,
+        history: History,
+        guard: Guard,
+        retention: Retention,
+        flags: Iterable[tuple[ArtifactKey, str, int]],
+    ) -> None:
+        self._me = membership.me
+        self._catalog = catalog
+        self._membership = membership
+        self._unsent = unsent
+        self._rules = rules
+        self._versions = versions
+        self._replica_map = replica_map
+        self._placement = placement
+        self._transfer = transfer
+        self._history = history
+        self._guard = guard
+        self._retention = retention
+        self._had: dict[ArtifactKey, dict[str, int]] = {}
+        for key, flag, number in flags:
+            if flag.startswith(_HAD):
+                self._had.setdefault(key, {})[flag] = number
+        self._answers: dict[bytes, _Answers] = {}  # by entry
+        self._unverified: dict[Record, None] = {}  # accepted offers whose signature is being verified
+        self._fetching: dict[ArtifactKey, tuple[Record, float]] = {}  # -> (version, when to give up)
+        self._offer_at = self._renew_at = self._drain_at = NEVER
+
+    # --- offering ---------------------------------------------------------------------------------
+
+    def changed(self, now: float) -> None:
+        """Schedule a round, because we may hold an earlier version that we did not hold before."""
+        self._offer_at = min(self._offer_at, now + _SOON)
+
+    def _held(self) -> list[tuple[Record, Record]]:
+        """Return our copies that have games of their own, each with its artifact's newest record."""
+        return [
+            (record, newest)
+            for record, newest in self._guard.irreplaceable()
+            if record.sequence > self._history.ended_at(newest)
+        ]
+
+    def _is_capable(self, peer: PeerId) -> bool:
+        member = self._membership.member(peer)
+        return member is not None and EPOCHS in member.facts.abilities
+
+    def _places(self, record: Record) -> dict[object, None]:
+        """Return the other failure domains that have the games of a version."""
+        answers = self._answers.get(entry_of(record), _Answers())
+        peers = self._placement.living([*self._replica_map.holders(record), *answers.covered])
+        holders = filter(None, map(self._rules.candidate, peers))
+        places: dict[object, None] = {one.place: None for one in holders if one.name != record.origin}
+        places.pop(self._rules.myself().place, None)
+        return places | ({BUCKET: None} if self._placement.bucket.serves(record) else {})
+
+    def _wanted(self, record: Record, places: dict[object, None]) -> int:
+        if self._placement.leaving and BUCKET in places:
+            return 0
+        is_ours_counted = not self._placement.leaving and record.origin != self._rules.myself().name
+        return max(1, self._rules.settings.copies_of(record.kind)) - is_ours_counted
+
+    def _receivers(self, record: Record, newest: Record, now: float) -> list[Candidate]:
+        """Return the members that could take a version and lack it, in the order in which they get offers."""
+        answers, places = self._answers.get(entry_of(record), _Answers()), self._places(record)
+        found = [
+            one
+            for one in self._placement.receivers(newest)
+            if self._is_capable(one.peer) and not self._replica_map.has_copy(one.peer, record)
+            if one.peer not in answers.covered and one.place not in places
+            if now >= answers.declined.get((one.peer, True), now)
+        ]
+
+        def order(one: Candidate) -> tuple[bool, bool, float]:
+            is_taker = record.kind in wanted_kinds(one)
+            return one.ephemeral, not is_taker, -rendezvous(record.key.hash, one.peer, 1.0)
+
+        return sorted(found, key=order)
+
+    def _offer(self, record: Record, newest: Record, now: float) -> Out:
+        places, out = self._places(record), Out()
+        missing = self._wanted(record, places) - len(places)
+        for one in self._receivers(record, newest, now):
+            answers = self._answers.setdefault(entry_of(record), _Answers())
+            is_needed = missing > 0 and one.place not in places
+            if is_needed:
+                places[one.place], missing = None, missing - 1
+            elif record.kind not in wanted_kinds(one) or (one.peer, False) in answers.declined:
+                continue
+            answers.offered[one.peer] = is_needed
+            out += self._unsent.say(one.peer, EarlierOffer(record.packed, is_needed))
+        return out
+
+    def answered(self, entry: bytes, peer: PeerId, code: str, now: float) -> None:
+        """Handle the answer to an offer."""
+        answers = self._answers.get(entry)
+        if answers is not None and code and peer in answers.offered:
+            if code == "present":
+                answers.covered[peer] = None
+            else:
+                pause = _INTERVAL if self._placement.leaving else _DECLINED
+                answers.declined[peer, answers.offered[peer]] = now + pause
+
+    def member_up(self, peer: PeerId) -> None:
+        """Forget the answers of a member: it may have a new disk, or collect games now."""
+        for answers in self._answers.values():
+            answers.covered.pop(peer, None)
+            answers.declined = {key: until for key, until in answers.declined.items() if key[0] != peer}
+
+    def _round(self, now: float) -> Out:
+        held, out, offers = self._held(), Out(), 0
+        self._answers = {
+            entry: self._answers[entry] for one, _ in held if (entry := entry_of(one)) in self._answers
+        }
+        self._offer_at = now + _INTERVAL if held else NEVER
+        for record, newest in held:
+            if record.sequence == newest.sequence:
+                # Its author has a new data folder, and must sign its version again with a higher sequence.
+                origin = self._placement.living(filter(None, [self._membership.peer_named(record.origin)]))
+                for peer in origin:
+                    out += [] if peer == self._me else self._unsent.say(peer, Records((record.packed,)))
+            elif is_earlier_epoch(record, newest) and KINDS[record.kind].live:
+                others = filter(self._is_capable, self._placement.living(self._replica_map.holders(record)))
+                if offers < _MAX_OFFERS and all(self._me <= peer for peer in others):
+                    more = self._offer(record, newest, now)
+                    out, offers = out + more, offers + bool(more)
+                out += self._release_if_ours(record, now)
+        return out
+
+    def _release_if_ours(self, record: Record, now: float) -> Out:
+        """Let go of our own snapshot of an earlier epoch once others have it: its file is gone."""
+        places = self._places(record)
+        if not self._versions.is_ours(record) or len(places) < self._wanted(record, places):
+            return []
+        removal = RemoveCopy(record, Cause.SOURCE_DELETED, "its database was begun again")
+        return self._retention.release(removal, now)
+
+    def drain(self, now: float) -> tuple[Out, list[Short], bool]:
+        """Make the offers of a drain. Also return what lacks copies, and whether more can be expected."""
+        out, below, is_coming = Out(), [], False
+        is_due = self._drain_at == NEVER or now >= self._drain_at
+        if is_due:
+            self._drain_at = now + _DRAIN_INTERVAL
+        bucket = self._placement.bucket
+        for record, newest in self._held():
+            places = self._places(record)
+            wanted = self._wanted(record, places)
+            if len(places) >= wanted or not KINDS[record.kind].live:
+                continue
+            below.append(
+                Short(f"{record.key.text}@{record.sequence}", record.sequence, len(places), wanted, None, 0)
+            )
+            is_coming |= bool(self._receivers(record, newest, now)) or bucket.takes(record.kind)
+            if is_due and len(below) <= _MAX_OFFERS:
+                out += self._offer(record, newest, now)
+                if bucket.is_source_of(record.key):
+                    out.append(BucketVersionsNeeded(record.key))
+        return out, below, is_coming
+
+    # --- receiving --------------------------------------------------------------------------------
+
+    def wants(self, record: Record) -> bool:
+        """Return whether an earlier version is neither here, nor was let go."""
+        return not self._is_covered(record) and _flag(record) not in self._had.get(record.key, ())
+
+    def _is_covered(self, record: Record) -> bool:
+        """Return whether we hold a version, or its games in another one."""
+        if self._had.get(record.key, {}).get(_flag(record)) == _REDUNDANT:
+            return True
+        return any(one.root == record.root for one in self._versions.held(record.key))
+
+    def offered(self, record: Record, is_needed: bool, sender: PeerId, refusal: str) -> tuple[Out, bool]:
+        """Answer an offer; also return whether to verify its record. `refusal` is that of our rules."""
+        newest = self._catalog.get(record.key)
+        if newest is None or newest.sequence <= record.sequence or not KINDS[record.kind].live:
+            return [], False
+        if self._is_covered(record):
+            code = "present"
+        elif record.sequence <= self._history.ended_at(newest) or self._guard.is_outlived(record):
+            code = "expired"
+        elif is_needed or (self._rules.settings.collects and self.wants(record)):
+            code = refusal
+        else:
+            code = "not_wanted"
+        if not code:
+            if len(self._unverified) >= _MAX_PENDING:
+                del self._unverified[next(iter(self._unverified))]
+            self._unverified[record] = None
+        return self._unsent.say(sender, OfferAnswered(entry_of(record), code)), not code
+
+    def awaits(self, record: Record) -> bool:
+        """Return whether a record that is older than the catalog's is worth verifying."""
+        return record in self._unverified
+
+    def verified(self, record: Record, now: float) -> Out:
+        """Handle an older record whose signature was verified."""
+        if record not in self._unverified:
+            return []
+        del self._unverified[record]
+        return self.fetch(record, now) if self._catalog.unlisted(record) in ("", "expired") else []
+
+    def fetch(self, record: Record, now: float) -> Out:
+        """Download an earlier version, and keep it as a predecessor. An artifact has one such download."""
+        if self._is_covered(record) or self._fetching.get(record.key, (record,))[0] != record:
+            return []
+        self._fetching[record.key] = record, now + _GIVE_UP
+        self._versions.expect_predecessor(record)
+        self._renew_at = min(self._renew_at, now + _RENEW)
+        return self._history.fetch(record, now)
+
+    def _renew(self, now: float) -> Out:
+        out: Out = []
+        for key, (record, until) in list(self._fetching.items()):
+            if self._transfer.is_progressing(record, now):
+                self._fetching[key] = record, until = record, now + _GIVE_UP
+            if now >= until or self._is_covered(record) or self._catalog.is_over(key):
+                del self._fetching[key]
+                self._versions.expect_predecessor(record, False)
+                out += self._transfer.unwant(key, now) if self._transfer.wanted(key) == record else []
+            else:
+                out += self._history.fetch(record, now)
+        self._renew_at = now + _RENEW if self._fetching else NEVER
+        return out
+
+    def removed(self, removal: RemoveCopy) -> Out:
+        """Remember why we let an earlier version go, so that it is not fetched again."""
+        record, newest = removal.record, self._catalog.get(removal.record.key)
+        if newest is None or self._catalog.unlisted(newest) or not KINDS[record.kind].live:
+            return []
+        if removal.cause is not Cause.CONTAINED and why_shrunk(record, newest) is None:
+            return []
+        why = _REDUNDANT if removal.cause is Cause.CONTAINED else _EVICTED
+        had = self._had.setdefault(record.key, {})
+        had[_flag(record)] = why
+        oldest = [next(iter(had))] if len(had) > _MAX_PENDING else []
+        return [Remember(record.key, _flag(record), why), *self._forget(record.key, oldest)]
+
+    def ended(self, key: ArtifactKey) -> Out:
+        """Forget an artifact that is no longer listed."""
+        out = self._forget(key, list(self._had.get(key, ())))
+        self._had.pop(key, None)
+        return out
+
+    def _forget(self, key: ArtifactKey, flags: list[str]) -> Out:
+        for flag in flags:
+            del self._had[key][flag]
+        return [Remember(key, flag, 0) for flag in flags]
+
+    # --- time -------------------------------------------------------------------------------------
+
+    def wake(self, now: float) -> Out:
+        """Make the offers that are due, and keep downloads going."""
+        out = self._renew(now) if now >= self._renew_at else []
+        return out + (self._round(now) if now >= self._offer_at else [])
+
+    def next_wakeup(self) -> float:
+        """Return the nearest deadline."""
+        return min(self._offer_at, self._renew_at)
+
+
+def _flag(record: Record) -> str:
+    return f"{_HAD}{record.sequence}"
