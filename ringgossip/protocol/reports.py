@@ -213,8 +213,9 @@ class Reports:
         self._awaited.pop(peer, None)
 
     # --- older releases ---------------------------------------------------------------------------
-    # A release that does not know how an artifact expired goes on wanting it after its replicas are gone. No
-    # operator can fix that, so the overview leaves it out.
+    # 0.2.0 knows neither lifetimes nor cutoffs, and wants an expired artifact for ever once its replicas are
+    # gone. No operator can fix that, so the overview leaves it out. 0.3.0 needs no correction: it gives up
+    # what a cutoff ended as lost, and then no longer reports it.
 
     def _corrected(self, peer: PeerId, report: Report, now: float) -> Report:
         """Return a member's report without the expired artifacts that it lacks."""

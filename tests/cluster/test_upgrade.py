@@ -1,7 +1,9 @@
 """Peers of each released version and ours in one cluster, as in the middle of an upgrade."""
 
 import os
+import sqlite3
 import subprocess
+from contextlib import closing
 from pathlib import Path
 
 from checkpoints import checkpoint
@@ -26,6 +28,11 @@ def version_at(python: str) -> str:
     """Return the version that this interpreter imports, isolated from the checkout."""
     command = [python, "-I", "-c", "import ringgossip; print(ringgossip.__version__)"]
     return subprocess.run(command, capture_output=True, text=True, check=True).stdout.strip()
+
+
+def bodies(database: Path) -> list[bytes]:
+    with closing(sqlite3.connect(f"file:{database}?immutable=1", uri=True)) as games:
+        return [body for (body,) in games.execute("SELECT body FROM games")]
 
 
 @each_release
@@ -101,3 +108,20 @@ def test_folders_replicate_with_0_2_and_survive_an_upgrade(cluster: Cluster, tmp
     cluster.meet(old, new)
     assert [artifact.complete for artifact in old.catalog().values()] == [True, True]
     assert old.counter("chunk_bytes_received") == 0
+
+
+def test_0_3_holder_keeps_both_batches_that_are_offloaded_under_one_name(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    released = python_of("0.3.0")
+    worker, old = cluster.node("worker").start(), cluster.node("old").start(python=released)
+    cluster.meet(worker, old)
+    path, batches = tmp_path / "selfplay.db", []
+    for count in (10, 11):
+        batches.append(bodies(large_games(path, count)))
+        assert worker.client.offload("games", path, copies=1, timeout=TIMEOUT)["holders"] == ["old"]
+    old.stop()
+    old.start(python=released)
+    assert old.client.status()["kept"]["count"] == 1
+    replicas = old.data / "replicas/games/worker"
+    assert [bodies(replicas / name) for name in ("selfplay.db@1", "selfplay.db")] == batches

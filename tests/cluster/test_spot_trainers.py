@@ -1,0 +1,77 @@
+"""The manual's rules for trainers that replace each other, beside a peer that knows no cutoffs."""
+
+import os
+import re
+from pathlib import Path
+
+import pytest
+import yaml
+from cluster import Cluster, Node, each
+from manual import TEXTS
+from releases import VARIABLES
+from waiting import until
+
+[RULES] = re.findall(r"<!-- file: spot-trainer.yaml -->\n```yaml\n(.*?)```", TEXTS["recipes.md"], re.DOTALL)
+
+
+def held(node: Node) -> set[str]:
+    return {path.name.partition("@")[0] for path in node.data.glob("replicas/models/*/checkpoint-*@*")}
+
+
+def listed(node: Node) -> set[str]:
+    return {one.name for one in node.catalog().values() if one.complete}
+
+
+@pytest.mark.slow
+def test_successor_continues_and_expires_its_predecessors_checkpoints(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    pythons = {version[2]: os.environ.get(VARIABLES[version]) for version in ("0.2.0", "0.3.0")}
+
+    def old_peers(role: str) -> list[Node]:
+        nodes = {cluster.node(f"{role}-{n}", interval_seconds=1): path for n, path in pythons.items() if path}
+        return [node.ready() for node in [one.start(wait=False, python=path) for one, path in nodes.items()]]
+
+    def trainer(name: str) -> tuple[Node, Path]:
+        (run := tmp_path / f"{name}-run").mkdir()
+        rules = yaml.safe_load(RULES.replace("/srv/run", str(run)))
+        rules["share"][0]["settle_seconds"] = 0.2
+        return cluster.node(name, ephemeral=True, **rules).start(), run
+
+    def save(run: Path, step: int, *holders: Node) -> None:
+        (tmp_path / "saving").mkdir()
+        (tmp_path / "saving/weights.bin").write_bytes(os.urandom(100_000))
+        (tmp_path / "saving").rename(run / f"checkpoint-{step}")
+        each(holders, lambda node: f"checkpoint-{step}/" in listed(node), f"to hold checkpoint {step}")
+
+    def is_calm(nodes: list[Node]) -> bool:
+        seen = store.client.cluster()
+        reported = {node["name"] for node in seen["nodes"] if node["reported"]}
+        return reported >= {node.name for node in nodes} and seen["mood"] == "good"
+
+    store = cluster.node("store").start()
+    keepers = old_peers("keeper")
+    first, run = trainer("first")
+    for step in (1, 2):
+        save(run, step, store, *keepers)
+    first.kill()
+    second, run = trainer("second")
+    until((run / "checkpoint-2/weights.bin").exists, "the checkpoint to continue from")
+    for step in (3, 4):
+        save(run, step, store, *keepers)
+    each(
+        (store, second),
+        lambda node: listed(node) == {"checkpoint-3/", "checkpoint-4/"},
+        "to list the last two",
+    )
+    until(lambda: {path.name for path in run.glob("checkpoint-*")} == {"checkpoint-3", "checkpoint-4"})
+
+    # Older peers keep what the cutoff ended. Those that join after the last copy is gone want it in vain.
+    assert all(len(held(node)) == 4 for node in keepers)
+    until(lambda: is_calm(keepers), "no alarm about old copies")
+    for node in keepers:
+        node.stop()
+    late = old_peers("late")
+    each(late, lambda node: len(node.catalog()) == 4 and len(listed(node)) == 2, "to want all four")
+    until(lambda: is_calm(late), "no alarm about old wants")
+    assert [node.client.health_check().status for node in (store, second)] == ["healthy"] * 2
