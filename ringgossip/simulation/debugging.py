@@ -9,7 +9,7 @@ from dataclasses import MISSING, dataclass, fields, replace
 from itertools import zip_longest
 from pathlib import Path
 from time import monotonic
-from typing import Any
+from typing import Any, TypeVar
 
 from ringgossip.config.checks import did_you_mean
 from ringgossip.errors import UsageError
@@ -292,6 +292,7 @@ def _lines(path: Path) -> Iterator[TraceLine]:
 # This works because each source of randomness has its own generator, so removing a fault does not change the
 # other random draws. Source: the ddmin algorithm of delta debugging (Zeller and Hildebrandt 2002).
 
+_T = TypeVar("_T")
 Fails = Callable[[Sequence[Fault]], bool]
 
 
@@ -333,14 +334,15 @@ def shrink(plan: Sequence[Fault], fails: Fails, budget: Budget | None = None) ->
 
     if tried([]):
         return []
-    least = _fewer(list(plan), tried)
+    least = fewer(list(plan), tried)
     for place in range(len(least)):
         least = _simpler(least, place, tried)
     # Simplifying one fault may have made another unnecessary.
-    return _fewer(least, tried)
+    return fewer(least, tried)
 
 
-def _fewer(plan: list[Fault], fails: Fails) -> list[Fault]:
+def fewer(plan: list[_T], fails: Callable[[Sequence[_T]], bool]) -> list[_T]:
+    """Return a part of a failing list that still fails, and from which no single entry can be removed."""
     parts = 2
     while len(plan) >= 2:
         size = -(-len(plan) // parts)
@@ -386,8 +388,8 @@ def _simplifications(fault: Fault) -> list[Fault]:
                     found.append(replace(fault, **{field.name: simpler}))
         if isinstance(value, tuple) and len(value) > 1:
             for number in range(len(value)):
-                fewer: Any = value[:number] + value[number + 1 :]
-                found.append(replace(fault, **{field.name: fewer}))
+                rest: Any = value[:number] + value[number + 1 :]
+                found.append(replace(fault, **{field.name: rest}))
     return found
 
 

@@ -6,12 +6,14 @@ the chunks, and the most recent index entries.
 """
 
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from random import Random
 
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.protocol.core import KeyStep, Restored, Spent
+from ringgossip.protocol.policy.persisted_flags import ASKED, EVICTED
+from ringgossip.protocol.replicas.inventory import why_shrunk
 
 # As in `storage/`: the minimum size at which a receiver keeps a spare (an old version used as a delta base),
 # and the fraction of the disk that spares must leave free.
@@ -40,6 +42,10 @@ class Holding:
     of_user: bool
     pinned: bool = False
     synced: bool = False  # True once the copy is synced to disk, so that it survives a crash.
+    is_source: bool = False  # It was published here, not downloaded.
+    unlinked: bool = (
+        False  # The user replaced or deleted the file, which lasts only while the peer has it open.
+    )
 
 
 @dataclass(slots=True)
@@ -58,6 +64,7 @@ class Disk:
 
     times: DiskTimes
     store: bytes = b""
+    games: dict[bytes, frozenset[int]] = field(default_factory=dict)  # of each database, by content
     records: dict[ArtifactKey, Record] = field(default_factory=dict)
     certificates: dict[bytes, None] = field(default_factory=dict)
     spent: Spent = field(default_factory=Spent)
@@ -81,7 +88,7 @@ class Disk:
     previous: dict[ArtifactKey, Manifest] = field(default_factory=dict)
     _by_root: dict[bytes, dict[tuple[ArtifactKey, int], Holding]] = field(default_factory=dict)
     _by_key: dict[ArtifactKey, dict[int, Holding]] = field(default_factory=dict)
-    _staged: dict[bytes, tuple[str, bool]] = field(default_factory=dict)
+    _staged: dict[bytes, list[tuple[str, bool]]] = field(default_factory=dict)  # root -> (path, of_user)
     _places: dict[bytes, tuple[bytes, int]] = field(default_factory=dict)
     _journal: list[Callable[[], object]] = field(default_factory=list)  # undo log of unsynced writes
 
@@ -94,6 +101,11 @@ class Disk:
             self.store = generator.getrandbits(64).to_bytes(8, "big")
         self.boots += 1
         self.reserved.clear()
+        for holding in [holding for holding in self.holdings.values() if holding.unlinked]:
+            self.lose(holding.record)
+            if holding.path not in self.user_files:  # What its author deleted is not downloaded again.
+                self._set_flag(holding.record.key, EVICTED, holding.record.sequence)
+                self._set_flag(holding.record.key, ASKED, 0)
         held = [self.holdings[version] for version in sorted(self.holdings)]
         paths = {(*holding.record.key, holding.record.sequence): holding.path for holding in held}
         return Restored(
@@ -168,9 +180,26 @@ class Disk:
     def stage(self, manifest: Manifest, path: str, of_user: bool) -> None:
         """Register content that this peer is about to publish."""
         self.manifests[manifest.root] = manifest
-        self._staged[manifest.root] = (path, of_user)
+        self._staged.setdefault(manifest.root, []).append((path, of_user))
         if of_user:
             self.user_files[path] = manifest.root
+
+    def unstage(self, root: bytes, name: str) -> tuple[str, bool] | None:
+        """Take the content that was staged for a name; return its path and whether it is the user's file."""
+        staged = self._staged.get(root, [])
+        found = next((one for one in staged if one[0].endswith(f"/{name}")), None)
+        if found is not None:
+            staged.remove(found)
+        return found
+
+    def change_user_file(self, path: str, root: bytes | None) -> None:
+        """Replace a user's file by this content; None deletes it."""
+        self.user_files.pop(path, None)
+        if root is not None:
+            self.user_files[path] = root
+        for holding in self.holdings.values():
+            if holding.of_user and holding.path == path:
+                holding.unlinked = holding.record.root != root
 
     def put_record(self, record: Record, *, ours: bool) -> None:
         """Write a record. For one of our own, also turn its staged content into a holding, and sync."""
@@ -180,12 +209,15 @@ class Disk:
             self._journal.append(lambda: self._restore_record(key, before))
         if not ours:
             return
-        staged = None if record.withdrawn else self._staged.pop(record.root, None)
-        if staged is None and not record.withdrawn:
-            earlier = self._holding_of(record.root)
-            staged = (earlier.path, earlier.of_user) if earlier is not None else None
-        if staged is not None:
-            self._hold(Holding(record, *staged))
+        same = [one for one in self._by_key.get(key, {}).values() if one.record.root == record.root]
+        if not record.withdrawn and (staged := self.unstage(record.root, record.name)) is not None:
+            newest = self.holdings.get((key, self.newest(key)))
+            if newest is not None and not newest.of_user and why_shrunk(newest.record, record):
+                newest.pinned = True
+            unlinked = staged[1] and self.user_files.get(staged[0]) != record.root
+            self._hold(Holding(record, *staged, is_source=True, unlinked=unlinked))
+        elif not record.withdrawn and same:
+            self._hold(replace(same[-1], record=record, pinned=False, synced=False))
         self.sync()
 
     def _restore_record(self, key: ArtifactKey, before: Record | None) -> None:
@@ -296,7 +328,9 @@ class Disk:
         if not keep:
             self.partials.pop(root, None)
 
-    def finalise(self, record: Record, keep_predecessor: bool) -> tuple[str | None, str]:
+    def finalise(
+        self, record: Record, keep_predecessor: bool, as_predecessor: bool = False
+    ) -> tuple[str | None, str]:
         """Make a complete version visible and sync it. Return (path, "") or (None, reason)."""
         if self.trouble is not None:
             return None, self.trouble
@@ -314,15 +348,22 @@ class Disk:
         for holding in self._by_key.get(record.key, {}).values():
             if holding.path == path:
                 holding.path = f"{path}@{holding.record.sequence}"
-                holding.pinned = keep_predecessor
-        self._hold(Holding(record, path, of_user=False))
+        if keep_predecessor:
+            self._pin_newest(record.key)
+        self._hold(Holding(record, path, of_user=False, pinned=as_predecessor))
         self.sync()
         return path, ""
 
     # --- complete copies --------------------------------------------------------------------------
 
+    def _pin_newest(self, key: ArtifactKey) -> None:
+        if (newest := self.holdings.get((key, self.newest(key)))) is not None:
+            newest.pinned = True
+
     def _hold(self, holding: Holding) -> None:
         record = holding.record
+        if (rival := self.holdings.get((record.key, record.sequence))) is not None:
+            self._remove(rival.record)  # Its author signed two contents with one sequence.
         self._journal.append(lambda: self.lose(record))
         self.holdings[record.key, record.sequence] = holding
         self._by_root.setdefault(record.root, {})[record.key, record.sequence] = holding
@@ -352,7 +393,11 @@ class Disk:
     def drop(self, record: Record) -> None:
         """Delete a superseded version; the user's own file stays where it is."""
         self._remove(record)
-        if self._holding_of(record.root) is not None or record.root in self.partials:
+        if (
+            self._holding_of(record.root) is not None
+            or record.root in self.partials
+            or self._staged.get(record.root)
+        ):
             return
         manifest = self.manifests.pop(record.root, None)
         if manifest is None:
@@ -369,7 +414,8 @@ class Disk:
 
     def _remove(self, record: Record) -> None:
         version = (record.key, record.sequence)
-        if self.holdings.pop(version, None) is not None:
+        if version in self._by_root.get(record.root, ()):
+            del self.holdings[version]
             del self._by_root[record.root][version]
             del self._by_key[record.key][record.sequence]
 
@@ -406,6 +452,13 @@ class Disk:
         if self._holding_of(root) is None and (partial is None or not partial.have >> index & 1):
             return None
         return self.damaged.get((root, index)) or manifest.chunk_hash(index)
+
+    def missing_game(
+        self, record: Record, others: tuple[Record, ...], witness: tuple[int, ...]
+    ) -> tuple[int, ...]:
+        """Return a game of `record` that `others` lack, or (); with `witness`, look only for that game."""
+        games = self.games[record.root].difference(*(self.games.get(other.root, ()) for other in others))
+        return tuple(sorted(games.intersection(witness) if witness else games)[:1])
 
     def belongs_to_user(self, root: bytes) -> bool:
         """Return whether this content is read from the user's own file."""

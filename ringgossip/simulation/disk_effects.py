@@ -25,6 +25,7 @@ from ringgossip.protocol.core import (
     Persist,
     PersistCertificate,
     PersistSpent,
+    Published,
     Remember,
     Reserve,
     Send,
@@ -47,6 +48,9 @@ from ringgossip.wire.messages import NoChunks, Placed
 
 _VERIFY_SECONDS = 0.00015  # The measured time to verify one Ed25519 signature.
 _READY_SECONDS = 0.0005
+_COMPARE_SECONDS = 0.5  # to compare two databases; long enough for something else to happen meanwhile
+
+Change = Finalise | Drop | Evict | Published  # A copy comes or goes, or one of our records is on disk.
 
 
 class DiskEffects:
@@ -63,12 +67,13 @@ class DiskEffects:
         *,
         core: Callable[[], PeerCore],
         give: Callable[..., None],
-        before: Callable[[Finalise | Drop | Evict], None],
+        before: Callable[[Change], None],
         look: Callable[[CheckLocation], str],
     ) -> None:
         """`core` returns the running core, and `give` delivers an input to it.
 
-        `before` is called before a copy is added or removed. `look` checks another peer's file on shared
+        `before` is called before a copy is added or removed, and before our own record is announced. `look`
+        checks another peer's file on shared
         storage, and returns why it is unusable or "".
         """
         self.disk = disk
@@ -127,7 +132,10 @@ class DiskEffects:
             if disk.trouble is not None:
                 return self._core().persist_failed(record, disk.trouble, now)
             disk.put_record(record, ours=True)
-            return self._core().record_persisted(record, now)
+            effects = self._core().record_persisted(record, now)
+            answers = (one for one in effects if isinstance(one, Published) and one.record == record)
+            self._before(next(answers, Published(0, record, unchanged=False)))
+            return effects
 
         self.later(disk.times.write + disk.times.sync, answer)
 
@@ -196,7 +204,7 @@ class DiskEffects:
 
         def answer(now: float) -> list[Effect]:
             self._before(effect)
-            path, reason = self.disk.finalise(record, effect.keep_predecessor)
+            path, reason = self.disk.finalise(record, effect.keep_predecessor, effect.as_predecessor)
             if path is None:
                 return self._core().rejected(record, reason, False, now)
             return self._core().finalised(record, path, now)
@@ -219,7 +227,16 @@ class DiskEffects:
         self.later(_READY_SECONDS, answer)
 
     def _compare_games(self, effect: CompareGames) -> None:
-        self.later(_READY_SECONDS, self._core().games_compared, effect.record, None, "they are synthetic")
+        disk, record = self.disk, effect.record
+
+        def answer(now: float) -> list[Effect]:
+            if record.root not in disk.games:
+                return self._core().games_compared(record, None, "the story gives it no `games`", now)
+            intact = all((one.key, one.sequence) in disk.holdings for one in (record, *effect.others))
+            missing = disk.missing_game(record, effect.others, effect.witness) if intact else None
+            return self._core().games_compared(record, missing, "", now)
+
+        self.later(_COMPARE_SECONDS, answer)
 
     def _verify_copy(self, effect: VerifyCopy) -> None:
         record, rate = effect.record, self.disk.times.bytes_per_second

@@ -25,10 +25,7 @@ from ringgossip.protocol.core import (
     Dial,
     DiscardBody,
     DrainAnswered,
-    Drop,
     Effect,
-    Evict,
-    Finalise,
     KeyStep,
     Knock,
     LinkId,
@@ -45,7 +42,7 @@ from ringgossip.protocol.core import (
 from ringgossip.protocol.peer import PeerCore
 from ringgossip.simulation.bucket import BucketJobs, SimulatedBucket
 from ringgossip.simulation.disk import Disk
-from ringgossip.simulation.disk_effects import DISK_EFFECTS, Bodies, DiskEffects
+from ringgossip.simulation.disk_effects import DISK_EFFECTS, Bodies, Change, DiskEffects
 from ringgossip.simulation.kernel import ALARM, OTHER, STREAM, TOLD, Clock, Kernel
 from ringgossip.simulation.kernel import DATAGRAM as DATAGRAM_EVENT
 from ringgossip.simulation.net.links import CURRENT, Body, BrokenLimit, End, Links, Packet, Presence, Wire
@@ -71,8 +68,8 @@ class Observer(Protocol):
         """Inspect the effects of one input."""
         ...
 
-    def before(self, node: "Node", effect: Finalise | Drop | Evict) -> None:
-        """Inspect an effect that is about to add a copy to a disk or remove one."""
+    def before(self, node: "Node", effect: Change) -> None:
+        """Inspect an effect that is about to add a copy to a disk, remove one, or announce a record."""
         ...
 
 
@@ -108,6 +105,7 @@ class Node:
         "_wakes",
         "_woken_at",
         "answers",
+        "awaited",
         "bodies",
         "bucket_jobs",
         "catching",
@@ -157,6 +155,7 @@ class Node:
         self.clock = Clock(self.kernel)
         self.told: list[tuple[float, Event]] = []
         self.answers: dict[int, Any] = {}
+        self.awaited: dict[int, Callable[[Any], None]] = {}  # by ticket: what to call with the answer
         self._inbox: deque[tuple[Callable[..., list[Effect]], tuple[Any, ...]]] = deque()
         self._datagrams_waiting = 0
         self._free_at = 0.0
@@ -224,6 +223,7 @@ class Node:
 
     def _forget_process(self) -> None:
         self._inbox.clear()
+        self.awaited.clear()
         self._datagrams_waiting = 0
         self._free_at = 0.0
         self._current.clear()
@@ -542,13 +542,20 @@ class Node:
 
     def _publication(self, effect: Published | PublishRefused) -> None:
         self.shared.published(self, effect)
+        self._pass_on(effect.ticket, effect)
 
     def _answered(self, effect: SyncAnswered | DrainAnswered | Answered) -> None:
         self.answers[effect.ticket] = effect.result if isinstance(effect, Answered) else effect.report
+        self._pass_on(effect.ticket, self.answers[effect.ticket])
+
+    def _pass_on(self, ticket: int, answer: Any) -> None:
+        """Give an answer to whoever awaits it, once the effects of this input are done."""
+        if (then := self.awaited.pop(ticket, None)) is not None:
+            self.kernel.at(self.kernel.now, self.index, self.kernel.boot(self.index), then, answer)
 
     # --- effects on the disk ---------------------------------------------------------------------
 
-    def _before(self, effect: Finalise | Drop | Evict) -> None:
+    def _before(self, effect: Change) -> None:
         if self.shared.checks is not None:
             self.shared.checks.before(self, effect)
 

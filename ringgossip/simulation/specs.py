@@ -8,6 +8,7 @@ from ringgossip.config.settings import Streams
 from ringgossip.content.chunks import HASH_BYTES, chunk_count
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.filters import Filter
 from ringgossip.protocol.settings import ProtocolSettings, RuleSettings
 from ringgossip.simulation.disk import DiskTimes
 
@@ -44,6 +45,8 @@ class PeerSpec:
     region: str = ""  # Region for latency models; empty: use `provider`.
     # The `streams` block of node.yaml. The congestion control "system" is simulated as CUBIC.
     streams: Streams = field(default_factory=Streams)
+    share: tuple[Filter, ...] = ()  # the files that it publishes when programs save them
+    deliver: tuple[Filter, ...] = ()
 
     def settings(self, common: ProtocolSettings) -> ProtocolSettings:
         """Return the cluster's common settings, combined with this peer's rules and limits."""
@@ -96,6 +99,7 @@ class Publication:
     manifest: Manifest
     asked_at: float
     boot: int
+    revive: bool = True  # False for a scan, which leaves an unchanged file as it is
     record: Record | None = None
     answered_at: float | None = None
     refused: str | None = None

@@ -114,6 +114,7 @@ Partners = Callable[[str, Sequence[str], int, Random], Sequence[str]]
 """Chooses the members that a peer gossips new records to. Arguments: the peer's name, the other members that
 it sees, its fanout, and a random generator (only `random()` is reproducible across Python versions)."""
 
+USER_FOLDER = "/user/"
 _LEAVE_DELAY = 0.3  # seconds from a peer's leave announcement to the end of its process
 # The connection settings that peers of older releases use.
 _OLDER_STREAMS = Streams(per_peer=1, congestion="system")
@@ -162,17 +163,20 @@ class World:
         self._shared.published = self._published
         self._shared.look = self._look
         self._contents: dict[tuple[int, str, str], tuple[int, Manifest]] = {}
+        self.games: dict[bytes, frozenset[int]] = {}  # the games of each database, by content
+        self.on_boot: list[Callable[[Node], None]] = []  # called whenever a peer has started
+        self.on_wipe: list[Callable[[Node], None]] = []
         self._names = 0
         self._last_boot: list[int] = []
         self.gone: dict[int, None] = {}  # Nodes that are permanently gone and never restart.
-        self.faults = FaultSchedule(self.kernel, self, self._new_number)
+        self.faults = FaultSchedule(self.kernel, self, self.new_number)
         self.day = 0
         self.disk_uses: dict[int, DiskUse] = {}  # disk usage that each peer sees, where known
         for spec in self.specs:
             self._add(spec)
         if trace is not None:
             self.kernel.say = Words([node.name for node in self.nodes], self._name_of, self.network.owner_at)
-        self._anything_expires = any(
+        self.anything_expires = any(
             spec.certificate_life is not None or spec.rules.retention for spec in self.specs
         )
         self._seeds = tuple(self.nodes[i].home for i in seeds if i < len(self.nodes))
@@ -183,7 +187,7 @@ class World:
         assert self.kernel.add_owner() == index
         self.network.add(address, accepts=spec.accepts, udp_blocked=spec.udp_blocked or spec.joined)
         self.carrier.add(spec.up, spec.down)
-        node = Node(index, address, self._signer(spec), Disk(spec.disk), self._shared)
+        node = Node(index, address, self._signer(spec), Disk(spec.disk, games=self.games), self._shared)
         node.dialect = DIALECTS[spec.version]
         node.signer.knows_tokens = not node.dialect.lacks
         if spec.stranger:
@@ -235,11 +239,13 @@ class World:
         generator = self.kernel.generator("peer", index, boot)
         node.boot(lambda now: self._core(node, self.specs[index], boot, generator, now))
         # If nothing expires, the core needs the wall clock only once.
-        if self._anything_expires:
+        if self.anything_expires:
             node.follow_calendar()
         elif node.core is not None:
             node.give(OTHER, 3, node.core.clock_read, node.clock.wall())
         self.links.wake_stalled()
+        for booted in self.on_boot if node.running else ():
+            booted(node)
 
     def _core(self, node: Node, spec: PeerSpec, boot: int, generator: Random, now: float) -> PeerCore:
         core = PeerCore(
@@ -298,12 +304,19 @@ class World:
         self._verb(index, "wipe")
         self.nodes[index].disk.wipe()
         self.checks.forgetful[self.nodes[index].name] = None
+        for wiped in self.on_wipe:
+            wiped(self.nodes[index])
 
     def restart(self, index: int) -> None:
         """Restart a peer, unless it is running or permanently gone."""
         if not self.nodes[index].running and index not in self.gone:
             self._verb(index, "restart")
             self._boot(index)
+
+    def arrive(self, index: int) -> None:
+        """Start a peer whose machine did not exist until now."""
+        self.gone.pop(index, None)
+        self.restart(index)
 
     def leave(self, index: int) -> None:
         """Make a peer announce that it leaves, and stop it shortly afterwards."""
@@ -377,13 +390,14 @@ class World:
         self.network.weather = self.fair_weather
         self.network.drop_all_walls()
 
-    def _new_number(self) -> int:
+    def new_number(self) -> int:
+        """Return a number that is unique in this world, such as a ticket."""
         self._names += 1
         return self._names
 
     def new_name(self, what: str) -> str:
         """Return a name that is unique in this world."""
-        return f"{what}-{self._new_number()}"
+        return f"{what}-{self.new_number()}"
 
     # --- workload ----------------------------------------------------------------------------------
 
@@ -405,11 +419,25 @@ class World:
         `same_as` names a published file whose content to copy: this peer's if it has one, otherwise
         another peer's. It is ignored if there is no such file.
         """
-        self._verb(index, "publish")
-        node = self.nodes[index]
-        assert node.core is not None, f"{node.name} does not run"
+        manifest = self.next_content(index, kind, name, size, chunk_size, changed, same_as)
+        ticket = self.new_number()
+        content = (manifest.size, manifest.chunk_size, manifest.root, dict(metadata or {}))
+        self.submit(index, Draft(ticket, kind, name, *content), manifest)
+        return ticket
+
+    def next_content(
+        self,
+        index: int,
+        kind: str,
+        name: str,
+        size: int,
+        chunk_size: int | None = None,
+        changed: float = 1.0,
+        same_as: str | None = None,
+    ) -> Manifest:
+        """Return the content of a file's next version; see `publish`."""
         version, before = self._contents.get((index, kind, name), (0, None))
-        label = f"{self.kernel.seed}/{kind}/{node.name}/{name}/{version + 1}"
+        label = f"{self.kernel.seed}/{kind}/{self.nodes[index].name}/{name}/{version + 1}"
         owners = (index, *range(len(self.nodes)))
         owners = tuple(owner for owner in owners if (owner, kind, same_as) in self._contents)
         if same_as is not None and owners:
@@ -419,27 +447,34 @@ class World:
         else:
             manifest = changed_content(before, label, size, changed, self.kernel.generator("changed", label))
         self._contents[index, kind, name] = (version + 1, manifest)
-        ticket = self._new_number()
-        key = ArtifactKey(kind, node.name, name)
-        self.publications[ticket] = Publication(index, key, manifest, self.now, self.kernel.boot(index))
+        return manifest
+
+    def submit(self, index: int, draft: Draft, manifest: Manifest) -> None:
+        """Prepare content on a peer's disk, and have its core publish it."""
+        self._verb(index, "publish")
+        node, kind, name = self.nodes[index], draft.kind, draft.name
+        assert node.core is not None, f"{node.name} does not run"
+        key, boot = ArtifactKey(kind, node.name, name), self.kernel.boot(index)
+        self.publications[draft.ticket] = Publication(index, key, manifest, self.now, boot, draft.revive)
         # Games are snapshotted into the store; models and arrays are served from the user's own file.
         of_user = not KINDS[kind].live
-        path = f"/user/{name}" if of_user else f"replicas/{kind}/{node.name}/{name}"
+        path = USER_FOLDER + name if of_user else f"replicas/{kind}/{node.name}/{name}"
         node.disk.stage(manifest, path, of_user)
         if of_user:
             self.checks.user_wrote(node, path, manifest.root)
-        draft = Draft(
-            ticket, kind, name, manifest.size, manifest.chunk_size, manifest.root, dict(metadata or {})
-        )
-        node.give(VERB, ticket, node.core.publish, draft)
-        return ticket
+        node.give(VERB, draft.ticket, node.core.publish, draft)
+
+    def user_wrote(self, node: Node, name: str, root: bytes | None) -> None:
+        """Replace a user's file by this content; None deletes it."""
+        node.disk.change_user_file(USER_FOLDER + name, root)
+        self.checks.user_wrote(node, USER_FOLDER + name, root)
 
     def withdraw(self, index: int, kind: str, name: str) -> int:
         """Make a peer withdraw one of its files, and return the ticket."""
         self._verb(index, "withdraw")
         node = self.nodes[index]
         assert node.core is not None, f"{node.name} does not run"
-        ticket = self._new_number()
+        ticket = self.new_number()
         node.give(VERB, ticket, node.core.withdraw, ticket, ArtifactKey(kind, node.name, name))
         return ticket
 
@@ -456,7 +491,7 @@ class World:
     def rotate_keys(self, by: int) -> None:
         """Sign an order for a new gossip key, and submit it to peer `by`."""
         self._verb(by, "rotate_keys")
-        node, order = self.nodes[by], self.authority.order_key(self._new_number())
+        node, order = self.nodes[by], self.authority.order_key(self.new_number())
         if node.core is not None:
             core = node.core
             node.give(VERB, 0, lambda now: core.new_gossip_key(order.packed, now)[1])
@@ -479,6 +514,8 @@ class World:
         if publication is None:
             return
         publication.answered_at = self.now
+        if isinstance(answer, PublishRefused) or answer.unchanged:
+            node.disk.unstage(publication.manifest.root, publication.key.name)
         if isinstance(answer, Published):
             publication.record = answer.record
         else:

@@ -15,6 +15,7 @@ from ringgossip.simulation import World, read_story
 from ringgossip.simulation.kernel import VERB
 from ringgossip.simulation.node import Node
 from ringgossip.simulation.specs import PeerSpec
+from ringgossip.simulation.stories.lifecycle_tasks import Users
 from ringgossip.simulation.stories.story import Publish, Story
 from ringgossip.simulation.stories.workload import Requests, schedule
 
@@ -92,7 +93,7 @@ def arrivals(story: Story, seed: int) -> Arrivals:
     world.checks.watch(AcceptBody, accepted)
     world.checks.watch(Tell, told)
     world.start()
-    schedule(story, world, Requests(world))
+    schedule(story, world, Requests(world), Users(story, world))
     while not found.whole and world.now < 60.0:
         world.run(0.5)
     return found

@@ -1,7 +1,7 @@
 """`ringgossip simulate`: run a story (a scenario) with simulated peers, and check its promises.
 
-It runs one seed or many, shrinks a failing fault plan, or compares two runs. With `--truth` it reproduces
-published experiments.
+It runs one seed or many, shrinks a failing fault plan, or compares two runs. With `--explore` it draws
+random stories, and with `--truth` it reproduces published experiments.
 """
 
 import difflib
@@ -110,12 +110,13 @@ def _seed_range(_: click.Context, __: click.Parameter, value: str | None) -> ran
 # Parameters that apply only to stories, not to --truth.
 _STORY_ONLY = (
     "story_path", "seed", "seeds", "nodes", "supposed", "shrink", "diff", "explain", "trace", "only",
-    "report", "sweep", "csv", "plot", "measures",
+    "report", "sweep", "csv", "plot", "measures", "explore",
 )  # fmt: skip
 
 
 # option -> the options that it cannot be combined with.
 _CONFLICTS = {
+    "explore": ("nodes", "diff", "sweep", "csv", "plot"),
     "diff": ("seed", "seeds", "shrink", "trace", "report"),
     "sweep": ("shrink", "diff", "trace", "report"),
     "csv": ("shrink", "diff", "trace", "report"),
@@ -169,6 +170,14 @@ def _refuse_with_truth(context: click.Context) -> None:
             raise UsageError(f"--truth runs published experiments, not a story: leave out {said}")
 
 
+def _refuse_with_explore(context: click.Context) -> None:
+    given = context.params
+    if given["story_path"] is not None or given["supposed"]:
+        raise UsageError(f"--explore draws its own stories: leave out {given['story_path'] or '--if'}")
+    if given["seeds"] is not None and given["report"] is not None:
+        raise UsageError("--report shows one seed of --explore: give --seed N instead of --seeds")
+
+
 @click.command("simulate")
 @click.argument("story_path", metavar="[STORY]", required=False,
                 type=click.Path(path_type=Path, dir_okay=False))  # fmt: skip
@@ -203,6 +212,8 @@ def _refuse_with_truth(context: click.Context) -> None:
 @click.option("--only", multiple=True, metavar="KEY=VALUE",
               help="With --trace: only events of this peer=NAME, kind=WORD or time=A..B.")  # fmt: skip
 @click.option("--report", type=click.Path(path_type=Path), help="Write a report as one HTML file.")
+@click.option("--explore", is_flag=True,
+              help="Instead of a STORY, run a random one for each seed, and shrink what fails.")  # fmt: skip
 @click.option("--truth", is_flag=True, help="Repeat published experiments, and compare the figures.")
 @click.option("--study", "studies", multiple=True, metavar="NAME",
               help="With --truth: run only this study, or your own study file; may be repeated.")  # fmt: skip
@@ -232,6 +243,7 @@ def simulate_command(
     trace: Path | None,
     only: tuple[str, ...],
     report: Path | None,
+    explore: bool,
     truth: bool,
     studies: tuple[str, ...],
     quick: bool,
@@ -244,6 +256,9 @@ def simulate_command(
 
     The peers run the production protocol code; time, network and disks are simulated. The same seed gives the
     same run. Exit code 1 if a promise is broken.
+
+    --explore takes no story: each seed draws a small cluster, its configuration, and what its users and
+    faults do. Each kind of failure is printed as a small story that replays it.
 
     --truth takes no story: it reproduces published experiments. Exit code 1 if a result differs from the
     published one.
@@ -262,7 +277,9 @@ def simulate_command(
         )
     if studies or quick:
         raise UsageError(f"{'--study' if studies else '--quick'} requires --truth")
-    if story_path is None:
+    if explore:
+        _refuse_with_explore(context)
+    elif story_path is None:
         raise UsageError("which story? Name one, such as flash_crowd, or a file; --list shows all stories")
     from ringgossip.cli.simulate.seeds import compare_seeds, explain_promise, run_many, run_one, shrink_seed
     from ringgossip.simulation.stories.schema import read_story, suppose
@@ -272,6 +289,19 @@ def simulate_command(
     _writable("trace", trace)
     _writable("csv", csv)
     _writable("plot", plot)
+    if story_path is None:
+        from ringgossip.cli.simulate.explore import AGAIN
+        from ringgossip.cli.simulate.explore import run as run_search
+        from ringgossip.simulation.explore.search import drawn
+
+        if seeds is not None or shrink:
+            chosen = seeds or range(seed, seed + 1)
+            return run_search(chosen, jobs=jobs, engine_name=engine, scheduler=scheduler, as_json=as_json)
+        if explain is not None:
+            return explain_promise(seed, explain, story=drawn(seed), again=AGAIN, as_json=as_json)
+        return run_one(
+            seed, story=drawn(seed), again=AGAIN, as_json=as_json, trace=trace, only=only, report=report
+        )
     file = story_file(story_path)
     if sweep or csv is not None or plot is not None:
         from ringgossip.cli.simulate.sweep import USUAL

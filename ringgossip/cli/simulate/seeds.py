@@ -56,7 +56,7 @@ _INTERRUPTED = 130
 _MAX_EVENT_LENGTH = 200  # characters of an event shown by --explain
 
 
-class _RunProgress(Progress):
+class RunProgress(Progress):
     """Shows one run's progress on standard error: a live line on a terminal, else a line every 30 s."""
 
     def __init__(self) -> None:
@@ -96,7 +96,7 @@ def run_one(
 ) -> int:
     """Run one seed and print the result; `only` filters the events written to the trace."""
     lines = Selection(only, story.names) if trace is not None else None
-    shown = _RunProgress()
+    shown = RunProgress()
     result = run_story(story, seed, trace=lines, progress=shown, timeline=report is not None or not as_json)
     shown.over()
     replay = f"{again} --seed {seed}"
@@ -112,7 +112,7 @@ def run_one(
 
 def explain_promise(seed: int, name: str, *, story: Story, again: str, as_json: bool) -> int:
     """Print the outcome of one promise and the last events related to it."""
-    shown = _RunProgress()
+    shown = RunProgress()
     found = explain(story, seed, name, shown)
     shown.over()
     promise = found.promise
@@ -140,7 +140,7 @@ def explain_promise(seed: int, name: str, *, story: Story, again: str, as_json: 
 def shrink_seed(seed: int, *, story: Story, again: str, as_json: bool, path: Path) -> int:
     """Find the smallest fault plan with which a seed still breaks the same promise."""
     plan = plan_of(story, seed)
-    shown = _RunProgress()
+    shown = RunProgress()
     first = run_story(story, seed, plan=plan, progress=shown)
     shown.over()
     if first.passed:

@@ -36,6 +36,7 @@ from ringgossip.protocol.core import (
     SendChunk,
     Tell,
 )
+from ringgossip.simulation.disk_effects import Change
 from ringgossip.simulation.kernel import Kernel
 from ringgossip.simulation.net.bandwidth import Carrier
 from ringgossip.simulation.net.network import Network
@@ -73,8 +74,14 @@ class Checks:
         self.forgetful: dict[str, None] = {}
         # Byzantine members, whose claims about their own copies are not checked.
         self.liars: dict[str, None] = {}
+        # Users delete sources and call `gc`, or databases have games: only the oracle can judge a removal.
+        self.removals_are_judged = False
         self.steps = 0
         self._looks: dict[type, list[Look]] = {}
+        self._looks_before: dict[type, list[Look]] = {}
+        self.watch_before(Finalise, lambda node, effect: self.before_visible(node, effect.record))
+        self.watch_before(Drop, lambda node, effect: self.before_drop(node, effect.record))
+        self.watch_before(Evict, lambda node, effect: self.before_evict(node, effect.record))
         self.watch(GetChunks, self._sent)
         self.watch(SendChunk, self._chunk_given)
         self.watch(Persist, self._persists)
@@ -91,6 +98,10 @@ class Checks:
         To watch sent messages, pass the message type; `look` then receives the `Send`.
         """
         self._looks.setdefault(kind, []).append(look)
+
+    def watch_before(self, kind: type, look: Look) -> None:
+        """Call `look(node, effect)` before a `Change` of this type takes effect; the latest watcher first."""
+        self._looks_before.setdefault(kind, []).insert(0, look)
 
     def watch_event(self, kind: type, look: Look) -> None:
         """Call `look(node, event)` for every emitted event of this type."""
@@ -208,10 +219,10 @@ class Checks:
 
     # --- before the disk acts -----------------------------------------------------------------
 
-    def before(self, node: Node, effect: Finalise | Drop | Evict) -> None:
+    def before(self, node: Node, effect: Change) -> None:
         """Check an effect that is about to add or remove a copy."""
-        look = {Finalise: self.before_visible, Drop: self.before_drop, Evict: self.before_evict}[type(effect)]
-        look(node, effect.record)
+        for look in self._looks_before.get(type(effect), ()):
+            look(node, effect)
 
     def before_visible(self, node: Node, record: Record) -> None:
         """Check S1: a file becomes visible only if it is complete and matches its signed record."""
@@ -225,13 +236,14 @@ class Checks:
             missing += sum((record.root, index) in node.disk.damaged for index in indices)
             if missing:
                 self.fail("S1", node, f"{record.key.text} becomes visible without {missing} chunks")
-        elif not node.disk.has(record.root):
+        elif not node.disk.has(record.root) and not self.removals_are_judged:
+            # Otherwise the version with the same content may just have gone, and the disk refuses.
             self.fail("S1", node, f"{record.key.text} becomes visible without any content")
 
     def before_drop(self, node: Node, record: Record) -> None:
         """Check S2: only superseded versions are dropped, never a pinned one or the newest."""
         holding = node.disk.holdings.get((record.key, record.sequence))
-        if holding is None:
+        if holding is None or self.removals_are_judged:
             return
         if holding.pinned:
             self.fail("S2", node, f"drops {holding.path}, which is pinned")
@@ -241,7 +253,7 @@ class Checks:
     def before_evict(self, node: Node, record: Record) -> None:
         """Check S2: a user's files are never evicted, and other copies only while another peer has one."""
         holding = node.disk.holdings.get((record.key, record.sequence))
-        if holding is None:
+        if holding is None or self.removals_are_judged:
             return
         query = None if node.core is None else node.core.query
         if query is not None and query.unlisted(query.record(record.key) or record) == "expired":
@@ -261,9 +273,12 @@ class Checks:
         ):
             self.fail("S2", node, f"evicts {holding.path}, the last copy there is")
 
-    def user_wrote(self, node: Node, path: str, root: bytes) -> None:
-        """Record a file that the user wrote, which the peer must never change."""
-        self._user_files.setdefault(node.index, {})[path] = root
+    def user_wrote(self, node: Node, path: str, root: bytes | None) -> None:
+        """Record a file that the user wrote, which the peer must never change; None if it was deleted."""
+        files = self._user_files.setdefault(node.index, {})
+        files.pop(path, None)
+        if root is not None:
+            files[path] = root
 
     def user_files_untouched(self) -> None:
         """Check S2: no user file was changed, moved or deleted."""

@@ -8,9 +8,12 @@ from typing import TYPE_CHECKING, Annotated
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, PlainValidator
 
+from ringgossip.config import model
 from ringgossip.config.checks import did_you_mean, short, unquoted
-from ringgossip.config.settings import EXCLUSIONS, ROLES, STATES
+from ringgossip.config.settings import EXCLUSIONS, ROLES, STATES, Keep, RetentionRule
 from ringgossip.config.values import KIND, KIND_LIST, TEXT, one_of
+from ringgossip.config.wants import WANTS
+from ringgossip.filters import Filter
 from ringgossip.strategies import strategy_words
 
 if TYPE_CHECKING:
@@ -27,6 +30,11 @@ Role = Annotated[str, PlainValidator(one_of(ROLES).parse)]
 State = Annotated[str, PlainValidator(one_of(STATES).parse)]
 Strategy = Annotated[str, PlainValidator(one_of(strategy_words).parse)]
 Exclusions = Annotated[tuple[tuple[str, tuple[str, ...]], ...], PlainValidator(EXCLUSIONS.parse)]
+Wants = Annotated[tuple[str | Filter, ...], PlainValidator(WANTS.parse)]
+Keeps = Annotated[tuple[Keep, ...], PlainValidator(model.list_of(model.block(Keep)).parse)]
+Retention = Annotated[
+    tuple[RetentionRule, ...], PlainValidator(model.list_of(model.block(RetentionRule)).parse)
+]
 
 
 class Block(BaseModel):

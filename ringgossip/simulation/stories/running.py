@@ -11,6 +11,7 @@ each `eventually` promise must become true by its deadline. Source of the two ph
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import islice
 from pathlib import Path
 from random import Random
 from traceback import extract_tb
@@ -29,6 +30,9 @@ from ringgossip.simulation.checks.periodic import BoundChecks, MemberChecks, Rul
 from ringgossip.simulation.faults import Fault
 from ringgossip.simulation.faults.plans import as_data, draw_plan
 from ringgossip.simulation.kernel import TraceLine, reduced_gc
+from ringgossip.simulation.oracle import GUARANTEES
+from ringgossip.simulation.oracle.safety import Violation
+from ringgossip.simulation.stories.lifecycle_tasks import Users
 from ringgossip.simulation.stories.measures import History, Outcome, Recorder, measure, outcome
 from ringgossip.simulation.stories.story import ALWAYS, EVENTUALLY, OPTIONAL, Problems, Story, sentence_of
 from ringgossip.simulation.stories.workload import Requests, come_and_go, schedule
@@ -133,9 +137,11 @@ def run_story(
     timeline: bool = False,
 ) -> Run:
     """Run a story once. `plan` replaces its faults (for shrinking); `timeline` collects report data."""
+    if story.hooks.draw is not None:
+        story = story.hooks.draw(seed)
     faults = plan_of(story, seed) if plan is None else list(plan)
     with reduced_gc():
-        return _Runner(story, seed, faults, trace, progress, timeline).tell()
+        return Runner(story, seed, faults, trace, progress, timeline).tell()
 
 
 class Progress:
@@ -145,17 +151,17 @@ class Progress:
         """Report that `now` of `end` virtual seconds of a phase have passed."""
 
 
-class _Runner:
-    """Executes one run of a story."""
+class Runner:
+    """Executes one run of a story. Afterwards `world` and `users` have the state that it left."""
 
     def __init__(
         self,
         story: Story,
         seed: int,
         plan: list[Fault],
-        trace: list[TraceLine] | None,
-        progress: Progress | None,
-        timeline: bool,
+        trace: list[TraceLine] | None = None,
+        progress: Progress | None = None,
+        timeline: bool = False,
     ) -> None:
         self._story = story
         self._seed = seed
@@ -176,6 +182,7 @@ class _Runner:
         self._own_measures = {name: begin(self.world) for name, begin in story.hooks.measures.items()}
         checks = self.world.checks
         self._requests = Requests(self.world)
+        self.users = Users(story, self.world)
         self._recorder = Recorder(self.world)
         self._samples = None
         if timeline:
@@ -188,16 +195,19 @@ class _Runner:
         self._bounds = BoundChecks(self.world, checks)
         self._rules = RuleChecks(self.world, checks)
         self._problems = dict(_PROBLEMS)
+        self._problems["guarantees"] = lambda world: [str(one) for one in islice(self.users.violations(), 1)]
         self._lifecycle = None
         if {"obtainable", "last_copy", "level"} & {*story.promises.always, *story.promises.eventually}:
             self._lifecycle = LifecycleChecks(self.world, story.promises.always, story.safety)
             self._problems["level"] = self._lifecycle.level_problems
         # In large clusters a check of everything takes longer than simulating a second.
         self._check_interval = 0.5 if len(story.specs) <= 64 else len(story.specs) / 128
+        self._check_interval *= max(1.0, story.settings.membership.probe_interval)  # Less happens per second.
         self._took: dict[str, float] = {}
         self._left: dict[str, list[str]] = {}
 
     def tell(self) -> Run:
+        """Run the story, and return its result."""
         broken: PromiseBroken | None = None
         crash: str | None = None
         crash_at = ""
@@ -208,6 +218,8 @@ class _Runner:
             self.world.checks.user_files_untouched()
         except PromiseBroken as error:
             broken = error
+        except Violation as error:
+            broken = PromiseBroken(error.guarantee, self.world.now, str(error))
         except Exception as error:
             # An exception in the protocol code is a bug. Record it, so that a sweep can report the seed and
             # continue.
@@ -238,7 +250,7 @@ class _Runner:
     def _safety(self) -> None:
         story, world = self._story, self.world
         world.plan(self._plan)
-        come_and_go(world)
+        come_and_go(world, self.users)
         generator = world.kernel.generator("starting")
         for index in range(len(world.nodes)):
             if index in world.gone:
@@ -250,7 +262,7 @@ class _Runner:
                 self._start(index)
         if story.acquainted:
             acquaint(world.nodes)
-        schedule(story, world, self._requests)
+        schedule(story, world, self._requests, self.users)
         self._pass(story.safety, "safety")
 
     def _start(self, index: int) -> None:
@@ -279,6 +291,9 @@ class _Runner:
         self._rules.look()
         if self._lifecycle is not None:
             self._lifecycle.look()
+        if (witness := self.users.witness) is not None:
+            witness.look()
+            witness.outcome.note_ends()
         self.world.checks.user_files_untouched()
         for name, problems in self._story.hooks.always.items():
             if found := problems(self.world):
@@ -306,6 +321,8 @@ class _Runner:
                     self._took[name] = world.changes.came_true(name, looked_at, name in own) - began
                     del asked[name]
                 elif world.now - began >= asked[name]:
+                    if name == "guarantees":
+                        raise next(self.users.violations())
                     self._left[name] = found
                     del asked[name]
             looked_at = world.now
@@ -354,8 +371,10 @@ class _Runner:
     def _verdict(self, broken: PromiseBroken | None, measures: dict[str, float]) -> list[Promise]:
         asked, hooks = self._story.promises, self._story.hooks
         found = []
-        sentences = ALWAYS | OPTIONAL | {name: sentence_of(own) for name, own in hooks.always.items()}
+        sentences = ALWAYS | OPTIONAL | GUARANTEES
+        sentences |= {name: sentence_of(own) for name, own in hooks.always.items()}
         named = dict.fromkeys([*ALWAYS, *(name for name in asked.always if name in OPTIONAL), *hooks.always])
+        named |= dict.fromkeys(GUARANTEES if self._story.has_lifecycle else ())
         for name in named:
             is_broken = broken is not None and broken.promise == name
             detail = f"{broken}{self._during(broken.when)}" if broken is not None and is_broken else ""

@@ -20,8 +20,7 @@ from ringgossip.config.bucket import Bucket
 from ringgossip.config.checks import did_you_mean, unquoted
 from ringgossip.config.hosts_file import ClusterRules, is_hosts_file, read_hosts_file
 from ringgossip.config.loading import host_config
-from ringgossip.config.settings import Keep, RetentionRule, Streams
-from ringgossip.config.wants import WANTS
+from ringgossip.config.settings import Keep, Streams
 from ringgossip.config.yaml_nodes import (
     Document,
     KeyPath,
@@ -47,13 +46,17 @@ from ringgossip.simulation.stories.arrivals import read_arrivals
 from ringgossip.simulation.stories.blocks import (
     Block,
     Exclusions,
+    Keeps,
+    Kind,
     Kinds,
     Number,
+    Retention,
     Role,
     State,
     Strategy,
     Switch,
     Text,
+    Wants,
     Whole,
     sentence,
 )
@@ -62,16 +65,25 @@ from ringgossip.simulation.stories.story import (
     Change,
     DataFile,
     Day,
+    Delete,
+    Drain,
     Enroll,
     Fill,
+    Gc,
     Group,
     LatencyModel,
     Liveness,
+    Offload,
+    Pin,
     Planned,
     Promises,
     Publish,
     Rate,
+    Rename,
+    Replace,
     Retire,
+    Rollback,
+    Save,
     Share,
     Signal,
     Size,
@@ -82,6 +94,8 @@ from ringgossip.simulation.stories.story import (
     Task,
     Terminate,
     Train,
+    Unpin,
+    Wait,
     Who,
     Withdraw,
     word_of,
@@ -90,6 +104,13 @@ from ringgossip.simulation.stories.story import (
 # --- YAML blocks that are converted before they go into a `Story` ---------------------------------
 
 _Minute = Annotated[Number, Field(ge=0, le=60)]
+
+
+class FolderBlock(Block):
+    """An entry of `share:` or `deliver:`. A simulated machine needs no path."""
+
+    kind: Kind
+    match: Text = "*"
 
 
 class PeerBlock(Block):
@@ -110,7 +131,7 @@ class PeerBlock(Block):
     up: Rate = None
     down: Rate = None
     streams: Annotated[Streams, PlainValidator(model.block(Streams).parse)] | None = None
-    want: Annotated[tuple[str | Filter, ...], PlainValidator(WANTS.parse)] | None = None
+    want: Wants | None = None
     receive: Kinds | None = None
     region: Text = ""
     max_concurrent: Annotated[Whole, Field(ge=1, le=1000)] | None = None
@@ -123,10 +144,11 @@ class PeerBlock(Block):
     state: State | None = None
     strategy: Strategy | None = None
     keep_newest: Annotated[Whole, Field(ge=0, le=10**6)] | None = None
-    retention: (
-        Annotated[tuple[RetentionRule, ...], PlainValidator(model.list_of(model.block(RetentionRule)).parse)]
-        | None
-    ) = None
+    keep: Keeps | None = None
+    retention: Retention | None = None
+    share: list[FolderBlock] = Field(default_factory=list)
+    deliver: list[FolderBlock] = Field(default_factory=list)
+    collect: Switch = False
     send_limit: Rate = None
     receive_limit: Rate = None
     day_budget: Size | None = None
@@ -185,19 +207,14 @@ class StoryFile(Block):
 BLOCKS: dict[str, type[Block]] = {
     "network": NetworkBlock, "swarm": SwarmRange, "liveness": Liveness, "promises": Promises,
 }  # fmt: skip
-_IN_GROUP: dict[str, type[Block]] = {"stay": Stay}
+_IN_GROUP: dict[str, type[Block]] = {"stay": Stay, "share": FolderBlock, "deliver": FolderBlock}
 TASKS: dict[str, type[Block]] = {
     "publish": Publish, "train": Train, "terminate": Terminate, "withdraw": Withdraw, "retire": Retire,
-    "enroll": Enroll,
-    "fill": Fill, "change": Change, "day": Day, "sync": Sync, "signal": Signal,
+    "enroll": Enroll, "fill": Fill, "change": Change, "day": Day, "sync": Sync, "signal": Signal,
+    "save": Save, "delete": Delete, "rename": Rename, "offload": Offload, "pin": Pin, "unpin": Unpin,
+    "wait": Wait, "rollback": Rollback, "gc": Gc, "drain": Drain, "replace": Replace,
 }  # fmt: skip
-# The keys in which each task names peers; the default is `peers`.
-_NAMES: dict[type[Block], tuple[str, ...]] = {
-    Publish: ("by",),
-    Withdraw: ("by",),
-    Sync: ("peers", "targets", "source"),
-    Signal: ("peers", "node"),
-}
+_NAMES = ("peers", "by", "targets", "source", "node", "origin", "successor")  # keys of tasks that name peers
 # Keys that are copied unchanged from the file into the `Story`.
 _COPIED_KEYS = (
     "about", "shuffle", "acquainted", "copies", "starting", "swarm", "safety", "liveness", "quick",
@@ -225,6 +242,11 @@ def read_story(path: Path, changes: Mapping[str, Any] | None = None) -> Story:
         if not _put(document.value, key.split("."), value):
             raise ConfigError(f"{path}: {key}: there is no such key in this story")
     return _Reader(path, document).story()
+
+
+def story_of(data: Mapping[str, Any]) -> Story:
+    """Return the story whose file has this data. Raises `ConfigError`."""
+    return _Reader(Path(f"{data.get('story', 'story')}.yaml"), Document(dict(data))).story()
 
 
 def read_varied(path: Path, changes: Mapping[str, Any]) -> Story:
@@ -533,9 +555,9 @@ class _Reader:
     def _fits(self, story: Story, tasks: list[tuple[KeyPath, Task]]) -> None:
         late = f"after the safety phase of {story.safety:g} s"
         for path, task in tasks:
-            for key in _NAMES.get(type(task), ("peers",)):
+            for key in _NAMES:
                 try:
-                    who = getattr(task, key)
+                    who = getattr(task, key, None)
                     if who is not None and not story.peers_of(who):
                         self._problem((*path, key), story.nobody(who))
                 except ValueError as error:
@@ -573,7 +595,7 @@ class _Reader:
         peers = sum(not spec.stranger for spec in story.specs)
         if peers == 1 and promises.sometimes:
             self._problem(("promises", "sometimes"), "cannot come true: there is one peer")
-        if not any(isinstance(task, Publish) for task in story.tasks):
+        if not any(isinstance(task, Save) for task in story.tasks):
             about_data = ("chunk_refused", "resumed_transfer", "copied_from_third", "ArtifactCompleted")
             for word in promises.sometimes:
                 if word in about_data:
@@ -636,11 +658,16 @@ def group_of(said: PeerBlock, common: RuleSettings) -> Group:
         """Return the values of those `keys` that were set, under the names that `keys` maps them to."""
         return {theirs: given[ours] for ours, theirs in keys.items() if ours in given}
 
-    rules = some({key: key for key in ("want", "receive", "state", "strategy", "retention", "bucket")})
+    keys = ("want", "receive", "state", "strategy", "keep", "retention", "bucket")
+    rules = some({key: key for key in keys} | {"collect": "collects"})
+    for key in {"share", "deliver"} & set(given):
+        given[key] = tuple(Filter(entry.kind, entry.match) for entry in given[key])
+    if "deliver" in given:  # A node wants what it delivers.
+        rules["want_filters"] = common.want_filters + given["deliver"]
     if said.keep_newest is not None:
         # node.yaml has no `newest: 0`; a limit of one byte keeps nothing either.
         limit = {"newest": said.keep_newest} if said.keep_newest else {"bytes": 1}
-        rules["keep"] = tuple(Keep(kind=kind, **limit) for kind in KINDS)
+        rules["keep"] = (said.keep or ()) + tuple(Keep(kind=kind, **limit) for kind in KINDS)
     limits = {"send_limit": "send_bytes_per_second", "receive_limit": "receive_bytes_per_second"}
     rules["bandwidth"] = replace(common.bandwidth, **some(limits))
     rules["budget"] = replace(common.budget, **some({"day_budget": "send_bytes_per_day"}))

@@ -14,13 +14,13 @@ from pydantic import Field, PlainValidator, ValidationInfo, model_validator
 
 from ringgossip import events
 from ringgossip.config.checks import SIZES, did_you_mean, text, truth, unquoted
-from ringgossip.config.settings import PRIORITIES, ROLES
+from ringgossip.config.settings import MAX_LIFETIME, MAX_VERSIONS, PRIORITIES, ROLES
 from ringgossip.config.values import one_of
 from ringgossip.content.metadata import check_artifact_name
 from ringgossip.content.record import Scalar
 from ringgossip.errors import ConfigError, UsageError
 from ringgossip.events import SIGNALS
-from ringgossip.kinds import normalise_kind
+from ringgossip.kinds import KINDS, normalise_kind
 from ringgossip.protocol.settings import ProtocolSettings
 from ringgossip.simulation.faults import Fault
 from ringgossip.simulation.faults.plans import (
@@ -43,8 +43,20 @@ from ringgossip.simulation.net.network import (
     Weather,
     read_matrix,
 )
+from ringgossip.simulation.oracle import GUARANTEES
 from ringgossip.simulation.specs import PeerSpec
-from ringgossip.simulation.stories.blocks import Block, Kind, Number, Role, State, Switch, Whole
+from ringgossip.simulation.stories.blocks import (
+    Block,
+    Keeps,
+    Kind,
+    Number,
+    Retention,
+    Role,
+    State,
+    Switch,
+    Wants,
+    Whole,
+)
 from ringgossip.simulation.world import Partners, World
 
 # --- promises ---------------------------------------------------------------------------------
@@ -81,6 +93,7 @@ EVENTUALLY = {
     "placed": "no peer holds an artifact that it does not want",
     "level": "disk use of the lasting nodes has levelled off",
     "healthy": "no node reports a problem",
+    "guarantees": "the right versions count, games have their copies, and space has come back",
 }
 
 _TOO_FEW = "too few copies: lower `replication_target` or `copies`, or let more nodes receive that kind"
@@ -104,7 +117,7 @@ def advice_on(name: str, kind: str) -> str:
     """Return what to do about a promise that broke."""
     if kind == "limit":
         return "the figure is above the limit that the story sets: raise it, or see the measures below"
-    if name not in ALWAYS | OPTIONAL | EVENTUALLY:
+    if name not in ALWAYS | OPTIONAL | EVENTUALLY | GUARANTEES:
         return "this is a promise of your own program: see its check function"
     return _ADVICE.get(name, "this is a bug in ringgossip, whatever the faults: please report it")
 
@@ -185,10 +198,11 @@ class Hooks:
     always: Mapping[str, Problems] = field(default_factory=dict)
     eventually: Mapping[str, tuple[Problems, float]] = field(default_factory=dict)
     measures: Mapping[str, Measure] = field(default_factory=dict)
+    draw: "Callable[[int], Story] | None" = None  # returns the story that a seed runs in place of this one
 
     def __post_init__(self) -> None:
         for name in (*self.always, *self.eventually, *self.measures):
-            if name in ALWAYS | OPTIONAL | EVENTUALLY | MEASURES:
+            if name in ALWAYS | OPTIONAL | EVENTUALLY | GUARANTEES | MEASURES:
                 raise UsageError(f"there is a promise or measure {name!r} already: give yours another name")
 
 
@@ -371,6 +385,7 @@ Rate = Annotated[float | None, PlainValidator(_rate)]
 Share = Annotated[Number, Field(ge=0, le=1)]
 Time = Annotated[Number, Field(ge=0, le=86400)]
 Pause = Annotated[Number, Field(ge=0.1, le=86400)]
+_Games = Annotated[Whole, Field(ge=0, le=100_000)]
 DataFile = Annotated[Path, PlainValidator(_file)]
 LatencyModel = Annotated[Latency, PlainValidator(_latency)]
 Burst = Annotated[BurstLoss | None, PlainValidator(_burst)]
@@ -420,21 +435,118 @@ class Group:
 # --- workload tasks -------------------------------------------------------------------------------
 
 
-class Publish(Block):
-    """Peers publish a file once, or every `every` seconds until `until`."""
+class OnFile(Block):
+    """A task about one file. Peers that lack it, or that must run for the task and do not, do nothing."""
 
     by: Who
     kind: Kind = "models"
-    name: ArtifactName = "file"  # `{n}` is replaced by a counter: 1, 2, ...
+    name: ArtifactName = "file"
+    at: Time = 10.0
+
+
+class Save(OnFile):
+    """Programs write a file once, or every `every` seconds until `until`. `{n}` in its name is a counter."""
+
     size: Size = 1_000_000
     at: Time = 5.0
     every: Pause | None = None
     until: Time | None = None
     changed: Share = 1.0  # The fraction of chunks that differ from the previous version.
-    spread: Time = 0.0  # Max random delay of each publisher's start, in seconds.
+    spread: Time = 0.0  # Max random delay of each writer's start, in seconds.
     chunk_size: Size | None = None
-    same_as: ArtifactName | None = None  # Publish a copy of this other file.
+    same_as: ArtifactName | None = None  # Write a copy of this other file.
     metadata: dict[str, Scalar] = Field(default_factory=dict)
+    age: Annotated[Number, Field(ge=-1e9, le=1e9)] = 0.0  # of the file's time; negative: in the future
+    games: _Games = 0  # new games in each version of a database
+    delete_games: _Games = 0  # The oldest games are deleted first; one always stays.
+    begin_again: Switch = False  # The database is deleted, and a new one is made.
+
+    @model_validator(mode="after")
+    def _games_need_a_database(self) -> "Save":
+        if (self.games or self.delete_games or self.begin_again) and not KINDS[self.kind].live:
+            raise ValueError(f"{self.kind} have no games: write `kind: games`, or leave out those keys")
+        return self
+
+
+class Publish(Save):
+    """Like `Save`, and then the user publishes the file. With `unchanged`, it is published as it is."""
+
+    unchanged: Switch = False
+    keep_versions: Annotated[Whole, Field(ge=1, le=MAX_VERSIONS)] | None = None
+    expires: Annotated[Whole, Field(ge=1, le=MAX_LIFETIME)] | None = None
+
+
+class Delete(OnFile):
+    """Users delete a file."""
+
+
+class Rename(OnFile):
+    """Users rename a file."""
+
+    to: ArtifactName
+
+
+class Offload(OnFile):
+    """Users call `offload`."""
+
+    copies: Annotated[Whole, Field(ge=1, le=100)] = 2
+    force: Switch = False
+    timeout: Pause = 20.0
+
+
+class OnArtifact(OnFile):
+    """A task about an artifact that any peer may have published."""
+
+    origin: Who | None = None
+
+
+class Pin(OnArtifact):
+    """Users call `pin`; without `origin`, for their own artifact."""
+
+
+class Unpin(OnArtifact):
+    """Users call `unpin`; without `origin`, for their own artifact."""
+
+
+class Wait(OnArtifact):
+    """Users call `wait`. With `back`, for the version that is that many rows down in `versions`."""
+
+    back: Annotated[Whole, Field(ge=0, le=MAX_VERSIONS)] = 0
+    timeout: Pause = 20.0
+
+
+class Rollback(OnArtifact):
+    """Users call `rollback`, to the version that is `back` rows down in `versions`."""
+
+    back: Annotated[Whole, Field(ge=0, le=MAX_VERSIONS)] = 1
+    timeout: Pause = 20.0
+
+
+class Gc(Block):
+    """Users call `gc`."""
+
+    peers: Who
+    force: Switch = False
+    at: Time = 10.0
+
+
+class Drain(Block):
+    """Users call `drain`, and the peers keep running."""
+
+    peers: Who
+    seconds: Pause = 30.0
+    at: Time = 10.0
+
+
+class Replace(Block):
+    """Machines are lost, and after `seconds` new ones start under the same names, or as `successor`."""
+
+    peers: Who
+    successor: Who | None = None  # This peer does not exist before.
+    seconds: Time = 5.0
+    keep_files: Switch = False  # The user's files are on a volume that survives.
+    leftovers: list[ArtifactName] = Field(default_factory=list)  # month-old models in the new machine's image
+    at: Time = 10.0
 
 
 class Train(Block):
@@ -454,13 +566,9 @@ class Terminate(Block):
     spread: Time = 0.0
 
 
-class Withdraw(Block):
-    """Peers withdraw a file. Those that did not publish it, or are not running, do nothing."""
+class Withdraw(OnFile):
+    """Users call `withdraw`."""
 
-    by: Who
-    kind: Kind = "models"
-    name: ArtifactName = "file"
-    at: Time = 10.0
     spread: Time = 0.0
 
 
@@ -519,6 +627,9 @@ class Change(Block):
     state: State | None = None
     ephemeral: Switch | None = None
     send_limit: Rate = None
+    want: Wants | None = None
+    keep: Keeps | None = None
+    retention: Retention | None = None
 
 
 class Day(Block):
@@ -528,7 +639,9 @@ class Day(Block):
     at: Time
 
 
-Task = Publish | Train | Terminate | Withdraw | Retire | Enroll | Sync | Signal | Fill | Change | Day
+Task = (
+    OnFile | Gc | Drain | Replace | Train | Terminate | Retire | Enroll | Sync | Signal | Fill | Change | Day
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -658,6 +771,20 @@ class Story:
         return [spec.name for spec in self.specs]
 
     @property
+    def has_lifecycle(self) -> bool:
+        """Whether users do more than publish and withdraw. The oracle then checks the `GUARANTEES`."""
+        specs = (group.spec for group in self.groups)
+        return (
+            "guarantees" in self.promises.eventually
+            or any(spec.share or spec.deliver or spec.rules.collects for spec in specs)
+            or any(
+                isinstance(task, Delete | Rename | Offload | OnArtifact | Gc | Drain | Replace)
+                for task in self.tasks
+            )
+            or any(isinstance(task, Save) and task.games for task in self.tasks)
+        )
+
+    @property
     def seeds(self) -> tuple[int, ...]:
         """The indices of the seed nodes."""
         return tuple(self.peers_of(self.found_at))
@@ -729,7 +856,7 @@ class Story:
         story.plan()
         try:
             for task in story.tasks:
-                story.peers_of(task.by if isinstance(task, Publish | Withdraw) else task.peers)
+                story.peers_of(task.by if isinstance(task, OnFile) else task.peers)
             if not story.seeds:
                 raise ValueError("no seed node is left")
             story.weather_there()

@@ -1,32 +1,34 @@
-"""The workload of a simulated cluster: publishing, training, sync calls, signals and machine loss."""
+"""The workload of a simulated cluster: training, sync calls, signals, changes and machine loss."""
 
 from collections.abc import Mapping
 from dataclasses import replace
-from itertools import count
 from random import Random
 from statistics import median
+from typing import Any
 
 from ringgossip.config.settings import PRIORITIES
-from ringgossip.content.record import ArtifactKey
 from ringgossip.events import TrainingCompleted, TrainingStarted, signal
 from ringgossip.protocol.core import Reserve
 from ringgossip.protocol.policy.eligibility import DiskUse
 from ringgossip.protocol.requests.answers import SyncReport, SyncRequest
 from ringgossip.simulation.kernel import VERB
 from ringgossip.simulation.node import Node
+from ringgossip.simulation.stories.lifecycle_tasks import Users
 from ringgossip.simulation.stories.story import (
     Change,
     Day,
+    Drain,
     Enroll,
     Fill,
-    Publish,
+    Gc,
+    OnFile,
+    Replace,
     Retire,
     Signal,
     Story,
     Sync,
     Terminate,
     Train,
-    Withdraw,
 )
 from ringgossip.simulation.world import World
 
@@ -165,14 +167,13 @@ def _ratio(here: list[float], there: list[float]) -> float | None:
 # --- the tasks of a story -------------------------------------------------------------------------
 
 
-def schedule(story: Story, world: World, requests: Requests) -> None:
-    """Schedule every task of the story. Sync calls and signals go through `requests`."""
+def schedule(story: Story, world: World, requests: Requests, users: Users) -> None:
+    """Schedule every task of the story; `requests` and `users` carry out some of them."""
     for number, task in enumerate(story.tasks):
         generator = world.kernel.generator("task", number)
         match task:
-            case Publish():
-                for index in story.peers_of(task.by):
-                    _publish(world, task, index, task.at + task.spread * generator.random())
+            case OnFile() | Gc() | Drain() | Replace():
+                users.schedule(task, generator)
             case Train():
                 for index in story.peers_of(task.peers):
                     _train(world, task, index)
@@ -180,11 +181,7 @@ def schedule(story: Story, world: World, requests: Requests) -> None:
                 requests.schedule(story, task)
             case Terminate():
                 for index in story.peers_of(task.peers):
-                    _terminate(world, task, index, generator)
-            case Withdraw():
-                for index in story.peers_of(task.by):
-                    when = task.at + task.spread * generator.random()
-                    world.kernel.after(when, _withdraw, world, task, index)
+                    _terminate(world, task, index, generator, users)
             case Retire():
                 [by, *_] = story.peers_of(task.by)
                 for index in story.peers_of(task.peers):
@@ -203,47 +200,17 @@ def schedule(story: Story, world: World, requests: Requests) -> None:
                 world.kernel.after(task.at, new_day, world, days)
 
 
-def _publish(world: World, task: Publish, index: int, when: float) -> None:
-    numbers = count(1)
-
-    def publish() -> None:
-        node, number = world.nodes[index], next(numbers)
-        # A peer that is down or paused skips this version.
-        if node.running and not node.paused:
-            world.publish(
-                index,
-                task.kind,
-                task.name.replace("{n}", str(number)),
-                size=task.size,
-                chunk_size=task.chunk_size,
-                changed=task.changed,
-                metadata=task.metadata,
-                same_as=task.same_as,
-            )
-        if task.every is not None and (task.until is None or world.now + task.every <= task.until):
-            world.kernel.after(task.every, publish)
-
-    world.kernel.after(max(0.0, when - world.now), publish)
-
-
-def _withdraw(world: World, task: Withdraw, index: int) -> None:
-    core = world.nodes[index].core
-    key = ArtifactKey(task.kind, world.nodes[index].name, task.name)
-    if core is not None and core.query.record(key) is not None:
-        world.withdraw(index, task.kind, task.name)
-
-
 def _train(world: World, task: Train, index: int) -> None:
     world.kernel.after(task.at, world.train, index, True)
     world.kernel.after(task.at + task.seconds, world.train, index, False)
 
 
-def _terminate(world: World, task: Terminate, index: int, generator: Random) -> None:
+def _terminate(world: World, task: Terminate, index: int, generator: Random, users: Users) -> None:
     when = task.at + task.spread * generator.random()
     if task.notice is None:
         world.kernel.after(when, _power_off, world, index)
     else:
-        world.kernel.after(when, _give_notice, world, index, task.notice)
+        world.kernel.after(when, users.chores[index].drain, task.notice)
         world.kernel.after(when + task.notice, _leaves, world, index)
 
 
@@ -253,36 +220,25 @@ def _power_off(world: World, index: int) -> None:
         world.crash(index, machine=True)
 
 
-def _give_notice(world: World, index: int, seconds: float) -> None:
-    node = world.nodes[index]
-    if node.core is not None and seconds > 0:
-        node.give(VERB, 0, node.core.drain, 0, seconds)
-
-
 def _leaves(world: World, index: int) -> None:
     world.gone[index] = None
     if world.nodes[index].running:
         world.leave(index)
 
 
-def come_and_go(world: World) -> None:
+def come_and_go(world: World, users: Users) -> None:
     """Schedule the arrivals and departures in `PeerSpec.there`."""
-
-    def comes(index: int) -> None:
-        world.gone.pop(index, None)
-        world.restart(index)
-
     for index, spec in enumerate(world.specs):
         if spec.there and spec.there[0][0] > 0:
             world.gone[index] = None
         for start, end in spec.there:
             if start > 0:
-                world.kernel.after(start, comes, index)
+                world.kernel.after(start, world.arrive, index)
             if end is not None and spec.notice is None:
                 world.kernel.after(end, _power_off, world, index)
             elif end is not None and spec.notice is not None:
                 notice_at = max(start, end - spec.notice)
-                world.kernel.after(notice_at, _give_notice, world, index, end - notice_at)
+                world.kernel.after(notice_at, users.chores[index].drain, end - notice_at)
                 world.kernel.after(end, _leaves, world, index)
 
 
@@ -301,6 +257,8 @@ def change(world: World, index: int, task: Change) -> None:
     rules = spec.rules if task.state is None else replace(spec.rules, state=task.state)
     if task.send_limit is not None:
         rules = replace(rules, bandwidth=replace(rules.bandwidth, send_bytes_per_second=task.send_limit))
+    changed: dict[str, Any] = {key: getattr(task, key) for key in ("want", "keep", "retention")}
+    rules = replace(rules, **{key: value for key, value in changed.items() if value is not None})
     world.specs[index] = replace(
         spec,
         rules=rules,

@@ -1,0 +1,159 @@
+"""Show the oracle what happens in a world: every disk, every signed record, every deletion."""
+
+from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.events import ArtifactCompleted
+from ringgossip.identity.readers import Reader
+from ringgossip.kinds import KINDS
+from ringgossip.protocol.core import (
+    Abandon,
+    AcceptBody,
+    DrainAnswered,
+    Drop,
+    Evict,
+    Finalise,
+    Published,
+    Reserve,
+    VerifyCopy,
+)
+from ringgossip.simulation.checks.lifecycle import is_lasting
+from ringgossip.simulation.checks.periodic import refusal_of
+from ringgossip.simulation.kernel import EPOCH
+from ringgossip.simulation.node import Node
+from ringgossip.simulation.oracle.ledger import Cause, Machine
+from ringgossip.simulation.oracle.outcome import Outcome
+from ringgossip.simulation.oracle.safety import BUCKET, Oracle
+from ringgossip.simulation.specs import PeerSpec
+from ringgossip.simulation.world import USER_FOLDER, World
+
+_TOLERATED_SKEW = 600.0  # The cluster ignores a clock that is further off.
+
+
+class Witness:
+    """Feeds one oracle. Its methods raise `Violation` when a guarantee is broken."""
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self.oracle = Oracle(world.games)
+        self.outcome = Outcome(self.oracle)
+        # By ticket: why a record was requested, the `versions` given, and the records that its node knew.
+        self._asked: dict[int, tuple[Cause, int | None, list[Record]]] = {}
+        self._rollbacks: dict[ArtifactKey, list[Record]] = {}  # what the node knew at its last rollback
+        self._downloads: dict[tuple[int, bytes], Record] = {}
+        self._boots: list[int] = []
+        self._rights: dict[int, tuple[PeerSpec, list[str], list[str], list[str]]] = {}
+        checks = world.checks
+        checks.removals_are_judged = True
+        world.on_wipe.append(lambda node: self.look().wiped(node.name))
+        checks.watch_before(Published, self._persisted)
+        checks.watch_before(Finalise, self._completes)
+        checks.watch_before(Drop, self._removes)
+        checks.watch_before(Evict, self._removes)
+        checks.watch(Published, self._answered)
+        checks.watch(Reserve, self._begins)
+        checks.watch(AcceptBody, self._receives)
+        checks.watch(VerifyCopy, lambda node, effect: self.oracle.hashed.add((node.name, effect.record.root)))
+        checks.watch(DrainAnswered, self._drained)
+        checks.watch(Abandon, self._abandons)
+        checks.watch_event(ArtifactCompleted, self._arrived)
+
+    def look(self) -> Oracle:
+        """Show the oracle the present state, and return it."""
+        world, oracle, now = self._world, self.oracle, EPOCH + self._world.now
+        boots = [world.kernel.boot(node.index) for node in world.nodes]
+        ends = (now if span.end is None else EPOCH + span.end for span in world.faults.log)
+        oracle.disturbed_at = max((now if boots != self._boots else oracle.disturbed_at, *ends))
+        self._boots = boots
+        offsets = (abs(node.clock.offset + node.clock.wall_offset) for node in world.nodes)
+        oracle.ledger.skew = max((oracle.ledger.skew, *(one for one in offsets if one <= _TOLERATED_SKEW)))
+        machines = [
+            self._machine(node) for node in world.nodes if node.running or node.index not in world.gone
+        ]
+        bucket = world.nodes[0].shared.bucket
+        if bucket.uploads:
+            stored = dict.fromkeys(record for _, record in bucket.uploads if bucket.has(record))
+            machines.append(Machine(BUCKET, list(stored)))
+        oracle.observe(now, machines)
+        return oracle
+
+    def _machine(self, node: Node) -> Machine:
+        spec, disk = self._world.specs[node.index], node.disk
+        if node.index not in self._rights or self._rights[node.index][0] is not spec:
+            reads = [kind for kind in KINDS if Reader(spec.name, spec.reads).may_read_kind(kind)]
+            reads = [kind for kind in reads if not refusal_of(spec, kind)]
+            takes = [kind for kind in reads if kind in (spec.rules.want or ())]
+            self._rights[node.index] = spec, reads, takes, [rule.kind for rule in spec.rules.keep]
+        machine = Machine(node.name, [one.record for one in disk.holdings.values()], is_lasting(spec))
+        _, machine.reads, machine.takes, machine.keeps = self._rights[node.index]
+        machine.known = disk.records
+        machine.files = {path.removeprefix(USER_FOLDER): root for path, root in disk.user_files.items()}
+        machine.retention, machine.copies = spec.rules.retention, spec.rules.copies
+        if node.core is not None:
+            machine.running, machine.unlisted = True, node.core.query.unlisted
+        return machine
+
+    # --- records ----------------------------------------------------------------------------------
+
+    def asks(self, node: Node, ticket: int, cause: Cause, versions: int | None = None) -> None:
+        """Note why the publication, withdrawal or pin with this ticket is requested."""
+        self._asked[ticket] = cause, versions, list(node.disk.records.values())
+
+    def rolls_back(self, node: Node, key: ArtifactKey) -> None:
+        """Note that a user requests a rollback, which the core publishes under a ticket of its own."""
+        self._rollbacks[key] = list(node.disk.records.values())
+        self.oracle.fetched.add((node.name, key.name))
+
+    def _persisted(self, node: Node, answer: Published) -> None:
+        record, oracle = answer.record, self.look()
+        if record in oracle.ledger.signed.get(record.key, ()):
+            return  # A new data folder has learned of it from another node.
+        cause, versions, known = self._asked.get(answer.ticket, (Cause.PEER, None, []))
+        times = (
+            one.life.published_at
+            for one in oracle.ledger.signed.get(record.key, ())
+            if one.root == record.root
+        )
+        is_rollback = "rollback_of" in record.metadata and not record.withdrawn
+        if cause is Cause.PEER and is_rollback and record.life.published_at not in times:
+            cause, known = Cause.USER, self._rollbacks.get(record.key, [])
+        oracle.signed(record, cause, versions)
+        if cause is Cause.USER and not record.withdrawn:
+            oracle.ledger.prefer(record, known)
+
+    def _answered(self, node: Node, answer: Published) -> None:
+        """Count a `publish` of an unchanged file as a deliberate publication too."""
+        cause, _, known = self._asked.pop(answer.ticket, (Cause.PEER, None, []))
+        publication = self._world.publications.get(answer.ticket)
+        if answer.unchanged and cause is Cause.USER and publication is not None and publication.revive:
+            self.oracle.ledger.prefer(answer.record, known)
+
+    # --- copies -----------------------------------------------------------------------------------
+
+    def _removes(self, node: Node, effect: Drop | Evict) -> None:
+        holding = node.disk.holdings.get((effect.record.key, effect.record.sequence))
+        if holding is not None and holding.record.root == effect.record.root:
+            self.look().removes(node.name, holding.record)
+
+    def _drained(self, node: Node, effect: DrainAnswered) -> None:
+        if not effect.report.below:
+            self.look().drained(node.name)
+
+    def _begins(self, node: Node, effect: Reserve) -> None:
+        self._downloads[node.index, effect.record.root] = effect.record
+
+    def _receives(self, node: Node, effect: AcceptBody) -> None:
+        self.oracle.receives(node.name, self._downloads[node.index, effect.root], EPOCH + self._world.now)
+
+    def _completes(self, node: Node, effect: Finalise) -> None:
+        oracle, record = self.look(), effect.record
+        oracle.download_ended(node.name, record, completed=True)
+        rival = node.disk.holdings.get((record.key, record.sequence))
+        if rival is not None and rival.record.root != record.root:  # It is overwritten without a `Drop`.
+            oracle.machines[node.name].held = [*oracle.machines[node.name].held, record]
+            oracle.removes(node.name, rival.record)
+
+    def _arrived(self, node: Node, event: ArtifactCompleted) -> None:
+        self.look()  # The copy makes its version safe, even if its machine is lost a moment later.
+
+    def _abandons(self, node: Node, effect: Abandon) -> None:
+        if (record := self._downloads.get((node.index, effect.root))) is not None:
+            self.look().download_ended(node.name, record, completed=False)

@@ -1,0 +1,304 @@
+"""Draw a story from a seed: a small cluster, its configuration, and what its users and faults do.
+
+The story is plain data, as in a story file, so that it can be shrunk and printed.
+"""
+
+from collections.abc import Callable, Sequence
+from random import Random
+from typing import Any, TypeVar
+
+from ringgossip.simulation.kernel import derive
+
+_T = TypeVar("_T")
+Data = dict[str, Any]
+
+# Rare probes make idle seconds cheap, and short periods let a rule act within a short story.
+SETTINGS: Data = {
+    "membership": {"probe_interval": 4, "probe_timeout": 1, "suspicion_alpha": 1.25, "suspicion_beta": 2},
+    "replicas": {"evict_interval": 6, "pledge": 25, "grace": 10},
+    "rules": {"interval": 15, "ephemeral_interval": 10},
+}
+_START = 4.0
+_GAPS = (0.0, 0.03, 0.5, 1.0, 2.0, 2.0, 3.0, 4.0, 4.0, 8.0)  # seconds between two steps; the shortest race
+_QUIET = 16.0  # seconds after the last step, in which a node that is alone begins to publish
+_DEADLINE = 240
+_HOURS = 8 * 3600
+
+MODEL, SERIES, DATABASE = "best.pth", "step-*", "*.db"
+
+
+class _Drawing:
+    """One story in the making."""
+
+    def __init__(self, seed: int) -> None:
+        self._random = Random(derive(seed, "explore"))
+        self._names = list("abcde"[: self._one((3, 3, 4, 4, 5))])
+        self._present = list(self._names)  # those that have arrived and are not gone for good
+        self._subjects = self._some((MODEL, SERIES, DATABASE), 0.25) or [self._one((MODEL, SERIES, DATABASE))]
+        self._kinds = sorted({_kind(subject) for subject in self._subjects})
+        self._authors = self._names[: self._one((1, 1, 2))]
+        self._sharing = self._chance(0.5)
+        self._is_slow = self._chance(0.2)
+        self._across = self._chance(0.4)
+        self._rules = self._retention() if self._chance(0.75) else []
+        self._peers = [self._peer(name) for name in self._names]
+        self._written: list[Data] = []  # `by`, `kind` and `name` of each file so far
+        self._step = 0
+        self._now = _START
+        self._workload: list[Data] = []
+        self._faults: list[Data] = []
+        self._has_skew = False
+
+    # Only `random()` gives the same numbers in every version of Python.
+
+    def _chance(self, probability: float) -> bool:
+        return self._random.random() < probability
+
+    def _one(self, choices: Sequence[_T]) -> _T:
+        return choices[int(self._random.random() * len(choices))]
+
+    def _some(self, choices: Sequence[_T], probability: float) -> list[_T]:
+        return [choice for choice in choices if self._chance(probability)]
+
+    def _maybe(self, probability: float, **keys: Any) -> Data:
+        return keys if self._chance(probability) else {}
+
+    # --- the configuration ------------------------------------------------------------------------
+
+    def _retention(self) -> list[Data]:
+        rules = []
+        for subject in self._subjects:
+            terms = self._maybe(0.25, seconds=self._one((15, 40, 3600)))
+            terms |= self._maybe(0.8 if subject == MODEL else 0.15, versions=self._one((1, 2, 3)))
+            if self._chance({MODEL: 0.0, SERIES: 0.9, DATABASE: 0.1}[subject]):
+                terms["newest"] = self._one((1, 2))
+                terms |= {"authors": "all"} if self._across and subject == SERIES else {}
+            rules += [{"kind": _kind(subject), "match": subject} | terms] if terms else []
+        general: Data = {"kind": self._one(self._kinds)} | (self._maybe(0.6, versions=3) or {"seconds": 60})
+        return rules + self._some([general], 0.2)
+
+    def _keep(self) -> list[Data]:
+        return [{"kind": self._one(self._kinds)} | self._one(({"newest": 1}, {"newest": 1}, {"seconds": 8}))]
+
+    def _peer(self, name: str) -> Data:
+        peer: Data = {"name": name, "want": self._kinds if self._chance(0.75) else []}
+        if name in self._authors:
+            peer |= {"retention": self._rules} if self._rules else {}
+            peer |= {"share": [{"kind": kind} for kind in self._kinds]} if self._sharing else {}
+        else:
+            peer |= self._maybe(0.3, deliver=[{"kind": "models"}]) if "models" in self._kinds else {}
+            peer |= self._maybe(0.25, collect=True, want=self._kinds) if "games" in self._kinds else {}
+        return peer
+
+    def _features(self) -> None:
+        """Turn on the features that concern the whole cluster."""
+        peers = self._peers
+        for peer in self._some(peers, self._one((0, 0, 0.4, 0.7))):
+            peer["ephemeral"] = True
+        if self._chance(0.3):
+            for peer in peers:
+                peer |= {"joined": True} if peer.get("ephemeral") and peer is not peers[-1] else {}
+        for peer in self._some(peers, self._one((0, 0, 0.4))):
+            peer["keep"] = self._keep()
+        if self._chance(0.2):
+            self._one(peers)["reads"] = [self._one(("games", "models"))]
+        if self._is_slow:
+            peers[-1] |= {"down": self._one(("12 KB/s", "25 KB/s")), "want": self._kinds}
+        if self._chance(0.15):
+            bucket = {"url": "file:///bucket", "interval_seconds": 5} | self._maybe(0.6, prune=True)
+            for peer in self._some(peers, 0.5):
+                peer["bucket"] = bucket
+
+    # --- files ------------------------------------------------------------------------------------
+
+    def _task(self, word: str, keys: Data) -> None:
+        self._workload.append({word: {"at": round(self._now, 2)} | keys})
+
+    def _size(self) -> Data:
+        return {"size": "64 KiB", "chunk_size": "16 KiB"} if self._is_slow else {"size": "4 KiB"}
+
+    def _write(self, extra: Data | None = None, subjects: Sequence[str] = ()) -> None:
+        subject = self._one([one for one in self._subjects if one in subjects] or self._subjects)
+        keys: Data = {"by": self._one(self._authors), "kind": _kind(subject), "name": subject}
+        more = self._size()
+        if subject == SERIES:
+            self._step = max(1, self._step + self._one((1, 1, 1, 1, 0, -1)))  # A trainer may resume earlier.
+            keys["name"] = f"step-{self._step}"
+        elif subject == DATABASE:
+            keys["name"] = self._one(("one.db", "one.db", "two.db"))
+            more["games"] = self._one((10, 12, 30))
+        self._written.append(keys)
+        saved = self._sharing and not {"keep_versions", "expires"} & set(extra or ()) and self._chance(0.85)
+        self._task("save" if saved else "publish", keys | more | (extra or {}))
+
+    def _file(self) -> Data:
+        """Return a file that was written; more often a recent one."""
+        return self._one(self._written[-2:] if self._chance(0.5) else self._written)
+
+    def _artifact(self) -> Data:
+        """Return a file that was written, and a node that acts on it: often its author."""
+        file = self._file()
+        return file | {
+            "by": file["by"] if self._chance(0.5) else self._one(self._present),
+            "origin": file["by"],
+        }
+
+    def _burst(self) -> None:
+        every, count = self._one((1, 2)), self._one((3, 6))
+        self._write({"every": every, "until": round(self._now + every * count, 2)})
+        [keys] = self._workload[-1].values()
+        if keys["name"].startswith("step-"):
+            keys["name"] += ".{n}"
+            self._written[-1] = self._written[-1] | {"name": keys["name"].replace("{n}", "1")}
+        self._now += every * count
+
+    def _copy_in(self) -> None:
+        self._write({"age": self._one((_HOURS, -_HOURS))})
+
+    def _terms(self) -> None:
+        self._write(self._one(({"keep_versions": self._one((1, 3))}, {"expires": self._one((10, 30))})))
+
+    def _begin_again(self) -> None:
+        if DATABASE in self._subjects:
+            self._write({"begin_again": True}, [DATABASE])
+
+    def _delete_games(self) -> None:
+        if DATABASE in self._subjects:
+            self._write({"delete_games": self._one((5, 15))} | self._maybe(0.5, games=0), [DATABASE])
+
+    def _republish(self) -> None:
+        self._task("publish", self._file() | {"unchanged": True})
+
+    def _delete(self) -> None:
+        self._task("delete", self._file())
+
+    def _rename(self) -> None:
+        file = self._file()
+        self._task("rename", file | {"to": f"old-{file['name']}"})
+
+    # --- commands ---------------------------------------------------------------------------------
+
+    def _withdraw(self) -> None:
+        self._task("withdraw", self._file())
+
+    def _pin(self) -> None:
+        self._task("pin" if self._chance(0.75) else "unpin", self._artifact())
+
+    def _gc(self) -> None:
+        self._task(
+            "gc", {"peers": self._one(("all", self._one(self._present)))} | self._maybe(0.3, force=True)
+        )
+
+    def _offload(self) -> None:
+        self._task("offload", self._file() | {"copies": self._one((1, 1, 2))} | self._maybe(0.2, force=True))
+
+    def _rollback(self) -> None:
+        if (file := self._artifact())["kind"] == "models":
+            self._task("rollback", {"by": file["by"], "name": file["name"], "back": self._one((1, 1, 2))})
+
+    def _wait(self) -> None:
+        file = self._file() | {"by": self._one(self._present)}
+        origin = {"origin": self._one(self._authors)} if file["kind"] == "games" else {}
+        self._task("wait", file | origin | self._maybe(0.3, back=1))
+
+    def _drain(self) -> None:
+        self._task("drain", {"peers": self._one(self._present), "seconds": 8})
+
+    def _change(self) -> None:
+        if self._chance(0.5):
+            self._task("change", {"peers": self._one(self._authors), "retention": self._retention()})
+        else:
+            changes: list[Data] = [{"keep": self._keep()}, {"keep": []}, {"want": self._kinds}]
+            self._task("change", {"peers": self._one(self._present)} | self._one(changes))
+
+    # --- machines ---------------------------------------------------------------------------------
+
+    def _victim(self) -> str:
+        return self._one(self._authors if self._chance(0.5) else self._present)
+
+    def _replace(self) -> None:
+        old = self._victim()
+        keys: Data = {"peers": old, "seconds": self._one((1, 8))}
+        image = {file["name"] for file in self._written if file["kind"] == "models"}
+        if old in self._authors and self._chance(0.7):
+            keys |= self._one(({"keep_files": True}, {"leftovers": sorted(image)[:2]}))
+        if self._chance(0.4) and len(self._peers) < 6:
+            keys["successor"] = new = "abcdef"[len(self._peers)]
+            self._peers.append(next(peer for peer in self._peers if peer["name"] == old) | {"name": new})
+            self._present = [new if name == old else name for name in self._present]
+            self._authors = [new if name == old else name for name in self._authors]
+        self._task("replace", keys)
+
+    def _terminate(self) -> None:
+        name = self._one(self._present)
+        if len(self._present) > 2 and self._authors != [name]:
+            self._task("terminate", {"peers": name} | self._maybe(0.5, notice=5))
+            self._present.remove(name)
+            self._authors = [author for author in self._authors if author != name]
+
+    def _fault(self, word: str, keys: Data) -> None:
+        self._faults.append({word: {"at": round(self._now, 2)} | keys})
+
+    def _crash(self) -> None:
+        keys = {"peer": self._victim(), "seconds": self._one((1, 5, 20))}
+        self._fault("crash", keys | self._maybe(0.5, machine=True))
+
+    def _partition(self) -> None:
+        self._fault("partition", {"group": [self._victim()], "seconds": self._one((3, 15))})
+
+    def _pause(self) -> None:
+        self._fault("pause", {"peer": self._victim(), "seconds": self._one((2, 12))})
+
+    def _skew(self) -> None:
+        if not self._has_skew:  # The cluster's clock is a median, so most clocks must be right.
+            self._fault("wall_clock", {"peer": self._victim(), "by": self._one((-_HOURS, -20, 20, _HOURS))})
+        self._has_skew = True
+
+    def _outage(self) -> None:
+        if any("bucket" in peer for peer in self._peers):
+            self._fault("bucket_outage", {"seconds": 10})
+
+    # --- the story --------------------------------------------------------------------------------
+
+    def story(self) -> Data:
+        self._features()
+        files = (self._burst, self._copy_in, self._terms, self._republish, self._delete, self._rename)
+        games = (self._begin_again, self._delete_games)
+        commands = (
+            self._withdraw,
+            self._pin,
+            self._gc,
+            self._offload,
+            self._rollback,
+            self._wait,
+            self._drain,
+        )
+        faults = (self._terminate, self._crash, self._partition, self._pause, self._skew, self._outage)
+        steps: list[Callable[[], None]] = [*self._some((*files, self._change), 0.3), *self._some(faults, 0.2)]
+        steps += self._some((*games, *commands, self._replace), 0.4)
+        self._write()
+        for _ in range(self._one((10, 16, 24))):
+            self._now += self._one(_GAPS)
+            (self._one(steps) if steps and self._chance(0.6) else self._write)()
+        return {
+            "peers": self._peers,
+            "seeds": "all",
+            "copies": self._one((1, 2, 2, 3)),
+            "network": {"latency": self._one((0.002, 0.02, 0.1))}
+            | ({"carrier": "fluid"} if self._is_slow else {}),
+            "settings": SETTINGS,
+            "workload": self._workload,
+            "faults": self._faults,
+            "safety": round(self._now + _QUIET),
+            "liveness": {"within": _DEADLINE},
+            "promises": {"eventually": {"guarantees": _DEADLINE, "L1": _DEADLINE}},
+        }
+
+
+def _kind(subject: str) -> str:
+    return "games" if subject == DATABASE else "models"
+
+
+def draw(seed: int) -> Data:
+    """Return the story of a seed, as the data of a story file."""
+    return {"story": f"explored_{seed}"} | _Drawing(seed).story()

@@ -1,0 +1,220 @@
+"""What was published, in which order, and what may have ended.
+
+Nodes act on partial knowledge, so many questions have two answers. `may_*` is true if any node could rightly
+think so, and excuses a deletion. `surely_*` is true if all nodes must agree in the end, and demands one.
+"""
+
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from enum import Enum, auto
+from fnmatch import fnmatchcase
+
+from ringgossip.config.settings import RetentionRule
+from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.kinds import KINDS
+
+_ROUNDING = 3.0  # seconds by which timestamps may differ although all clocks are right
+
+
+class Cause(Enum):
+    """Why a record was signed."""
+
+    USER = auto()  # a command, or a file that was saved while its folder was shared
+    FOUND = auto()  # the first scan of a shared folder
+    RENAMED = auto()  # a shared folder withdrew the old name of a file
+    PIN = auto()
+    PEER = auto()  # the peer's own decision: an amendment, an expiry, a republication
+
+
+@dataclass(slots=True)
+class Machine:
+    """What the oracle sees of one machine, or of the bucket, at one moment."""
+
+    name: str
+    held: Collection[Record]
+    lasting: bool = True
+    running: bool = False
+    known: Mapping[ArtifactKey, Record] = field(default_factory=dict)  # its catalog
+    unlisted: Callable[[Record], str] = lambda record: ""  # what `artifacts` shows for a known record
+    files: Mapping[str, bytes] = field(default_factory=dict)  # the content of its user's models, by name
+    retention: Sequence[RetentionRule] = ()
+    copies: int = 1
+    reads: Collection[str] = ()  # the kinds that it may read
+    takes: Collection[str] = ()  # the kinds of which it wants everything
+    keeps: Collection[str] = ()  # the kinds that its `keep:` limits
+
+
+@dataclass(slots=True, eq=False)
+class Version:
+    """One publication, with the records that amended or republished it."""
+
+    records: list[Record]
+    cause: Cause
+    at: float  # when it was signed, in true Unix seconds
+    versions: tuple[int, int | None]  # how many versions holders keep: at least, at most; None: not set yet
+    series: RetentionRule | None  # the rule with `newest` under which it was published
+    beats: set["Version"] = field(default_factory=set)  # the versions that must not count while it stands
+    receivers: dict[str, bool] = field(default_factory=dict)  # who has held it -> whether that one is lasting
+
+    @property
+    def key(self) -> ArtifactKey:
+        return self.records[0].key
+
+    @property
+    def root(self) -> bytes:
+        return self.records[0].root
+
+    @property
+    def position(self) -> float:
+        """Its place in a series: the file's time, but no later than its publication."""
+        life = self.records[0].life
+        return min(life.modified_ns / 1e9, life.published_at / 1e3)
+
+
+def matching(rules: Iterable[RetentionRule], key: ArtifactKey) -> list[RetentionRule]:
+    """Return the rules that apply to a name."""
+    return [rule for rule in rules if rule.kind == key.kind and fnmatchcase(key.name, rule.match)]
+
+
+def series_of(rules: Iterable[RetentionRule], key: ArtifactKey) -> RetentionRule | None:
+    """Return the rule that counts this name toward `newest`."""
+    return next((rule for rule in matching(rules, key) if rule.newest is not None), None)
+
+
+def is_safe(holders: Mapping[str, bool], author: str) -> bool:
+    """Return whether one lasting holder or any two, besides the author, are among `holders`."""
+    others = [lasting for name, lasting in holders.items() if name != author]
+    return any(others) or len(others) >= 2
+
+
+class Ledger:
+    """Every signed record, and the versions that they belong to."""
+
+    def __init__(self, games: Mapping[bytes, frozenset[int]]) -> None:
+        """`games` has the games of each database, by content."""
+        self.now = 0.0  # true Unix seconds
+        self.skew = 0.0  # seconds by which a clock that the cluster accepts may be wrong
+        self.games = games
+        self.deleted_games: set[int] = set()  # The user deleted these from a database that goes on.
+        self.rules: dict[str, dict[RetentionRule, None]] = {}  # every rule that each author has had
+        self.signed: dict[ArtifactKey, dict[Record, Cause]] = {}  # in the order of signing
+        self.version_of: dict[Record, Version] = {}
+        self.versions: list[Version] = []
+
+    @property
+    def slack(self) -> float:
+        """Seconds within which two times cannot be ordered."""
+        return _ROUNDING + self.skew
+
+    # --- publications -----------------------------------------------------------------------------
+
+    def sign(
+        self, record: Record, cause: Cause, rules: Sequence[RetentionRule], versions: int | None
+    ) -> None:
+        """Enter a new record. `versions` is the number that the user gave on the command line."""
+        self.signed.setdefault(record.key, {})[record] = cause
+        if record.withdrawn:
+            return
+        same = [one for one in self.versions if (one.key, one.root) == (record.key, record.root)]
+        if same and cause in (Cause.PEER, Cause.PIN):
+            same[-1].records.append(record)
+            self.version_of[record] = same[-1]
+            return
+        numbers = [versions, *(rule.versions for rule in matching(rules, record.key))]
+        kept = next((number for number in numbers if number is not None), None)
+        version = Version([record], cause, self.now, (kept or 1, kept), series_of(rules, record.key))
+        if "rollback_of" in record.metadata:  # It inherits the terms of the version that it replaces.
+            version.versions = 1, max(self.max_versions(one) for one in self.named(record.key))
+        if cause is Cause.FOUND:
+            for other in self.named(record.key):
+                if other.cause is Cause.USER and self._is_leftover(version, other):
+                    other.beats.add(version)
+        self.versions.append(version)
+        self.version_of[record] = version
+
+    def _is_leftover(self, found: Version, other: Version) -> bool:
+        published = min(other.at, other.records[0].life.published_at / 1e3)
+        return found.records[0].life.modified_ns / 1e9 + self.slack < published
+
+    def prefer(self, record: Record, known: Iterable[Record]) -> None:
+        """Note that a user published this version on a node that knew the records `known`."""
+        version = self.version_of[record]
+        for seen in known:
+            for other in self.named(record.key) if seen.name == record.name else ():
+                before = (one.store == seen.store and one.sequence <= seen.sequence for one in other.records)
+                if other is not version and other.key == seen.key and any(before):
+                    version.beats |= {other, *other.beats} - {version}
+                    other.beats.discard(version)
+
+    def named(self, key: ArtifactKey) -> list[Version]:
+        """Return the versions of all authors that have this kind and name."""
+        return [one for one in self.versions if one.key.name == key.name and one.key.kind == key.kind]
+
+    def max_versions(self, version: Version) -> int:
+        """Return how many versions a holder may keep; a later rule may set what was left open."""
+        rules = matching(self.rules.get(version.key.origin, ()), version.key)
+        return version.versions[1] or max((rule.versions or 1 for rule in rules), default=1)
+
+    def since(self, record: Record) -> list[Record]:
+        """Return this record and those that follow it, by number or in time: a new data folder mixes them."""
+        records = list(self.signed[record.key])
+        place = records.index(record)
+        return [
+            one for number, one in enumerate(records) if number >= place or one.sequence >= record.sequence
+        ]
+
+    # --- ends -------------------------------------------------------------------------------------
+
+    def is_withdrawn(self, record: Record, *causes: Cause) -> bool:
+        """Return whether a withdrawal with one of these causes follows a record."""
+        return any(one.withdrawn and self.signed[one.key][one] in causes for one in self.since(record))
+
+    def may_be_aged(self, record: Record) -> bool:
+        """Return whether a lifetime that the artifact has had since this record has passed."""
+        ends = [one.expires_at for one in self.since(record) if one.expires_at]
+        if KINDS[record.kind].live:  # An earlier epoch ages from its own last version.
+            lifetimes = (one.life.lifetime for one in self.since(record) if one.expires_at)
+            ends += [record.life.published_at // 1000 + lifetime for lifetime in lifetimes]
+        return any(end <= self.now + self.slack for end in ends)
+
+    def may_be_outnumbered(self, record: Record) -> bool:
+        """Return whether a rule's `newest: N` may have expired it, because N newer names were safe."""
+        rules = [one for one in matching(self.rules.get(record.origin, ()), record.key) if one.newest]
+        later = {self.version_of[one] for one in self.since(record) if not one.withdrawn} if rules else ()
+        return any(
+            len(self._maybe_newer(version, rule)) >= (rule.newest or 0) for rule in rules for version in later
+        )
+
+    def _maybe_newer(self, version: Version, rule: RetentionRule) -> set[str]:
+        return {
+            other.key.name
+            for other in self.versions
+            if other.key != version.key and matching([rule], other.key)
+            if other.key.origin == version.key.origin or rule.authors == "all"
+            if other.position + self.slack >= version.position
+            or (other.cause is Cause.USER and other.at >= version.at)
+            if is_safe(other.receivers, other.key.origin)
+        }
+
+    def surely_newer(self, other: Version, version: Version) -> bool:
+        """Return whether `other` follows `version` in a series, by file time and by publication."""
+        last = version.records[-1].life.published_at / 1e3
+        return other.cause is Cause.USER and other.position > max(version.at, last) + self.slack
+
+    def may_be_ended(self, record: Record) -> bool:
+        """Return whether the user, or a rule of the user, may have ended a version."""
+        withdrawn = self.is_withdrawn(record, Cause.USER, Cause.RENAMED)
+        return withdrawn or self.may_be_aged(record) or self.may_be_outnumbered(record)
+
+    # --- data -------------------------------------------------------------------------------------
+
+    def games_of(self, records: Iterable[Record]) -> set[int]:
+        """Return the games in these versions that the user has not deleted."""
+        return {game for record in records for game in self.games.get(record.root, ())} - self.deleted_games
+
+    def covers(self, copies: Collection[Record], record: Record) -> bool:
+        """Return whether `copies` have a version's data: all its games, or else it or a later version."""
+        if self.games.get(record.root):
+            return self.games_of([record]) <= self.games_of(copies)
+        later = self.since(record)
+        return any(one.root == record.root or one in later for one in copies)

@@ -1,0 +1,203 @@
+"""The guarantees that hold in the end, once faults have stopped and the cluster has had time."""
+
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import dataclass, field
+
+from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.kinds import KINDS
+from ringgossip.simulation.oracle.ledger import Cause, Machine, is_safe, matching, series_of
+from ringgossip.simulation.oracle.safety import BUCKET, Oracle, Violation, label
+
+
+@dataclass(slots=True)
+class Shown:
+    """What a running node shows its user."""
+
+    counting: Mapping[str, Record | None]  # the version that counts for each name of a model
+    delivered: Mapping[str, Record | None] = field(default_factory=dict)  # by name, for all that it delivers
+    collected: Collection[int] | None = None  # the games in its collected database, if it has one
+    explains_expiry: bool = False  # `status` says why nothing can expire
+
+
+class Outcome:
+    """Finds what is still wrong with a cluster that has come to rest."""
+
+    def __init__(self, oracle: Oracle) -> None:
+        self._oracle = oracle
+        self._ledger = oracle.ledger
+        self._ended: dict[ArtifactKey, Record] = {}  # the newest record that some node showed as ended
+
+    def _running(self) -> list[Machine]:
+        return [machine for machine in self._oracle.machines.values() if machine.running]
+
+    def note_ends(self) -> None:
+        """Remember the artifacts that are shown as withdrawn or expired now. Call this periodically."""
+        for key, records in self._ledger.signed.items():
+            last = next(reversed(records))
+            knowing = (machine for machine in self._running() if machine.known.get(key) == last)
+            if self._ended.get(key) != last and any(machine.unlisted(last) for machine in knowing):
+                self._ended[key] = last
+
+    def violations(self, shown: Mapping[str, Shown]) -> Iterator[Violation]:
+        """Yield what is wrong now. `shown` has an entry for each running node."""
+        for here in self._running():
+            yield from self._counting(here, shown[here.name])
+            yield from self._listing(here)
+            yield from self._space(here, shown[here.name])
+        yield from self._games(shown)
+
+    def _counting(self, here: Machine, shown: Shown) -> Iterator[Violation]:
+        oracle, ledger = self._oracle, self._ledger
+        held = [one for machine in oracle.machines.values() for one in machine.held]
+        for name, counting in shown.counting.items() if "models" in here.reads else ():
+            named = ledger.named(ArtifactKey("models", "", name))
+            available = [one for one in named if oracle.is_available(one)]
+            hiding = {one for one in named if ledger.may_be_outnumbered(one.records[0])}
+            is_due = any(hiding <= one.beats for one in available)
+            if is_due and counting not in held:
+                rollback = counting is not None and "rollback_of" in counting.metadata
+                guarantee = "reports_true" if rollback else "latest_counts"
+                fault = "a rollback never completes" if rollback else "no available version counts"
+                yield Violation(guarantee, fault, f"{name} on {here.name}")
+            if counting is not None:
+                hidden_by = [one for one in hiding if oracle.hides(here, one, counting)]
+                for fault, rivals in (("an earlier version counts", available), (_UNCOVERED, hidden_by)):
+                    if (winner := oracle.winner(counting, rivals.__contains__)) is not None:
+                        detail = f"{label(counting)} on {here.name}, not {label(winner.records[-1])}"
+                        yield Violation("latest_counts", fault, detail)
+            if is_due and name in shown.delivered and "models" not in here.keeps:
+                delivered = shown.delivered[name]
+                is_own = counting is not None and counting.origin == here.name
+                if not is_own and (delivered is None or oracle.winner(delivered, available.__contains__)):
+                    fault = "the version that counts is not delivered"
+                    yield Violation("latest_counts", fault, f"{name} on {here.name}")
+
+    def _listing(self, here: Machine) -> Iterator[Violation]:
+        ledger = self._ledger
+        for key, newest in here.known.items():
+            end, why = self._ended.get(key), here.unlisted(newest)
+            if (
+                why == "expired"
+                and key in self._oracle.protected
+                and newest == next(reversed(ledger.signed[key]))
+            ):
+                yield Violation("reports_true", "an artifact that its author pinned is expired", key.text)
+            if why:
+                continue
+            if end is not None and newest.sequence > end.sequence and not self._was_revived(end):
+                yield Violation("latest_counts", "an artifact came back after its end", label(newest))
+            if not newest.life.pinned and self._is_outnumbered(here, newest):
+                own = self._oracle.machines.get(key.origin) in self._running()
+                fault = f"`newest` leaves a name of {'a running' if own else 'an earlier'} author"
+                yield Violation("space_returns", fault, f"{here.name} lists {label(newest)}")
+
+    def _was_revived(self, end: Record) -> bool:
+        """Return whether a user published or pinned an artifact, or changed its content, after `end`."""
+        causes = self._ledger.signed[end.key]
+        later = list(causes)[list(causes).index(end) + 1 :]
+        return any(one.root != end.root or causes[one] in (Cause.USER, Cause.PIN) for one in later)
+
+    def _is_outnumbered(self, here: Machine, record: Record) -> bool:
+        """Return whether a running author has N newer names that are safe, and a rule that expires this."""
+        ledger, version, running = self._ledger, self._ledger.version_of[record], self._running()
+        for author in running:
+            rule = series_of(author.retention, record.key)
+            if rule is None or rule.newest is None:
+                continue
+            if author.name != record.origin and not (rule.authors == "all" and version.series == rule):
+                continue
+            newer = [
+                one
+                for one in here.known.values()
+                if one.origin == author.name and not here.unlisted(one) and not one.life.pinned
+                if series_of(author.retention, one.key) == rule == ledger.version_of[one].series
+                if ledger.surely_newer(ledger.version_of[one], version) and one.kind in author.reads
+                if is_safe({each.name: each.lasting for each in running if one in each.held}, author.name)
+            ]
+            if len(newer) >= rule.newest:
+                return True
+        return False
+
+    def _space(self, here: Machine, shown: Shown) -> Iterator[Violation]:
+        oracle, ledger = self._oracle, self._ledger
+        for key in dict.fromkeys(record.key for record in here.held):
+            held = sorted((one for one in here.held if one.key == key), key=lambda one: one.sequence)
+            newest, what = here.known.get(key, held[-1]), f"{here.name} has {', '.join(map(label, held))}"
+            is_asked = (here.name, key.name) in oracle.fetched
+            if not is_asked and any(self._came_back(here, one) for one in held):
+                yield Violation("latest_counts", "an offloaded version came back to its author", what)
+            if (here.name, key) in oracle.pins:
+                continue
+            if 0 < newest.expires_at < ledger.now - ledger.slack and not shown.explains_expiry:
+                yield Violation(
+                    "reports_true", "a lifetime has passed, and `status` does not say why it stays", what
+                )
+            elif (
+                here.unlisted(newest) == "expired"
+                and len(self._running()) > 1
+                and self._has_newer(here, held[-1])
+            ):
+                yield Violation("space_returns", "an expired copy stays", what)
+            excess = len({one.root for one in held}) - max(
+                ledger.max_versions(ledger.version_of[one]) for one in held
+            )
+            if excess <= 0 or is_asked or newest.life.pinned or here.unlisted(newest):
+                continue
+            if not KINDS[key.kind].live:
+                yield Violation("space_returns", "more versions stay than `versions` keeps", what)
+            elif self._is_redundant(held[:excess], held):
+                yield Violation(
+                    "space_returns", "a predecessor stays whose games are all in other versions", what
+                )
+
+    def _came_back(self, here: Machine, record: Record) -> bool:
+        offloaded = [
+            one for one in self._oracle.offloaded if (one.key, one.root) == (record.key, record.root)
+        ]
+        is_replica = record.origin == here.name and record in self._oracle.returned
+        return is_replica and any(
+            self._ledger.version_of[one] is self._ledger.version_of[record] for one in offloaded
+        )
+
+    def _has_newer(self, here: Machine, record: Record) -> bool:
+        """Return whether a node holds a listed member of an expired version's series that is newer."""
+        ledger, version = self._ledger, self._ledger.version_of[record]
+        rules = [rule for rule in matching(ledger.rules[record.origin], record.key) if rule.newest]
+        return any(
+            ledger.surely_newer(ledger.version_of[one], version) and not here.unlisted(here.known[one.key])
+            for one in here.held
+            if one.origin == record.origin and ledger.version_of[one].series == version.series in rules
+        )
+
+    def _is_redundant(self, candidates: list[Record], held: list[Record]) -> bool:
+        games = self._ledger.games
+        return any(
+            games[one.root]
+            <= {game for other in held if other.root != one.root for game in games[other.root]}
+            for one in candidates
+            if games.get(one.root)
+        )
+
+    def _games(self, shown: Mapping[str, Shown]) -> Iterator[Violation]:
+        """Check that games which a running node has are copied, also those of earlier epochs."""
+        ledger, running = self._ledger, self._running()
+        eligible = [
+            one for one in running if one.lasting and "games" in one.reads and "games" not in one.keeps
+        ]
+        stores = [*running, *(one for one in self._oracle.machines.values() if one.name == BUCKET)]
+        games = {machine.name: ledger.games_of(machine.held) for machine in stores}
+        for here in running:
+            for record in here.held:
+                own = ledger.games_of([record])
+                if not own or ledger.may_be_ended(record):
+                    continue
+                what = f"{here.name} has {label(record)}"
+                wanted = min(here.copies, sum(one.name != record.origin for one in eligible))
+                if any(sum(game in each for each in games.values()) < wanted for game in own):
+                    yield Violation("epochs_kept", "games have too few copies", what)
+                for name, each in shown.items():
+                    if each.collected is not None and not own <= set(each.collected):
+                        yield Violation("epochs_kept", "a collector lacks games", f"{name} does; {what}")
+
+
+_UNCOVERED = "an expiry uncovered an earlier version"

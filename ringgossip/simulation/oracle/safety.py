@@ -1,0 +1,315 @@
+"""The guarantees that hold at every moment: each deletion, answer and delivery is judged when it happens."""
+
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+
+from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.kinds import KINDS
+from ringgossip.simulation.oracle.ledger import Cause, Ledger, Machine, Version, matching
+
+BUCKET = "the bucket"
+# A node cannot know at once that a copy elsewhere is gone. It may count one that a fault destroyed this many
+# seconds ago: for as long as a pledge travels, and in a drain until the holder's death is certain.
+_PLEDGE_SECONDS = 15.0
+_DRAIN_SECONDS = 60.0
+_CALM_SECONDS = 20.0  # without faults for this long, all running nodes are linked
+_PROGRESS_SECONDS = 5.0  # A download that began a chunk this recently is progressing.
+
+
+class Violation(Exception):
+    """A guarantee is broken. `fault` is the same for all violations of one kind."""
+
+    def __init__(self, guarantee: str, fault: str, detail: str) -> None:
+        super().__init__(f"{fault}: {detail}")
+        self.guarantee = guarantee
+
+
+def label(record: Record) -> str:
+    """Return a version as `kind/origin/name@sequence`."""
+    return f"{record.key.text}@{record.sequence}"
+
+
+class Oracle:
+    """Judges what the nodes do. Call `observe` before any other method, whenever time has passed."""
+
+    def __init__(self, games: Mapping[bytes, frozenset[int]]) -> None:
+        self.ledger = Ledger(games)
+        self.machines: dict[str, Machine] = {}
+        self.disturbed_at = 0.0  # the last time at which a fault was active, or a node started or stopped
+        self.pins: set[tuple[str, ArtifactKey]] = set()  # acknowledged, by machine
+        self.protected: set[ArtifactKey] = set()  # Their authors pinned them, so they must stay listed.
+        self.fetched: set[tuple[str, str]] = set()  # (machine, name) of each `wait` and `rollback`
+        self.hashed: set[tuple[str, bytes]] = set()  # (machine, content) of each verification
+        self.offloaded: set[Record] = set()
+        self.returned: set[Record] = set()  # versions that their own author has downloaded
+        self._pinning: dict[tuple[str, ArtifactKey], tuple[int, bool]] = {}  # (ticket, whether it must work)
+        self.collecting: dict[str, list[bool]] = {}  # machine -> `force` of each `gc` that runs there
+        # Copies that are gone: (when, whether a fault destroyed it, its machine, its record).
+        self._gone: list[tuple[float, bool, Machine, Record]] = []
+        self._progress: dict[str, dict[Record, float]] = {}  # machine -> downloads -> their last chunk
+        # (machine, series) -> since when, and the downloads of which one must complete.
+        self._owed: dict[tuple[str, str], tuple[float, set[Record]]] = {}
+
+    def observe(self, now: float, machines: Sequence[Machine]) -> None:
+        """Take the state of all machines that exist."""
+        ledger, before = self.ledger, self.machines
+        ledger.now, self.machines = now, {machine.name: machine for machine in machines}
+        for machine in machines:
+            ledger.rules.setdefault(machine.name, {}).update(dict.fromkeys(machine.retention))
+            for record in machine.held:
+                if record in ledger.version_of:
+                    ledger.version_of[record].receivers[machine.name] = machine.lasting
+        for name, machine in before.items():
+            held = self.machines[name].held if name in self.machines else ()
+            for record in [record for record in machine.held if record not in held]:
+                if name == BUCKET:
+                    self.removes(name, record)
+                else:
+                    self._gone.append((now, True, machine, record))
+
+    def wiped(self, name: str) -> None:
+        """Forget what was stored in a data folder that is now empty."""
+        self.pins = {pin for pin in self.pins if pin[0] != name}
+        self.offloaded = {record for record in self.offloaded if record.origin != name}
+
+    @property
+    def is_calm(self) -> bool:
+        """Whether all running nodes have been able to reach each other for a while."""
+        return self.ledger.now >= self.disturbed_at + _CALM_SECONDS
+
+    def _elsewhere(self, name: str, seconds: float, *, removed: bool = False) -> list[tuple[Machine, Record]]:
+        """Return the copies on other machines, with those destroyed (or `removed`) in the last `seconds`."""
+        found = [(machine, record) for machine in self.machines.values() for record in machine.held]
+        recent = (one for one in self._gone if one[0] >= self.ledger.now - seconds)
+        found += [(machine, record) for _, destroyed, machine, record in recent if destroyed or removed]
+        return [(machine, record) for machine, record in found if machine.name != name]
+
+    # --- records ----------------------------------------------------------------------------------
+
+    def signed(self, record: Record, cause: Cause, versions: int | None = None) -> None:
+        """Judge a record that its author has just signed."""
+        ledger = self.ledger
+        earlier = [one for one in ledger.signed.get(record.key, ()) if not one.withdrawn]
+        ledger.sign(record, cause, self.machines[record.origin].retention, versions)
+        if record.withdrawn and cause is not Cause.PEER:
+            self.protected.discard(record.key)
+        elif record.withdrawn and not any(
+            ledger.may_be_ended(one) for one in earlier if one.root == record.root
+        ):
+            raise Violation(
+                "nothing_lost", "a name expired before enough newer ones were safe", label(record)
+            )
+
+    # --- deletions --------------------------------------------------------------------------------
+
+    def removes(self, name: str, record: Record) -> None:
+        """Judge the removal of a copy."""
+        ledger, here = self.ledger, self.machines[name]
+        here.held = [one for one in here.held if one != record]
+        self._gone.append((ledger.now, False, here, record))
+        what, gcs = f"{name} removed {label(record)}", self.collecting.get(name, ())
+        if record.origin == name and record.root in here.files.values():
+            return
+        if ledger.covers([one for one in here.held if one.key == record.key], record):
+            self._superseded(here, record, what)
+            return
+        if (name, record.key) in self.pins and record.origin != name:
+            raise Violation("reports_true", "a pinned copy was removed", what)
+        newest = here.known.get(record.key, record)
+        is_exempt = newest.life.pinned and not newest.withdrawn and newest.life.since < record.sequence
+        if ledger.is_withdrawn(record, Cause.USER, Cause.RENAMED):
+            if any(gcs) or not gcs or record.kind in here.keeps or ledger.may_be_aged(record):
+                return
+        elif ledger.may_be_aged(record) and not is_exempt:
+            return
+        if ledger.may_be_outnumbered(record) and not is_exempt:
+            if not any(gcs):
+                self._expired_by_count(here, record, what)
+            return
+        others = self._elsewhere(name, _PLEDGE_SECONDS)
+        if not ledger.covers([*here.held, *(one for _, one in others)], record):
+            if ledger.games.get(record.root) and len(ledger.since(record)) > 1:
+                raise Violation("epochs_kept", "the last copy of an earlier database was removed", what)
+            raise Violation("nothing_lost", "the last copy was removed", what)
+        lasting = [*here.held, *(one for machine, one in others if machine.lasting)]
+        is_deleted = record.origin == name and not KINDS[record.kind].live  # The user deleted this very file.
+        if here.lasting and not (is_deleted or ledger.covers(lasting, record) or ledger.may_be_ended(record)):
+            raise Violation("nothing_lost", "a lasting node relied on ephemeral nodes alone", what)
+
+    def _superseded(self, here: Machine, record: Record, what: str) -> None:
+        ledger, version = self.ledger, self.ledger.version_of[record]
+        rest = [one for one in here.held if one.key == record.key]
+        if KINDS[record.kind].live or any(one.root == record.root for one in rest):
+            return
+        later = [ledger.version_of[one] for one in ledger.since(record) if not one.withdrawn]
+        if ledger.is_withdrawn(record, Cause.USER, Cause.PEER) or ledger.may_be_aged(record):
+            return
+        if ledger.may_be_outnumbered(record):
+            return
+        successors = [ledger.version_of[one] for one in rest if one in ledger.since(record)]
+        if all(one.cause is Cause.FOUND and one in version.beats for one in successors):
+            raise Violation("latest_counts", "a leftover replaced a deliberate publication", what)
+        may_go = here.name in (BUCKET, record.origin) or record.kind in here.keeps
+        newer = {(one.root, ledger.version_of[one]) for one in rest if one.sequence >= record.sequence}
+        if len(newer) < min(one.versions[0] for one in later) and not (
+            may_go or self.collecting.get(here.name)
+        ):
+            raise Violation("space_returns", "a version that `versions` keeps was removed", what)
+
+    def _expired_by_count(self, here: Machine, record: Record, what: str) -> None:
+        """Check that a node which wants checkpoints is not left without any."""
+        ledger, series = self.ledger, self.ledger.version_of[record].series
+        if series is None or record.origin == here.name or not self._wants_all(here, record.kind):
+            return
+        listed = (one for one in here.known.values() if not here.unlisted(one))
+        coming = [one for one in listed if one.origin == record.origin and matching([series], one.key)]
+        if any(ledger.version_of[one].series == series for one in coming) and not any(
+            matching([series], one.key) for one in here.held
+        ):
+            raise Violation("slow_served", "a node removed its last member of a series", what)
+
+    @staticmethod
+    def _wants_all(here: Machine, kind: str) -> bool:
+        return kind in here.takes and kind not in here.keeps
+
+    def offloads(self, key: ArtifactKey, root: bytes, copies: int, force: bool) -> None:
+        """Judge the deletion of a user's file by `offload`."""
+        here, others = self.machines[key.origin], self._elsewhere(key.origin, _PLEDGE_SECONDS)
+        holders = {machine.name for machine, one in others if machine.lasting and one.root == root}
+        holders = {name for name in holders if name == BUCKET or (name, root) in self.hashed}
+        if len(holders) < copies:
+            detail = f"{len(holders)} of {copies} lasting nodes verified {key.text}"
+            raise Violation("nothing_lost", "offload deleted a file that others had not verified", detail)
+        newest = here.known[key]
+        by_count = any(rule.newest for rule in matching(here.retention, key)) and not newest.life.pinned
+        if not force and (newest.expires_at or newest.withdrawn or by_count):
+            raise Violation("nothing_lost", "offload deleted a file that will expire", key.text)
+        self.offloaded.add(newest)
+        self.returned = {record for record in self.returned if record.key != key}
+        self.fetched.discard((key.origin, key.name))
+
+    def drained(self, name: str) -> None:
+        """Judge a drain that reported enough copies of everything."""
+        others = [one for _, one in self._elsewhere(name, _DRAIN_SECONDS, removed=True)]
+        for record in self.machines[name].held:
+            if not self.ledger.covers(others, record) and not self.ledger.may_be_ended(record):
+                guarantee = "epochs_kept" if len(self.ledger.since(record)) > 1 else "reports_true"
+                guarantee = guarantee if self.ledger.games.get(record.root) else "reports_true"
+                raise Violation(
+                    guarantee, "a drain succeeded with the only copy", f"{name} has {label(record)}"
+                )
+
+    # --- commands ---------------------------------------------------------------------------------
+
+    def asks_pin(self, name: str, key: ArtifactKey, ticket: int | None, is_source: bool) -> None:
+        """Note a call of `pin`; without a ticket, of `unpin`. `is_source`: this data folder published it."""
+        here, newest = self.machines[name], self.machines[name].known.get(key)
+        if ticket is None:
+            self._pinning.pop((name, key), None)
+            self.pins.discard((name, key))
+            self.protected -= {key} if key.origin == name else set()
+            return
+        # On the author, a pin works on what is listed, and on an expired model whose file is still there.
+        state = "unknown" if newest is None or key.origin != name else here.unlisted(newest)
+        has_file = is_source and newest is not None and here.files.get(key.name) == newest.root
+        self._pinning[name, key] = ticket, not state or (state == "expired" and has_file)
+
+    def pinned(self, name: str, key: ArtifactKey, ticket: int, accepted: bool) -> None:
+        """Judge the answer to `pin`."""
+        last, must_work = self._pinning.get((name, key), (None, False))
+        if last != ticket:
+            return
+        if must_work and not accepted:
+            raise Violation("reports_true", "the author could not pin a file that it still has", key.text)
+        if accepted:
+            self.pins.add((name, key))
+        if must_work:
+            self.protected.add(key)
+
+    def collected(self, name: str, removed: Iterable[Record]) -> None:
+        """Judge the list of copies that `gc` reported as removed."""
+        for record in removed:
+            if record in self.machines[name].held:
+                raise Violation(
+                    "reports_true", "gc reported a copy that stays", f"{name} has {label(record)}"
+                )
+
+    # --- which version counts ---------------------------------------------------------------------
+
+    def handed_out(self, name: str, record: Record, asked_at: float, *, delivered: bool) -> None:
+        """Judge a version that was delivered, or that a `wait` from `asked_at` returned without a warning."""
+        here = self.machines[name]
+
+        def stands(version: Version) -> bool:
+            if self.hides(here, version, record):
+                return True
+            is_settled = self.is_calm and version.at + _CALM_SECONDS < asked_at
+            return not delivered and is_settled and self.is_available(version)
+
+        if not KINDS[record.kind].live and (winner := self.winner(record, stands)) is not None:
+            fault = (
+                "an expiry uncovered an earlier version" if delivered else "wait returned an earlier version"
+            )
+            detail = f"{name} got {label(record)}, not {label(winner.records[-1])}"
+            raise Violation("latest_counts", fault, detail)
+
+    def winner(self, record: Record, stands: Callable[[Version], bool]) -> Version | None:
+        """Return a standing version that must count instead of this content, if there is one."""
+        named = self.ledger.named(record.key)
+        rivals = [one for one in named if one.root != record.root and one.beats and stands(one)]
+        same = [one for one in named if one.root == record.root]
+        beaten = [next((rival for rival in rivals if one in rival.beats), None) for one in same]
+        return beaten[-1] if all(beaten) else None
+
+    def hides(self, here: Machine, version: Version, record: Record) -> bool:
+        """Return whether a node knows that `version` expired by count, which must not uncover `record`."""
+        newest = here.known.get(version.key)
+        if newest is None or version.key == record.key or newest.root != version.root:
+            return False
+        is_own_end = newest in self.ledger.since(version.records[0]) and not self.ledger.may_be_aged(newest)
+        return is_own_end and here.unlisted(newest) == "expired"
+
+    def is_available(self, version: Version) -> bool:
+        """Return whether a version has surely not ended, and a running node has its content."""
+        ledger, name = self.ledger, version.key.name
+        is_rollback = "rollback_of" in version.records[0].metadata
+        return not ledger.may_be_ended(version.records[0]) and any(
+            one in version.records
+            or (is_rollback and (one.name, one.root) == (name, version.root) and not ledger.may_be_ended(one))
+            for machine in self.machines.values()
+            if machine.running
+            and any(record in machine.known.values() for record in ledger.since(version.records[0]))
+            for one in machine.held
+        )
+
+    # --- slow downloads ---------------------------------------------------------------------------
+
+    def receives(self, name: str, record: Record, now: float) -> None:
+        """Note that a chunk of a download has begun to arrive. This needs no `observe`."""
+        self._progress.setdefault(name, {})[record] = now
+
+    def download_ended(self, name: str, record: Record, completed: bool) -> None:
+        """Judge the end of a download: of those that expiry by count interrupts, one must complete."""
+        ledger, here, progress = self.ledger, self.machines[name], self._progress.get(name, {})
+        moving: Collection[Record] = [
+            one for one, at in progress.items() if at >= ledger.now - _PROGRESS_SECONDS
+        ]
+        progress.pop(record, None)
+        if completed and record.origin == name:
+            self.returned.add(record)
+        if (series := ledger.version_of[record].series) is None:
+            return
+        since, owed = self._owed.pop((name, series.match), (ledger.now, set()))
+        later = ledger.since(record)[1:]
+        by_count = here.unlisted(here.known.get(record.key, record)) == "expired" and not ledger.may_be_aged(
+            record
+        )
+        if completed or not by_count or not all(one.withdrawn for one in later):
+            return
+        if since < self.disturbed_at + _PROGRESS_SECONDS or not self._wants_all(here, record.kind):
+            return
+        owed = owed or {one for one in moving if matching([series], one.key)}
+        if owed == {record} and record in moving:
+            fault = "expiry cancelled every download of a series"
+            raise Violation("slow_served", fault, f"{name} gave up {label(record)}")
+        if owed - {record}:
+            self._owed[name, series.match] = since, owed - {record}

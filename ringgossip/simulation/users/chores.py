@@ -1,0 +1,134 @@
+"""The driver's periodic work: scan shared folders, deliver, collect, and notice deleted sources."""
+
+from typing import NamedTuple
+
+from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.kinds import KINDS
+from ringgossip.protocol.catalog.choice import Otherwise, Slot
+from ringgossip.protocol.peer import PeerCore
+from ringgossip.simulation.checks.witness import Witness
+from ringgossip.simulation.kernel import EPOCH, VERB
+from ringgossip.simulation.node import Node
+from ringgossip.simulation.oracle.outcome import Shown
+from ringgossip.simulation.users.shared_folder import SharedFolder
+from ringgossip.simulation.users.user import User
+from ringgossip.simulation.world import World
+
+_INTERVAL = 1.0
+# A real peer keeps its copy of a deleted source longer, as a delta base. The core must be right either way.
+_SOURCE_GRACE = 4.0
+
+
+class _Entry(NamedTuple):
+    """A delivered version, as the core wants it described."""
+
+    key: ArtifactKey
+    sequence: int
+    stamp: int
+    is_link: bool
+
+
+class Chores:
+    """The periodic work of one machine. Delivered files and collected games survive restarts."""
+
+    def __init__(self, world: World, node: Node, user: User, witness: Witness | None = None) -> None:
+        self._world = world
+        self._node = node
+        self._user = user
+        self._witness = witness
+        self.delivered: dict[Slot, Record] = {}
+        self.collected: set[int] = set()
+        self._folder: SharedFolder | None = None
+        self._missing: dict[Record, float] = {}  # our versions whose source is gone -> last report
+
+    def start(self) -> None:
+        """Begin the chores of a peer that has just started."""
+        node, core = self._node, self._node.core
+        assert core is not None
+        self._missing.clear()
+        if self._witness is not None:
+            self._witness.oracle.collecting.pop(node.name, None)
+        share = self._world.specs[node.index].share
+        self._folder = SharedFolder(share, self._user.files, core, self._user.published) if share else None
+        self._later(core)
+
+    def _later(self, core: PeerCore) -> None:
+        kernel, index = self._world.kernel, self._node.index
+        kernel.at(kernel.now + _INTERVAL, index, kernel.boot(index), self._work, core)
+
+    def _work(self, core: PeerCore) -> None:
+        spec = self._world.specs[self._node.index]
+        self._later(core)
+        if self._node.paused:
+            return
+        if self._folder is not None:
+            self._scan(self._folder)
+        if spec.deliver:
+            self._deliver(core)
+        if spec.rules.collects:
+            self._collect(core)
+        self._release_sources(core)
+
+    def drain(self, seconds: float) -> None:
+        """Drain the node, together with what its shared folder has not published yet."""
+        if seconds > 0:
+            pending = [] if self._folder is None or self._user.core is None else self._folder.scan()
+            self._user.drain(seconds, pending)
+
+    def _scan(self, folder: SharedFolder) -> None:
+        """Publish what has changed in the shared folder, and withdraw the old names of renamed files."""
+        for found in folder.scan():
+            self._user.publish(found.name, revive=found.revive, preexisting=found.preexisting)
+        for key in folder.old_names():
+            self._user.withdraw((key.kind, key.name), renamed=True)
+
+    def _slots(self, core: PeerCore) -> list[Slot]:
+        rules = self._world.specs[self._node.index].deliver
+        records = (
+            one for one in core.query.records() if any(rule.matches(one.kind, one.name, {}) for rule in rules)
+        )
+        return list(dict.fromkeys(Slot.of(record.key) for record in records))
+
+    def _deliver(self, core: PeerCore) -> None:
+        for slot in self._slots(core):
+            last = self.delivered.get(slot)
+            entry = (
+                None if last is None else _Entry(last.key, last.sequence, last.stamp, KINDS[slot.kind].live)
+            )
+            choice = core.query.delivery(slot, entry, self._node.clock())
+            if choice is Otherwise.REMOVE:
+                del self.delivered[slot]
+            elif isinstance(choice, Record) and choice != last:
+                self.delivered[slot] = choice
+                if self._witness is not None and (last is None or last.root != choice.root):
+                    self._witness.look().handed_out(
+                        core.name, choice, EPOCH + self._world.now, delivered=True
+                    )
+
+    def _collect(self, core: PeerCore) -> None:
+        query = core.query
+        held = (one for one in (*query.all_visible(), *query.kept()) if KINDS[one.kind].live)
+        read = [record for record in held if not query.is_over(record.key) and not query.unlisted(record)]
+        self.collected.update(*(self._world.games.get(record.root, ()) for record in read))
+        core.collector_read(read)
+
+    def _release_sources(self, core: PeerCore) -> None:
+        node, now, files = self._node, self._world.now, self._user.files.all
+        own = (one.record for one in node.disk.holdings.values() if one.is_source)
+        self._missing = {one: self._missing.get(one, now) for one in own if (one.kind, one.name) not in files}
+        for record, since in list(self._missing.items()):
+            if now >= since + _SOURCE_GRACE:
+                self._missing[record] = now
+                node.give(VERB, 0, core.source_deleted, record)
+
+    def shown(self) -> Shown:
+        """Return what the running peer shows its user."""
+        core, spec = self._node.core, self._world.specs[self._node.index]
+        assert core is not None
+        names = dict.fromkeys(record.name for record in core.query.records("models"))
+        return Shown(
+            {name: core.query.counting(Slot("models", "", name)) for name in names},
+            {slot.name: self.delivered.get(slot) for slot in self._slots(core) if slot.kind == "models"},
+            self.collected if spec.rules.collects else None,
+            any("by age" in line for line in core.query.rule_problems(self._node.clock())),
+        )

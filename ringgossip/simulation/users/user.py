@@ -1,0 +1,282 @@
+"""The user of one simulated machine: the commands, each carried out as the real driver does it.
+
+A command on a machine whose peer is down or paused does nothing. `User.results` has what the others answered.
+"""
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from functools import partial, update_wrapper
+from typing import Any, NamedTuple
+
+from ringgossip.content.record import NO_LIFE, ArtifactKey, Life, Record
+from ringgossip.errors import OperationFailed
+from ringgossip.kinds import KINDS
+from ringgossip.protocol.core import Draft, Effect, Published, PublishRefused
+from ringgossip.protocol.peer import PeerCore
+from ringgossip.protocol.requests import answers
+from ringgossip.simulation.checks.witness import Witness
+from ringgossip.simulation.kernel import EPOCH, VERB
+from ringgossip.simulation.node import Node
+from ringgossip.simulation.oracle.ledger import Cause
+from ringgossip.simulation.users.files import File, Files, Name
+from ringgossip.simulation.users.shared_folder import Found
+from ringgossip.simulation.world import World
+
+_Then = Callable[[Any], None]
+
+
+class Result(NamedTuple):
+    """The answer to a command: what the core returned, or the error."""
+
+    at: float
+    command: str
+    answer: Any
+
+
+def _with(method: Callable[..., list[Effect]], **keys: Any) -> Callable[..., list[Effect]]:
+    """Return an input with these arguments, under its own name for traces."""
+    return update_wrapper(partial(method, **keys), method)
+
+
+def _nothing(answer: Any) -> None:
+    """Ignore an answer."""
+
+
+class User:
+    """The files and commands of one machine. With a `witness`, the oracle judges each answer."""
+
+    def __init__(self, world: World, node: Node, witness: Witness | None = None) -> None:
+        self._world = world
+        self._node = node
+        self._witness = witness
+        self.files = Files(world, node)
+        self.results: list[Result] = []
+        self._sources: dict[
+            tuple[bytes, Name], File
+        ] = {}  # by data folder: each file as it was last published
+
+    @property
+    def core(self) -> PeerCore | None:
+        """The peer, if it can take a command now."""
+        return None if self._node.paused else self._node.core
+
+    def published(self, name: Name) -> File | None:
+        """Return a file as this data folder last published it."""
+        return self._sources.get((self._node.disk.store, name))
+
+    def _key(self, name: Name, origin: str | None = None) -> ArtifactKey:
+        return ArtifactKey(name[0], origin or self._node.name, name[1])
+
+    def _ticket(self, command: str, then: _Then) -> int:
+        """Return a new ticket. Its answer is logged, and passed to `then`."""
+
+        def answered(answer: Any) -> None:
+            self.results.append(Result(self._world.now, command, answer))
+            then(answer)
+
+        ticket = self._world.new_number()
+        self._node.awaited[ticket] = answered
+        return ticket
+
+    def _request(self, command: str, request: answers.Request, then: _Then = _nothing) -> None:
+        """Make a request, and call `then` unless it fails."""
+        if (core := self._node.core) is not None:
+            ticket = self._ticket(
+                command, lambda answer: None if isinstance(answer, Exception) else then(answer)
+            )
+            self._node.give(VERB, ticket, core.request, ticket, request)
+
+    # --- publishing -------------------------------------------------------------------------------
+
+    def publish(
+        self,
+        name: Name,
+        *,
+        versions: int | None = None,
+        lifetime: int = 0,
+        revive: bool = True,
+        preexisting: bool = False,
+        restores: bool = False,
+        then: _Then = _nothing,
+    ) -> None:
+        """Publish a file as it is now, if it exists."""
+        file, node = self.files.all.get(name), self._node
+        if file is None or node.core is None:
+            return
+        before, store = self.published(name), node.disk.store
+
+        def answered(answer: Published | PublishRefused) -> None:
+            if isinstance(answer, Published) and not answer.unchanged:
+                self._sources[store, name] = file
+            then(answer)
+
+        ticket = self._ticket("publish", answered)
+        if self._witness is not None:
+            # A database is never a leftover, but a scan of an unchanged one is not deliberate either.
+            is_found = preexisting or (KINDS[name[0]].live and not revive)
+            cause = Cause.PIN if restores else Cause.FOUND if is_found else Cause.USER
+            self._witness.asks(node, ticket, cause, versions)
+        life = Life(modified_ns=file.modified_ns, versions=versions or 1, lifetime=lifetime)
+        life = life._replace(preexisting=preexisting, one_version=versions == 1)
+        manifest, facts = file.manifest, {"games_total": len(file.games)} if file.games else {}
+        content = (manifest.size, manifest.chunk_size, manifest.root, {**file.metadata, **facts})
+        draft = Draft(ticket, name[0], name[1], *content, revive=revive, life=life, restores=restores)
+        begun_again = before is not None and bool(before.games) and before.games.isdisjoint(file.games)
+        self._world.submit(node.index, replace(draft, begun_again=begun_again), manifest)
+
+    def withdraw(self, name: Name, *, renamed: bool = False) -> None:
+        """Withdraw one of this node's artifacts."""
+        core, key = self.core, self._key(name)
+        if core is not None and core.query.record(key) is not None:
+            ticket = self._ticket("withdraw", _nothing)
+            if self._witness is not None:
+                self._witness.asks(self._node, ticket, Cause.RENAMED if renamed else Cause.USER)
+            self._node.give(VERB, ticket, _with(core.withdraw, renamed=renamed), ticket, key)
+
+    def pin(self, name: Name, origin: str | None, pinned: bool) -> None:
+        """Set or clear a pin. On its author, a pin brings back an expired artifact from its file."""
+        core, key, node, witness = self.core, self._key(name, origin), self._node, self._witness
+        if core is None:
+            return
+        call = self._world.new_number()
+        if witness is not None:
+            witness.look().asks_pin(
+                node.name, key, call if pinned else None, self.published(name) is not None
+            )
+
+        def restore(then: Callable[[], None]) -> None:
+            if pinned and core.query.is_restorable(key) and self.published(name) and name in self.files.all:
+                self.publish(name, restores=True, then=lambda answer: go_on(answer, then))
+            else:
+                then()
+
+        def go_on(answer: Published | PublishRefused, then: Callable[[], None]) -> None:
+            if isinstance(answer, Published):
+                then()
+            else:
+                end(False)
+
+        def sign() -> None:
+            ticket = self._ticket("pin" if pinned else "unpin", lambda answer: go_on(answer, signed))
+            if witness is not None:
+                witness.asks(node, ticket, Cause.PIN if pinned else Cause.PEER)
+            node.give(VERB, ticket, core.pin, ticket, key, pinned)
+
+        def signed() -> None:
+            node.disk.sync()  # The command returns only once the pin is on disk.
+            restore(lambda: end(True))  # It may have expired while the pin waited for its turn.
+
+        def end(accepted: bool) -> None:
+            if witness is not None:
+                witness.look().pinned(node.name, key, call, accepted)
+
+        restore(sign)
+
+    # --- versions ---------------------------------------------------------------------------------
+
+    def _with_version(
+        self, name: Name, origin: str | None, back: int, then: Callable[[Record], None]
+    ) -> None:
+        """Call `then` with the version that is `back` rows down in `versions`, if there is one."""
+        request = answers.VersionsRequest(*name, origin)
+        self._request("versions", request, lambda rows: then(rows[back][0]) if back < len(rows) else None)
+
+    def wait(self, name: Name, origin: str | None, back: int, timeout: float) -> None:
+        """Wait for the version that counts, or for an older one."""
+        node, witness, asked_at = self._node, self._witness, EPOCH + self._world.now
+        if self.core is None:
+            return
+        if witness is not None:
+            witness.oracle.fetched.add((node.name, name[1]))
+
+        def arrived(answer: answers.Arrived) -> None:
+            if witness is not None and origin is None and answer.newer is None:
+                witness.look().handed_out(node.name, answer.record, asked_at, delivered=False)
+
+        def fetch(record: Record) -> None:
+            self._request("wait", answers.WaitRequest(*name, record.origin, None, record.sequence, timeout))
+
+        if back:
+            self._with_version(name, origin, back, fetch)
+        else:
+            self._request("wait", answers.WaitRequest(*name, origin, timeout=timeout), arrived)
+
+    def rollback(self, name: Name, origin: str | None, back: int, timeout: float) -> None:
+        """Publish the content of an older version again."""
+
+        def published(answer: answers.RolledBack) -> None:
+            if not answer.unchanged:
+                self._request("rollback", answers.ArrivalRequest(answer.record, timeout))
+
+        def roll_back(record: Record) -> None:
+            if self._witness is not None:
+                self._witness.rolls_back(self._node, self._key(name))
+            request = answers.RollbackRequest(*name, record.sequence, record.origin, timeout)
+            self._request("rollback", request, published)
+
+        if self.core is not None:
+            self._with_version(name, origin, back, roll_back)
+
+    # --- freeing space ----------------------------------------------------------------------------
+
+    def offload(self, name: Name, copies: int, force: bool, timeout: float) -> None:
+        """Publish a file, have other nodes verify it, and delete it unless it has changed meanwhile."""
+        core, key, file = self.core, self._key(name), self.files.all.get(name)
+        if core is None or file is None:
+            return
+        try:
+            core.query.offload_plan(key, copies, force)
+        except OperationFailed as error:
+            self.results.append(Result(self._world.now, "offload", error))
+            return
+
+        def verified(record: Record) -> None:
+            if self.files.all.get(name) == file:
+                if self._witness is not None:
+                    self._witness.look().offloads(key, file.manifest.root, copies, force)
+                self._node.disk.sync()  # The core's note of the offload is on disk first.
+                self.files.delete(name)
+                self._node.give(VERB, 0, core.source_deleted, record)
+
+        def published(answer: Published | PublishRefused) -> None:
+            if isinstance(answer, Published):
+                request = answers.OffloadRequest(answer.record, file.manifest.root, copies, force, timeout)
+                self._request("offload", request, lambda holders: verified(answer.record))
+
+        before = core.query.record(key)
+        life = NO_LIFE if before is None or before.withdrawn else before.life
+        versions = life.versions if life.versions > 1 or life.one_version else None
+        self.publish(name, versions=versions, lifetime=life.lifetime, revive=False, then=published)
+
+    def gc(self, force: bool) -> None:
+        """Remove the copies of what has ended."""
+        node, witness = self._node, self._witness
+        if self.core is None:
+            return
+        running = [] if witness is None else witness.oracle.collecting.setdefault(node.name, [])
+        running.append(force)
+
+        def collected(rows: list[answers.GcRow]) -> None:
+            running.remove(force)
+            if witness is not None:
+                witness.look().collected(node.name, [row.record for row in rows if not row.obstacle])
+
+        own = frozenset(holding.record for holding in node.disk.holdings.values() if holding.of_user)
+        self._request("gc", answers.GcRequest(False, force, own), collected)
+
+    def drain(self, seconds: float, pending: Sequence[Found] = ()) -> None:
+        """Copy what this node holds to other nodes. The drain stays open until `pending` is published."""
+        node, core, end = self._node, self._node.core, self._world.now + seconds
+        if core is None:
+            return
+        answered: list[object] = []
+
+        def published(answer: object) -> None:
+            answered.append(answer)
+            if len(answered) == len(pending) and ticket in node.awaited:
+                node.give(VERB, ticket, core.drain, ticket, max(0.0, end - self._world.now))
+
+        ticket = self._ticket("drain", _nothing)
+        node.give(VERB, ticket, _with(core.drain, awaits_more=bool(pending)), ticket, seconds)
+        for found in pending:
+            self.publish(found.name, revive=found.revive, preexisting=found.preexisting, then=published)
