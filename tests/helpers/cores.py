@@ -1,6 +1,7 @@
 """Helpers to run full peers in the simulator and call their cores."""
 
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from itertools import count
 from typing import Any
 
@@ -135,3 +136,16 @@ def holders(world: World, kind: str, origin: str, name: str, sequence: int = 1) 
     """Which nodes hold this version on disk."""
     key = ArtifactKey(kind, origin, name)
     return {node.name for node in world.nodes if node.disk.holds(key, sequence)}
+
+
+def publish_with(world: World, index: int, kind: str, name: str, games: int = 0, **fields: Any) -> Record:
+    """Publish a new content with these fields of its `Draft`; return the artifact's newest record."""
+    peer = core(world, index)
+    publish = peer.publish
+    peer.publish = lambda draft, now: publish(replace(draft, **fields), now)  # type: ignore[method-assign]
+    world.publish(index, kind, name, size=100 * KB, metadata={"games_total": games} if games else None)
+    del peer.publish
+    world.run(4.0)
+    record = peer.query.record(ArtifactKey(kind, peer.name, name))
+    assert record is not None
+    return record

@@ -212,7 +212,9 @@ class EarlierVersions:
         for record, newest in self._held():
             places = self._places(record)
             wanted = self._wanted(record, places)
-            if len(places) >= wanted or not KINDS[record.kind].live:
+            # As with newest versions, another holder repairs what is not ours.
+            is_left_to_others = bool(places) and record.origin != self._rules.myself().name
+            if len(places) >= wanted or is_left_to_others or not KINDS[record.kind].live:
                 continue
             below.append(
                 Short(f"{record.key.text}@{record.sequence}", record.sequence, len(places), wanted, None, 0)

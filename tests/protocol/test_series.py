@@ -1,0 +1,146 @@
+"""Expiry by count across trainers, on slow nodes, and what it does to the version that counts."""
+
+from dataclasses import replace
+
+import pytest
+from cores import KB, core, publish_with, request, world_of
+
+from ringgossip.config.settings import RetentionRule
+from ringgossip.content.record import ArtifactKey, Life
+from ringgossip.errors import TimedOut, UsageError
+from ringgossip.protocol.catalog.choice import Slot
+from ringgossip.protocol.requests.answers import GcRequest, WaitRequest
+from ringgossip.protocol.settings import RuleSettings
+from ringgossip.simulation.world import PeerSpec
+
+TAKES = RuleSettings(want=("models",), copies=1)
+OLD, NEW, READER = 0, 1, 2
+
+
+def rule(newest=2, authors="all"):
+    return replace(
+        TAKES, retention=(RetentionRule(kind="models", match="c*", newest=newest, authors=authors),)
+    )
+
+
+def cluster(old, new, **successor):
+    return world_of(
+        PeerSpec("old", rules=old), PeerSpec("new", rules=new, **successor), PeerSpec("r", rules=TAKES)
+    )
+
+
+def save(world, index, *steps, **life):
+    for step in steps:
+        modified = int(world.nodes[index].clock.wall() * 1e9)
+        publish_with(world, index, "models", f"c{step}", life=Life(modified_ns=modified, **life))
+
+
+def listed(world, index=READER):
+    return sorted(f"{one.origin}/{one.name}" for one in core(world, index).query.listed())
+
+
+def held(world, index=READER):
+    return sorted(f"{one.origin}/{one.name}" for one in core(world, index).query.held())
+
+
+def taken_over(old, new, *steps, **successor):
+    world = cluster(old, new, **successor)
+    save(world, OLD, 1, 2)
+    world.crash(OLD, machine=True)
+    save(world, NEW, *steps)
+    world.run(10.0)
+    return world
+
+
+def test_successor_expires_the_checkpoints_of_a_dead_trainer_one_by_one():
+    world = taken_over(rule(), rule(), 3)
+    assert held(world) == listed(world) == ["new/c3", "old/c2"]
+    save(world, NEW, 4, 5, 6)
+    world.crash(READER)
+    world.restart(READER)
+    world.run(20.0)
+    assert held(world) == listed(world) == ["new/c5", "new/c6"], "an expired record still carries its cutoff"
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "successor"),
+    [
+        (rule(authors="own"), rule(), {}),
+        (rule(), rule(authors="own"), {}),
+        (rule(), rule(), {"may": ("models:c3", "models:c4")}),
+    ],
+)
+def test_cutoff_needs_consent_and_the_right_to_the_name(old, new, successor):
+    assert held(taken_over(old, new, 3, 4, **successor)) == ["new/c3", "new/c4", "old/c1", "old/c2"]
+
+
+def test_largest_count_applies_until_its_names_have_expired():
+    world = taken_over(rule(3), rule(1), 3, 4)
+    assert listed(world) == ["new/c3", "new/c4", "old/c2"]
+    save(world, NEW, 5)
+    world.run(10.0)
+    assert listed(world) == ["new/c5"]
+
+
+def test_leftovers_raise_no_cutoff_and_pins_are_exempt():
+    world = cluster(rule(), rule())
+    save(world, OLD, 1, 2)
+    world.nodes[OLD].give(3, 0, core(world, OLD).pin, 0, ArtifactKey("models", "old", "c1"), True)
+    save(world, NEW, 3, 4, preexisting=True)
+    assert len(listed(world)) == 4
+    save(world, NEW, 5, 6)
+    assert listed(world) == ["new/c5", "new/c6", "old/c1"]
+
+
+def test_successor_whose_clock_is_behind_loses_no_new_checkpoint():
+    world = cluster(rule(), rule())
+    world.nodes[NEW].clock.wall_offset -= 500
+    world.run(31.0)
+    save(world, OLD, 1, 2)
+    save(world, NEW, 3, 4)
+    assert listed(world) == ["new/c3", "new/c4"]
+
+
+def test_retiring_the_signer_cancels_its_cutoff():
+    world = taken_over(rule(), rule(), 3, 4)
+    world.retire("new", READER)
+    world.run(5.0)
+    assert listed(world) == ["old/c1", "old/c2"]
+
+
+@pytest.mark.parametrize("fields", [{"kind": "games", "newest": 1}, {"kind": "models", "seconds": 5}])
+def test_authors_all_that_could_not_act_is_refused(fields):
+    with pytest.raises(UsageError, match="authors: all"):
+        RetentionRule(authors="all", **fields)
+
+
+def test_expiry_by_count_uncovers_no_earlier_author_and_hides_no_later_one():
+    world = cluster(rule(1, "own"), rule(1, "own"))
+    save(world, OLD, 2)
+    save(world, NEW, 2, 3)
+    with pytest.raises(TimedOut, match="expired"):
+        request(world, READER, WaitRequest("models", "c2", timeout=2.0))
+    assert request(world, READER, WaitRequest("models", "c2", "old")).record.origin == "old"
+    save(world, OLD, 3)
+    save(world, NEW, 4)
+    assert request(world, READER, WaitRequest("models", "c3")).record.origin == "old"
+
+
+def test_slow_node_finishes_and_keeps_one_checkpoint_until_gc_is_forced():
+    world = world_of(
+        PeerSpec("old", rules=rule(1)),
+        PeerSpec("fast", rules=TAKES),
+        PeerSpec("r", rules=TAKES, down=400 * KB),
+    )
+    for step in range(8):
+        world.publish(OLD, "models", f"c{step}", size=4000 * KB)
+        world.run(2.5)
+    [record] = core(world, READER).query.held()
+    assert core(world, READER).query.is_over(record.key)
+    assert core(world, READER).query.delivery(Slot.of(record.key), None) == record
+    [row] = request(world, READER, GcRequest())
+    assert row.obstacle
+    [row] = request(world, READER, GcRequest(force=True))
+    assert not row.obstacle and not core(world, READER).query.holds(record)
+    world.run(60.0)
+    assert held(world) == held(world, 1) == ["old/c7"]
