@@ -48,8 +48,6 @@ class Ledger(Protocol):
 
     def covered(self, record: Record) -> set[bytes]: ...
 
-    def based(self, record: Record) -> None: ...
-
 
 class _Tip(NamedTuple):
     """The newest stored version of an artifact."""
@@ -123,7 +121,9 @@ class Uploader:
         else:
             new = None if tip is None else self._put_patch(description, tip, job.is_urgent)
         if is_base := new is None:
-            self._put_base(description, None if tip is None or job.is_urgent else tip.record, remember=True)
+            if tip is not None and not job.is_urgent:
+                description = self._noted(description, tip.record, self._covered(record))
+            self._put_whole(description, remember=True)
         new = (new or _Tip(record, (), 0, 0, time.monotonic()))._replace(kept=description.kept)
         self._tips.pop(key_hash, None)
         self._tips[key_hash] = new
@@ -145,23 +145,26 @@ class Uploader:
         record, index = job.record, self._index
         # A base that was completed during this version's upload has shortened the chain already.
         if record.key.hash not in self._rebased:
+            covered = self._covered(
+                record
+            )  # First, because a superseded version soon has no file of its own.
             description = index.read(index.chain(entry_of(record))[0])[0]
-            self._put_base(description._replace(patch_bytes=0), record, remember=False)
+            self._put_whole(self._noted(description._replace(patch_bytes=0), record, covered))
             self._rebased.add(record.key.hash)
 
-    def _put_base(self, description: Description, tip: Record | None, remember: bool) -> None:
-        """Store a database whole, with a note if no game of the chain that ends in `tip` is lost."""
-        record, ledger = description.record, self._ledger
+    def _covered(self, record: Record) -> set[bytes]:
+        return set() if self._ledger is None or record.is_jsonl else self._ledger.covered(record)
+
+    def _noted(self, description: Description, tip: Record, covered: set[bytes]) -> Description:
+        """Add the note to a base's description if no game of the chain that ends in `tip` is lost."""
         with suppress(Damaged):
-            if tip is not None and (chain := self._index.chain(entry_of(tip))):
-                if record.is_jsonl:  # Within an epoch, each version begins with the one before.
-                    is_covered = why_shrunk(self._index.read(chain[-1])[0].record, record) is None
-                else:
-                    is_covered = ledger is not None and {one.root for one in chain} <= ledger.covered(record)
-                description = description._replace(covers=(chain[-1].sequence, tip.sequence) * is_covered)
-        self._put_whole(description, remember)
-        if ledger is not None and tip is not None and not record.is_jsonl:
-            ledger.based(record)
+            chain = self._index.chain(entry_of(tip))
+            if description.record.is_jsonl:  # Within an epoch, each version begins with the one before.
+                is_covered = why_shrunk(self._index.read(chain[-1])[0].record, description.record) is None
+            else:
+                is_covered = all(one.root in covered for one in chain)
+            return description._replace(covers=(chain[-1].sequence, tip.sequence) * is_covered)
+        return description
 
     def _tip(self, job: Upload, is_live: bool) -> tuple[_Tip | None, str]:
         """Return the stored version to build on, if any, and the damage that was found in it."""

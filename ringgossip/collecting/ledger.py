@@ -22,6 +22,7 @@ from ringgossip.content.record import Record
 from ringgossip.errors import OperationFailed
 
 _BUSY_SECONDS: Final = 120.0  # The check of a base and the upload of a patch share the ledger.
+_MAX_VERSIONS: Final = 30_000  # three times the longest chain
 _BY_MOVES, _BY_ROWS, _BY_ID = range(3)  # what a fingerprint covers; a game gets the first that applies
 _ERRORS: Final = (sqlite3.Error, OSError, OperationFailed, UnicodeError)
 # `top` is the highest move number that `digest` covers, and `seen` the sequence that it was taken from.
@@ -73,26 +74,25 @@ class GameLedger:
             run("COMMIT")
 
     def covered(self, record: Record) -> set[bytes]:
-        """Return the roots of the added versions if no game of theirs is lost by this one; else nothing."""
-        with suppress(*_ERRORS), self._opened(record) as (database, shape):
-            _check(database, shape, f"seen < {record.sequence} AND NOT is_lost")
-            if not _has_lost(database):
-                return {root for (root,) in database.execute("SELECT root FROM ledger.versions")}
-        return set()
+        """Check all games against a version that is to be a base. Return the roots whose games survive.
 
-    def based(self, record: Record) -> None:
-        """Begin a new chain with this version, which `covered` has checked and the bucket now has whole."""
+        After a loss the ledger begins again with this version, so that only one chain has to stay.
+        """
         with suppress(*_ERRORS), self._opened(record) as (database, shape):
-            run = database.execute
-            run("BEGIN")
-            run("DELETE FROM ledger.versions WHERE sequence < ?", (record.sequence,))
-            if _has_lost(database):
-                # A later version may have lost the game, or have had another one under its id.
-                if run("SELECT 1 FROM ledger.versions WHERE sequence > ?", (record.sequence,)).fetchone():
-                    run("DELETE FROM ledger.versions")
+            run, sequence = database.execute, record.sequence
+            _check(database, shape, f"seen < {sequence} AND NOT is_lost")
+            run("BEGIN IMMEDIATE")
+            if run("SELECT 1 FROM ledger.games WHERE is_lost").fetchone():
+                # If there is a later version, it may be the one that lost the game, or have reused its id.
+                is_last = not run("SELECT 1 FROM ledger.versions WHERE sequence > ?", (sequence,)).fetchone()
+                run("DELETE FROM ledger.versions WHERE sequence < ? OR NOT ?", (sequence, is_last))
                 run("DELETE FROM ledger.games WHERE is_lost")
-                _add_new(database, shape, record.sequence)
+                _add_new(database, shape, sequence)
+            latest = f"SELECT sequence FROM ledger.versions ORDER BY 1 DESC LIMIT {_MAX_VERSIONS}"
+            run(f"DELETE FROM ledger.versions WHERE sequence NOT IN ({latest})")
             run("COMMIT")
+            return {root for (root,) in run("SELECT root FROM ledger.versions")}
+        return set()
 
     @contextmanager
     def _opened(self, record: Record) -> Iterator[tuple[sqlite3.Connection, Shape]]:
@@ -113,10 +113,6 @@ class GameLedger:
                 if type(error) is sqlite3.DatabaseError:  # A file is damaged; it may be the ledger.
                     self.forget(record)
                 raise
-
-
-def _has_lost(database: sqlite3.Connection) -> bool:
-    return database.execute("SELECT 1 FROM ledger.games WHERE is_lost").fetchone() is not None
 
 
 def _check(database: sqlite3.Connection, shape: Shape, which: str) -> None:
