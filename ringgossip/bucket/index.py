@@ -300,7 +300,7 @@ class Index:
         for key_hash, found in zip(job.key_hashes, prefetched(read, job.key_hashes, self.threads)):
             throttle(0)
             records = tuple(one.record for one in found)
-            artifacts.append(StoredVersions(key_hash, records, found[0].kept if found else ()))
+            artifacts.append(StoredVersions(key_hash, records))
             certificates |= {one.certificate: None for one in found}
         return Described(tuple(artifacts), tuple(certificates), tuple(problems))
 

@@ -175,7 +175,9 @@ class BucketJobs:
         if may_lack_games(job, before):
             self._index.mark(before)
             return description._replace(kept=(*tip.kept, before.sequence)[-layout.MAX_KEPT :])
-        return description
+        had, has = self._disk.games.get(before.root), self._disk.games.get(job.record.root)
+        is_covered = had is not None and has is not None and had <= has
+        return description._replace(covers=(before.sequence, before.sequence) * is_covered)
 
     def _manifest(self, record: Record) -> Manifest:
         chain = self._index.chain(entry_of(record))

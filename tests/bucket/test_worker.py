@@ -353,7 +353,7 @@ def test_database_that_shrank_names_the_versions_that_have_its_games(folder: Pat
     for seed, games in enumerate((5, 9, 1, 20)):
         record = writer.publish(content(CHUNK, seed), metadata={"games_total": games})
     found = reader.newest(record, history=True)
-    assert (found.kept, [one.sequence for one in found.records]) == ((2,), [4, 2])
+    assert [one.sequence for one in found.records] == [4, 2]
 
 
 def test_kept_version_is_named_although_the_database_has_grown_again(folder: Path, tmp_path: Path) -> None:
@@ -363,7 +363,7 @@ def test_kept_version_is_named_although_the_database_has_grown_again(folder: Pat
     writer.held = {manifest.root: (data, manifest)}
     record = ALICE.record(manifest, "games.db", "games", sequence=3, metadata={"games_total": 200})
     assert writer.worker.run(jobs.Upload(record, ALICE.signer.certificate.der, kept=(1,))).is_base
-    assert reader.newest(record, history=True).kept == (1,)
+    assert [one.sequence for one in reader.newest(record, history=True).records] == [3, 1]
 
 
 # --- pruning --------------------------------------------------------------------------------------

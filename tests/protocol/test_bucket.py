@@ -254,6 +254,67 @@ def test_games_from_before_a_database_shrank_come_back_too(skipped: tuple[int, .
     assert [record.metadata["games_total"] for record in held] == [200, 100]
 
 
+def begun_again(world: World, index: int, wait: float = 70.0) -> Record:
+    """Give a node a new disk, and let it publish a new database under the old name."""
+    world.crash(index, machine=True)
+    world.wipe(index)
+    world.restart(index)
+    return publish(world, index, "games", "games.db", wait=wait)
+
+
+def collector(bucket: Bucket | None) -> PeerSpec:
+    return PeerSpec("collector", rules=RuleSettings(bucket=bucket, want=("games",), copies=0, collects=True))
+
+
+@pytest.mark.parametrize("keys", [KEYS, None])
+def test_collector_gets_an_earlier_epoch_from_the_bucket_while_a_member_holds_the_newest(
+    keys: Bucket | None,
+) -> None:
+    world = started(spec("worker", KEYS), collector(keys), first=1)
+    epochs = [publish(world, 0, "games", "games.db"), begun_again(world, 0), begun_again(world, 0)]
+    world.start(1)
+    world.run(120.0)
+    assert set(core(world, 1).query.held_of(epochs[0].key)) == set(epochs)
+
+
+@pytest.mark.parametrize("survives", [True, False])
+@pytest.mark.parametrize("size", [1000, 1001, 1002, 1003])  # Hashes decide which of the two records wins.
+def test_equal_sequence_from_a_new_data_folder_hides_no_games(size: int, survives: bool) -> None:
+    world = started(spec("worker", want=()), spec("writer", KEYS, want=()), collector(KEYS), first=2)
+    old = publish(world, 0, "games", "games.db", size=size)
+    world.crash(1, machine=True)
+    world.wipe(1)
+    new = begun_again(world, 0)
+    assert old.sequence == new.sequence
+    world.restart(1)
+    world.run(100.0)
+    if not survives:
+        give_back(world, 0, 1)
+    world.start(2)
+    world.run(120.0)
+    assert {one.root for one in core(world, 2).query.held_of(old.key)} >= {old.root, new.root}
+
+
+@pytest.mark.parametrize("keys", [KEYS, None])
+def test_earlier_epoch_that_the_bucket_lacks_is_uploaded_for_a_drain(keys: Bucket | None) -> None:
+    world = started(spec("worker", KEYS, want=()), spec("holder", keys))
+    world.nodes[0].bucket_jobs.outage = world.nodes[1].bucket_jobs.outage = "its server has an error"
+    old = publish(world, 0, "games", "games.db")
+    new = begun_again(world, 0)
+    assert bucket_of(world).has(new)
+    world.nodes[1].bucket_jobs.outage = ""
+    world.run(300.0)
+    assert drain(world, 1, 60.0).below == () and bucket_of(world).has(old)
+
+
+def test_drain_audits_an_earlier_epoch() -> None:
+    world = started(spec("worker", want=()), spec("holder", KEYS))
+    old, _ = publish(world, 0, "games", "games.db"), begun_again(world, 0)
+    give_back(world, 0)
+    del bucket_of(world).objects[layout.file_key(old)]
+    assert drain(world, 1, 60.0).below == () and bucket_of(world).has(old)
+
+
 def test_node_without_keys_lists_and_gets_an_older_version() -> None:
     world = started(spec("writer", KEYS), spec("rented"))
     first, _ = (publish(world, 0, "models", "net.pt") for _ in range(2))
@@ -305,6 +366,16 @@ def test_records_of_a_token_node_outlive_its_certificate() -> None:
     world.start(2)
     world.run(30.0)
     assert "new" in holders(world, "games", "b", "games.db")
+
+
+def test_expired_token_publishes_nothing_until_it_is_extended() -> None:
+    world = started(spec("a", KEYS), spec("rented", KEYS, joined=True, certificate_life=100.0))
+    world.run(200.0)
+    ticket = world.publish(1, "games", "games.db")
+    world.run(5.0)
+    assert world.publications[ticket].record is None and not uploads(world)
+    world.nodes[1].give(3, 0, core(world, 1).extension_found, world.authority.extend(EPOCH + 10**6).packed)
+    assert publish(world, 1, "games", "games.db").sequence == 1
 
 
 def test_token_extension_survives_in_the_bucket_and_junk_beside_it_is_reported() -> None:

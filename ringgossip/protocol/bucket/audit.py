@@ -13,12 +13,13 @@ from typing import Final
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import Record
 from ringgossip.identity import PeerId
+from ringgossip.kinds import KINDS
 from ringgossip.protocol.bucket.access import Access
 from ringgossip.protocol.bucket.contents import Contents
 from ringgossip.protocol.bucket.discovery import SCAN_INTERVAL, Discovery
 from ringgossip.protocol.bucket.jobs import Audit, Cause, Failed
 from ringgossip.protocol.core import NEVER, BucketChanged, Draw, Out
-from ringgossip.protocol.replicas.inventory import Versions
+from ringgossip.protocol.replicas.inventory import Versions, why_shrunk
 from ringgossip.protocol.replicas.placement import Placement
 from ringgossip.protocol.replicas.replica_map import entry_of
 
@@ -78,9 +79,15 @@ class Auditor:
         elif now >= self._search_at:
             self._search_at = now + _DRAIN_POLL
             if not self._for_drain and self._access.reading.works:
-                self._for_drain.extend(self._versions.all_visible())
+                self._for_drain.extend((*self._versions.all_visible(), *self._versions.pinned()))
         while self._for_drain and len(self._draining) < _DRAIN_AUDITS and self._access.reading.works:
             held = self._for_drain.popleft()
+            newest = self._catalog.get(held.key)
+            if newest is not None and why_shrunk(held, newest) and KINDS[held.kind].live:
+                if contents.serves(held) and not contents.confirms(held) and held not in self._draining:
+                    self._draining.add(held)  # No later version stands in for this one.
+                    out += self._access.run(Audit(held), now)
+                continue
             if not contents.has(held) or contents.is_confirmed(held):
                 continue
             if placement.copies(held) >= placement.wanted(held):

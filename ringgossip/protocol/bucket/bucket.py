@@ -19,6 +19,7 @@ from ringgossip.protocol.bucket.contents import Contents
 from ringgossip.protocol.bucket.discovery import SCAN_INTERVAL, Discovery
 from ringgossip.protocol.bucket.fetches import Fetches
 from ringgossip.protocol.bucket.first_read import FirstRead
+from ringgossip.protocol.bucket.kept_versions import KeptVersions
 from ringgossip.protocol.bucket.key_holders import READS, WRITES, ability, bucket_id
 from ringgossip.protocol.bucket.uploads import Uploads
 from ringgossip.protocol.connections import Dialing, Unsent
@@ -27,6 +28,7 @@ from ringgossip.protocol.download.transfer import Transfer
 from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.policy.persisted_flags import PersistedFlags
 from ringgossip.protocol.policy.rules import Rules
+from ringgossip.protocol.replicas.earlier import EarlierVersions
 from ringgossip.protocol.replicas.history import History
 from ringgossip.protocol.replicas.inventory import Versions
 from ringgossip.protocol.replicas.placement import Placement
@@ -65,6 +67,7 @@ class BucketMachine:
         placement: Placement,
         transfer: Transfer,
         history: History,
+        earlier: EarlierVersions,
         rng: Draw,
         *,
         orders: Callable[[], Iterable[bytes]],
@@ -91,12 +94,15 @@ class BucketMachine:
         )
         self.uploads = Uploads(
             settings, self._name, catalog, unsent, rules, flags, versions, placement, transfer, contents,
-            access, discovery, claims, is_caught_up,
+            access, discovery, claims, membership, is_caught_up,
         )  # fmt: skip
         self.fetches = Fetches(
             catalog, dialing, unsent, rules, versions, placement, transfer, history, contents, access,
             discovery, claims, is_held,
         )  # fmt: skip
+        self.kept = KeptVersions(
+            catalog, membership, unsent, rules, versions, transfer, contents, discovery, earlier
+        )
         self._auditor = Auditor(rules.me, catalog, versions, placement, access, discovery, rng)
         transfer.from_bucket, transfer.on_unserved = self.fetches.is_fetching, self.fetches.check
         transfer.in_bucket = contents.serves
@@ -184,6 +190,7 @@ class BucketMachine:
         self._claims.holders_changed(peer, now)
         self.uploads.rescan()
         self.fetches.readers_changed(now)
+        self.kept.readers_changed(now)
         return self.discovery.holders_changed(peer, now)
 
     def link_opened(self, peer: PeerId, now: float) -> Out:
@@ -310,6 +317,8 @@ class BucketMachine:
                     self._auditor.uploaded(job.record)
             case jobs.FetchManifest() | jobs.FetchChunks():
                 out += self.fetches.done(job, result, now)
+                if result is None:
+                    self.kept.fetched(job.record, now)
             case jobs.Audit():
                 out += self._auditor.done(job, result, now)
             case jobs.Verify():
@@ -321,11 +330,11 @@ class BucketMachine:
         """Start whatever is due, or has become possible."""
         self._due = NEVER
         out = self.discovery.advance(now) + self.uploads.advance(now) + self.fetches.advance(now)
-        return out + self._auditor.advance(now) + self._claims.advance(now)
+        return out + self.kept.advance(now) + self._auditor.advance(now) + self._claims.advance(now)
 
     def next_wakeup(self) -> float:
         """Return the nearest deadline."""
         if not self._is_used:
             return NEVER
-        parts = self.discovery, self.uploads, self.fetches, self._auditor, self._claims
+        parts = self.discovery, self.uploads, self.fetches, self.kept, self._auditor, self._claims
         return min(self._due, *(part.next_wakeup() for part in parts))

@@ -4,12 +4,14 @@ A passive table, which placement, history and survivors query. `discovery.py` fi
 bucket it is empty.
 """
 
+from collections.abc import Iterable
 from typing import Final
 
 from ringgossip._base.text import BUCKET_NAME as BUCKET_NAME
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.identity import PeerId
+from ringgossip.kinds import KINDS
 from ringgossip.protocol.bucket.jobs import StoredVersions
 from ringgossip.protocol.bucket.key_holders import KeyHolders
 from ringgossip.protocol.replicas.replica_map import entry_of, fingerprint, version_of
@@ -28,6 +30,10 @@ class Contents:
         self.newest: dict[bytes, bytes] = {}
         self.digest = 0  # the XOR of the entries' fingerprints
         self._described: dict[bytes, StoredVersions] = {}  # valid until the newest version changes
+        # Of databases: the older versions that are kept for their games, and the newest version at the time
+        # when they were read. Unlike a description, these outlast the next upload.
+        self._kept: dict[bytes, dict[Record, None]] = {}
+        self._kept_up_to: dict[bytes, Record] = {}
         self.describing: dict[bytes, float] = {}  # key hash -> when we stop waiting for its description
         self.audited: set[bytes] = set()  # entries whose objects were found during the latest drain
 
@@ -41,17 +47,42 @@ class Contents:
                 self.newest[key_hash] = entry
             else:
                 del self.newest[key_hash]
+                self.forget_description(key_hash)
         return before
 
     def describe(self, versions: StoredVersions) -> None:
         """Remember the verified records of an artifact's stored versions."""
-        self._described[versions.key_hash] = versions
+        key_hash, records = versions.key_hash, versions.records
+        self._described[key_hash] = versions
+        if records and records[0].kind in KINDS and KINDS[records[0].kind].live:
+            has_rival = any(one.sequence == records[0].sequence for one in records[1:])
+            self._kept[key_hash] = dict.fromkeys(records if has_rival else records[1:])
+            self._kept_up_to[key_hash] = records[0]
         if len(self._described) > _MAX_DESCRIBED:
             del self._described[next(iter(self._described))]
 
     def forget_description(self, key_hash: bytes) -> None:
         """Forget the older versions of an artifact, because one of them is gone."""
+        self.outdate(key_hash)
+        self._kept.pop(key_hash, None)
+
+    def outdate(self, key_hash: bytes) -> None:
+        """Have the older versions of an artifact read again, because there may be more."""
         self._described.pop(key_hash, None)
+        self._kept_up_to.pop(key_hash, None)
+
+    def add_kept(self, records: Iterable[Record]) -> None:
+        """Remember that the bucket has these older versions of databases."""
+        for record in records:
+            self._kept.setdefault(record.key.hash, {})[record] = None
+
+    def kept(self, key_hash: bytes) -> list[Record]:
+        """Return the known older versions of a database that may have games which the newest one lacks."""
+        return list(self._kept.get(key_hash, ()))
+
+    def kept_up_to(self, key_hash: bytes) -> Record | None:
+        """Return the version that was the newest when `kept` was read; None if it is unread or outdated."""
+        return self._kept_up_to.get(key_hash)
 
     def described(self, key_hash: bytes) -> StoredVersions | None:
         """Return the stored versions of an artifact, if their records have been read."""
@@ -79,12 +110,20 @@ class Contents:
         """Return whether the bucket has this very version."""
         if not self.newest or (entry := self.newest.get(record.key.hash)) is None:
             return False
-        return entry == entry_of(record) or record in self.records(record.key)
+        if entry == entry_of(record) or record in self._kept.get(record.key.hash, ()):
+            return True
+        described = self._described.get(record.key.hash)
+        return described is not None and record in described.records
+
+    def confirms(self, record: Record) -> bool:
+        """Like `is_confirmed`, for this very version."""
+        is_ours_to_audit = self.key_holders.reads_here(record.kind)
+        return self.serves(record) and (not is_ours_to_audit or entry_of(record) in self.audited)
 
     def records(self, key: ArtifactKey) -> tuple[Record, ...]:
         """Return the known records of an artifact's stored versions."""
         described = self._described.get(key.hash)
-        return () if described is None else described.records
+        return tuple(dict.fromkeys((*(() if described is None else described.records), *self.kept(key.hash))))
 
     def is_source_of(self, key: ArtifactKey) -> bool:
         """Return whether the bucket has any version of an artifact, and a live member can fetch it."""

@@ -85,6 +85,7 @@ class Discovery:
         self._alone = Backoff(_FIRST_RESCAN, SCAN_INTERVAL)
         self._announced: tuple[tuple[Address, ...], float] = (), -NEVER
         self._histories: dict[bytes, None] = {}  # key hashes whose older versions we must read
+        self._marks: dict[bytes, int] = {}  # key hash -> its number of kept versions in the last scan
         self._foreign: set[bytes] = set()  # entries of kinds that we do not know
         self._reported_at: dict[bytes, float] = {}  # key hash -> time of the last first-hand news
         self.damaged: dict[bytes, bytes] = {}  # key hash -> a stored entry that cannot be fetched
@@ -119,6 +120,9 @@ class Discovery:
             self.damaged.pop(key_hash, None)
             self._contents.forget_description(key_hash)
             self._access.fixed(key_hash)
+        marks = {head.entry[:32]: head.kept for head in result.heads if head.kept}
+        outdated = [key_hash for key_hash, count in marks.items() if count != self._marks.get(key_hash)]
+        self._marks = marks
         self._foreign &= {head.entry for head in result.heads}
         for head in result.heads:
             key_hash, known = head.entry[:32], self._catalog.with_key_hash(head.entry[:32])
@@ -133,8 +137,15 @@ class Discovery:
         return [
             BucketRead(result.orders, (), result.members),
             *self._replace(entries, self._scan_began, True),
+            *self._outdated(outdated),
             *self.first_read.scanned(unread, now),
         ]
+
+    def _outdated(self, key_hashes: list[bytes]) -> Out:
+        """Handle databases that have more kept versions than we know."""
+        for key_hash in key_hashes:
+            self._contents.outdate(key_hash)
+        return [BucketChanged(key_hash, b"") for key_hash in key_hashes]
 
     def _replace(self, entries: Iterable[bytes], since: float, report: bool) -> Out:
         """Replace the table, except for artifacts with news after `since`."""
@@ -247,14 +258,25 @@ class Discovery:
         return out
 
     def _send_versions(self, peer: PeerId, versions: StoredVersions) -> Out:
-        records = tuple(record.packed for record in versions.records[:MAX_BUCKET_VERSIONS])
-        return self._unsent.say(peer, BucketVersions(versions.key_hash, records))
+        packed, out = tuple(record.packed for record in versions.records), Out()
+        for at in range(0, len(packed) or 1, MAX_BUCKET_VERSIONS):
+            part = packed[at : at + MAX_BUCKET_VERSIONS]
+            out += self._unsent.say(peer, BucketVersions(versions.key_hash, part))
+        return out
 
     # --- first-hand news --------------------------------------------------------------------------
 
     def uploaded(self, record: Record, now: float) -> Out:
         """Handle a version that we have stored."""
         return self._stored([entry_of(record)], now) + self._report(BucketNews(entry_of(record), b""))
+
+    def uploaded_earlier(self, record: Record) -> Out:
+        """Handle a kept version that we have stored after a later one."""
+        self._contents.outdate(record.key.hash)
+        self._contents.add_kept([record])
+        is_older = record.sequence < self._contents.sequence(record.key)  # Else it would pass for the newest.
+        news = self._report(BucketNews(entry_of(record), b"")) if is_older else []
+        return [BucketChanged(record.key.hash, b""), *news]
 
     def _stored(self, entries: Iterable[bytes], now: float) -> Out:
         table = {}
@@ -357,7 +379,9 @@ class Discovery:
             [entry for entry in entries_of(packed) if self._believes(sender, entry[:32])]
             for packed in (news.damaged, news.removed, news.stored)
         )
-        return self._damaged(damaged) + self._removed(removed) + self._stored(stored, now)
+        out, newest = self._damaged(damaged) + self._removed(removed), self._contents.newest
+        older = [one[:32] for one in stored if one[:40] < newest.get(one[:32], b"")[:40]]
+        return out + self._outdated(older) + self._stored(stored, now)
 
     def _believes(self, sender: PeerId, key_hash: bytes) -> bool:
         """Return whether a member may report on an artifact; a token node only for the kinds it handles."""
@@ -378,12 +402,19 @@ class Discovery:
 
     def versions_received(self, message: BucketVersions, sender: PeerId) -> Out:
         """Handle the answer to `BucketVersionsWanted`. Raises `PeerMisbehaved` for a malformed record."""
-        if message.key_hash not in self._contents.describing or not self._believes(sender, message.key_hash):
+        key_hash, contents = message.key_hash, self._contents
+        is_first = key_hash in contents.describing
+        if not (is_first or contents.kept_up_to(key_hash)) or not self._believes(sender, key_hash):
             return []
-        records = [
-            record for record in map(unpack_record, message.records) if record.key.hash == message.key_hash
-        ]
-        return self._learn(StoredVersions(message.key_hash, tuple(filter(self._is_signed, records))))
+        named = (record for record in map(unpack_record, message.records) if record.key.hash == key_hash)
+        records = tuple(filter(self._is_signed, named))
+        if is_first:
+            return self._learn(StoredVersions(key_hash, records))
+        # The rest of a long answer. A repeated answer starts with the newest version, which is not kept.
+        if sender != self._gateway or not records or records[0].sequence >= contents.sequence(records[0].key):
+            return []
+        contents.add_kept(records)
+        return [BucketChanged(key_hash, b"")]
 
     def _is_signed(self, record: Record) -> bool:
         certificate, cluster = self._catalog.certificate(record.signer), self._catalog.cluster

@@ -7,8 +7,6 @@ the bucket, so it has the same limits, checks and events, and it resumes after a
 Awaited names go first and alone, then those that a pattern selects, then the rest; within a kind, the newest
 first. What no caller asked for waits until the first read shows which versions are the newest, and which of
 them `keep:` would evict.
-
-If a database once shrank, the versions before that are fetched first, and kept like those of any other peer.
 """
 
 from collections.abc import Callable
@@ -22,7 +20,7 @@ from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.sidecars import bundle_key
 from ringgossip.identity import PeerId
-from ringgossip.kinds import KINDS, kinds_by_rank
+from ringgossip.kinds import kinds_by_rank
 from ringgossip.protocol.bucket.access import Access
 from ringgossip.protocol.bucket.claims import Claims
 from ringgossip.protocol.bucket.contents import Contents
@@ -216,8 +214,6 @@ class Fetches:
             actions = (FETCH, HURRY) if self._is_awaited(record) else (FETCH,)
             wishes = [BucketWanted(action, entry_of(record)) for action in actions]
             return [each for wish in wishes for each in self._unsent.say(fetcher, wish)]
-        if KINDS[key.kind].live and self._contents.described(key_hash) is None:
-            return self._discovery.describe(key_hash, now)
         self._deadlines.cancel(("", key_hash))
         turn = self._urgency(record), self._ranks[key.kind], -record.life.published_at, key
         if self._ready.get(key) != turn:
@@ -236,11 +232,11 @@ class Fetches:
         if self._is_awaited(record):
             return _AWAITED
         if self._rules.is_asked(record) or record != self._catalog.get(record.key):
-            return _ASKED
+            return _ASKED  # An older version is fetched only on request, or because no newer one is left.
         return _SELECTED if self._first_read.is_selected(record) else _OTHER
 
     def _follow(self, newest: Record, now: float) -> Out:
-        """Free the capacity of a fetch that has ended. After a kept version, go on with the current one."""
+        """Free the capacity of a fetch that has ended. After an older version, go on with the current one."""
         key, record = newest.key, self._fetching[newest.key]
         if self._transfer.under_way(key) == record:
             self._deadlines.set(("", key.hash), now + _POLL)
@@ -263,13 +259,15 @@ class Fetches:
             del self._ready[key]
             if parked is None or key in self._fetching or not self._contents.serves(parked.record):
                 self.check(key, now)
-            elif (
-                urgency >= _SELECTED and getattr(self._rules.wanting(parked.record), "code", "") == "evicted"
-            ):
+            elif self._is_beyond_keep(parked.record):
                 out += self._transfer.unwant(key, now)  # Newer versions have been read since it was wanted.
             else:
                 out += self._fetch(parked.record, now)
         return out
+
+    def _is_beyond_keep(self, record: Record) -> bool:
+        is_newest = record == self._catalog.get(record.key)
+        return is_newest and getattr(self._rules.wanting(record), "code", "") == "evicted"
 
     def _may_start(self, record: Record, urgency: int) -> bool:
         first_read, running = self._first_read, self._fetching.values()
@@ -282,22 +280,10 @@ class Fetches:
             return True
         return urgency == _SELECTED and first_read.has_read_selected()
 
-    def _fetch(self, wanted: Record, now: float) -> Out:
-        key, out = wanted.key, Out()
-        described, visible = self._contents.described(key.hash), self._versions.visible(key)
-        held = 0 if visible is None else visible.sequence
-        records = () if described is None else described.records
-        kept = [
-            one for one in records if described and one.sequence in described.kept and held <= one.sequence
-        ]
-        if visible is not None and visible in kept:
-            self._versions.pin_when_superseded(visible)
-        record = min((one for one in (*kept, wanted) if one != visible), key=lambda one: one.sequence)
-        if record != wanted:
-            out += self._transfer.unwant(key, now)
-        self._fetching[key] = record
-        self._deadlines.set(("", key.hash), now + _POLL)
-        return out + self._transfer.want(record, now, insist=True)
+    def _fetch(self, record: Record, now: float) -> Out:
+        self._fetching[record.key] = record
+        self._deadlines.set(("", record.key.hash), now + _POLL)
+        return self._transfer.want(record, now, insist=True)
 
     def advance(self, now: float) -> Out:
         """Decide about the artifacts that are due, in batches, and start what can start."""

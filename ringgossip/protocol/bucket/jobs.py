@@ -160,9 +160,7 @@ class StoredVersions:
     """Records of one artifact with valid signatures, newest first; none if the bucket has no valid one."""
 
     key_hash: bytes
-    records: tuple[Record, ...]
-    # Sequences of older versions of a database that may have games which the newest one lacks.
-    kept: tuple[int, ...] = ()
+    records: tuple[Record, ...]  # Of a database, the older ones are those that may have games of their own.
 
 
 @frozen

@@ -5,6 +5,9 @@ the other members if it has to. A database goes up at most once per `interval_se
 offload is waiting for it. Another writer that holds a version steps in if the responsible one has failed to
 get it for a long time. An origin without keys asks the responsible writer, which is how it learns of the
 copy. New bases of a database, and its pruning, run beside its patches.
+
+A predecessor that has games of its own is uploaded too, also after a later version. A holder without keys
+offers it to a writer.
 """
 
 from collections.abc import Callable, Iterator
@@ -27,13 +30,15 @@ from ringgossip.protocol.bucket.pruning import MIN_BASES, bases_to_leave
 from ringgossip.protocol.connections import Unsent
 from ringgossip.protocol.core import NEVER, Out
 from ringgossip.protocol.download.transfer import Transfer
+from ringgossip.protocol.membership.membership import Membership
+from ringgossip.protocol.membership.node_metadata import EPOCHS
 from ringgossip.protocol.policy.persisted_flags import PersistedFlags
 from ringgossip.protocol.policy.rules import Rules
-from ringgossip.protocol.replicas.inventory import Versions
+from ringgossip.protocol.replicas.inventory import Versions, why_shrunk
 from ringgossip.protocol.replicas.placement import Placement
 from ringgossip.protocol.replicas.replica_map import entry_of
 from ringgossip.protocol.timers import Deadlines
-from ringgossip.wire.messages import HURRY, STORE, BucketWanted
+from ringgossip.wire.messages import HURRY, STORE, BucketWanted, EarlierOffer
 
 TAKEOVER: Final = (
     900.0  # seconds per rank; longer than a scan interval, so that missed news cause no takeover
@@ -77,6 +82,7 @@ class Uploads:
         access: Access,
         discovery: Discovery,
         claims: Claims,
+        membership: Membership,
         is_caught_up: Callable[[], bool],
     ) -> None:
         """`is_caught_up` returns whether our catalog has been compared with another member's."""
@@ -96,6 +102,7 @@ class Uploads:
         self._access = access
         self._discovery = discovery
         self._claims = claims
+        self._membership = membership
         self._pending: dict[bytes, _Pending] = {}  # by key hash
         self._deadlines = Deadlines()
         self._ready: dict[str, dict[bytes, None]] = {kind: {} for kind in kinds_by_rank()}
@@ -116,9 +123,10 @@ class Uploads:
         key_hash = record.key.hash
         if self._placement.leaving:  # Not for other nodes' new versions, or a drain might never end.
             urgent = urgent or record.origin == self._name or key_hash in self._discovery.damaged
+        is_ours = record.origin == self._name or bool(self._versions.pinned_of(record.key))
         if not self._holders.can_write(record.kind):
             self._forget(record.key)
-        elif urgent or record.origin == self._name or self._is_writer() or key_hash in self._pending:
+        elif urgent or is_ours or self._is_writer() or key_hash in self._pending:
             self._pending.setdefault(key_hash, _Pending(now)).is_urgent |= urgent
             self._deadlines.set(("", key_hash), now)
 
@@ -126,7 +134,7 @@ class Uploads:
         """Handle a change of the bucket's newest version of an artifact."""
         if (pending := self._pending.get(record.key.hash)) is not None:
             pending.since, pending.attempts = now, 0
-        if pending is not None or not self._contents.has(record):
+        if pending is not None or self._is_incomplete(record):
             self.changed(record, now)
 
     def rescan(self) -> None:
@@ -137,7 +145,7 @@ class Uploads:
         """Hurry everything that we hold and the bucket lacks."""
         out: Out = []
         for record in self._versions.all_visible() if self._holders.ours else ():
-            if not self._contents.has(record) and self._holders.can_write(record.kind):
+            if self._is_incomplete(record) and self._holders.can_write(record.kind):
                 self._pending.setdefault(record.key.hash, _Pending(now)).is_urgent = True
                 out += self._decide(record.key.hash, now)
         return out
@@ -162,7 +170,9 @@ class Uploads:
         is_base = result.is_base if isinstance(result, Uploaded) else isinstance(job, Rebase) and not result
         if is_base and record.sequence > MIN_BASES and self._settings and self._settings.prune:
             self._to_prune[key_hash] = None
-        if isinstance(result, Uploaded):
+        if isinstance(job, Upload) and job.is_earlier and isinstance(result, Uploaded):
+            out += self._discovery.uploaded_earlier(record)
+        elif isinstance(result, Uploaded):
             out += self._discovery.uploaded(record, now)
             if KINDS[record.kind].live and self._settings and self._settings.prune:
                 self._stored.pop(key_hash, None)
@@ -225,8 +235,26 @@ class Uploads:
             return newest if newest.withdrawn and 0 < stored < newest.sequence else None
         current = self._placement.current(newest)
         if current is None or stored > current.sequence or self._contents.has(current):
-            return None
+            return self._lacking_earlier(newest)
         return current
+
+    def _lacking_earlier(self, newest: Record) -> Record | None:
+        """Return a version that we hold for its games, and that the bucket is not known to have."""
+        if not KINDS[newest.kind].live:
+            return None
+        held, visible = self._versions.pinned_of(newest.key), self._versions.visible(newest.key)
+        held += [visible] if visible is not None and why_shrunk(visible, newest) else []
+        lacking = (one for one in held if not self._contents.has_exactly(one))
+        return next((one for one in lacking if one.sequence > newest.life.since), None)
+
+    def _is_incomplete(self, record: Record) -> bool:
+        newest = self._catalog.get(record.key) or record
+        return not self._contents.has(record) or self._lacking_earlier(newest) is not None
+
+    def _is_earlier(self, record: Record) -> bool:
+        """Return whether a version would be stored behind one that the bucket has."""
+        is_behind = record.sequence <= self._contents.sequence(record.key)
+        return is_behind and KINDS[record.kind].live and record != self._catalog.get(record.key)
 
     def _uploadable(self, lacking: Record) -> Record | None:
         """Return the version that we can upload next. Kept versions of a database go first."""
@@ -255,11 +283,18 @@ class Uploads:
         if key_hash in self._running:
             return []
         record, out = self._uploadable(lacking), Out()
+        is_earlier = record is not None and self._is_earlier(record)
+        if is_earlier and self._contents.described(key_hash) is None and not pending.attempts:
+            pending.attempts += 1  # The bucket usually has it, from the time when it was the newest.
+            self._deadlines.set(("", key_hash), now + _RECHECK.delay(pending.attempts))
+            return self._discovery.describe(key_hash, now)
         due = NEVER if record is None or self._me not in writers else self._due(record, pending, writers)
         if now >= due and self._claims.claimant(key_hash, now) is None:
             self._ready[newest.kind][key_hash] = None
             return []
-        if writers[0] == self._me:
+        if record is not None and is_earlier:
+            out += [] if self._me in writers else self._offer(record, writers)
+        elif writers[0] == self._me:
             if record is None and not self._placement.leaving:
                 out += self._pull(lacking, now)
         elif record is not None and (pending.is_urgent or newest.origin == self._name):
@@ -272,9 +307,19 @@ class Uploads:
         self._deadlines.set(("", key_hash), due)
         return out
 
+    def _offer(self, record: Record, writers: list[PeerId]) -> Out:
+        """Offer an earlier version to the first writer that knows such offers."""
+        for peer in writers:
+            if (member := self._membership.member(peer)) is not None and EPOCHS in member.facts.abilities:
+                return self._unsent.say(peer, EarlierOffer(record.packed, True))
+        return []
+
     def _due(self, record: Record, pending: _Pending, writers: list[PeerId]) -> float:
         """Return when we should upload a version that we hold."""
         assert self._settings is not None
+        if self._is_earlier(record):
+            rank = 0 if self._placement.leaving else writers.index(self._me)
+            return max(pending.since + TAKEOVER * rank, pending.not_before)
         interval = (
             self._settings.interval_seconds if KINDS[record.kind].live and not record.withdrawn else 0.0
         )
@@ -330,6 +375,8 @@ class Uploads:
         assert self._settings is not None
         key_hash, certificate = record.key.hash, self._catalog.certificate(record.signer)
         assert certificate is not None
+        if self._is_earlier(record):
+            return self._run(Upload(record, certificate.der, is_earlier=True), now)
         if KINDS[record.kind].live:
             self._began.pop(key_hash, None)
             self._began[key_hash] = now
@@ -399,7 +446,7 @@ class Uploads:
                 batch = list(islice(self._scan, 5 * _BATCH))
                 self._scan, work = self._scan if batch else None, _BATCH
                 for record in batch:
-                    if not self._contents.has(record):
+                    if self._is_incomplete(record):
                         self.changed(record, now)
             for _ in range(_BATCH):
                 if (name := self._deadlines.pop_due(now)) is None:

@@ -65,8 +65,11 @@ class Admission:
         self._awaiting_count = 0
         self._batch = 0
 
-    def offer(self, packed: tuple[bytes, ...], sender: PeerId) -> Offered:
-        """Queue a peer's records for verification; a malformed record does not affect the others."""
+    def offer(self, packed: tuple[bytes, ...], sender: PeerId, overtake: bool = False) -> Offered:
+        """Queue a peer's records for verification; a malformed record does not affect the others.
+
+        With `overtake`, also queue those whose verification is already under way.
+        """
         offered = Offered([], [])
         fresh: dict[bytes, tuple[Record, PeerId]] = {}
         share = _MAX_PER_SENDER - self._brought.get(sender, 0)
@@ -87,7 +90,7 @@ class Admission:
             elif self._catalog.certificate(record.signer) is None:
                 self._await(record, hash_ + record.signature, sender)
                 offered.effects.append(NeedCertificate(record.signer, sender))
-            elif hash_ + record.signature not in self._checked:
+            elif overtake or hash_ + record.signature not in self._checked:
                 if len(fresh) < room:
                     fresh[hash_ + record.signature] = (record, sender)
                 else:

@@ -72,11 +72,14 @@ class Authorship:
         flags: PersistedFlags | None = None,
         with_terms: Callable[[Draft], Draft] = lambda draft: draft,
         is_reading: Callable[[str, str, float], bool] = lambda kind, name, now: False,
+        has_token_expired: Callable[[float], bool] = lambda now: False,
     ) -> None:
         """`wall` converts `now` to Unix seconds. `with_terms` applies our `retention:` to a new version.
 
         `is_reading(kind, name, now)` returns whether the first read of the bucket may still find that name.
         """
+        self._has_token_expired = has_token_expired
+        self._is_expired = False  # as of the latest draft
         self._is_reading = is_reading
         self._unread: list[Draft] = []  # drafts that wait for that
         self._flags = flags or PersistedFlags()
@@ -111,6 +114,7 @@ class Authorship:
                 return [PublishRefused(draft.ticket, reason, again=True)]
             (self._unread if self.informed else self._held_back).append(draft)
             return self.wake(now)
+        self._is_expired = self._has_token_expired(now)
         if not draft.life.published_at:
             draft = replace(draft, life=draft.life._replace(published_at=int(1000 * self._wall(now))))
         key = ArtifactKey(draft.kind, self._signer.certificate.name, draft.name)
@@ -180,6 +184,10 @@ class Authorship:
                 renewal = self._signer.certificate.renewal
                 reason = f"the authority has revoked the credentials of {key.origin}: {renewal}"
                 out.append(PublishRefused(draft.ticket, reason))
+                continue
+            if self._is_expired:  # Members cut us off, but would admit the record from a bucket.
+                reason = f"the token of {key.origin} has expired: `ringgossip extend` it, or use a new one"
+                out.append(PublishRefused(draft.ticket, reason, again=True))
                 continue
             if not draft.withdrawn and not self.may_publish(draft.kind, draft.name):
                 may = ", ".join(self._signer.certificate.may or ())

@@ -236,6 +236,7 @@ class Machines:
             flags,
             lambda draft: self.retention_rules.applied(draft),
             lambda kind, name, now: self.bucket.is_reading(kind, name, now),
+            self._has_token_expired,
         )
 
         # Repair, retention and verification of copies.
@@ -297,7 +298,7 @@ class Machines:
 
         self.bucket: BucketMachine = BucketMachine(
             settings.rules.bucket, signer, catalog, membership, dialing, unsent, rules, flags, versions,
-            placement, transfer, self.history, rng,
+            placement, transfer, self.history, self.earlier, rng,
             orders=self._orders,
             is_held=self.survivors.is_held_by_member,
             is_caught_up=lambda: self.anti_entropy.exchanges > 0 or not membership.seeds(),
@@ -491,6 +492,10 @@ class Machines:
             longest = self.settings.links.longest_retry
             until = self.breakers.held_until(peer, BY_DIALLING, now, longest)
         return until if now < until and self.is_alive(peer) else now
+
+    def _has_token_expired(self, now: float) -> bool:
+        ours = self.extensions.extended(self.signer.certificate)
+        return ours.grant is not None and self.clock.wall(now) > ours.not_after
 
     def _is_awaited(self, peer: PeerId) -> bool:
         """Return whether the peer holds a version that we want and that no linked peer can serve."""

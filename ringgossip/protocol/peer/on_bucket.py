@@ -39,7 +39,7 @@ def read(m: Machines, notice: BucketRead, now: float) -> Out:
             line = "an object in orders/ is not an order of this cluster's authority; it is ignored"
             out += m.bucket.access.fault(b"", line, now) if problem else extended
     signed = tuple(record.packed for record in notice.records if m.catalog.certificate(record.signer))
-    for effect in m.admission.offer(signed, BUCKET).effects:
+    for effect in m.admission.offer(signed, BUCKET, overtake=True).effects:
         if isinstance(effect, VerifyRecords):
             # The job has verified the signatures. Admitting at once keeps the catalog in step with the read.
             out += on_records.verified(m, effect.batch, (None,) * len(effect.records), now)
@@ -78,6 +78,7 @@ def changed(m: Machines, notice: BucketChanged, now: float) -> Out:
         m.survivors.copy_dropped(notice.before, now)
     m.bucket.uploads.progressed(newest, now)
     m.bucket.fetches.check(key, now)
+    m.bucket.kept.check(newest, now)
     m.retention_rules.changed(newest, now)
     out += m.survivors.copy_found(key, now) if notice.is_new else m.survivors.older_version_known(key, now)
     return out + m.repair.copied(key, now)

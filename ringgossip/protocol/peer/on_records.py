@@ -117,6 +117,7 @@ def admitted(m: Machines, record: Record, before: Record | None, sender: PeerId 
     out = m.expiry.admitted(record, now) + m.series.admitted(record)
     m.retention_rules.changed(record, now)
     m.bucket.uploads.changed(record, now)
+    m.bucket.kept.check(record, now)
     if before is not None:
         m.history.replaced(before, record)
         if m.flags.is_evicted(before) and publication_of(before) == publication_of(record):

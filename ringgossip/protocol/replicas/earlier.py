@@ -119,7 +119,9 @@ class EarlierVersions:
         holders = filter(None, map(self._rules.candidate, peers))
         places: dict[object, None] = {one.place: None for one in holders if one.name != record.origin}
         places.pop(self._rules.myself().place, None)
-        return places | ({BUCKET: None} if self._placement.bucket.serves(record) else {})
+        bucket = self._placement.bucket
+        is_stored = bucket.confirms(record) if self._placement.leaving else bucket.serves(record)
+        return places | ({BUCKET: None} if is_stored else {})
 
     def _wanted(self, record: Record, places: dict[object, None]) -> int:
         if self._placement.leaving and BUCKET in places:

@@ -1,0 +1,131 @@
+"""Get the older versions of databases from the bucket that may have games which the newest one lacks.
+
+A collecting node gets them for every database that it wants, whoever holds the newest version. Any other node
+gets them for the databases that it fetches from the bucket. They arrive as predecessors, one at a time.
+
+Which versions are kept is read once per database, and again only on a sign that there are more.
+"""
+
+from itertools import islice
+from typing import Final
+
+from ringgossip.content.catalog import Catalog
+from ringgossip.content.record import Record
+from ringgossip.kinds import KINDS
+from ringgossip.protocol.bucket.contents import Contents
+from ringgossip.protocol.bucket.discovery import Discovery
+from ringgossip.protocol.connections import Unsent
+from ringgossip.protocol.core import BucketRead, Out
+from ringgossip.protocol.download.transfer import Transfer
+from ringgossip.protocol.membership.membership import Membership
+from ringgossip.protocol.policy.rules import Rules
+from ringgossip.protocol.replicas.earlier import EarlierVersions
+from ringgossip.protocol.replicas.inventory import Versions, why_shrunk
+from ringgossip.protocol.timers import Deadlines
+from ringgossip.wire.messages import Records
+
+_RECHECK: Final = 20.0
+_BUSY: Final = 1.0  # seconds until the next attempt while many descriptions are awaited
+_DESCRIBING: Final = 64
+_BATCH: Final = 200
+
+
+class KeptVersions:
+    """The state machine that fetches kept versions. It also runs on nodes without keys."""
+
+    def __init__(
+        self,
+        catalog: Catalog,
+        membership: Membership,
+        unsent: Unsent,
+        rules: Rules,
+        versions: Versions,
+        transfer: Transfer,
+        contents: Contents,
+        discovery: Discovery,
+        earlier: EarlierVersions,
+    ) -> None:
+        self._catalog = catalog
+        self._membership = membership
+        self._unsent = unsent
+        self._rules = rules
+        self._versions = versions
+        self._transfer = transfer
+        self._contents = contents
+        self._discovery = discovery
+        self._earlier = earlier
+        self._fetched: set[bytes] = set()  # the databases that this node has fetched from the bucket
+        self._deadlines = Deadlines()  # by key hash
+
+    def fetched(self, record: Record, now: float) -> None:
+        """Handle a version that came from the bucket."""
+        if KINDS[record.kind].live:
+            self._fetched.add(record.key.hash)
+            self.check(record, now)
+
+    def check(self, record: Record, now: float) -> None:
+        """Check a database soon, because its record, our copies or the bucket's have changed."""
+        key_hash = record.key.hash
+        if key_hash in self._contents.newest and KINDS[record.kind].live:
+            self._deadlines.set(("", key_hash), now)
+
+    def readers_changed(self, now: float) -> None:
+        """Check every database again."""
+        for kind in (name for name, kind in KINDS.items() if kind.live and self._rules.settings.collects):
+            for record in self._catalog.records(kind):
+                self.check(record, now)
+
+    def _is_wanted(self, newest: Record) -> bool:
+        if newest.key.hash in self._fetched:
+            return True
+        if not self._rules.settings.collects or not self._rules.takes(newest):
+            return False
+        return self._contents.key_holders.may_receive(self._rules.me, newest)
+
+    def _decide(self, key_hash: bytes, now: float) -> Out:
+        contents, newest = self._contents, self._catalog.with_key_hash(key_hash)
+        if newest is None or self._catalog.unlisted(newest) or key_hash not in contents.newest:
+            self._fetched.discard(key_hash)
+            return []
+        has_rival = contents.sequence(newest.key) == newest.sequence and not contents.has(newest)
+        if not has_rival and not self._is_wanted(newest):
+            return []
+        if not contents.is_source_of(newest.key):
+            return []
+        known = contents.kept_up_to(key_hash)
+        if known is None or (contents.sequence(newest.key) > known.sequence and why_shrunk(known, newest)):
+            is_busy = len(contents.describing) >= _DESCRIBING or self._discovery.first_read.is_loading()
+            self._deadlines.set(("", key_hash), now + (_BUSY if is_busy else _RECHECK))
+            return [] if is_busy else self._discovery.describe(key_hash, now)
+        since = newest.life.since
+        kept = [one for one in contents.kept(key_hash) if one != newest and one.sequence > since]
+        rivals = [one for one in dict.fromkeys((known, *kept)) if one != newest]
+        rivals = [one for one in rivals if one.sequence == newest.sequence]
+        out, kept = self._report_rivals(rivals), [one for one in (*rivals, *kept) if not one.withdrawn]
+        missing = next(filter(self._earlier.wants, kept), None) if self._is_wanted(newest) else None
+        if missing is not None:
+            self._deadlines.set(("", key_hash), now + _RECHECK)
+            if self._versions.visible(newest.key) is not None or self._transfer.wanted(newest.key) != newest:
+                out += self._earlier.fetch(missing, now)
+        return out
+
+    def _report_rivals(self, rivals: list[Record]) -> Out:
+        """Show an author the versions that have the sequence of its own, so that it takes a higher one."""
+        origin = self._membership.peer_named(rivals[0].origin) if rivals else None
+        if origin is None or origin not in self._membership.alive():
+            return []
+        if origin == self._rules.me:
+            return [BucketRead((), tuple(rivals), ())]
+        return self._unsent.say(origin, Records(tuple(one.packed for one in rivals)))
+
+    def advance(self, now: float) -> Out:
+        """Decide about the databases that are due."""
+        out: Out = []
+        for _, key_hash in list(islice(iter(lambda: self._deadlines.pop_due(now), None), _BATCH)):
+            assert isinstance(key_hash, bytes)
+            out += self._decide(key_hash, now)
+        return out
+
+    def next_wakeup(self) -> float:
+        """Return the nearest deadline."""
+        return self._deadlines.next()
