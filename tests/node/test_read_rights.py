@@ -141,7 +141,8 @@ async def test_complete_older_and_partial_versions_are_served_only_to_readers(tm
         await until_async(
             lambda: hub._engine.core.query.holds(newer) and slow._engine.core.query.record(newer.key)
         )
-        await slow.wait_for(newer.kind, newer.name, timeout=0.1)
+        with pytest.raises(OperationFailed):
+            await slow.wait_for(newer.kind, newer.name, timeout=0.1)
         await until_async(lambda: any(transfer.done for transfer in slow.transfers()))
         arrived = slow._engine.core.query.available(newer.root)[1]
         index = next(index for index in range(arrived.length) if index in arrived)

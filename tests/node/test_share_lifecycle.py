@@ -10,7 +10,7 @@ import pytest
 from waiting import TIMEOUT, until_async
 
 from ringgossip.config import PeerConfig, RetentionRule, ShareFolder, load_config
-from ringgossip.content.record import ArtifactKey
+from ringgossip.content.record import ArtifactKey, Life
 from ringgossip.errors import UsageError
 from ringgossip.identity import Address
 from ringgossip.kinds import KINDS
@@ -209,7 +209,9 @@ async def test_scan_does_not_revive_unchanged_expired_content(start: Start, shar
         await content(alice, "old.pth")
         engine = alice._engine
         engine.perform(
-            engine.core.machines.authorship.withdraw(0, ArtifactKey("models", "alice", "old.pth"), 0, True)
+            engine.core.machines.authorship.withdraw(
+                0, ArtifactKey("models", "alice", "old.pth"), 0, Life(expired=True)
+            )
         )
         await until_async(lambda: not listed(alice))
     save(shared / "later.pth", b"signed after the old one was judged")

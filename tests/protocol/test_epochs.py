@@ -41,6 +41,19 @@ def test_version_after_an_offload_starts_an_epoch_also_after_a_restart():
     assert "n1" in held_by(world, first) and not held_by(world, second)
 
 
+def test_new_data_folder_starts_an_epoch_also_after_it_has_amended_the_old_version():
+    world = cluster(TAKES, TAKES)
+    first = batch(world)
+    world.crash(0)
+    world.wipe(0)
+    world.restart(0)
+    world.run(20.0)
+    world.nodes[0].give(3, 0, core(world, 0).pin, 0, KEY, True)
+    world.run(5.0)
+    assert EPOCH in batch(world, 200).metadata
+    assert first.root in {record.root for record in core(world, 1).query.pinned_predecessors()}
+
+
 def test_offload_refuses_a_file_that_is_not_the_published_version():
     world = cluster(TAKES, TAKES)
     with pytest.raises(OperationFailed, match="no node would verify this file"):

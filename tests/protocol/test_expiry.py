@@ -85,7 +85,7 @@ def test_manual_example_is_a_valid_configuration(tmp_path):
     (tmp_path / "node.yaml").write_text(yaml.safe_dump({"cluster": "c", "node": "n", "data": "d"} | example))
     assert rules_of(load_config(tmp_path / "node.yaml", {})).retention == (
         RetentionRule(kind="models", match="best.pth", versions=5),
-        RetentionRule(kind="models", match="checkpoint-*", newest=3),
+        RetentionRule(kind="models", match="checkpoint-*", newest=3, authors="all"),
         RetentionRule(kind="games", seconds=30 * DAY),
     )
 

@@ -234,6 +234,15 @@ class Authorship:
             queue.writing = (draft.ticket, record)
             if self._blind is not None and not (draft.amends or draft.withdrawn or KINDS[key.kind].live):
                 self._blind[key] = None
+            if (
+                known is not None
+                and known.store != self._store
+                and KINDS[key.kind].live
+                and (draft.amends or draft.withdrawn)
+            ):
+                out += self._flags.offload(
+                    key, sequence
+                )  # It gets our store's id, but its file was never here.
             out.append(Persist(record))
         if not queue.waiting and queue.writing is None:
             self._queues.pop(key, None)
