@@ -218,7 +218,11 @@ class RetentionRules:
     def is_beyond_count(self, record: Record) -> bool:
         """Return whether one of our records is older than the names that its rule keeps."""
         rule = self._counting(record.kind, record.name) if record.series else None
-        if rule is None or record.life.pinned:
+        life = record.life
+        # Spare the scan for a file that was just written, and while there are too few names.
+        if rule is None or life.pinned or life.published_at < life.saved_at + 1000 * _DELAY:
+            return False
+        if self._own is not None and len(self._own) <= (rule.newest or 0):
             return False
         records = self._groups(self._listed()).get(rule, [])
         return sum(_source_order(one) > _source_order(record) for one in records) >= self._count(rule)

@@ -15,7 +15,7 @@ from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.protocol.cluster_clock import MAX_SKEW, ClusterClock
 from ringgossip.protocol.core import NEVER, Cause, Expired, Out, Remember, RemoveCopy
 from ringgossip.protocol.policy.rules import OUR_DISK, Rules
-from ringgossip.protocol.replicas.guard import RELIED_ON, WITH_SUBJECT, Guard
+from ringgossip.protocol.replicas.guard import LAST_OF_SERIES, RELIED_ON, WITH_SUBJECT, Guard
 from ringgossip.protocol.replicas.inventory import Inventory
 from ringgossip.protocol.timers import Deadlines
 
@@ -49,6 +49,7 @@ class Expiry:
         self._advance_at = NEVER
         self._sweep_at = NEVER
         self._sweep_after_exchange = True
+        self._kept_series: set[int] = set()  # those of which the last sweep left an expired checkpoint
 
     def restore(self, flags: Iterable[tuple[ArtifactKey, str, int]]) -> None:
         """Restore the persisted horizon. Call this after the catalog has loaded its records."""
@@ -76,8 +77,7 @@ class Expiry:
 
     def check(self, record: Record, now: float) -> None:
         """Schedule a sweep if this artifact is expired, or may relieve an expired one of its series."""
-        others = self._inventory.of_series(record.series) if record.series else ()
-        if self._is_expired(record.key) or any(self._is_expired(one.key) for one in others):
+        if record.series in self._kept_series or self._is_expired(record.key):
             self._sweep_at = min(self._sweep_at, now + _SWEEP_DELAY)
 
     def clock_changed(self, now: float) -> Out:
@@ -137,6 +137,7 @@ class Expiry:
         removals = (RemoveCopy(record, Cause.EXPIRED, "it has expired") for record in held)
         judged = [(removal, self._guard.obstacle(removal, now)) for removal in removals]
         expired = [removal for removal, obstacle in judged if not obstacle]
+        self._kept_series = {one.record.series for one, obstacle in judged if obstacle == LAST_OF_SERIES}
         obstacles = {obstacle for _, obstacle in judged}
         if RELIED_ON in obstacles or (WITH_SUBJECT in obstacles and (expired or self._inventory.partial)):
             self._sweep_at = now + (_SWEEP_DELAY if expired else _RESWEEP)

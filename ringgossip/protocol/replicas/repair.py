@@ -346,7 +346,7 @@ class Repair:
             else:
                 drain.window[key] = item  # It may be a newer version by now.
         out: Out = []
-        if now >= drain.earlier_at or not drain.window:
+        if now >= drain.earlier_at:
             out, drain.earlier, drain.awaits_earlier = self._earlier.drain(now)
             drain.earlier_at = now + _EARLIER_INTERVAL
         if now >= max(drain.deadlines.values()):
