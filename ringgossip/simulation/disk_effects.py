@@ -123,7 +123,7 @@ class DiskEffects:
 
     def _persist(self, effect: Persist) -> None:
         disk, record = self.disk, effect.record
-        if record.signer != self.signer.certificate.peer_id:
+        if record.store != disk.store:
             disk.put_record(record, ours=False)
             self.sync_soon()
             return

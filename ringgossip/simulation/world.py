@@ -164,7 +164,7 @@ class World:
         self._shared.look = self._look
         self._contents: dict[tuple[int, str, str], tuple[int, Manifest]] = {}
         self.games: dict[bytes, frozenset[int]] = {}  # the games of each database, by content
-        self.on_boot: list[Callable[[Node], None]] = []  # called whenever a peer has started
+        self.before_boot: list[Callable[[Node], None]] = []  # called whenever a peer is about to start
         self.on_wipe: list[Callable[[Node], None]] = []
         self._names = 0
         self._last_boot: list[int] = []
@@ -237,6 +237,8 @@ class World:
         node = self.nodes[index]
         boot = self._last_boot[index] = max(self._last_boot[index] + 1, node.clock.wall())
         generator = self.kernel.generator("peer", index, boot)
+        for prepare in self.before_boot:
+            prepare(node)
         node.boot(lambda now: self._core(node, self.specs[index], boot, generator, now))
         # If nothing expires, the core needs the wall clock only once.
         if self.anything_expires:
@@ -244,8 +246,6 @@ class World:
         elif node.core is not None:
             node.give(OTHER, 3, node.core.clock_read, node.clock.wall())
         self.links.wake_stalled()
-        for booted in self.on_boot if node.running else ():
-            booted(node)
 
     def _core(self, node: Node, spec: PeerSpec, boot: int, generator: Random, now: float) -> PeerCore:
         core = PeerCore(

@@ -146,8 +146,13 @@ def test_s2_detects_evicting_last_copy_or_own_file() -> None:
         court.checks.before_evict(court.bob, record)
     hold(court.alice.disk, record)
     court.checks.before_evict(court.bob, record)
-    with pytest.raises(PromiseBroken, match=r"S2 .* which it published or its user owns"):
-        court.checks.before_evict(court.alice, record)
+    court.checks.before_evict(court.alice, record)  # An author may release its snapshot,
+    court.bob.disk.drop(record)
+    hold(court.bob.disk, record_of(2))
+    court.broken("S2", lambda: court.checks.before_evict(court.alice, record))  # but not for a later one.
+    record = record_of(2)
+    hold(court.alice.disk, record)
+    court.checks.before_evict(court.bob, record)
     [held] = court.bob.disk.holdings.values()
     held.of_user = True
     court.broken("S2", lambda: court.checks.before_evict(court.bob, record))

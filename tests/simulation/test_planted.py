@@ -193,9 +193,9 @@ def replica_over_the_users_file(patch: pytest.MonkeyPatch) -> None:
     """A replica is written to the origin's path instead of our data folder."""
     finalise = Disk.finalise
 
-    def wrong(disk: Disk, record: Record, keep_predecessor: bool) -> Any:
+    def wrong(disk: Disk, record: Record, *kept: bool) -> Any:
         disk.user_files[f"/user/{record.name}"] = record.root
-        return finalise(disk, record, keep_predecessor)
+        return finalise(disk, record, *kept)
 
     patch.setattr(Disk, "finalise", wrong)
 
@@ -242,9 +242,9 @@ def copy_not_synced(patch: pytest.MonkeyPatch) -> None:
     """A complete file is renamed and announced before it is synced."""
     finalise = Disk.finalise
 
-    def unsynced(disk: Disk, record: Record, keep_predecessor: bool) -> Any:
+    def unsynced(disk: Disk, record: Record, *kept: bool) -> Any:
         disk.lying, before = True, disk.lying
-        answer = finalise(disk, record, keep_predecessor)
+        answer = finalise(disk, record, *kept)
         disk.lying = before
         return answer
 

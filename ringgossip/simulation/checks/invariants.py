@@ -258,16 +258,16 @@ class Checks:
         query = None if node.core is None else node.core.query
         if query is not None and query.unlisted(query.record(record.key) or record) == "expired":
             return  # Any peer may evict an expired version. The origin only stops serving the user's file.
-        if holding.of_user or record.origin == node.name:
-            self.fail("S2", node, f"evicts {holding.path}, which it published or its user owns")
+        if holding.of_user:
+            self.fail("S2", node, f"evicts {holding.path}, which its user owns")
         others = [other for other in self._nodes if other is not node]
         # No copies are needed of withdrawn artifacts, or of those from a retired node.
         if node.core is not None and node.core.query.is_over(record.key):
             return
-        # For a pinned version, another peer must hold exactly that version; a later one is no substitute.
+        # For a pinned version or an author's snapshot, a later version elsewhere is no substitute.
         if not any(
             (record.key, record.sequence) in other.disk.holdings
-            if holding.pinned
+            if holding.pinned or record.origin == node.name
             else other.disk.holds(record.key, record.sequence)
             for other in others
         ):

@@ -22,6 +22,7 @@ from ringgossip.simulation.node import Node
 from ringgossip.simulation.oracle.ledger import Cause, Machine
 from ringgossip.simulation.oracle.outcome import Outcome
 from ringgossip.simulation.oracle.safety import BUCKET, Oracle
+from ringgossip.simulation.oracle.slow_nodes import Downloads
 from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import USER_FOLDER, World
 
@@ -38,12 +39,14 @@ class Witness:
         # By ticket: why a record was requested, the `versions` given, and the records that its node knew.
         self._asked: dict[int, tuple[Cause, int | None, list[Record]]] = {}
         self._rollbacks: dict[ArtifactKey, list[Record]] = {}  # what the node knew at its last rollback
-        self._downloads: dict[tuple[int, bytes], Record] = {}
+        self._receiving: dict[tuple[int, bytes], Record] = {}  # by node and content
+        self._downloads: dict[int, Downloads] = {}
         self._boots: list[int] = []
-        self._rights: dict[int, tuple[PeerSpec, list[str], list[str], list[str]]] = {}
+        self._rights: dict[int, tuple[PeerSpec, list[str], list[str], dict[str, int | None]]] = {}
         checks = world.checks
         checks.removals_are_judged = True
         world.on_wipe.append(lambda node: self.look().wiped(node.name))
+        world.before_boot.append(self._starts)
         checks.watch_before(Published, self._persisted)
         checks.watch_before(Finalise, self._completes)
         checks.watch_before(Drop, self._removes)
@@ -75,13 +78,22 @@ class Witness:
         oracle.observe(now, machines)
         return oracle
 
+    def _starts(self, node: Node) -> None:
+        self._downloads[node.index] = Downloads(self.oracle, node.name)
+        self.oracle.collecting.pop(node.name, None)
+
     def _machine(self, node: Node) -> Machine:
         spec, disk = self._world.specs[node.index], node.disk
         if node.index not in self._rights or self._rights[node.index][0] is not spec:
             reads = [kind for kind in KINDS if Reader(spec.name, spec.reads).may_read_kind(kind)]
             reads = [kind for kind in reads if not refusal_of(spec, kind)]
             takes = [kind for kind in reads if kind in (spec.rules.want or ())]
-            self._rights[node.index] = spec, reads, takes, [rule.kind for rule in spec.rules.keep]
+            self._rights[node.index] = (
+                spec,
+                reads,
+                takes,
+                {rule.kind: rule.newest for rule in spec.rules.keep},
+            )
         machine = Machine(node.name, [one.record for one in disk.holdings.values()], is_lasting(spec))
         _, machine.reads, machine.takes, machine.keeps = self._rights[node.index]
         machine.known = disk.records
@@ -104,8 +116,6 @@ class Witness:
 
     def _persisted(self, node: Node, answer: Published) -> None:
         record, oracle = answer.record, self.look()
-        if record in oracle.ledger.signed.get(record.key, ()):
-            return  # A new data folder has learned of it from another node.
         cause, versions, known = self._asked.get(answer.ticket, (Cause.PEER, None, []))
         times = (
             one.life.published_at
@@ -138,14 +148,16 @@ class Witness:
             self.look().drained(node.name)
 
     def _begins(self, node: Node, effect: Reserve) -> None:
-        self._downloads[node.index, effect.record.root] = effect.record
+        self._receiving[node.index, effect.record.root] = effect.record
+        self._downloads[node.index].note(effect.record)
 
     def _receives(self, node: Node, effect: AcceptBody) -> None:
-        self.oracle.receives(node.name, self._downloads[node.index, effect.root], EPOCH + self._world.now)
+        self._downloads[node.index].note(self._receiving[node.index, effect.root], EPOCH + self._world.now)
 
     def _completes(self, node: Node, effect: Finalise) -> None:
         oracle, record = self.look(), effect.record
-        oracle.download_ended(node.name, record, completed=True)
+        oracle.downloaded(node.name, record)
+        self._downloads[node.index].ended(record, completed=True)
         rival = node.disk.holdings.get((record.key, record.sequence))
         if rival is not None and rival.record.root != record.root:  # It is overwritten without a `Drop`.
             oracle.machines[node.name].held = [*oracle.machines[node.name].held, record]
@@ -155,5 +167,6 @@ class Witness:
         self.look()  # The copy makes its version safe, even if its machine is lost a moment later.
 
     def _abandons(self, node: Node, effect: Abandon) -> None:
-        if (record := self._downloads.get((node.index, effect.root))) is not None:
-            self.look().download_ended(node.name, record, completed=False)
+        if (record := self._receiving.get((node.index, effect.root))) is not None:
+            self.look()
+            self._downloads[node.index].ended(record, completed=False)

@@ -41,7 +41,15 @@ class Machine:
     copies: int = 1
     reads: Collection[str] = ()  # the kinds that it may read
     takes: Collection[str] = ()  # the kinds of which it wants everything
-    keeps: Collection[str] = ()  # the kinds that its `keep:` limits
+    keeps: Mapping[str, int | None] = field(default_factory=dict)  # the kinds of `keep:`, with their `newest`
+
+    def state(self, record: Record) -> str:
+        """Return how this node shows a version's artifact to have ended; empty if it is listed."""
+        return self.unlisted(self.known.get(record.key, record))
+
+    def wants_all(self, kind: str) -> bool:
+        """Return whether it wants a copy of every artifact of a kind."""
+        return kind in self.takes and kind not in self.keeps
 
 
 @dataclass(slots=True, eq=False)
@@ -164,6 +172,10 @@ class Ledger:
         ]
 
     # --- ends -------------------------------------------------------------------------------------
+
+    def is_renamed(self, record: Record) -> bool:
+        """Return whether a version's file was renamed. Like an expiry by count, that uncovers nothing."""
+        return self.is_withdrawn(record, Cause.RENAMED)
 
     def is_withdrawn(self, record: Record, *causes: Cause) -> bool:
         """Return whether a withdrawal with one of these causes follows a record."""

@@ -1,12 +1,13 @@
 """The guarantees that hold in the end, once faults have stopped and the cluster has had time."""
 
-from collections.abc import Collection, Iterator, Mapping
+from collections import Counter
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.kinds import KINDS
 from ringgossip.simulation.oracle.ledger import Cause, Machine, is_safe, matching, series_of
-from ringgossip.simulation.oracle.safety import BUCKET, Oracle, Violation, label
+from ringgossip.simulation.oracle.safety import BUCKET, UNCOVERED, Oracle, Violation, label
 
 
 @dataclass(slots=True)
@@ -15,8 +16,9 @@ class Shown:
 
     counting: Mapping[str, Record | None]  # the version that counts for each name of a model
     delivered: Mapping[str, Record | None] = field(default_factory=dict)  # by name, for all that it delivers
-    collected: Collection[int] | None = None  # the games in its collected database, if it has one
+    collected: set[int] | None = None  # the games in its collected database, if it has one
     explains_expiry: bool = False  # `status` says why nothing can expire
+    explains_keep: bool = False  # `status` says why `keep:` cannot evict
 
 
 class Outcome:
@@ -31,12 +33,14 @@ class Outcome:
         return [machine for machine in self._oracle.machines.values() if machine.running]
 
     def note_ends(self) -> None:
-        """Remember the artifacts that are shown as withdrawn or expired now. Call this periodically."""
+        """Judge and remember what is shown as withdrawn or expired now. Call this periodically."""
         for key, records in self._ledger.signed.items():
             last = next(reversed(records))
             knowing = (machine for machine in self._running() if machine.known.get(key) == last)
             if self._ended.get(key) != last and any(machine.unlisted(last) for machine in knowing):
                 self._ended[key] = last
+                if not last.withdrawn:
+                    self._oracle.shown_as_expired(last)
 
     def violations(self, shown: Mapping[str, Shown]) -> Iterator[Violation]:
         """Yield what is wrong now. `shown` has an entry for each running node."""
@@ -53,7 +57,8 @@ class Outcome:
             named = ledger.named(ArtifactKey("models", "", name))
             available = [one for one in named if oracle.is_available(one)]
             hiding = {one for one in named if ledger.may_be_outnumbered(one.records[0])}
-            is_due = any(hiding <= one.beats for one in available)
+            renamed = {one for one in named if ledger.is_renamed(one.records[0])}
+            is_due = any(hiding | renamed <= one.beats for one in available)
             if is_due and counting not in held:
                 rollback = counting is not None and "rollback_of" in counting.metadata
                 guarantee = "reports_true" if rollback else "latest_counts"
@@ -61,7 +66,7 @@ class Outcome:
                 yield Violation(guarantee, fault, f"{name} on {here.name}")
             if counting is not None:
                 hidden_by = [one for one in hiding if oracle.hides(here, one, counting)]
-                for fault, rivals in (("an earlier version counts", available), (_UNCOVERED, hidden_by)):
+                for fault, rivals in (("an earlier version counts", available), (UNCOVERED, hidden_by)):
                     if (winner := oracle.winner(counting, rivals.__contains__)) is not None:
                         detail = f"{label(counting)} on {here.name}, not {label(winner.records[-1])}"
                         yield Violation("latest_counts", fault, detail)
@@ -76,20 +81,16 @@ class Outcome:
         ledger = self._ledger
         for key, newest in here.known.items():
             end, why = self._ended.get(key), here.unlisted(newest)
-            if (
-                why == "expired"
-                and key in self._oracle.protected
-                and newest == next(reversed(ledger.signed[key]))
-            ):
+            is_last = newest == next(reversed(ledger.signed[key]))
+            if why == "expired" and is_last and key in self._oracle.protected:
                 yield Violation("reports_true", "an artifact that its author pinned is expired", key.text)
             if why:
                 continue
             if end is not None and newest.sequence > end.sequence and not self._was_revived(end):
                 yield Violation("latest_counts", "an artifact came back after its end", label(newest))
             if not newest.life.pinned and self._is_outnumbered(here, newest):
-                own = self._oracle.machines.get(key.origin) in self._running()
-                fault = f"`newest` leaves a name of {'a running' if own else 'an earlier'} author"
-                yield Violation("space_returns", fault, f"{here.name} lists {label(newest)}")
+                detail = f"{here.name} lists {label(newest)}"
+                yield Violation("space_returns", "`newest` leaves too many names", detail)
 
     def _was_revived(self, end: Record) -> bool:
         """Return whether a user published or pinned an artifact, or changed its content, after `end`."""
@@ -120,62 +121,60 @@ class Outcome:
 
     def _space(self, here: Machine, shown: Shown) -> Iterator[Violation]:
         oracle, ledger = self._oracle, self._ledger
+        counted: Counter[str] = Counter()  # toward `keep:`
         for key in dict.fromkeys(record.key for record in here.held):
             held = sorted((one for one in here.held if one.key == key), key=lambda one: one.sequence)
             newest, what = here.known.get(key, held[-1]), f"{here.name} has {', '.join(map(label, held))}"
-            is_asked = (here.name, key.name) in oracle.fetched
-            if not is_asked and any(self._came_back(here, one) for one in held):
+            if (
+                (here.name, key.name) not in oracle.fetched
+                and key.origin == here.name
+                and oracle.returned & set(held)
+            ):
                 yield Violation("latest_counts", "an offloaded version came back to its author", what)
             if (here.name, key) in oracle.pins:
                 continue
+            counted[key.kind] += key.origin != here.name
+            is_expired = here.unlisted(newest) == "expired" and len(self._running()) > 1
             if 0 < newest.expires_at < ledger.now - ledger.slack and not shown.explains_expiry:
-                yield Violation(
-                    "reports_true", "a lifetime has passed, and `status` does not say why it stays", what
-                )
-            elif (
-                here.unlisted(newest) == "expired"
-                and len(self._running()) > 1
-                and self._has_newer(here, held[-1])
-            ):
+                yield Violation("reports_true", "a lifetime has passed, and `status` is silent", what)
+            elif is_expired and self._has_newer(here, held[-1]):
                 yield Violation("space_returns", "an expired copy stays", what)
-            excess = len({one.root for one in held}) - max(
-                ledger.max_versions(ledger.version_of[one]) for one in held
-            )
-            if excess <= 0 or is_asked or newest.life.pinned or here.unlisted(newest):
+            if newest.life.pinned or here.unlisted(newest) or self._may_be_leased(here, key):
                 continue
-            if not KINDS[key.kind].live:
+            versions = max(ledger.max_versions(ledger.version_of[one]) for one in held)
+            if not KINDS[key.kind].live and len({one.root for one in held}) > versions:
                 yield Violation("space_returns", "more versions stay than `versions` keeps", what)
-            elif self._is_redundant(held[:excess], held):
-                yield Violation(
-                    "space_returns", "a predecessor stays whose games are all in other versions", what
-                )
+            # Of a database, `versions` keeps that many superseded versions and that many predecessors.
+            if KINDS[key.kind].live and self._redundant(held) > 2 * (versions - 1):
+                yield Violation("space_returns", "a predecessor without games of its own stays", what)
+        for kind, limit in here.keeps.items():
+            if limit is not None and counted[kind] > limit and not shown.explains_keep:
+                yield Violation("reports_true", "`keep:` is exceeded, and `status` is silent", here.name)
 
-    def _came_back(self, here: Machine, record: Record) -> bool:
-        offloaded = [
-            one for one in self._oracle.offloaded if (one.key, one.root) == (record.key, record.root)
-        ]
-        is_replica = record.origin == here.name and record in self._oracle.returned
-        return is_replica and any(
-            self._ledger.version_of[one] is self._ledger.version_of[record] for one in offloaded
-        )
+    def _may_be_leased(self, here: Machine, key: ArtifactKey) -> bool:
+        """Return whether a node may keep an older version on request; also for others, from the bucket."""
+        requesters = [name for name, artifact in self._oracle.fetched if artifact == key.name]
+        return here.name in requesters or (bool(requesters) and BUCKET in self._oracle.machines)
 
     def _has_newer(self, here: Machine, record: Record) -> bool:
         """Return whether a node holds a listed member of an expired version's series that is newer."""
         ledger, version = self._ledger, self._ledger.version_of[record]
         rules = [rule for rule in matching(ledger.rules[record.origin], record.key) if rule.newest]
         return any(
-            ledger.surely_newer(ledger.version_of[one], version) and not here.unlisted(here.known[one.key])
+            ledger.surely_newer(ledger.version_of[one], version) and not here.state(one)
             for one in here.held
             if one.origin == record.origin and ledger.version_of[one].series == version.series in rules
         )
 
-    def _is_redundant(self, candidates: list[Record], held: list[Record]) -> bool:
-        games = self._ledger.games
-        return any(
-            games[one.root]
-            <= {game for other in held if other.root != one.root for game in games[other.root]}
-            for one in candidates
-            if games.get(one.root)
+    def _redundant(self, held: list[Record]) -> int:
+        """Return how many older versions have only games that one other version has too."""
+        games = [
+            self._ledger.games.get(root, frozenset()) for root in dict.fromkeys(one.root for one in held)
+        ]
+        return sum(
+            any(mine < other for other in games) or mine in games[place + 1 :]
+            for place, mine in enumerate(games[:-1])
+            if mine
         )
 
     def _games(self, shown: Mapping[str, Shown]) -> Iterator[Violation]:
@@ -186,6 +185,8 @@ class Outcome:
         ]
         stores = [*running, *(one for one in self._oracle.machines.values() if one.name == BUCKET)]
         games = {machine.name: ledger.games_of(machine.held) for machine in stores}
+        readers = (one.name for one in running if "games" in one.reads)
+        collectors = {name: collected for name in readers if (collected := shown[name].collected) is not None}
         for here in running:
             for record in here.held:
                 own = ledger.games_of([record])
@@ -195,9 +196,6 @@ class Outcome:
                 wanted = min(here.copies, sum(one.name != record.origin for one in eligible))
                 if any(sum(game in each for each in games.values()) < wanted for game in own):
                     yield Violation("epochs_kept", "games have too few copies", what)
-                for name, each in shown.items():
-                    if each.collected is not None and not own <= set(each.collected):
+                for name, collected in collectors.items():
+                    if not own <= collected:
                         yield Violation("epochs_kept", "a collector lacks games", f"{name} does; {what}")
-
-
-_UNCOVERED = "an expiry uncovered an earlier version"

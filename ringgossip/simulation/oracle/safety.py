@@ -1,18 +1,18 @@
 """The guarantees that hold at every moment: each deletion, answer and delivery is judged when it happens."""
 
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.kinds import KINDS
 from ringgossip.simulation.oracle.ledger import Cause, Ledger, Machine, Version, matching
 
 BUCKET = "the bucket"
+UNCOVERED = "an expiry uncovered an earlier version"
 # A node cannot know at once that a copy elsewhere is gone. It may count one that a fault destroyed this many
 # seconds ago: for as long as a pledge travels, and in a drain until the holder's death is certain.
 _PLEDGE_SECONDS = 15.0
 _DRAIN_SECONDS = 60.0
 _CALM_SECONDS = 20.0  # without faults for this long, all running nodes are linked
-_PROGRESS_SECONDS = 5.0  # A download that began a chunk this recently is progressing.
 
 
 class Violation(Exception):
@@ -39,15 +39,12 @@ class Oracle:
         self.protected: set[ArtifactKey] = set()  # Their authors pinned them, so they must stay listed.
         self.fetched: set[tuple[str, str]] = set()  # (machine, name) of each `wait` and `rollback`
         self.hashed: set[tuple[str, bytes]] = set()  # (machine, content) of each verification
-        self.offloaded: set[Record] = set()
-        self.returned: set[Record] = set()  # versions that their own author has downloaded
+        self.offloaded: set[Version] = set()
+        self.returned: set[Record] = set()  # offloaded, and downloaded again by the author
         self._pinning: dict[tuple[str, ArtifactKey], tuple[int, bool]] = {}  # (ticket, whether it must work)
         self.collecting: dict[str, list[bool]] = {}  # machine -> `force` of each `gc` that runs there
         # Copies that are gone: (when, whether a fault destroyed it, its machine, its record).
         self._gone: list[tuple[float, bool, Machine, Record]] = []
-        self._progress: dict[str, dict[Record, float]] = {}  # machine -> downloads -> their last chunk
-        # (machine, series) -> since when, and the downloads of which one must complete.
-        self._owed: dict[tuple[str, str], tuple[float, set[Record]]] = {}
 
     def observe(self, now: float, machines: Sequence[Machine]) -> None:
         """Take the state of all machines that exist."""
@@ -69,7 +66,8 @@ class Oracle:
     def wiped(self, name: str) -> None:
         """Forget what was stored in a data folder that is now empty."""
         self.pins = {pin for pin in self.pins if pin[0] != name}
-        self.offloaded = {record for record in self.offloaded if record.origin != name}
+        self.offloaded = {version for version in self.offloaded if version.key.origin != name}
+        self.returned = {record for record in self.returned if record.origin != name}
 
     @property
     def is_calm(self) -> bool:
@@ -88,16 +86,19 @@ class Oracle:
     def signed(self, record: Record, cause: Cause, versions: int | None = None) -> None:
         """Judge a record that its author has just signed."""
         ledger = self.ledger
-        earlier = [one for one in ledger.signed.get(record.key, ()) if not one.withdrawn]
         ledger.sign(record, cause, self.machines[record.origin].retention, versions)
         if record.withdrawn and cause is not Cause.PEER:
             self.protected.discard(record.key)
-        elif record.withdrawn and not any(
-            ledger.may_be_ended(one) for one in earlier if one.root == record.root
-        ):
-            raise Violation(
-                "nothing_lost", "a name expired before enough newer ones were safe", label(record)
-            )
+        elif record.withdrawn:
+            self.shown_as_expired(record)
+
+    def shown_as_expired(self, record: Record) -> None:
+        """Judge an artifact that is listed as expired; `record` is its newest one."""
+        versions = (
+            one for one in self.ledger.signed[record.key] if one.root == record.root and not one.withdrawn
+        )
+        if not any(map(self.ledger.may_be_ended, versions)):
+            raise Violation("nothing_lost", "a name expired too early", label(record))
 
     # --- deletions --------------------------------------------------------------------------------
 
@@ -117,6 +118,7 @@ class Oracle:
         newest = here.known.get(record.key, record)
         is_exempt = newest.life.pinned and not newest.withdrawn and newest.life.since < record.sequence
         if ledger.is_withdrawn(record, Cause.USER, Cause.RENAMED):
+            # Only `gc` without --force promises that a copy of what was withdrawn stays.
             if any(gcs) or not gcs or record.kind in here.keeps or ledger.may_be_aged(record):
                 return
         elif ledger.may_be_aged(record) and not is_exempt:
@@ -127,7 +129,7 @@ class Oracle:
             return
         others = self._elsewhere(name, _PLEDGE_SECONDS)
         if not ledger.covers([*here.held, *(one for _, one in others)], record):
-            if ledger.games.get(record.root) and len(ledger.since(record)) > 1:
+            if self._is_earlier_database(record):
                 raise Violation("epochs_kept", "the last copy of an earlier database was removed", what)
             raise Violation("nothing_lost", "the last copy was removed", what)
         lasting = [*here.held, *(one for machine, one in others if machine.lasting)]
@@ -148,17 +150,19 @@ class Oracle:
         successors = [ledger.version_of[one] for one in rest if one in ledger.since(record)]
         if all(one.cause is Cause.FOUND and one in version.beats for one in successors):
             raise Violation("latest_counts", "a leftover replaced a deliberate publication", what)
-        may_go = here.name in (BUCKET, record.origin) or record.kind in here.keeps
-        newer = {(one.root, ledger.version_of[one]) for one in rest if one.sequence >= record.sequence}
-        if len(newer) < min(one.versions[0] for one in later) and not (
-            may_go or self.collecting.get(here.name)
-        ):
+        may_go = (
+            here.name in (BUCKET, record.origin)
+            or record.kind in here.keeps
+            or self.collecting.get(here.name)
+        )
+        newer = {ledger.version_of[one] for one in rest if one.sequence >= record.sequence}
+        if len(newer) < min(one.versions[0] for one in later) and not may_go:
             raise Violation("space_returns", "a version that `versions` keeps was removed", what)
 
     def _expired_by_count(self, here: Machine, record: Record, what: str) -> None:
         """Check that a node which wants checkpoints is not left without any."""
         ledger, series = self.ledger, self.ledger.version_of[record].series
-        if series is None or record.origin == here.name or not self._wants_all(here, record.kind):
+        if series is None or record.origin == here.name or not here.wants_all(record.kind):
             return
         listed = (one for one in here.known.values() if not here.unlisted(one))
         coming = [one for one in listed if one.origin == record.origin and matching([series], one.key)]
@@ -166,10 +170,6 @@ class Oracle:
             matching([series], one.key) for one in here.held
         ):
             raise Violation("slow_served", "a node removed its last member of a series", what)
-
-    @staticmethod
-    def _wants_all(here: Machine, kind: str) -> bool:
-        return kind in here.takes and kind not in here.keeps
 
     def offloads(self, key: ArtifactKey, root: bytes, copies: int, force: bool) -> None:
         """Judge the deletion of a user's file by `offload`."""
@@ -183,7 +183,7 @@ class Oracle:
         by_count = any(rule.newest for rule in matching(here.retention, key)) and not newest.life.pinned
         if not force and (newest.expires_at or newest.withdrawn or by_count):
             raise Violation("nothing_lost", "offload deleted a file that will expire", key.text)
-        self.offloaded.add(newest)
+        self.offloaded.add(self.ledger.version_of[newest])
         self.returned = {record for record in self.returned if record.key != key}
         self.fetched.discard((key.origin, key.name))
 
@@ -192,11 +192,18 @@ class Oracle:
         others = [one for _, one in self._elsewhere(name, _DRAIN_SECONDS, removed=True)]
         for record in self.machines[name].held:
             if not self.ledger.covers(others, record) and not self.ledger.may_be_ended(record):
-                guarantee = "epochs_kept" if len(self.ledger.since(record)) > 1 else "reports_true"
-                guarantee = guarantee if self.ledger.games.get(record.root) else "reports_true"
+                guarantee = "epochs_kept" if self._is_earlier_database(record) else "reports_true"
                 raise Violation(
                     guarantee, "a drain succeeded with the only copy", f"{name} has {label(record)}"
                 )
+
+    def _is_earlier_database(self, record: Record) -> bool:
+        return KINDS[record.kind].live and any(one.root != record.root for one in self.ledger.since(record))
+
+    def downloaded(self, name: str, record: Record) -> None:
+        """Note a completed download."""
+        if record.origin == name and self.ledger.version_of[record] in self.offloaded:
+            self.returned.add(record)
 
     # --- commands ---------------------------------------------------------------------------------
 
@@ -229,9 +236,7 @@ class Oracle:
         """Judge the list of copies that `gc` reported as removed."""
         for record in removed:
             if record in self.machines[name].held:
-                raise Violation(
-                    "reports_true", "gc reported a copy that stays", f"{name} has {label(record)}"
-                )
+                raise Violation("reports_true", "gc reported a copy that stays", f"{name}: {label(record)}")
 
     # --- which version counts ---------------------------------------------------------------------
 
@@ -246,9 +251,7 @@ class Oracle:
             return not delivered and is_settled and self.is_available(version)
 
         if not KINDS[record.kind].live and (winner := self.winner(record, stands)) is not None:
-            fault = (
-                "an expiry uncovered an earlier version" if delivered else "wait returned an earlier version"
-            )
+            fault = UNCOVERED if delivered else "wait returned an earlier version"
             detail = f"{name} got {label(record)}, not {label(winner.records[-1])}"
             raise Violation("latest_counts", fault, detail)
 
@@ -269,47 +272,17 @@ class Oracle:
         return is_own_end and here.unlisted(newest) == "expired"
 
     def is_available(self, version: Version) -> bool:
-        """Return whether a version has surely not ended, and a running node has its content."""
-        ledger, name = self.ledger, version.key.name
-        is_rollback = "rollback_of" in version.records[0].metadata
-        return not ledger.may_be_ended(version.records[0]) and any(
-            one in version.records
-            or (is_rollback and (one.name, one.root) == (name, version.root) and not ledger.may_be_ended(one))
-            for machine in self.machines.values()
-            if machine.running
-            and any(record in machine.known.values() for record in ledger.since(version.records[0]))
-            for one in machine.held
-        )
-
-    # --- slow downloads ---------------------------------------------------------------------------
-
-    def receives(self, name: str, record: Record, now: float) -> None:
-        """Note that a chunk of a download has begun to arrive. This needs no `observe`."""
-        self._progress.setdefault(name, {})[record] = now
-
-    def download_ended(self, name: str, record: Record, completed: bool) -> None:
-        """Judge the end of a download: of those that expiry by count interrupts, one must complete."""
-        ledger, here, progress = self.ledger, self.machines[name], self._progress.get(name, {})
-        moving: Collection[Record] = [
-            one for one, at in progress.items() if at >= ledger.now - _PROGRESS_SECONDS
+        """Return whether a version has surely not ended, and a running node that knows it has its content."""
+        ledger, first = self.ledger, version.records[0]
+        if ledger.may_be_ended(first):
+            return False
+        running = [machine for machine in self.machines.values() if machine.running]
+        held = [
+            one for each in running if each.known.get(first.key) in ledger.since(first) for one in each.held
         ]
-        progress.pop(record, None)
-        if completed and record.origin == name:
-            self.returned.add(record)
-        if (series := ledger.version_of[record].series) is None:
-            return
-        since, owed = self._owed.pop((name, series.match), (ledger.now, set()))
-        later = ledger.since(record)[1:]
-        by_count = here.unlisted(here.known.get(record.key, record)) == "expired" and not ledger.may_be_aged(
-            record
-        )
-        if completed or not by_count or not all(one.withdrawn for one in later):
-            return
-        if since < self.disturbed_at + _PROGRESS_SECONDS or not self._wants_all(here, record.kind):
-            return
-        owed = owed or {one for one in moving if matching([series], one.key)}
-        if owed == {record} and record in moving:
-            fault = "expiry cancelled every download of a series"
-            raise Violation("slow_served", fault, f"{name} gave up {label(record)}")
-        if owed - {record}:
-            self._owed[name, series.match] = since, owed - {record}
+        if "rollback_of" in first.metadata:  # It is made from the copies of an older version.
+            return any(
+                (one.name, one.root) == (first.name, first.root) and not ledger.may_be_ended(one)
+                for one in held
+            )
+        return any(one in version.records for one in held)

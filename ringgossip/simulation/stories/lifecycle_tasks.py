@@ -28,7 +28,7 @@ class Users:
         self.chores = [Chores(world, node, user, self.witness) for node, user in zip(world.nodes, self.users)]
         self._game_ids = count(1)
         if story.has_lifecycle:
-            world.on_boot.append(lambda node: self.chores[node.index].start())
+            world.before_boot.append(lambda node: world.kernel.after(0.0, self.chores[node.index].start))
         for task in story.tasks:
             if isinstance(task, tasks.Replace) and task.successor is not None:
                 world.gone.update(dict.fromkeys(story.peers_of(task.successor)))

@@ -38,16 +38,17 @@ class Chores:
         self._witness = witness
         self.delivered: dict[Slot, Record] = {}
         self.collected: set[int] = set()
+        self._core: PeerCore | None = None
         self._folder: SharedFolder | None = None
         self._missing: dict[Record, float] = {}  # our versions whose source is gone -> last report
 
     def start(self) -> None:
         """Begin the chores of a peer that has just started."""
         node, core = self._node, self._node.core
-        assert core is not None
+        if core is None or core is self._core:
+            return
+        self._core = core
         self._missing.clear()
-        if self._witness is not None:
-            self._witness.oracle.collecting.pop(node.name, None)
         share = self._world.specs[node.index].share
         self._folder = SharedFolder(share, self._user.files, core, self._user.published) if share else None
         self._later(core)
@@ -72,7 +73,7 @@ class Chores:
     def drain(self, seconds: float) -> None:
         """Drain the node, together with what its shared folder has not published yet."""
         if seconds > 0:
-            pending = [] if self._folder is None or self._user.core is None else self._folder.scan()
+            pending = [] if self._folder is None or self._user.core is not self._core else self._folder.scan()
             self._user.drain(seconds, pending)
 
     def _scan(self, folder: SharedFolder) -> None:
@@ -126,9 +127,11 @@ class Chores:
         core, spec = self._node.core, self._world.specs[self._node.index]
         assert core is not None
         names = dict.fromkeys(record.name for record in core.query.records("models"))
+        problems = " ".join(core.query.rule_problems(self._node.clock()))
         return Shown(
             {name: core.query.counting(Slot("models", "", name)) for name in names},
             {slot.name: self.delivered.get(slot) for slot in self._slots(core) if slot.kind == "models"},
             self.collected if spec.rules.collects else None,
-            any("by age" in line for line in core.query.rule_problems(self._node.clock())),
+            explains_expiry="by age" in problems,
+            explains_keep="`keep:`" in problems,
         )

@@ -51,9 +51,10 @@ class User:
         self._witness = witness
         self.files = Files(world, node)
         self.results: list[Result] = []
-        self._sources: dict[
-            tuple[bytes, Name], File
-        ] = {}  # by data folder: each file as it was last published
+        # A database is compared with its last version, so its publications take turns. By (boot, name).
+        self._waiting: dict[tuple[int, Name], list[Callable[[], None]]] = {}
+        # By data folder: each file as it was last published.
+        self._sources: dict[tuple[bytes, Name], File] = {}
 
     @property
     def core(self) -> PeerCore | None:
@@ -103,12 +104,21 @@ class User:
         file, node = self.files.all.get(name), self._node
         if file is None or node.core is None:
             return
-        before, store = self.published(name), node.disk.store
+        store, turn = node.disk.store, (self._world.kernel.boot(node.index), name)
+        if turn in self._waiting:
+            again = partial(self.publish, name, versions=versions, lifetime=lifetime, revive=revive)
+            self._waiting[turn].append(partial(again, restores=restores, then=then))
+            return
+        if file.games:
+            self._waiting[turn] = []
 
         def answered(answer: Published | PublishRefused) -> None:
             if isinstance(answer, Published) and not answer.unchanged:
                 self._sources[store, name] = file
+            waiting = self._waiting.pop(turn, ())
             then(answer)
+            for publish in waiting:
+                publish()
 
         ticket = self._ticket("publish", answered)
         if self._witness is not None:
@@ -121,8 +131,16 @@ class User:
         manifest, facts = file.manifest, {"games_total": len(file.games)} if file.games else {}
         content = (manifest.size, manifest.chunk_size, manifest.root, {**file.metadata, **facts})
         draft = Draft(ticket, name[0], name[1], *content, revive=revive, life=life, restores=restores)
-        begun_again = before is not None and bool(before.games) and before.games.isdisjoint(file.games)
-        self._world.submit(node.index, replace(draft, begun_again=begun_again), manifest)
+        self._world.submit(node.index, replace(draft, begun_again=self._is_begun_again(name, file)), manifest)
+
+    def _is_begun_again(self, name: Name, file: File) -> bool:
+        """Return whether a database lacks all games of our last version, or that version's are unknown."""
+        disk, source = self._node.disk, self.published(name)
+        last = disk.records.get(self._key(name))
+        if last is None or last.store != disk.store or last.root not in disk.games:
+            return False
+        has_sample = disk.has(last.root) or (source is not None and source.manifest.root == last.root)
+        return last.root != file.manifest.root and not (has_sample and disk.games[last.root] & file.games)
 
     def withdraw(self, name: Name, *, renamed: bool = False) -> None:
         """Withdraw one of this node's artifacts."""

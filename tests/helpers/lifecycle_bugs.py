@@ -1,0 +1,172 @@
+"""Bugs in the guard, the ordering and the authorship, each with a seed of the search that exposes it.
+
+The seeds depend on `explore/drawing.py`. After changing it, `python tests/helpers/lifecycle_bugs.py` prints
+new ones.
+"""
+
+import sys
+from collections.abc import Callable
+from itertools import count
+from typing import Any, NamedTuple
+
+import pytest
+
+from ringgossip.content.catalog import Catalog
+from ringgossip.content.cutoffs import Cutoffs
+from ringgossip.protocol.catalog import authorship, retention_rules
+from ringgossip.protocol.catalog.authorship import Authorship
+from ringgossip.protocol.peer import PeerCore
+from ringgossip.protocol.peer.queries import Queries
+from ringgossip.protocol.replicas import guard
+from ringgossip.protocol.replicas.earlier import EarlierVersions
+from ringgossip.protocol.replicas.guard import Guard
+from ringgossip.protocol.replicas.retention import Retention
+from ringgossip.protocol.replicas.stragglers import Stragglers
+from ringgossip.simulation.explore.search import drawn, fault_of
+from ringgossip.simulation.sweep import run_seed
+
+
+class Bug(NamedTuple):
+    """`owner.name` is replaced by `wrap(original)`. `seed` then fails with `fault`."""
+
+    seed: int
+    fault: str
+    owner: Any
+    name: str
+    wrap: Callable[[Any], Any]
+
+    def plant(self, patch: pytest.MonkeyPatch) -> None:
+        patch.setattr(self.owner, self.name, self.wrap(getattr(self.owner, self.name)))
+
+
+def returns(value: object) -> Callable[[Any], Any]:
+    return lambda original: lambda *arguments, **keys: value
+
+
+def overlooks(obstacle: str) -> Callable[[Any], Any]:
+    return lambda original: lambda *arguments: "" if (why := original(*arguments)) == obstacle else why
+
+
+BUGS = {
+    "ephemeral_pledges_suffice": Bug(
+        27,
+        "nothing_lost: a lasting node relied on ephemeral nodes alone",
+        Guard,
+        "obstacle",
+        overlooks(guard.ONLY_EPHEMERAL),
+    ),
+    "offload_ignores_the_root": Bug(
+        334,
+        "nothing_lost: offload deleted a file that others had not verified",
+        Guard,
+        "original_obstacle",
+        lambda original: lambda self, key, expires, root=None: original(self, key, expires),
+    ),
+    "future_file_time_is_believed": Bug(
+        140,
+        "nothing_lost: a name expired too early",
+        retention_rules,
+        "_source_order",
+        lambda original: lambda record: record.life.modified_ns,
+    ),
+    "no_epoch_is_signed": Bug(
+        5,
+        "epochs_kept: the last copy of an earlier database was removed",
+        authorship,
+        "with_epoch",
+        lambda original: lambda known, draft, *more: draft,
+    ),
+    "earlier_epochs_are_not_offered": Bug(
+        504,
+        "epochs_kept: games have too few copies",
+        EarlierVersions,
+        "_offer",
+        lambda original: lambda *arguments: [],
+    ),
+    "own_leftover_is_published": Bug(
+        145,
+        "latest_counts: a leftover replaced a deliberate publication",
+        Authorship,
+        "_is_own_leftover",
+        returns(False),
+    ),
+    "expiry_hides_nothing": Bug(
+        159,
+        "latest_counts: an expiry uncovered an earlier version",
+        Catalog,
+        "hides_older",
+        returns(False),
+    ),
+    "scan_revives": Bug(
+        1634,
+        "latest_counts: an artifact came back after its end",
+        Authorship,
+        "_same",
+        lambda original: (
+            lambda self, known, draft: (
+                original(self, known, draft) and (draft.withdrawn or not known.withdrawn or draft.amends)
+            )
+        ),
+    ),
+    "expiry_cancels_every_download": Bug(
+        219,
+        "slow_served: expiry cancelled every download of a series",
+        Stragglers,
+        "_may_finish",
+        returns(False),
+    ),
+    "last_checkpoint_is_removed": Bug(
+        12,
+        "slow_served: a node removed its last member of a series",
+        Guard,
+        "obstacle",
+        overlooks(guard.LAST_OF_SERIES),
+    ),
+    "pins_do_not_protect": Bug(
+        23,
+        "reports_true: a pinned copy was removed",
+        Guard,
+        "obstacle",
+        overlooks(guard.PINNED),
+    ),
+    "pin_restores_nothing": Bug(
+        96,
+        "reports_true: the author could not pin a file that it still has",
+        Queries,
+        "is_restorable",
+        returns(False),
+    ),
+    "blocked_keep_is_not_reported": Bug(
+        9,
+        "reports_true: `keep:` is exceeded, and `status` is silent",
+        Retention,
+        "problems",
+        returns(()),
+    ),
+    "rename_ends_the_history": Bug(
+        51,
+        "space_returns: a version that `versions` keeps was removed",
+        PeerCore,
+        "withdraw",
+        lambda original: lambda self, ticket, key, now, renamed: original(self, ticket, key, now),
+    ),
+    "cutoffs_end_nothing": Bug(
+        12,
+        "space_returns: `newest` leaves too many names",
+        Cutoffs,
+        "ends",
+        returns(False),
+    ),
+}
+
+
+def first_seed(bug: Bug) -> int:
+    """Return the first seed that exposes a bug."""
+    with pytest.MonkeyPatch.context() as patch:
+        bug.plant(patch)
+        return next(seed for seed in count(1) if fault_of(run_seed(drawn(seed), seed)) == bug.fault)
+
+
+if __name__ == "__main__":
+    for name in sys.argv[1:] or BUGS:
+        print(name, first_seed(BUGS[name]), flush=True)

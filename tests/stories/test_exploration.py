@@ -1,0 +1,131 @@
+"""The search with fixed seeds: it finds no fault, but each planted bug; what it found stays fixed."""
+
+import pytest
+from lifecycle_bugs import BUGS
+from lifecycle_stories import play
+
+from ringgossip.protocol.replicas.earlier import EarlierVersions
+from ringgossip.simulation.explore.drawing import draw
+from ringgossip.simulation.explore.search import EXPLORATION, drawn, fault_of
+from ringgossip.simulation.oracle import GUARANTEES
+from ringgossip.simulation.stories.schema import TASKS
+from ringgossip.simulation.sweep import Here, run_seed, sweep
+
+SEEDS = range(1, 181)
+
+
+@pytest.mark.slow
+def test_fixed_seeds_keep_every_guarantee() -> None:
+    batch = sweep(EXPLORATION, SEEDS, Here())
+    assert batch.passed, [*((each.seed, each.detail) for each in batch.failed), batch.differing]
+    assert batch.twice
+    seen = {name for outcome in batch.outcomes.values() for name in outcome.seen}
+    assert {"ArtifactExpired", "ArtifactEvicted", "ArtifactShrank", "VersionLost", "AuthorChanged"} <= seen
+
+
+def test_fixed_seeds_draw_every_lifecycle_task_and_feature() -> None:
+    stories = [draw(seed) for seed in SEEDS]
+    tasks = {word for story in stories for step in story["workload"] for word in step}
+    assert set(TASKS) - tasks == {"train", "retire", "enroll", "fill", "day", "sync", "signal"}
+    features = {key for story in stories for peer in story["peers"] for key in peer}
+    assert {
+        "retention",
+        "keep",
+        "share",
+        "deliver",
+        "collect",
+        "joined",
+        "reads",
+        "down",
+        "bucket",
+    } <= features
+
+
+@pytest.mark.parametrize("name", BUGS)
+def test_planted_bug_is_found(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    bug = BUGS[name]
+    assert run_seed(drawn(bug.seed), bug.seed).passed
+    bug.plant(monkeypatch)
+    assert fault_of(run_seed(drawn(bug.seed), bug.seed)) == bug.fault
+
+
+def test_each_guarantee_has_a_planted_bug() -> None:
+    assert {bug.fault.partition(":")[0] for bug in BUGS.values()} == set(GUARANTEES)
+
+
+def test_drain_that_ignores_earlier_epochs_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+    story = """
+        peers: [{name: a}, {name: b, want: all}, {name: c, want: all, stay: {at: 80}}]
+        copies: 1
+        safety: 100
+        workload:
+          - publish: {by: a, kind: games, games: 30}
+          - publish: {by: a, kind: games, games: 10, begin_again: true, at: 8}
+          - terminate: {peers: a, at: 12}
+          - drain: {peers: b, at: 85}
+    """
+    assert play(story).held("c") == ["a/file@1", "a/file@2"]
+    monkeypatch.setattr(EarlierVersions, "drain", lambda *arguments: ([], [], False))
+    with pytest.raises(AssertionError, match="a drain succeeded with the only copy"):
+        play(story)
+
+
+# Shrunk from failing seeds. `play` fails if a guarantee is broken.
+FOUND = {
+    "pin_after_offload_downloads_nothing": (
+        """
+        peers: [{name: a, want: all}, {name: b}, {name: c}]
+        workload:
+          - publish: {by: a, kind: games, games: 12}
+          - offload: {by: a, kind: games}
+          - pin: {by: a, kind: games, at: 16}
+        """,
+        {"a": [], "b": ["a/file@2"]},
+    ),
+    "lasting_author_keeps_games_that_only_spots_hold": (
+        """
+        peers: [{name: a}, {name: b, want: all, ephemeral: true}, {name: c, want: all, ephemeral: true}]
+        workload:
+          - publish: {by: a, kind: games, games: 12}
+          - delete: {by: a, kind: games}
+          - publish: {by: a, kind: games, games: 12, at: 25}
+        """,
+        {"a": ["a/file@1", "a/file@2"]},
+    ),
+    "second_rollback_on_a_slow_node": (
+        """
+        peers: [{name: a}, {name: b}, {name: c, down: 12 KB/s}]
+        network: {carrier: fluid}
+        workload:
+          - publish: {by: a, size: 64 KiB, keep_versions: 2, every: 1, until: 6}
+          - rollback: {by: c, at: 7}
+          - rollback: {by: c, at: 7.5}
+        """,
+        {},
+    ),
+    "two_clocks_that_disagree_are_reported": (
+        """
+        peers: [{name: a}, {name: b}]
+        workload: [{publish: {by: a, expires: 10, at: 35}}]
+        faults: [{wall_clock: {at: 0, peer: b, by: -28800}}]
+        """,
+        {"b": ["a/file@1"]},
+    ),
+    "earlier_epoch_that_arrives_late_is_kept": (
+        """
+        peers: [{name: a, want: all}, {name: b, want: all, ephemeral: true}]
+        workload:
+          - publish: {by: a, kind: games, games: 12, size: 4 KiB}
+          - replace: {peers: a}
+          - publish: {by: a, kind: games, games: 12, size: 4 KiB, at: 15.1}
+        """,
+        {"a": ["a/file@1", "a/file@2"]},
+    ),
+}
+
+
+@pytest.mark.parametrize("name", FOUND)
+def test_fault_that_the_search_found_stays_fixed(name: str) -> None:
+    story, held = FOUND[name]
+    ending = play(story)
+    assert {node: ending.held(node) for node in held} == held
