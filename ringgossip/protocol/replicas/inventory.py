@@ -98,10 +98,6 @@ class Inventory:
         """Return every version held that a `newest` rule has put into this series."""
         return list(self._series.get(series, ()))
 
-    def is_late_predecessor(self, record: Record, visible: Record | None) -> bool:
-        """Return whether a version is expected as a predecessor, and arrives after a newer one."""
-        return record in self.as_predecessors and visible is not None and visible.sequence > record.sequence
-
     def versions(self) -> list[Record]:
         """Return every version held, in insertion order of their roots."""
         return [record for records in self._complete.values() for record in records]
@@ -229,8 +225,15 @@ class Versions:
 
     def finalising(self, record: Record) -> Finalise:
         """Return the effect that makes a complete download visible, or stores it as a predecessor."""
-        is_late = self._inventory.is_late_predecessor(record, self._visible.get(record.key))
+        is_late = self._is_late_predecessor(record, self._visible.get(record.key))
         return Finalise(record, self.shrinks(record) is not None, is_late)
+
+    def _is_late_predecessor(self, record: Record, visible: Record | None) -> bool:
+        """Return whether a version arrives after a newer one, and must still be kept as a predecessor."""
+        if visible is None or visible.sequence <= record.sequence:
+            return False
+        was_overtaken = is_earlier_epoch(record, visible) and record not in self._leases
+        return was_overtaken or record in self._inventory.as_predecessors
 
     def retain(self, record: Record) -> None:
         """Keep a version until `release`, even if it is superseded."""
@@ -308,7 +311,7 @@ class Versions:
             return None
         if before is not None and before.sequence > record.sequence:
             # It was fetched on request, or finished after a newer one: it is already superseded.
-            self._add_older(record, self._inventory.is_late_predecessor(record, before), now)
+            self._add_older(record, self._is_late_predecessor(record, before), now)
             return None
         self._visible[record.key] = record
         self._remove_older(record)
