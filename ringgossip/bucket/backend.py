@@ -68,10 +68,13 @@ def part_bytes(size: int) -> int:
 class Counted:
     """A backend that counts requests and bytes. Retries inside the client are not seen."""
 
-    def __init__(self, backend: Callable[[], Backend], pace: Callable[[int], None] = lambda _: None) -> None:
+    def __init__(
+        self, backend: Callable[[], Backend], pace: Callable[[int], int] = lambda all_: all_
+    ) -> None:
         """`backend` opens the backend: at first use, and again after an error, since keys may have changed.
 
-        `pace(length)` is called before bytes are uploaded. It may block, or raise to end the upload.
+        `pace(length)` is called before bytes are uploaded. It returns how many of them may go now; it may
+        block, or raise to end the upload.
         """
         self._open = backend
         self._backend: Backend | None = None
@@ -93,10 +96,12 @@ class Counted:
     def put(self, key: str, data: Iterable[Bytes], size: int) -> None:
         def paced() -> Iterator[Bytes]:
             for piece in data:
-                self._pace(len(piece))
-                with self._lock:
-                    self.bytes_uploaded += len(piece)
-                yield piece
+                while piece:
+                    length = self._pace(len(piece))
+                    with self._lock:
+                        self.bytes_uploaded += length
+                    yield piece if length == len(piece) else piece[:length]
+                    piece = memoryview(piece)[length:]
 
         parts = -(-size // part_bytes(size))
         self._call("put", lambda backend: backend.put(key, paced(), size), 1 if parts <= 1 else parts + 2)

@@ -259,7 +259,8 @@ def require_present(index: Index, record: Record) -> list[int]:
         largest = sorted(sizes.items(), key=lambda file: -file[1])[:_PROBED_FILES]
         list(prefetched(partial(_probe, index, chain[-1]), largest, min(len(largest), index.threads)))
         if patches:
-            after, last = min(patches).rpartition("/")[0], max(patches)
+            # Start before the first patch's folder: SeaweedFS skips a folder that is named as the start.
+            after, last = min(patches).rpartition("/")[0][:-1], max(patches)
             listed = takewhile(lambda one: one.key <= last, listing(backend, after.rpartition("/")[0], after))
             sizes = {one.key: one.size for one in listed}
         for key, stored in patches.items():

@@ -5,7 +5,7 @@
     records/KEYHASH/COUNTDOWN-ROOT.FORM                the signed record and the manifest; written last
     records/KEYHASH/-kept-SEQUENCE                     empty: this version may have games that later ones lack
     orders/HASH                                        an order of the authority
-    members/NODE                                       signed node metadata; the only object that changes
+    members/NODE                                       signed node metadata; it changes
     restore.py                                         restores a database without ringgossip
 
 Keys name their content, so two uploaders of one version write the same bytes. No artifact name ends in `@`

@@ -132,7 +132,8 @@ def databases(found: "dict[str, list[Version]]") -> "Iterator[str]":
             with bases[0].path.open("rb") as file:
                 if file.read(16) == SQLITE or is_jsonl(bases[0]):
                     sequences = [one.sequence for one in bases]
-                    yield f"{name}: versions up to {each[0].sequence}, bases {sequences}"
+                    shown = name if name.isprintable() else ascii(name)
+                    yield f"{shown}: versions up to {each[0].sequence}, bases {sequences}"
 
 
 def main(arguments: "list[str]") -> "str | None":

@@ -122,8 +122,11 @@ class Worker:
                 self._fetch(job, copied, throttle)
             case Announce():
                 self._index.announce(job, self._name)
-                if job.card and self._index.backend.size(layout.SCRIPT) is None:
-                    self._index.put(layout.SCRIPT, Path(__file__).with_name(layout.SCRIPT).read_bytes())
+                script = Path(__file__).with_name(layout.SCRIPT).read_bytes()
+                if job.card and self._index.backend.size(layout.SCRIPT) != len(
+                    script
+                ):  # or another release's
+                    self._index.put(layout.SCRIPT, script)
             case Verify():
                 Download(self._index, job.record, self._folder).verify(throttle)
             case Prune():

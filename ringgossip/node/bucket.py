@@ -114,10 +114,9 @@ class BucketDriver:
 
     # --- rate limits ------------------------------------------------------------------------------
 
-    def _pace(self, length: int) -> None:
-        """Block an uploading thread until `bandwidth:` allows `length` bytes, and charge the budgets."""
-        while length:
-            length -= self._take_turn(partial(self._charge_sent, length))
+    def _pace(self, length: int) -> int:
+        """Block an uploading thread until `bandwidth:` allows some of `length` bytes; return how many."""
+        return self._take_turn(partial(self._charge_sent, length))
 
     def _take_turn(self, charge: Callable[[bool], tuple[int, float]]) -> int:
         """Block a job's thread until `charge(insist)` grants bytes; return how many.

@@ -5,6 +5,7 @@ import random
 import shutil
 import sqlite3
 import subprocess
+import sys
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -16,6 +17,7 @@ from games import add_games, create_games_db, large_games
 from releases import each_release, python_of
 from waiting import until
 
+from ringgossip.bucket import restore
 from ringgossip.cli.demo.data import write_checkpoint
 
 pytestmark = pytest.mark.slow
@@ -146,3 +148,41 @@ def test_games_of_an_older_peer_are_uploaded_for_it(cluster: Cluster, tmp_path: 
     replica = Path(writer.client.wait_for("games", "old.db").path)
     assert [file.read_bytes() for file in disk.rglob("old.db")] == [replica.read_bytes()]
     assert not old.events("PeerProtocolError")
+
+
+def test_this_release_and_0_3_read_what_the_other_wrote(cluster: Cluster, tmp_path: Path) -> None:
+    (disk := tmp_path / "disk").mkdir()
+    bucket = {"url": f"file://{disk}", "interval_seconds": 0, "prune": True}
+    hasty = (
+        "from ringgossip.protocol.catalog import authorship; authorship.ALONE = 0.5\n"
+        "from ringgossip.protocol.bucket import fetches; fetches.GRACE = 0\n"
+        "from ringgossip.bucket import upload; upload._MAX_PATCHES = 2\n"
+        "from ringgossip.cli import main; exit(main())"
+    )
+    pythons, written = {"old": python_of("0.3.0"), "new": sys.executable}, {}
+
+    def start(name: str, release: str) -> Node:
+        return cluster.node(name, bucket=bucket, seeds=[]).start(
+            python=pythons[release], program=("-c", hasty)
+        )
+
+    for release in pythons:
+        author, path = start(f"{release}-author", release), tmp_path / f"{release}.db"
+        with closing(create_games_db(path)) as database:
+            for step in range(6):
+                add_games(database, 5, random.Random(f"{release} {step}"))
+                if step == 1:
+                    database.execute("DELETE FROM games WHERE rowid < 8")
+                    database.commit()
+                author.client.publish("games", path, copies=1, timeout=60)
+        written[release] = Path(author.client.wait_for("games", path.name).path).read_bytes()
+        author.kill()
+    assert list(disk.glob("records/*/-kept-*"))
+    for release, other in (("old", "new"), ("new", "old")):
+        reader = start(f"{release}-reader", release)
+        replica = Path(reader.client.wait_for("games", f"{other}.db", timeout=60).path)
+        assert replica.read_bytes() == written[other]
+        until(replica.with_name(f"{other}.db@1").exists, "the version from before it shrank")
+        reader.kill()
+        assert restore.main([str(disk), f"games/{other}-author/{other}.db", str(tmp_path / other)]) is None
+        assert (tmp_path / other).read_bytes() == written[other]

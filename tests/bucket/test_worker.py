@@ -149,6 +149,7 @@ def test_every_version_of_a_changing_file_comes_back(backend: Backend, tmp_path:
         data = changed(data, rng.randrange(size // 4096 + 1))[:size] if step % 4 else data
         versions[writer.publish(data, metadata={"step": step})] = data
     assert len(writer.keys("files")) == 1
+    assert isinstance(reader.worker.run(jobs.Audit(writer.last)), int)
     assert {record: reader.fetch(record) for record in versions} == versions
 
 
@@ -477,6 +478,7 @@ def test_prune_keeps_the_last_chain_of_each_epoch_of_json_lines(
 
 def test_script_alone_restores_the_newest_intact_version(backend: Backend, tmp_path: Path) -> None:
     writer, _ = pair(backend, tmp_path)
+    backend.put("restore.py", [b"older"], 5)
     writer.worker.run(jobs.Announce(b"card", b"certificate", ()))
     path, copy = large_games(tmp_path / "games.db", 5), tmp_path / "copy"
     versions = [play(path) for _ in range(4)]

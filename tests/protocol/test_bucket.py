@@ -502,6 +502,14 @@ def test_callers_go_on_with_a_warning_if_the_first_read_stalls_or_fails(
     assert bucket.has_loaded() and not bucket.first_read_warning(world.now)
 
 
+def test_node_whose_keys_fail_relies_on_the_first_read_of_a_member() -> None:
+    world = started(spec("a", KEYS), spec("new", KEYS), first=1)
+    world.start(1)
+    world.nodes[1].bucket_jobs.outage = "this node has no keys"
+    world.run(30.0)
+    assert core(world, 1).machines.knows_catalog() and not core(world, 1).query.first_read_warning(world.now)
+
+
 def test_version_that_could_not_be_read_is_fetched_when_it_is_back() -> None:
     world = started(spec("old", KEYS), spec("new", KEYS), first=1, seeds=())
     key = layout.file_key(publish(world, 0, "models", "net.pt"))
@@ -595,6 +603,19 @@ def test_prune_removes_an_expired_model_but_not_an_expired_database() -> None:
     assert bucket_of(world).has(model)
     world.run(700.0)
     assert (bucket_of(world).has(games), bucket_of(world).has(model)) == (True, False)
+
+
+def test_prune_leaves_the_only_version_with_a_game() -> None:
+    world = started(spec("a", replace(KEYS, prune=True, interval_seconds=0)))
+    records = []
+    for games in ({1}, {1, 2}, {1, 3}, {1, 3, 4}, {1, 3, 4, 5}):
+        ticket = world.publish(0, "games", "games.db")
+        while (record := world.publications[ticket].record) is None:
+            world.run(0.01)
+        world.games[record.root] = frozenset(games)
+        records.append(record)
+        world.run(5.0)
+    assert [record.sequence for record in records if bucket_of(world).has(record)] == [2, 4, 5]
 
 
 @pytest.mark.parametrize(("prune", "left"), [(False, 5), (True, 2)])

@@ -176,9 +176,13 @@ class BucketMachine:
         """Return whether the first read is complete; true also on a node without a bucket."""
         return self._settings is None or self.first_read.is_loaded
 
+    def is_read_for_us(self) -> bool:
+        """Return whether we cannot read the bucket, for example without keys, but a member has read it."""
+        return bool(self.access.reading.problem and not self.first_read.is_loaded and self._holders.writers())
+
     def first_read_warning(self, now: float) -> str:
         """Return why callers go on without the first read; empty if they do not, or a member has made it."""
-        return "" if self._holders.writers() else self.first_read.warning()
+        return "" if self.is_read_for_us() else self.first_read.warning()
 
     # --- members ----------------------------------------------------------------------------------
 

@@ -206,6 +206,8 @@ class Fetches:
         )
         if now < due or (self._is_held(record) and waited < _UNREACHABLE):
             return []
+        if self._is_beyond_keep(record):
+            return self._transfer.unwant(key, now)
         readers = self._holders.ranked(record, writes=False)
         fetcher = self._claims.claimant(key_hash, now) or (self._me if key in self._requested else readers[0])
         timeout = _UNANSWERED if self._dialing.linked(fetcher) else _UNREACHABLE

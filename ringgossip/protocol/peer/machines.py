@@ -415,7 +415,7 @@ class Machines:
 
     def knows_catalog(self) -> bool:
         """Return whether we have read the bucket or, without one, another member's catalog."""
-        if self.rules.settings.bucket is not None:
+        if self.rules.settings.bucket is not None and not self.bucket.is_read_for_us():
             return self.bucket.has_loaded()
         return self.anti_entropy.is_settled() and not self.admission.waiting()
 
