@@ -47,9 +47,9 @@ def test_migration_page_leads_to_a_replicated_game_and_model(tmp_path: Path) -> 
         synced = trainer / "data/games/synced"
         with closing(sqlite3.connect(f"file:{synced}/gpu-1/selfplay.db?mode=ro", uri=True)) as database:
             assert database.execute("SELECT count(*) FROM games").fetchone() == (20,)
-        until((synced / "gpu-1/games.jsonl").exists)
-        assert (synced / "gpu-1/games.jsonl").read_text() == '{"winner": 1}\n'
-        assert sorted(path.name for path in (synced / "gpu-1").iterdir()) == ["games.jsonl", "selfplay.db"]
+        until((trainer / "data/selfplay/games.jsonl").exists)
+        assert (trainer / "data/selfplay/games.jsonl").read_text() == '{"winner": 1}\n'
+        assert sorted(path.name for path in (synced / "gpu-1").iterdir()) == ["selfplay.db"]
 
         def delivered() -> dict[str, bytes]:
             return {path.name: path.read_bytes() for path in (player / "models").glob("best*")}

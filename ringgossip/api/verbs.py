@@ -84,12 +84,16 @@ class Verbs:
         newer_than: int | None = None,
         version: int | None = None,
         timeout: Seconds = 60.0,
+        delivered: bool = False,
     ) -> Artifact:
         """Wait for a verified local copy of the newest obtainable version, and return the artifact.
 
         Without `origin`, use the latest version from any author. With `version`, use exactly that one. If
         only an older copy is here after `timeout` seconds, return it with a `warning`. If there is no copy,
         raise `TimedOut` with the artifact's current status.
+
+        With `delivered`, also wait until `deliver:` has put that version, or a later one, into its folder;
+        `path` is then the path there. Raises `UsageError` at once if no rule matches.
         """
 
     @immediate()
@@ -362,6 +366,10 @@ class Verbs:
         With `revive=False`, a withdrawn artifact stays withdrawn until its content or metadata change. With
         `inside`, `source` must resolve to a path under that folder.
         """
+
+    @waiting()
+    def shared_as(self, kind: str, path: FilePath) -> dict[str, Any]:
+        """Return the `path`, `name` and `metadata` that `share:` gives a file; empty if it is not shared."""
 
     @waiting()
     def termination_noticed(self, where: str, deadline: float | None = None) -> None:

@@ -88,7 +88,7 @@ def apply(patch: Path, database: Path) -> None:
 def is_jsonl(base: Version) -> bool:
     """Return whether a base holds one game per line instead of a SQLite database."""
     with base.path.open("rb") as file:
-        return base.path.suffix == ".jsonl" and file.read(16) != SQLITE
+        return base.path.suffix.lower() in (".jsonl", ".ndjson") and file.read(16) != SQLITE
 
 
 def restore(chain: "list[Version]", target: Path) -> "Version | None":

@@ -238,6 +238,7 @@ def withdraw_command(artifact: str, timeout: float, data: Path | None, as_json: 
 @click.option("--origin", metavar="NODE", help="Only versions published by NODE. [default: any node]")
 @click.option("--newer-than", metavar="N", type=int, help="Wait for a version later than N.")
 @click.option("--version", metavar="N", type=int, help="Exactly version N; see `ringgossip versions`.")
+@click.option("--delivered", is_flag=True, help="Wait until `deliver:` has placed it, and print that path.")
 @click.option(
     "--timeout", metavar="S", type=float, default=60.0, show_default=True, help="Timeout in seconds."
 )
@@ -249,6 +250,7 @@ def wait_command(
     origin: str | None,
     newer_than: int | None,
     version: int | None,
+    delivered: bool,
     timeout: float,
     data: Path | None,
     as_json: bool,
@@ -261,7 +263,13 @@ def wait_command(
     """
     with local_client(data) as client:
         artifact = client.wait_for(
-            kind, name, origin=origin, newer_than=newer_than, version=version, timeout=timeout
+            kind,
+            name,
+            origin=origin,
+            newer_than=newer_than,
+            version=version,
+            timeout=timeout,
+            delivered=delivered,
         )
     if artifact.warning:
         note(f"warning: {artifact.warning}")

@@ -170,11 +170,20 @@ class DeliverRule:
         list_of(TEXT, split=False), "program and arguments to start after each delivery", default=()
     )
     run_timeout_seconds: float = key(seconds(high=DAY), "how long that program may take", default=60.0)
+    by_node: bool | None = key(
+        SWITCH, "true: FOLDER/NODE/NAME; false: FOLDER/NAME; none: by node only for games", default=None
+    )
+    once: bool = key(SWITCH, "do not deliver again what a program moved, changed or deleted", default=False)
 
     @property
     def links(self) -> bool:
         """Whether this rule delivers symlinks."""
         return KINDS[self.kind].live if self.link is None else self.link
+
+    @property
+    def is_by_node(self) -> bool:
+        """Whether each author has a subfolder."""
+        return KINDS[self.kind].live if self.by_node is None else self.by_node
 
     def matches(self, kind: str, name: str) -> bool:
         """Return whether this rule applies to an artifact. A folder's trailing `/` does not matter."""

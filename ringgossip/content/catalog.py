@@ -28,7 +28,8 @@ Records and certificates are grouped into *sets*, each with its own Merkle diges
 every release knows. The other sets are compared one by one (`added_root`), so that members with different
 releases or kinds agree on the sets they share. These are: kinds added later; the certificates and built-in
 kinds of token nodes (`JOINED`), which 0.1.0 rejects; the folders of each kind (`folders_of`); and games in
-JSON Lines (`JSONL_GAMES`), which 0.1.0 and 0.2.0 would download again and again, and refuse.
+JSON Lines (`JSONL_GAMES`), which 0.1.0 and 0.2.0 would download again and again, and refuse, as 0.3.0 would
+those with another suffix than `.jsonl` (`NDJSON_GAMES`).
 """
 
 import heapq
@@ -58,6 +59,7 @@ SETS: Final = (CERTIFICATES, *FIRST_KINDS)
 JOINED: Final = {set_: f"joined/{set_}" for set_ in SETS}
 OF_JOINED: Final = {joined: set_ for set_, joined in JOINED.items()}
 JSONL_GAMES: Final = "jsonl/games"
+NDJSON_GAMES: Final = "ndjson/games"
 _FOLDERS: Final = "folders/"
 _MAX_SHARED_SEQUENCE: Final = 2**32
 
@@ -126,8 +128,8 @@ class Catalog:
         self.cluster = cluster
         self.kinds = tuple(KINDS if kinds is None else kinds)
         self._limits = limits if limits is not None else CatalogLimits()
-        sets = (CERTIFICATES, *self.kinds, *JOINED.values(), *map(folders_of, self.kinds), JSONL_GAMES)
-        self._digests = {set_: Digest() for set_ in sets}
+        sets = (CERTIFICATES, *self.kinds, *JOINED.values(), *map(folders_of, self.kinds))
+        self._digests = {set_: Digest() for set_ in (*sets, JSONL_GAMES, NDJSON_GAMES)}
         self._records: dict[str, dict[bytes, Record]] = {kind: {} for kind in self.kinds}
         self._root: bytes | None = None  # Cache of `root`; None after a digest changed.
         # Usually one record per name; a tuple if several origins use the name.
@@ -170,7 +172,7 @@ class Catalog:
         if record.is_folder:
             return folders_of(record.kind)
         if record.is_jsonl:
-            return JSONL_GAMES
+            return JSONL_GAMES if record.name.endswith(".jsonl") else NDJSON_GAMES
         signer = self._certificates.get(record.signer)
         return JOINED.get(record.kind, record.kind) if signer and signer.grant is not None else record.kind
 

@@ -235,7 +235,7 @@ class Record:
 
 def is_jsonl_name(kind: str, name: str) -> bool:
     """Return whether a file of this kind and name is published as JSON Lines."""
-    return kind == "games" and name.endswith(".jsonl")
+    return kind == "games" and name.lower().endswith((".jsonl", ".ndjson"))
 
 
 def without_epoch(metadata: Mapping[str, Scalar]) -> dict[str, Scalar]:

@@ -5,11 +5,12 @@ import threading
 import time
 import warnings
 from collections.abc import Generator, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from ringgossip.embedded.loops import in_thread, sleep
-from ringgossip.errors import UsageError
+from ringgossip.errors import OperationFailed, UsageError
 from ringgossip.facade.shapes import DaemonStatus, HealthCheckResult, SyncResponse, SyncStrategy, games_in
 from ringgossip.facade.syncing import SyncFacade
 from ringgossip.results import Receipt
@@ -22,7 +23,8 @@ _PEER_KEYS = (
     "max_concurrent_syncs",
     "min_games_to_sync",
 )
-_KINDS_BY_SUFFIX = {**dict.fromkeys((".db", ".sqlite", ".sqlite3", ".jsonl"), "games"), ".npz": "npz"}
+_GAMES = (".db", ".sqlite", ".sqlite3", ".jsonl", ".ndjson")
+_KINDS_BY_SUFFIX = {**dict.fromkeys(_GAMES, "games"), ".npz": "npz"}
 _PUBLISH_POLL = 0.05
 
 
@@ -161,8 +163,9 @@ class AutoSyncDaemon:
         return _Done()
 
     async def sync_file(self, path: str | os.PathLike[str]) -> bool:
-        """Publish a file under its own name; return whether another node holds it within a minute.
+        """Publish a file; return whether another node holds it within a minute.
 
+        A file of a shared folder keeps the name that it has there; any other gets its base name.
         Databases and JSONL are games, `.npz` files are npz, and all others are models.
         """
         path = Path(path).absolute()
@@ -175,8 +178,11 @@ class AutoSyncDaemon:
             if self._next_receipt.get(path) is receipts:
                 del self._next_receipt[path]
             try:
-                kind = _KINDS_BY_SUFFIX.get(path.suffix, "models")
-                receipts.append(await self._local.call("publish", kind, path, copies=1))
+                kind = _KINDS_BY_SUFFIX.get(path.suffix.lower(), "models")
+                source: dict[str, Any] = {"path": path}
+                with suppress(OperationFailed):  # A peer of 0.3.0 or older lacks the verb.
+                    source |= await self._local.call("shared_as", kind, path)
+                receipts.append(await self._local.call("publish", kind, copies=1, **source))
             finally:
                 self._publishing.discard(path)
         return receipts[0].fulfilled

@@ -8,6 +8,7 @@ from ringgossip.content.record import MAX_SEQUENCE, Record
 from ringgossip.errors import OperationFailed, UsageError
 from ringgossip.identity import PeerId
 from ringgossip.kinds import normalise_kind
+from ringgossip.node.delivery.deliveries import Deliveries
 from ringgossip.node.engine import Engine
 from ringgossip.node.publisher import Publisher
 from ringgossip.node.results import artifact_of
@@ -26,7 +27,8 @@ from ringgossip.results import Artifact, Version
 class VersionVerbs:
     """The verbs of one peer that choose among the versions of a name."""
 
-    def __init__(self, engine: Engine, publisher: Publisher) -> None:
+    def __init__(self, engine: Engine, publisher: Publisher, deliveries: Deliveries) -> None:
+        self._deliveries = deliveries
         self._engine = engine
         self._query = engine.core.query
         self._publisher = publisher
@@ -47,7 +49,7 @@ class VersionVerbs:
             for record, holders in found
         ]
 
-    async def wait_for(self, request: WaitRequest) -> Artifact:
+    async def wait_for(self, request: WaitRequest, delivered: bool = False) -> Artifact:
         """Return a verified local copy, with a warning if a newer version should count."""
         request = request._replace(
             kind=normalise_kind(request.kind), name=require_artifact_name(request.name)
@@ -59,7 +61,14 @@ class VersionVerbs:
                 raise UsageError(
                     f"version {version} is not newer than {newer_than}: give only one of the two"
                 )
+        if delivered:
+            self._deliveries.require_rule(request.kind, request.name)
+        deadline = trio.current_time() + request.timeout
         arrived: Arrived = await self._engine.request(request)
+        if delivered:
+            there = await self._deliveries.delivered(arrived.record, version is not None, deadline)
+            artifact = artifact_of(self._query.artifact(arrived.record), None)._replace(path=str(there))
+            return artifact.noted(warning=self._warning(arrived))
         record, shared = arrived.record, self._query.shared_copy(arrived.record.key)
         path, view = self._engine.store.path_of(record), self._query.artifact(record)
         if version is None or (shared is not None and shared.record == record):

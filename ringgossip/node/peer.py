@@ -76,6 +76,7 @@ from ringgossip.node.results import (
 )
 from ringgossip.node.sharing.fetching import FetchedFolder
 from ringgossip.node.sharing.records import ShareRecords
+from ringgossip.node.sharing.scanning import shared_as
 from ringgossip.node.sharing.sidecars import Sidecars
 from ringgossip.node.sharing.skipped import Skipped
 from ringgossip.node.sharing.unmatched import warn_of_unshared
@@ -168,7 +169,7 @@ class Peer:
         self.contents = Contents(engine)
         self.deliveries = Deliveries(engine)
         self.forecast = DiskForecast()
-        self._versions = VersionVerbs(engine, self._publisher)
+        self._versions = VersionVerbs(engine, self._publisher, self.deliveries)
         # The health check; `service/host.py` installs it.
         self.judge: Callable[[], Health] | None = None
 
@@ -440,6 +441,12 @@ class Peer:
             warnings += ("its file is older than those that `newest` keeps, so it expires at once: `pin` it",)
         return self._receipt(answer, copies, warnings, prepared.snapshot_seconds)
 
+    async def shared_as(self, kind: str, path: str | os.PathLike[str]) -> dict[str, Any]:
+        """Return the `path`, `name` and `metadata` that `share:` gives a file; empty if it is not shared."""
+        self._still_open()
+        find = partial(shared_as, self.config.share, normalise_kind(kind), Path(path))
+        return await self._engine.pools.publishers.call(find)
+
     async def rollback(
         self,
         kind: str,
@@ -509,10 +516,12 @@ class Peer:
         newer_than: int | None = None,
         version: int | None = None,
         timeout: float = 60.0,
+        delivered: bool = False,
     ) -> Artifact:
         """Wait for a verified local copy of the newest obtainable version, and return the artifact."""
         self._still_open()
-        return await self._versions.wait_for(WaitRequest(kind, name, origin, newer_than, version, timeout))
+        request = WaitRequest(kind, name, origin, newer_than, version, timeout)
+        return await self._versions.wait_for(request, delivered)
 
     async def withdraw(self, artifact: str, *, timeout: float = 60.0) -> Artifact:
         """Unlist one of this node's artifacts (`kind/origin/name`) and stop replicating it."""
@@ -913,6 +922,7 @@ class Peer:
             "warnings": [
                 *sum((one.warnings() for one in self._share_records.values()), self._warnings[:]),
                 *(text for text in self.membership_problems() if text != health.message),
+                *self.deliveries.warnings(),
                 *core.query.rule_problems(now),
                 *self.forecast.warnings(self.config.disk),
             ],

@@ -1,17 +1,15 @@
 """`deliver:` and sidecars between real peers."""
 
-import hashlib
-import json
 import os
 import random
-import signal
 import sqlite3
 from collections.abc import Iterator
-from contextlib import closing, suppress
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 from cluster import Cluster, Node
+from deliveries import arrives, publish, reload, save, sha256, srv, text
 from games import add_games, create_games_db
 from releases import each_early_release, python_of
 from waiting import until
@@ -19,48 +17,12 @@ from waiting import until
 LOG_RUN = 'echo "$RINGGOSSIP_KIND $RINGGOSSIP_ORIGIN $RINGGOSSIP_SEQUENCE $RINGGOSSIP_PATH" >> "$0"'
 
 
-def text(path: Path) -> str | None:
-    with suppress(FileNotFoundError):
-        return path.read_text()
-    return None
-
-
-def arrives(path: Path, content: str | None) -> None:
-    until(lambda: text(path) == content, f"{path} to hold {content!r}")
-
-
-def save(path: Path, content: str, *, digest: bool = False) -> Path:
-    """Write a file as a trainer does: by a rename, and then its checksum."""
-    path.parent.mkdir(parents=True, exist_ok=True)
-    path.with_suffix(".tmp").write_text(content)
-    path.with_suffix(".tmp").replace(path)
-    if digest:
-        Path(f"{path}.sha256").write_text(sha256(content))
-    return path
-
-
 def names(folder: Path) -> list[str]:
     return sorted(path.name for path in folder.iterdir())
 
 
-def sha256(content: str) -> str:
-    return hashlib.sha256(content.encode()).hexdigest()
-
-
-def publish(node: Node, name: str, content: str, **terms: object) -> int:
-    path = save(node.folder / f"{node.name}-work" / name, content)
-    return node.client.publish("models", path, name=name, copies=1, **terms).artifact.sequence
-
-
 def problems(node: Node) -> dict[str, str]:
     return {Path(one["path"]).name: one["reason"] for one in node.client.status()["delivered"]["files"]}
-
-
-def reload(node: Node, **keys: object) -> None:
-    node.keys.update(keys)
-    lines = (f"{key}: {json.dumps(value)}\n" for key, value in node.keys.items())
-    (node.folder / f"{node.name}.yaml").write_text("".join(lines))
-    node.send(signal.SIGHUP)
 
 
 @pytest.fixture(scope="module")
@@ -93,10 +55,6 @@ def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Node]]:
         yield found
     finally:
         assert cluster.close() == []
-
-
-def srv(node: Node, below: str) -> Path:
-    return node.folder / f"{node.name}-srv" / below
 
 
 def test_version_that_counts_is_delivered_through_authors_withdrawal_and_expiry(nodes: list[Node]) -> None:

@@ -15,12 +15,13 @@ def load(tmp_path: Path, text: str) -> PeerConfig:
 
 
 def test_examples_of_the_manual(tmp_path: Path) -> None:
-    blocks = [part.split("```")[0] for part in TEXTS["delivering.md"].split("```yaml\n")[1:3]]
-    config = load(tmp_path, "".join(blocks))
+    blocks = [part.split("```")[0] for part in TEXTS["delivering.md"].split("```yaml\n")[1:]]
+    config, *others = (load(tmp_path, block) for block in blocks)
     models, games = config.deliver
     assert (models.links, models.run, games.links) == (False, ("systemctl", "reload", "selfplay"), True)
     assert models.matches("models", "runs/best.pth") and not models.matches("npz", "best.pth")
-    assert config.share[0].sidecars == (".sha256", ".meta.json")
+    assert (".sha256", ".meta.json") in [share.sidecars for one in others for share in one.share]
+    assert any(rule.once for one in others for rule in one.deliver)
 
 
 def test_manual_example_of_a_subset_is_valid(tmp_path: Path) -> None:

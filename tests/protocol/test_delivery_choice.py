@@ -46,6 +46,33 @@ def test_older_author_is_used_only_once_the_newer_one_is_lost() -> None:
     assert world.run_until(lambda: chosen(world) == older, 200.0) is not None
 
 
+def test_inbox_skips_taken_content_and_gets_new_content() -> None:
+    world = cluster()
+    publish(world, 0)
+    first, query = chosen(world), core(world, READER).query
+    entry = Entry.of(first)._replace(taken=(first.root.hex(),))
+    assert query.delivery(SLOT, entry) == first
+    assert query.delivery(SLOT, entry, once=True) is Otherwise.LEAVE
+    publish(world, 1, size=200 * KB)
+    assert query.delivery(SLOT, entry, once=True).origin == "n1"
+
+
+def test_flat_games_stay_with_their_first_living_author() -> None:
+    rules = replace(USUAL, want=("games",))
+    world = world_of(*[PeerSpec(f"n{index}", rules=rules) for index in range(3)])
+    slot, query, entry = Slot("games", "", "g.db"), core(world, READER).query, None
+    for author in (0, 1, READER):
+        world.publish(author, "games", "g.db", size=(100 + author) * KB)
+        world.run(20.0)
+        entry = delivered(query.delivery(slot, entry, 100.0))
+        assert entry.key.origin == "n0"
+    assert query.left_out(slot, entry.key, 100.0) == ["n1"]
+    world.crash(0)
+    world.run(100.0)
+    after = query.delivery(slot, entry, 200.0)
+    assert after.origin == "n1" and query.left_out(slot, after.key, 200.0) == []
+
+
 def test_eviction_removes_a_link_and_keeps_a_copy() -> None:
     world = cluster(reader=replace(USUAL, keep=(Keep(kind="models", newest=1),)))
     publish(world, 0)

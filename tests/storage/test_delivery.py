@@ -29,6 +29,7 @@ from ringgossip.storage.delivery.folder import (
     SourceChanged,
     Unsettled,
 )
+from ringgossip.storage.delivery.staging import Staging
 from ringgossip.storage.folders import FolderFiles, list_folder
 
 CHUNK = 65536
@@ -86,6 +87,13 @@ def site(tmp_path: Path):
     found.files.ledger.close()
 
 
+@pytest.fixture(params=["in data", "in the folder"])
+def staging(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
+    if request.param == "in the folder":
+        monkeypatch.setattr(Staging, "_can_rename", lambda _: False)
+    return request.param
+
+
 def killed_at(step: int, work: Callable[[], object]) -> bool:
     """Run `work` in a child process that dies before its nth change to a disk; return whether it died."""
     changes = {"rename", "replace", "unlink", "rmdir", "mkdir", "link", "symlink", "fsync", "execute"}
@@ -110,6 +118,7 @@ def killed_at(step: int, work: Callable[[], object]) -> bool:
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 @pytest.mark.parametrize("is_folder", [False, True])
+@pytest.mark.usefixtures("staging")
 def test_kill_at_any_step_leaves_a_consistent_folder_that_is_still_ours(tmp_path: Path, is_folder: bool):
     def version(site: Site, text: bytes) -> tuple[Order, dict[str, bytes]]:
         if is_folder:
@@ -317,3 +326,63 @@ def test_damaged_ledger_makes_earlier_deliveries_the_users(site: Site) -> None:
     site.start()
     with pytest.raises(Blocked):
         site.deliver(b"two")
+
+
+def test_no_final_name_is_visible_while_a_folder_is_copied_and_hashed(site: Site, staging: str, monkeypatch):
+    seen, real = [], delivery.has_unnamed
+    monkeypatch.setattr(delivery, "has_unnamed", lambda *args: (seen.extend(site.tree()), real(*args))[1])
+    assert site.deliver({"model.bin.gz": b"1", "deep/log.txt": b"2"})
+    assert len(seen) == (0 if staging == "in data" else 2) and all(name.endswith(".tmp") for name in seen)
+    assert site.tree() == {"m.pth/model.bin.gz": b"1", "m.pth/deep/log.txt": b"2"}
+
+
+def test_folder_that_hands_down_its_group_stages_inside(site: Site) -> None:
+    site.folder.mkdir()
+    site.folder.chmod(0o2775)
+    site.deliver({"a": b"1"})
+    assert site.files._staging.new.parent == site.folder
+
+
+@pytest.mark.parametrize("published", [{}, {"__pycache__/old.pyc": b"x"}])
+def test_bytecode_does_not_make_a_folder_the_users(site: Site, published: dict[str, bytes]) -> None:
+    site.deliver({"net.py": b"1", **published})
+    (site.folder / "m.pth/__pycache__").mkdir(exist_ok=True)
+    (site.folder / "m.pth/__pycache__/net.cpython-311.pyc").write_bytes(b"compiled")
+    assert site.deliver({"net.py": b"2"}) and site.tree() == {"m.pth/net.py": b"2"}
+    (site.folder / "m.pth/__pycache__").mkdir()
+    (site.folder / "m.pth/__pycache__/notes.txt").write_bytes(b"mine")
+    assert not site.files.owns("m.pth")
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_inbox_knows_after_a_kill_at_any_step_whether_it_delivered(tmp_path: Path) -> None:
+    for step in count():
+        site = Site(tmp_path / str(step))
+        site.files.ledger.close()
+        order, path = site.order(b"1", once=True), site.folder / "m.pth"
+        died = killed_at(step, lambda site=site, order=order: (site.start(), site.files.deliver(order)))
+        was_placed = path.exists()
+        path.unlink(missing_ok=True)
+        site.start()
+        assert site.files.note_taken("m.pth") == was_placed
+        site.files.ledger.close()
+        if not died:
+            break
+    assert was_placed
+
+
+@pytest.mark.parametrize(
+    ("model", "other", "sidecars"),
+    [("a.pth", "a.pth", None), ("a.pth", "a", {".pth": b"x"}), ("a", "a/b", None), ("a/b", "a", None)],
+)
+def test_model_takes_its_path_from_another_kind(site: Site, model: str, other: str, sidecars) -> None:
+    def order(path: str, kind: str, more: Mapping[str, bytes] | None = None) -> Order:
+        bundle = more and site.source(f"{path}.sidecars", pack(more), kind)
+        return Order(path, site.source(path, kind.encode(), kind), bundle, replace=True)
+
+    loser = order(other, "npz", sidecars)
+    assert site.files.deliver(loser) and site.files.deliver(order(model, "models"))
+    assert list(site.files.ousted) == [loser.source.record.key]
+    with pytest.raises(Blocked, match=r"models/.* is delivered under that name"):
+        site.files.deliver(loser)
+    assert site.tree()[model] == b"models"

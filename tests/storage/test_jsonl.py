@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from stores import publish, read_all
 
-from ringgossip.content.kinds.jsonl import is_start_of_any
+from ringgossip.content.kinds.jsonl import count_games, is_start_of_any, why_not_database
 from ringgossip.content.record import JSONL_EPOCH, Record
 from ringgossip.errors import ArtifactRefused, OperationFailed, SnapshotPostponed
 from ringgossip.protocol.replicas.inventory import why_shrunk
@@ -138,7 +138,7 @@ def test_any_history_gives_exact_snapshots_and_keeps_what_a_version_drops(author
         record, data = author.publish(recycle=rng.random() < 0.8), author.path.read_bytes()
         has = read_all(author.store, record)
         assert has.rstrip(b"\n") == data[: data.rfind(b"\n")].rstrip(b"\n") or has == data
-        assert record.metadata["games_total"] == len(has.splitlines())
+        assert record.metadata["games_total"] == sum(bool(line.strip()) for line in has.splitlines())
         assert (why_shrunk(before, record) is None) == has.startswith(had)
         before, had = record, has
 
@@ -196,3 +196,24 @@ def test_predecessor_is_redundant_only_as_the_start_of_another_version(tmp_path:
         path.write_bytes(data)
     assert is_start_of_any(short, [other, long], bool)
     assert not is_start_of_any(short, [other], bool) and not is_start_of_any(long, [short, other], bool)
+
+
+@pytest.mark.parametrize("cut", range(12))
+def test_blank_lines_are_not_counted_wherever_a_chunk_ends(cut: int) -> None:
+    text = b"{1}\n\n \r\n{2}\n"
+    first, in_game = count_games(text[:cut], False)
+    assert first + count_games(text[cut:], in_game)[0] == 2
+
+
+@pytest.mark.parametrize(
+    ("start", "cause"),
+    [
+        (b"\x1f\x8b\x08", "compressed with gzip"),
+        (b'[\n  {\n    "id": 1', "pretty-printed"),
+        (b'{"id": 1,\n "moves": []}', "pretty-printed"),
+        (b'{"id": 1}\n', "suffix .jsonl"),
+        (b"anything", "not an SQLite database"),
+    ],
+)
+def test_refusal_names_the_form_of_the_games(start: bytes, cause: str) -> None:
+    assert cause in why_not_database(start)

@@ -61,8 +61,10 @@ def suggest_deliver(rules: ClusterRules, host: HostRules) -> Entries:
     folders = _folders(host)
     # `replace`, because the copies that rsync left there would hold back every new version of their names.
     entries: Entries = [
-        {"kind": "games", "folder": f"{folders['games']}/synced"},
+        {"kind": "games", "folder": f"{folders['games']}/synced", "match": "*.db"},
         {"kind": "models", "folder": folders["models"], "match": "*.pth", "replace": True},
         {"kind": "npz", "folder": folders["npz"], "match": "*.npz", "replace": True},
+        # The discovery expects JSON Lines under the path that they have on their author.
+        {"kind": "games", "folder": f"{_base(host)}/data/selfplay", "match": "*.jsonl", "by_node": False},
     ]
     return [entry for entry in entries if entry["kind"] in kinds]

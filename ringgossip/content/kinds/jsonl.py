@@ -7,6 +7,7 @@ rewritten. Holders then keep the previous version, because its games may be in n
 
 import codecs
 import json
+import re
 from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Final
@@ -14,6 +15,9 @@ from typing import Final
 from ringgossip.content.kinds import open_steady
 from ringgossip.errors import ArtifactRefused, OperationFailed
 
+_COMPRESSED: Final = {b"\x1f\x8b": "gzip", b"\x28\xb5\x2f\xfd": "zstd", b"BZh": "bzip2", b"\xfd7zXZ": "xz"}
+# A first line that only opens a value, or that breaks off before an indented one.
+_SPREAD: Final = re.compile(rb"[\[{ ]+\r?\n|[^\n]*[\[{,] *\r?\n[ \t]")
 _START_BYTES: Final = 4096
 _BLOCK_BYTES: Final = 1 << 16  # Small, because most files that are compared differ in their first line.
 
@@ -23,6 +27,33 @@ def check_start(start: bytes) -> str | None:
     if start[:_START_BYTES].removeprefix(codecs.BOM_UTF8).lstrip()[:1] in (b"{", b"["):
         return None
     return "does not begin with a JSON object or array"
+
+
+def why_not_lines(start: bytes) -> str | None:
+    """Return why a source that begins with these bytes cannot be published as JSON Lines, and the remedy."""
+    for magic, program in _COMPRESSED.items():
+        if start.startswith(magic):
+            return f"is compressed with {program}, so it is not JSON Lines or SQLite: unpack it"
+    if problem := check_start(start):
+        return f"{problem}, so it is not JSON Lines"
+    if _SPREAD.match(start[:_START_BYTES].removeprefix(codecs.BOM_UTF8).lstrip()):
+        return "is pretty-printed JSON, not JSON Lines: write each game on one line, as `jq -c` does"
+    return None
+
+
+def why_not_database(start: bytes) -> str:
+    """Return why a file that has neither SQLite's header nor the name of JSON Lines is refused."""
+    if check_start(start) and not start.startswith(tuple(_COMPRESSED)):
+        return "is not an SQLite database, or is encrypted"
+    remedy = "give it the suffix .jsonl or .ndjson; rotate to games.1.jsonl, not games.jsonl.1"
+    return why_not_lines(start) or f"looks like JSON Lines, but is not named so: {remedy}"
+
+
+def count_games(text: bytes, in_game: bool) -> tuple[int, bool]:
+    """Return how many non-blank lines begin in `text`, and whether it ends in one, as `in_game` began."""
+    lines = text.translate(None, b" \t\r").split(b"\n")
+    count = len(lines) - lines.count(b"") - (in_game and bool(lines[0]))
+    return count, bool(lines[-1]) or (in_game and len(lines) == 1)
 
 
 def check_arrival(path: Path) -> str | None:

@@ -1,6 +1,7 @@
 """Run the `run:` commands of `deliver:`, one at a time, without holding up deliveries."""
 
 import contextlib
+import math
 import os
 import shlex
 import signal
@@ -28,10 +29,12 @@ class Run(NamedTuple):
     key: ArtifactKey
     sequence: int
     ended: Callable[[], None]
+    age: tuple[int, int, str] = (0, 0, "")  # Smaller ones run first.
+    not_before: float = 0.0
 
 
 class Commands:
-    """The queue of commands. A path that is delivered again while it waits gets one run."""
+    """The queue of commands, oldest source first. A path that is delivered again meanwhile gets one run."""
 
     def __init__(self, rules: Callable[[], tuple[DeliverRule, ...]]) -> None:
         """`rules` returns the rules in effect."""
@@ -57,13 +60,18 @@ class Commands:
     async def run(self) -> None:
         """Work through the queue until cancelled."""
         while True:
-            await self._added.wait()
-            self._added = trio.Event()
-            while self._waiting:
-                run = self._waiting.pop(next(iter(self._waiting)))
-                if (rule := run.rule()) is not None and rule.run:
-                    self._note(rule, run.path, await _execute(rule, run))
-                run.ended()
+            self._added, now = trio.Event(), trio.current_time()
+            due = (one for one in self._waiting.values() if one.not_before <= now)
+            if (run := min(due, key=lambda one: one.age, default=None)) is None:
+                with trio.move_on_at(
+                    min((one.not_before for one in self._waiting.values()), default=math.inf)
+                ):
+                    await self._added.wait()
+                continue
+            del self._waiting[run.path]
+            if (rule := run.rule()) is not None and rule.run:
+                self._note(rule, run.path, await _execute(rule, run))
+            run.ended()
 
     def _note(self, rule: DeliverRule, path: Path, problem: str) -> None:
         self._failures.pop(rule, None)

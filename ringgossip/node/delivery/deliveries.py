@@ -3,12 +3,13 @@
 from contextlib import suppress
 from itertools import islice
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import trio
 
-from ringgossip.content.record import ArtifactKey
+from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.sidecars import subject_of
+from ringgossip.errors import TimedOut, UsageError
 from ringgossip.events import (
     ArtifactAnnounced,
     ArtifactCompleted,
@@ -27,6 +28,8 @@ from ringgossip.node.delivery.destination import MAX_LISTED, Destination
 from ringgossip.node.engine import Engine
 from ringgossip.protocol.catalog.choice import Slot
 
+_MAX_WARNINGS: Final = 5
+_MIN_WAIT_SECONDS: Final = 1.0  # Even with no time left, a caller learns that the file is already there.
 # The events after which another version may count, or be readable here.
 _CHANGES = (
     ArtifactAnnounced,
@@ -59,7 +62,7 @@ class Deliveries:
             kind, origin, name = event.artifact.split("/", 2)
             for destination in self._destinations.values():
                 for each in dict.fromkeys((subject_of(name), name)):
-                    destination.mark(Slot.of(ArtifactKey(kind, origin, each)))
+                    destination.mark(ArtifactKey(kind, origin, each))
         elif isinstance(event, NodeRetired):
             self._stale.set()
 
@@ -91,7 +94,39 @@ class Deliveries:
             for destination in self._destinations.values():
                 destination.close()
 
+    # --- for `wait` -------------------------------------------------------------------------------
+
+    def require_rule(self, kind: str, name: str) -> None:
+        """Raise `UsageError` unless a rule delivers this name."""
+        if not any(rule.matches(kind, name) for rule in self._engine.config.deliver):
+            raise UsageError(f"no rule of `deliver:` matches {kind} {name}: add one, or wait without it")
+
+    async def delivered(self, record: Record, exactly: bool, deadline: float) -> Path:
+        """Wait until a version, or a later one, is in all its folders; return the first rule's path."""
+        self.require_rule(record.kind, record.name)
+        rules = (rule for rule in self._engine.config.deliver if rule.matches(record.kind, record.name))
+        paths = []
+        for destination in [
+            self._destinations[folder] for folder in dict.fromkeys(one.folder for one in rules)
+        ]:
+            slot = destination.slot_of(record.key) or Slot.of(record.key)
+            paths.append(destination.folder / slot.path)
+            with trio.move_on_at(max(deadline, trio.current_time() + _MIN_WAIT_SECONDS)) as timeout:
+                await destination.delivered(slot, record, exactly)
+            if timeout.cancelled_caught:
+                note = destination.notes.get(slot.path)
+                why = destination.problems.get(slot.path) or (note and f"it {note}")
+                raise TimedOut(
+                    f"version {record.sequence} of {record.key.text} is here, but not delivered to "
+                    f"{paths[-1]}: {why or 'it is still being copied, or another version counts'}"
+                )
+        return paths[0]
+
     # --- for shared folders -----------------------------------------------------------------------
+
+    def __bool__(self) -> bool:
+        """Return whether anything is or was delivered since the start."""
+        return bool(self._destinations)
 
     def knows(self, real: Path) -> bool:
         """Return whether something was delivered to this resolved path. Thread-safe, and does no I/O."""
@@ -125,6 +160,13 @@ class Deliveries:
             "commands_waiting": self._commands.waiting,
             "commands_failed": self._commands.failures(),
         }
+
+    def warnings(self) -> list[str]:
+        """Return a line for each path that lacks something although nothing has failed."""
+        destinations = self._destinations.values()
+        notes = (f"{one.folder / path} {note}" for one in destinations for path, note in one.notes.items())
+        more = sum(len(one.notes) for one in destinations) - _MAX_WARNINGS
+        return [*islice(notes, _MAX_WARNINGS), *[f"{more} more delivered paths have a warning"] * (more > 0)]
 
     def problem(self) -> str:
         """Return the first problem in one line; empty if there is none."""

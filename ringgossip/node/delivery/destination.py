@@ -8,6 +8,7 @@ number of delivered paths per interval, and so finds those that another program 
 import math
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from functools import partial
 from itertools import islice
@@ -18,7 +19,9 @@ import trio
 
 from ringgossip._base.backoff import Backoff
 from ringgossip._base.log import log
+from ringgossip._base.text import names_text
 from ringgossip.config import DeliverRule, ShareFolder
+from ringgossip.content.order import is_older
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.sidecars import belongs_to
 from ringgossip.errors import OperationFailed
@@ -45,6 +48,8 @@ _PUBLISH_SECONDS = 120.0
 _OPEN_SECONDS: Final = 30.0
 _RETRY: Final = Backoff(1.0, 30.0)
 _RETRIES_PER_SECOND: Final = 20  # With thousands of problems, each is retried less often.
+# The newest match's command runs again once no older match has been delivered for this long.
+_RERUN_SECONDS: Final = 1.0
 MAX_LISTED: Final = 100  # Max number of problems listed in `status` and in the log.
 
 
@@ -56,6 +61,15 @@ class _Pending(NamedTuple):
     since: float = math.inf  # when it began to wait for sidecars
 
 
+@dataclass(slots=True, eq=False)
+class _Waiter:
+    """A caller that waits until a slot has this version or, unless `exactly`, a later one."""
+
+    record: Record
+    exactly: bool
+    done: trio.Event = field(default_factory=trio.Event)
+
+
 class Destination:
     """The deliveries into one folder, for all rules that name it."""
 
@@ -63,6 +77,7 @@ class Destination:
         self.folder = folder
         self.real = folder  # with symlinks resolved, once it is open
         self.problems: dict[str, str] = {}  # path below the folder -> why it is not delivered
+        self.notes: dict[str, str] = {}  # path below the folder -> a warning about what it holds
         self._engine = engine
         self._commands = commands
         self._thread = engine.pools.for_folder()[0]
@@ -72,7 +87,13 @@ class Destination:
         self._dirty: dict[Slot, None] = {}
         self._pending: dict[Slot, _Pending] = {}
         self._unswept: list[str] = []
-        self._announced: dict[str, Entry] = {}  # the entries whose command is queued or running
+        self._announced: dict[str, object] = {}  # path -> a token for its last queued command
+        self._newest: dict[DeliverRule, str] = {}  # the path with the newest source, for rules with `run:`
+        self._users: dict[str, Record] = {}  # paths at which the user's own file is the version that counts
+        self._contested: dict[Slot, list[str]] = {}  # the authors of slots that have several
+        self._living: dict[str, bool] = {}  # of those authors, at the last sweep
+        self._waiters: dict[Slot, list[_Waiter]] = {}
+        self._is_laid_out = False  # whether the ledger's paths were compared with the rules in effect
         self._wake = trio.Event()
 
     # --- queries ----------------------------------------------------------------------------------
@@ -82,10 +103,16 @@ class Destination:
         rules = (rule for rule in self._engine.config.deliver if rule.folder == self.folder)
         return next((rule for rule in rules if rule.matches(slot.kind, slot.name)), None)
 
+    def slot_of(self, key: ArtifactKey) -> Slot | None:
+        """Return the slot in which an artifact is delivered here; None if no rule matches."""
+        rule = self.rule_for(Slot(*key))
+        return None if rule is None else Slot.of(key, rule.by_node)
+
     @property
     def count(self) -> int:
         """The number of delivered files and folders, sidecars included."""
-        return 0 if self._files is None else len(self._files.ledger.entries)
+        entries = [] if self._files is None else list(self._files.ledger.entries.values())
+        return sum(1 for entry in entries if entry.contents or not entry.taken)
 
     def entry_above(self, real: Path) -> str | None:
         """Return the delivered path that `real` is, or is inside of. Thread-safe, and does no I/O."""
@@ -126,19 +153,60 @@ class Destination:
 
     # --- inputs -----------------------------------------------------------------------------------
 
-    def mark(self, slot: Slot) -> None:
-        """Schedule a check of one slot."""
-        if self.rule_for(slot) is not None or slot in self._pending:
-            self._dirty[slot] = None
-            self._wake.set()
+    def mark(self, key: ArtifactKey) -> None:
+        """Schedule a check of an artifact's slot."""
+        if (slot := self.slot_of(key)) is not None:
+            self._mark(slot)
+
+    def _mark(self, slot: Slot) -> None:
+        self._dirty[slot] = None
+        self._wake.set()
 
     async def mark_all(self) -> None:
         """Schedule a check of all slots: after startup, a reload, or missed events."""
-        keys = [record.key for record in self._engine.core.query.records()]
-        for number, slot in enumerate([*map(Slot.of, keys), *self._pending]):
-            self.mark(slot)
+        self._is_laid_out = False
+        self._newest.clear()
+        self.notes.clear()
+        self._wake.set()
+        for slot in (*self._pending, *self._contested):
+            self._mark(slot)
+        for number, key in enumerate([record.key for record in self._engine.core.query.records()]):
+            self.mark(key)
             if number % 1000 == 999:
                 await trio.lowlevel.checkpoint()
+
+    async def delivered(self, slot: Slot, record: Record, exactly: bool) -> None:
+        """Return once the slot's path was checked, and has this version or, unless `exactly`, a later one."""
+        waiter = _Waiter(record, exactly)
+        self._waiters.setdefault(slot, []).append(waiter)
+        self._dirty = {slot: None} | self._dirty
+        self._wake.set()
+        try:
+            await waiter.done.wait()
+        finally:
+            self._waiters[slot].remove(waiter)
+            if not self._waiters[slot]:
+                del self._waiters[slot]
+
+    def _entry(self, slot: Slot) -> Entry | None:
+        entry = None if self._files is None else self._files.ledger.entries.get(slot.path)
+        return entry if entry is not None and entry.is_of(slot.kind, slot.name) else None
+
+    def has(self, slot: Slot, root: str) -> bool:
+        """Return whether a content whose root begins like this, in hex, was put into a slot."""
+        entry, own = self._entry(slot), self._users.get(slot.path)
+        roots = [own.root.hex()] if own is not None and own.kind == slot.kind else []
+        if entry is not None:
+            roots += [*entry.taken, *(content.root for content in entry.contents if entry.signature)]
+        return any(one.startswith(root) for one in roots)
+
+    def _satisfies(self, slot: Slot, waiter: _Waiter) -> bool:
+        shown = self._users.get(slot.path) or self._entry(slot)
+        if shown is None or slot in self._pending:
+            return False
+        is_comparable = shown.key == waiter.record.key or not KINDS[slot.kind].live
+        is_later = not waiter.exactly and is_comparable and is_older(waiter.record, shown)
+        return is_later or self.has(slot, waiter.record.root.hex())
 
     # --- the loop ---------------------------------------------------------------------------------
 
@@ -149,6 +217,9 @@ class Destination:
         sweep_at, retry_at = trio.current_time() + SWEEP_SECONDS, math.inf
         while True:
             now = trio.current_time()
+            if not self._is_laid_out:
+                self._is_laid_out = True
+                await self._remove_misplaced(files)
             if now >= sweep_at:
                 await self._sweep(files)
                 sweep_at = now + SWEEP_SECONDS
@@ -159,11 +230,17 @@ class Destination:
             if self._dirty:
                 slot = next(iter(self._dirty))
                 del self._dirty[slot]
+                waiters = list(self._waiters.get(slot, ()))
                 await self._attempt(files, slot)
+                while files.ousted:
+                    self.mark(files.ousted.popleft())
+                for waiter in waiters:
+                    if self._satisfies(slot, waiter):
+                        waiter.done.set()
                 if slot in self._pending:
                     retry_at = min(retry_at, self._pending[slot].due)
                 await trio.lowlevel.checkpoint()
-            else:
+            elif self._is_laid_out:
                 self._wake = trio.Event()
                 with trio.move_on_at(min(sweep_at, retry_at)):
                     await self._wake.wait()
@@ -179,6 +256,18 @@ class Destination:
                 self._report("", "")
                 return files
 
+    async def _remove_misplaced(self, files: DeliveryFolder) -> None:
+        """Remove what was delivered with another `by_node`, or programs would find it twice."""
+        for number, (path, entry) in enumerate(list(files.ledger.entries.items())):
+            slot = None if entry.subject else self.slot_of(entry.key)
+            if slot is not None and slot.path != path:
+                try:
+                    await self._thread.call(partial(files.remove, path))
+                except (OSError, OperationFailed) as error:
+                    log.warning("%s cannot be removed after `by_node` changed: %s", self.folder / path, error)
+            elif number % 1000 == 999:
+                await trio.lowlevel.checkpoint()
+
     async def _sweep(self, files: DeliveryFolder) -> None:
         entries = files.ledger.entries
         self._unswept = self._unswept or list(entries)
@@ -186,8 +275,15 @@ class Destination:
         del self._unswept[-_SWEEP_PATHS:]
         for path in await self._thread.call(partial(files.changed, batch)) if batch else ():
             entry = entries.get(path)
-            if entry is not None and entry.key.kind in KINDS and Slot.of(entry.key) not in self._pending:
-                self.mark(Slot.of(entry.key))
+            if entry is not None and (slot := self.slot_of(entry.key)) and slot not in self._pending:
+                self._mark(slot)
+        authors = {author for authors in self._contested.values() for author in authors}
+        living = {one: self._engine.core.query.is_living(one, trio.current_time()) for one in authors}
+        changed = {author for author, _ in living.items() - self._living.items()}
+        self._living = living
+        for slot, rivals in self._contested.items():
+            if not changed.isdisjoint(rivals):
+                self._mark(slot)
 
     async def _attempt(self, files: DeliveryFolder, slot: Slot) -> None:
         """Handle one slot, and schedule its retry if that fails."""
@@ -225,14 +321,18 @@ class Destination:
 
     async def _update(self, files: DeliveryFolder, slot: Slot, waiting_since: float) -> None:
         core, rule, path = self._engine.core, self.rule_for(slot), slot.path
-        if rule is None:
+        self._contested.pop(slot, None)
+        self.notes.pop(path, None)
+        if rule is None or bool(slot.origin) != rule.is_by_node:
             return
-        entry = files.ledger.entries.get(path)
-        entry = entry if entry is not None and entry.key.kind == slot.kind and not entry.subject else None
-        record = core.query.delivery(slot, entry, trio.current_time())
+        if rule.once and self._entry(slot) is not None:
+            await self._thread.call(partial(files.note_taken, path))
+        entry = self._entry(slot)
+        record = core.query.delivery(slot, entry, trio.current_time(), once=rule.once)
         if record is Otherwise.LATER:
             raise Unsettled
         if record is Otherwise.REMOVE:
+            self._users.pop(path, None)
             if await self._thread.call(partial(files.remove, path)):
                 log.info("%s is removed: it has expired, or its replica is gone", self.folder / path)
         elif isinstance(record, Record):
@@ -245,13 +345,29 @@ class Destination:
                     self._pending[slot] = _Pending(due, since=since)
                     return
             job = self._job(files, rule, path, record, bundle)
-            if job is not None and await self._thread.call(job):
+            self._users.pop(path, None)
+            changed = job is not None and await self._thread.call(job)
+            if job is not None and not _is_delivered(record, self._entry(slot)):
+                self._users[path] = record
+            if changed:
                 if warning := core.query.first_read_warning(trio.current_time()):
                     log.warning("%s is delivered; %s", self.folder / path, warning)
                 event = ArtifactDelivered(record.key.text, record.sequence, str(self.folder / path))
                 self._engine.perform([Tell(event)])
                 self._announced.pop(path, None)
-        self._queue_command(files, rule, slot)
+        self._note_rivals(slot)
+        await self._queue_commands(files, rule, slot)
+
+    def _note_rivals(self, slot: Slot) -> None:
+        query, shown = self._engine.core.query, self._users.get(slot.path) or self._entry(slot)
+        if len(rivals := query.rivals(slot)) < 2:
+            return
+        self._contested[slot] = [record.origin for record in rivals]
+        if shown is not None and (others := query.left_out(slot, shown.key, trio.current_time())):
+            self.notes[slot.path] = (
+                f"is from {shown.key.origin}, and leaves out the file of {names_text(others)}: "
+                "set `by_node: true` to get all"
+            )
 
     def _job(
         self, files: DeliveryFolder, rule: DeliverRule, path: str, record: Record, bundle: Record | None
@@ -273,7 +389,11 @@ class Destination:
         def work() -> bool:
             origin = Path((published_here and store.source_of(record.kind, record.name)) or "/")
             if _resolved(origin.parent) / origin.name == target and not files.owns(path):
-                files.remove(path)  # The user's own file is the version that counts: only forget the path.
+                # The user's own file is the version that counts.
+                if rule.once:
+                    files.leave(path, record)
+                else:
+                    files.remove(path)  # only forgets the path
                 return False
             order = Order(
                 path,
@@ -287,6 +407,7 @@ class Destination:
                 grace=max(settle, default=0.0),
                 published=own,
                 suffixes=tuple(suffix for share in shares for suffix in share.sidecars),
+                once=rule.once,
             )
             return files.deliver(order)
 
@@ -297,24 +418,46 @@ class Destination:
         on_shared_disk = Path(shown.path) if shown is not None and shown.record == record else None
         return self._engine.store.path_of(record) or on_shared_disk
 
-    def _queue_command(self, files: DeliveryFolder, rule: DeliverRule, slot: Slot) -> None:
-        path, entry = slot.path, files.ledger.entries.get(slot.path)
+    # --- commands ---------------------------------------------------------------------------------
+
+    async def _queue_commands(self, files: DeliveryFolder, rule: DeliverRule, slot: Slot) -> None:
+        """Queue the slot's command if it is due, and after it that of a newer match, which must come last."""
+        entries, path, entry = files.ledger.entries, slot.path, self._entry(slot)
         if entry is None or not (rule.run and entry.run_due and entry.signature) or path in self._announced:
             return
-        self._announced[path] = entry
+        self._queue(files, path, entry)
+        if KINDS[slot.kind].live or not entry.saved_ns:
+            return
+        known = self._newest.get(rule, "")
+        if known == path or known not in entries or not entries[known].contents:
+            present = [(one, its) for one, its in list(entries.items()) if its.contents and not its.subject]
+            matches = [(one, its) for one, its in present if self.rule_for(Slot(*its.key)) == rule]
+        else:
+            matches = [(known, entries[known])]
+        newest = self._newest[rule] = max([(path, entry), *matches], key=lambda match: _age(*match))[0]
+        if newest != path:
+            await self._thread.call(partial(files.command_due, newest))
+            self._queue(files, newest, entries[newest], trio.current_time() + _RERUN_SECONDS)
+
+    def _queue(self, files: DeliveryFolder, path: str, entry: Entry, not_before: float = 0.0) -> None:
+        turn = self._announced[path] = object()
 
         def ended() -> None:
-            if self._announced.get(path) is entry:
+            if self._announced.get(path) is turn:
                 # Do not wait for the folder's thread, which may be busy with a large copy.
                 self._thread.submit(partial(files.command_ran, path, entry), forget, forget)
 
         def forget(_: object) -> None:
-            if self._announced.get(path) is entry:
+            if self._announced.get(path) is turn:
                 del self._announced[path]
 
-        self._commands.add(
-            Run(partial(self.rule_for, slot), self.folder / path, entry.key, entry.sequence, ended)
-        )
+        rule, age = partial(self.rule_for, Slot(*entry.key)), _age(path, entry)
+        self._commands.add(Run(rule, self.folder / path, entry.key, entry.sequence, ended, age, not_before))
+
+
+def _age(path: str, entry: Entry) -> tuple[int, int, str]:
+    """Return a key that sorts by the source's time, and `step-9` before `step-10`."""
+    return entry.saved_ns, len(path), path
 
 
 def _is_delivered(record: Record, entry: Entry | None) -> bool:

@@ -7,10 +7,10 @@ Symlinks are followed only within the folder, and the store checks this again wh
 import fcntl
 import os
 import stat
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from ringgossip.config import ShareFolder
 from ringgossip.content.metadata import check_artifact_name
@@ -35,6 +35,17 @@ def reason(error: OSError | RuntimeError) -> str:
 def selection_of(share: ShareFolder) -> Selection:
     """Return the compiled patterns of a `share:` entry."""
     return Selection(share.match, share.exclude)
+
+
+def shared_as(shares: Iterable[ShareFolder], kind: str, path: Path) -> dict[str, Any]:
+    """Return the `path`, `name` and `metadata` that the first matching entry gives a file. Blocks."""
+    for share in (one for one in shares if one.kind == kind and not one.folders):
+        top, selection = Path(os.path.realpath(share.folder)), selection_of(share)
+        for real in (Path(os.path.realpath(path.parent), path.name), Path(os.path.realpath(path))):
+            name = str(real.relative_to(top)) if real.is_relative_to(top) else ""
+            if name and not share.as_ and selection.matches(name) and not selection.ignores_any(name):
+                return {"path": str(share.folder / name), "name": name, "metadata": dict(share.metadata)}
+    return {}
 
 
 def scan_folder(

@@ -2,11 +2,15 @@
 
 A file is never held back for its sidecars. Once it is published, they are polled for as long as it stays
 unchanged, and the bundle is published again when one appears or changes. A sidecar that is older than its
-file describes an earlier content, and is left out.
+file describes an earlier content, and is left out. A file can get an old time, as with `cp -p`, so a sidecar
+is also left out if it is unchanged since it was bundled with another content, or is a wrong checksum.
 """
 
+import hashlib
+import json
 import math
 import os
+import re
 import stat
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -33,7 +37,7 @@ from ringgossip.errors import ArtifactRefused, StoreError, TimedOut
 from ringgossip.net.thread_pools import Workers
 from ringgossip.node.engine import Engine
 from ringgossip.node.publisher import Outcome, Publication
-from ringgossip.node.sharing.renames import Look
+from ringgossip.node.sharing.renames import Look, identity
 from ringgossip.node.sharing.scanning import reason
 from ringgossip.node.sharing.skipped import MAX_SKIPPED, Skipped
 from ringgossip.protocol.catalog.rollback import ROLLBACK_OF, ROLLBACK_OVER, is_rollback
@@ -47,6 +51,7 @@ _QUIET_SECONDS: Final = 0.25  # A first sidecar is complete once it has been unc
 _RETRY_SECONDS: Final = 5.0
 _PRUNE_SECONDS: Final = 600.0
 _FLUSH_POLL: Final = 0.05
+_CHECKSUMS: Final = ("md5", "sha1", "sha256", "sha512")
 _BATCH: Final = 64
 _MAX_SIDECAR_BYTES: Final = MAX_BUNDLE_BYTES - 4096  # of one file's together; the rest is for zip headers
 
@@ -61,6 +66,7 @@ class _File:
     since: float
     sent: dict[str, Signature] = field(default_factory=dict)  # by suffix; also if the bundle was refused
     problems: dict[str, str] = field(default_factory=dict)  # suffix -> why it is not sent
+    fits: dict[tuple[str, Signature], bool] = field(default_factory=dict)  # cache of `_fits`
     refusal: str = ""
     not_before: float = 0.0
     is_gone: bool = False
@@ -196,16 +202,46 @@ class Sidecars:
                     if _age(file.look[2]) >= settle:  # Until then its writer may be about to replace it.
                         problems[suffix] = f"it is older than {file.path.name}; write it after that file"
                     continue
-                if self._is_delivered(_resolved(path)):
+                if self._is_delivered(_resolved(path)) or self._is_delivered(path.resolve()):
                     continue
                 # A shell creates an empty file long before `sha256sum` writes to it. A sidecar that changes
                 # may have been written for the next version of the file, which is about to follow.
                 slow = not signature.size or suffix in file.sent
                 if _age(signature.ctime) < (settle if slow else min(settle, _QUIET_SECONDS)):
                     return None
+                if (suffix, signature) not in file.fits:
+                    file.fits = {one: fits for one, fits in file.fits.items() if one[0] != suffix}
+                    file.fits[suffix, signature] = self._fits(file, suffix, signature)
+                if not file.fits[suffix, signature]:
+                    problems[suffix] = f"it belongs to another content of {file.path.name}; write it again"
+                    continue
             found[suffix] = signature
         file.problems = problems
         return found
+
+    def _fits(self, file: _File, suffix: str, signature: Signature) -> bool:
+        """Return whether a sidecar whose time is late enough describes the file's content."""
+        if signature.ctime > file.look[2]:
+            return True  # It was written or moved here after the file.
+        if suffix[1:] in _CHECKSUMS and file.look[2] > file.look[1]:
+            digest = hashlib.new(suffix[1:], usedforsecurity=False)
+            with Path(f"{file.path}{suffix}").open("rb") as sidecar:
+                stated = re.findall(
+                    rb"\b[0-9a-f]{%d}\b" % (2 * digest.digest_size), sidecar.read(4096).lower()
+                )
+            if stated:
+                with file.path.open("rb") as content:
+                    while block := content.read(1 << 20):
+                        digest.update(block)
+                return digest.hexdigest().encode() in stated
+        *then, root = self._bundled(file.record.key).get(suffix, [""])
+        return then != list(identity(signature)) or root == file.record.root.hex()
+
+    def _bundled(self, key: ArtifactKey) -> dict[str, list[int | str]]:
+        """Return, by suffix, the identity of the sidecar that was last bundled, and then its file's root."""
+        with suppress(OSError, ValueError):
+            return dict(json.loads(self._staged(key).with_suffix(".json").read_text()))
+        return {}
 
     def _staged(self, key: ArtifactKey) -> Path:
         return self._staging / f"{key.hash[:16].hex()}.zip"
@@ -226,11 +262,15 @@ class Sidecars:
         if Signature.of(file.path.stat()) != file.look:
             return None
         packed, staged = pack(contents), self._staged(file.record.key)
+        self._staging.mkdir(parents=True, exist_ok=True)
+        temporary, before = self._staging / "bundle.tmp", self._bundled(file.record.key)
+        now = before | {suffix: [*identity(one), file.record.root.hex()] for suffix, one in found.items()}
+        if now != before:
+            temporary.write_text(json.dumps(now))
+            temporary.rename(staged.with_suffix(".json"))
         with suppress(FileNotFoundError):
             if staged.read_bytes() == packed:
                 return staged
-        self._staging.mkdir(parents=True, exist_ok=True)
-        temporary = self._staging / "bundle.tmp"
         temporary.write_bytes(packed)
         set_mtime(temporary, max(signature.mtime for signature in found.values()))
         return temporary.rename(staged)
@@ -238,8 +278,9 @@ class Sidecars:
     def _prune(self, needed: set[Path]) -> None:
         """Delete the bundles of files that are gone."""
         with suppress(OSError):
-            for path in set(self._staging.iterdir()) - needed:
-                path.unlink()
+            for path in list(self._staging.iterdir()):
+                if path.with_suffix(".zip") not in needed:
+                    path.unlink()
 
     # --- publishing -------------------------------------------------------------------------------
 

@@ -14,10 +14,12 @@ published in order of their modification times; with `as:`, one at a time as ver
 """
 
 import math
+import os
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from itertools import islice
 from pathlib import Path
 
@@ -358,7 +360,13 @@ class SharedFolder:
         started = trio.current_time()
         publish = self._publish_tiny if all(map(self._is_tiny, files.values())) else self._publish
         files = {name: look for name, look in files.items() if not self._skip_superseded(name, look)}
-        files = {name: look for name, look in files.items() if not await self._skip_delivered(name, look)}
+        if self._deliveries and files:
+            real = await self._workers.call(partial(_resolve, self._top, files))
+            files = {
+                one: look
+                for one, look in files.items()
+                if not await self._skip_delivered(one, look, real[one])
+            }
         if not files:
             return
         batch = [self._publication(name) for name in files]
@@ -398,11 +406,12 @@ class SharedFolder:
         seen.release()
         return True
 
-    async def _skip_delivered(self, name: str, look: Look) -> bool:
+    async def _skip_delivered(self, name: str, look: Look, real: Path) -> bool:
         """Skip a file that `deliver:` put there: publishing it would send it around in circles."""
         seen = self._seen[name]
         try:
-            if self._deliveries is None or not await self._deliveries.owns(self._top / name):
+            paths = dict.fromkeys((self._top / name, real))
+            if self._deliveries is None or not any([await self._deliveries.owns(one) for one in paths]):
                 return False
         except OperationFailed as error:
             self._note(name, look, error, trio.current_time())
@@ -465,6 +474,10 @@ class SharedFolder:
         if not self._complained:
             self._complained = True
             self._tell(StorageTrouble(f"shared folder {self._share.folder} cannot be read: {reason(error)}"))
+
+
+def _resolve(top: Path, names: Iterable[str]) -> dict[str, Path]:
+    return {name: Path(os.path.realpath(top / name)) for name in names}
 
 
 async def flush_all(folders: Iterable[SharedFolder], deadline: float) -> list[str]:

@@ -6,7 +6,7 @@ a living member holds, and which can be read here.
 
 from collections.abc import Callable
 from enum import Enum, auto
-from typing import NamedTuple, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.order import Stamped, is_older, latest, precedence
@@ -14,12 +14,21 @@ from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.sidecars import belongs_to, bundle_key, is_bundle
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
+from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.policy.persisted_flags import PersistedFlags
 from ringgossip.protocol.replicas.guard import Guard
 from ringgossip.protocol.replicas.history import History
 from ringgossip.protocol.replicas.inventory import Versions
 from ringgossip.protocol.replicas.placement import Placement
 from ringgossip.protocol.replicas.shared_storage import SharedStorage
+
+# After startup, an author that is not in the member list yet counts as living for this many seconds.
+_MEETING_SECONDS: Final = 30.0
+
+
+def outranks(kind: str, other: str) -> bool:
+    """Return whether `kind` takes a path from `other`. Between any other two kinds the first keeps it."""
+    return kind == "models" != other
 
 
 class Slot(NamedTuple):
@@ -30,9 +39,10 @@ class Slot(NamedTuple):
     name: str  # A folder's trailing slash may be missing.
 
     @classmethod
-    def of(cls, key: ArtifactKey) -> "Slot":
-        """Return the slot in which an artifact is delivered: a database has one for each author."""
-        return cls(key.kind, key.origin if KINDS[key.kind].live else "", key.name.removesuffix("/"))
+    def of(cls, key: ArtifactKey, by_node: bool | None = None) -> "Slot":
+        """Return the slot in which an artifact is delivered. By default only games have one per author."""
+        by_node = KINDS[key.kind].live if by_node is None else by_node
+        return cls(key.kind, key.origin if by_node else "", key.name.removesuffix("/"))
 
     @property
     def path(self) -> str:
@@ -45,6 +55,10 @@ class Delivered(Stamped, Protocol):
 
     @property
     def is_link(self) -> bool: ...
+
+    @property
+    def taken(self) -> tuple[str, ...]:
+        """The roots, in hex, of the contents that a program moved, changed or deleted there."""
 
 
 class Otherwise(Enum):
@@ -69,7 +83,11 @@ class Choice:
         shared_storage: SharedStorage,
         guard: Guard,
         is_reading: Callable[[str, str, float], bool],
+        membership: Membership,
+        started_at: float,
     ) -> None:
+        self._membership = membership
+        self._started_at = started_at
         self._is_reading = is_reading
         self._guard = guard
         self._name = name
@@ -109,17 +127,60 @@ class Choice:
         found = [version for newest in self.records(slot) for version in self._history.available(newest.key)]
         return sorted(found, key=lambda version: precedence(version[0]))
 
-    def delivery(self, slot: Slot, delivered: Delivered | None, now: float = 0.0) -> Record | Otherwise:
-        """Return the version that belongs at a slot's path."""
-        chosen = self._chosen(slot, delivered)
-        is_new = isinstance(chosen, Record) and (
-            delivered is None or precedence(delivered) != precedence(chosen)
-        )
+    def delivery(
+        self, slot: Slot, delivered: Delivered | None, now: float = 0.0, *, once: bool = False
+    ) -> Record | Otherwise:
+        """Return the version that belongs at a slot's path. With `once`, never a content that was taken."""
+        chosen = self._chosen(slot, delivered, now)
+        if not isinstance(chosen, Record):
+            return chosen
+        if once and delivered is not None and self._was_taken(chosen, delivered):
+            return Otherwise.LEAVE
+        is_new = delivered is None or precedence(delivered) != precedence(chosen)
         return Otherwise.LATER if is_new and self._is_reading(slot.kind, slot.name, now) else chosen
 
-    def _chosen(self, slot: Slot, delivered: Delivered | None) -> Record | Otherwise:
+    def _was_taken(self, record: Record, delivered: Delivered) -> bool:
+        has_ended = record.key == delivered.key and delivered.sequence <= record.life.since
+        return record.root.hex() in delivered.taken and not has_ended
+
+    def is_living(self, author: str, now: float) -> bool:
+        """Return whether a node is a member that has neither died nor left."""
+        peer = self._membership.peer_named(author)
+        member = None if peer is None else self._membership.member(peer)
+        if member is None:
+            return author == self._name or now < self._started_at + _MEETING_SECONDS
+        return member.state in ("alive", "suspect")
+
+    def rivals(self, slot: Slot) -> list[Record]:
+        """Return the listed records of the authors that may be delivered in a slot."""
         # This node's own databases are on this machine already; a second path would count their games twice.
-        listed = [] if slot.origin == self._name else [one for one in self.listed(slot) if not is_bundle(one)]
+        skipped = self._name if KINDS[slot.kind].live else ""
+        return [one for one in self.listed(slot) if one.origin != skipped and not is_bundle(one)]
+
+    def left_out(self, slot: Slot, shown: ArtifactKey, now: float) -> list[str]:
+        """Return the living authors whose data is missing because `shown` has their path."""
+        if slot.kind == "models":  # A later model is meant to replace an earlier one.
+            return []
+        rivals = self.rivals(slot)
+        roots = [one.root for one in rivals if one.key == shown]
+        others = (one.origin for one in rivals if roots and one.root not in roots)
+        return sorted(author for author in others if self.is_living(author, now))
+
+    def _first_living(self, listed: list[Record], delivered: Delivered | None, now: float) -> list[Record]:
+        """Pick one author of a growing file. Following the latest would swap the path with every append."""
+
+        def rank(one: Record) -> tuple[bool, bool, bool, bool, int, str]:
+            has_path = delivered is not None and one.key == delivered.key
+            is_here = has_path or self.readable(one) is not None
+            is_living, is_ours = self.is_living(one.origin, now), one.origin == self._name
+            return is_here, is_living, has_path, is_ours, one.life.published_at, one.origin
+
+        return [max(listed, key=rank)]
+
+    def _chosen(self, slot: Slot, delivered: Delivered | None, now: float) -> Record | Otherwise:
+        listed = self.rivals(slot)
+        if len(listed) > 1 and KINDS[slot.kind].live:
+            listed = self._first_living(listed, delivered, now)
         counting = self.counting(listed)
         # An older version by the same author will do, or an author that publishes faster than we download
         # would never be delivered. Another author's will not: it may be a leftover.

@@ -47,6 +47,7 @@ from ringgossip.protocol.core import Signer
 #                  compare its catalog with ours.
 # folders          Supports versions that are whole folders. Only such members are sent their records.
 # jsonl            Supports games in JSON Lines. Only such members are sent their records.
+# ndjson           The same for JSON Lines that are named `.ndjson`, or in upper case.
 # knocks           Dials back on request, to test whether we are reachable, and echoes datagrams.
 # compression      Serves deltas against an older version: chunks as zstd frames, and manifest page changes.
 # bridges          Relays between two members that cannot reach each other, and uses relays itself.
@@ -72,6 +73,7 @@ BRIDGES = "bridges"
 LEAF = "leaf"
 FOLDERS = "folders"
 JSONL = "jsonl"
+NDJSON = "ndjson"
 LIFECYCLE = "lifecycle"
 EPOCHS = "epochs"
 EXTENSIONS = "extend"
@@ -88,7 +90,7 @@ def our_abilities(
     `joined` marks a token node, `https` is its HTTPS port, and `streams` is its limit of bulk connections per
     peer.
     """
-    others = (JOINED if joined else HEARS_KEYS, REFERRALS, EXTENSIONS, f"{_STREAMS}{streams}")
+    others = (JOINED if joined else HEARS_KEYS, REFERRALS, EXTENSIONS, NDJSON, f"{_STREAMS}{streams}")
     words = (TOKENS, SHOWS_ITSELF, REPORTS, KNOCKS, BRIDGES, FOLDERS, JSONL, LIFECYCLE, EPOCHS, *others)
     optional: tuple[str, ...] = (COMPRESSION,) if can_compress() else ()
     optional += () if https is None else (f"{_HTTPS}{https}",)

@@ -6,7 +6,15 @@ returns effects for the driver and notices for other machines. All of a peer's s
 
 from functools import lru_cache
 
-from ringgossip.content.catalog import CERTIFICATES, JOINED, JSONL_GAMES, SETS, Catalog, folders_of
+from ringgossip.content.catalog import (
+    CERTIFICATES,
+    JOINED,
+    JSONL_GAMES,
+    NDJSON_GAMES,
+    SETS,
+    Catalog,
+    folders_of,
+)
 from ringgossip.errors import PeerMisbehaved
 from ringgossip.identity import Address, PeerId
 from ringgossip.identity.certificate import NodeCertificate
@@ -42,6 +50,7 @@ from ringgossip.protocol.membership.node_metadata import (
     FOLDERS,
     HEARS_KEYS,
     JSONL,
+    NDJSON,
     SHOWS_ITSELF,
     TOKENS,
     MemberFacts,
@@ -317,6 +326,8 @@ class Machines:
             shared_storage,
             guard,
             self.bucket.is_reading,
+            membership,
+            now,
         )
         self.explainer = Explainer(
             catalog, inventory, membership, breakers, rules, serving, replica_map, placement, transfer,
@@ -511,5 +522,5 @@ def _sets_known(abilities: frozenset[str], ours: tuple[str, ...]) -> list[str]:
     joined = JOINED.values() if TOKENS in abilities else ()
     kinds = [kind for kind in ours if kind in known]
     folders = map(folders_of, kinds) if FOLDERS in abilities else ()
-    jsonl = (JSONL_GAMES,) if JSONL in abilities else ()
+    jsonl = (set_ for set_, word in ((JSONL_GAMES, JSONL), (NDJSON_GAMES, NDJSON)) if word in abilities)
     return [*joined, *(kind for kind in kinds if kind not in FIRST_KINDS), *folders, *jsonl]

@@ -88,6 +88,9 @@ class Queries(MemberQueries):
         self.is_beyond_count = m.retention_rules.is_beyond_count
         self.delivery = m.choice.delivery
         self.sidecars = m.choice.sidecars
+        self.rivals = m.choice.rivals
+        self.left_out = m.choice.left_out
+        self.is_living = m.choice.is_living
 
         # Our own copies.
         self.holds = m.inventory.holds

@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 
 from ringgossip.config.settings import PRIORITIES, Limit, peer_limit, provider_of
-from ringgossip.content.catalog import JSONL_GAMES, OF_JOINED, Catalog, has_folders, kind_of
+from ringgossip.content.catalog import JSONL_GAMES, NDJSON_GAMES, OF_JOINED, Catalog, has_folders, kind_of
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.events import PushRefused, ReceivingChanged
 from ringgossip.filters import filters_of, with_filters
@@ -30,6 +30,7 @@ from ringgossip.protocol.membership.node_metadata import (
     COMPRESSION,
     FOLDERS,
     JSONL,
+    NDJSON,
     REFERRALS,
     TOKENS,
     MemberFacts,
@@ -582,7 +583,7 @@ def _unknown(set_: str, abilities: frozenset[str]) -> dict[str, str]:
     """Return {kind: code} if a member with these abilities does not support this catalog set."""
     if has_folders(set_) and FOLDERS not in abilities:
         return {kind_of(set_): "unknown_folders"}
-    if set_ == JSONL_GAMES and JSONL not in abilities:
+    if (set_ == JSONL_GAMES and JSONL not in abilities) or (set_ == NDJSON_GAMES and NDJSON not in abilities):
         return {kind_of(set_): "unknown_jsonl"}
     if set_ in OF_JOINED and TOKENS not in abilities:
         return {kind_of(set_): "unknown_origin"}

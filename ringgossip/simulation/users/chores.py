@@ -26,6 +26,7 @@ class _Entry(NamedTuple):
     sequence: int
     stamp: int
     is_link: bool
+    taken: tuple[str, ...] = ()
 
 
 class Chores:

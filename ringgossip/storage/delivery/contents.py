@@ -1,5 +1,6 @@
 """Recognise and copy the content of a version at a path outside the store. Everything here blocks."""
 
+import copy
 import errno
 import os
 import stat
@@ -9,7 +10,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from ringgossip.content.chunks import hash_stream
-from ringgossip.content.folders import Listing
+from ringgossip.content.folders import Entry, Listing
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record
 from ringgossip.errors import ArtifactRefused
@@ -23,10 +24,10 @@ from ringgossip.storage.disk import (
     free_bytes,
     read_at,
     set_mtime,
-    sync_folder,
 )
 
 _CHUNK_BYTES: Final = 1 << 20  # for contents that have no record, and for listings that are not hashed
+_BYTECODE: Final = "__pycache__"
 _READ: Final = os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC
 
 
@@ -59,12 +60,26 @@ def signature_at(path: Path) -> Signature | None:
     try:
         found = path.lstat()
         if stat.S_ISDIR(found.st_mode):
-            return folders.signature(path, *folders.list_folder(path, _CHUNK_BYTES))
+            return folders.signature(path, *_without_bytecode(path, _CHUNK_BYTES))
     except FileNotFoundError:
         return signature_at(path) if os.path.lexists(path) else None
     except ArtifactRefused:
         pass  # No artifact looks like this folder, so its own signature is enough.
     return Signature.of(found)
+
+
+def _without_bytecode(top: Path, chunk_size: int) -> tuple[Listing, list[Signature]]:
+    """Like `list_folder`, without what Python writes when it imports a module from the folder."""
+
+    def is_bytecode(entry: Entry) -> bool:
+        parent, _, name = entry.path.rpartition("/")
+        if entry.is_folder:
+            return name == _BYTECODE
+        return parent.rpartition("/")[2] == _BYTECODE and ".pyc" in name
+
+    found = {entry: state for entry, state in folders.scan(top) if not is_bytecode(entry)}
+    listing = Listing(found, chunk_size)
+    return listing, [Signature.of(found[entry]) for entry in listing.entries if entry.is_file]
 
 
 def has_content(path: Path, content: Content) -> bool:
@@ -74,15 +89,19 @@ def has_content(path: Path, content: Content) -> bool:
         return stat.S_ISLNK(found.st_mode) and str(path.readlink()) == content.target
     try:
         if content.is_folder and stat.S_ISDIR(found.st_mode):
-            listing, _ = folders.list_folder(path, content.chunk_size)
-            with closing(folders.FolderFiles(path, listing)) as files:
-                return listing.size == content.size and _hashes_to(files, content)
+            ways = (_without_bytecode, folders.list_folder)
+            return any(_has_files(path, way(path, content.chunk_size)[0], content) for way in ways)
         if content.is_folder or not stat.S_ISREG(found.st_mode) or found.st_size != content.size:
             return False
         with os.fdopen(os.open(path, _READ), "rb", buffering=0) as file:
             return _hashes_to(file.fileno(), content)
     except ArtifactRefused:  # It shrank meanwhile, or is a folder that no artifact can be.
         return False
+
+
+def _has_files(top: Path, listing: Listing, content: Content) -> bool:
+    with closing(folders.FolderFiles(top, listing)) as files:
+        return listing.size == content.size and _hashes_to(files, content)
 
 
 def _hashes_to(file: AnyFile, content: Content) -> bool:
@@ -117,28 +136,50 @@ def copy_file(source: Path, target: Path, modified_ns: int, reserve: int, mode: 
         os.fsync(new.fileno())
 
 
-def copy_folder(source: Path, target: Path, listing: Listing, modified_ns: int, reserve: int) -> None:
-    """Like `copy_file`, for the entries of a folder artifact.
-
-    A file gets its name only when it is complete, so that a recursive search never finds a partial one.
-    """
+def copy_unnamed(source: Path, target: Path, listing: Listing, modified_ns: int, reserve: int) -> None:
+    """Like `copy_file`, for the files of a folder. They have numbers for names, until `name_files`."""
     target.mkdir()
-    partial, parents = target / ".ringgossip.tmp", {target}
-    for entry in listing.entries:
+    for entry, unnamed in zip(listing.entries, _unnamed(listing).entries, strict=True):
+        if entry.is_file:
+            mode = 0o777 if entry.executable else 0o666
+            copy_file(source / entry.path, target / unnamed.path, modified_ns, reserve, mode)
+
+
+def has_unnamed(target: Path, listing: Listing, content: Content) -> bool:
+    """Like `has_content`, for the result of `copy_unnamed`."""
+    unnamed = _unnamed(listing)
+    files = (entry for entry in unnamed.entries if entry.is_file)
+    try:
+        is_sized = all((target / entry.path).stat().st_size == entry.size for entry in files)
+        return is_sized and _has_files(target, unnamed, content)
+    except ArtifactRefused:
+        return False
+
+
+def _unnamed(listing: Listing) -> Listing:
+    """Return a listing of the same stream whose files have the names that `copy_unnamed` gives."""
+    unnamed = copy.copy(listing)
+    unnamed.entries = tuple(
+        entry._replace(path=f".ringgossip-{number}.tmp") for number, entry in enumerate(listing.entries)
+    )
+    return unnamed
+
+
+def name_files(target: Path, listing: Listing, modified_ns: int) -> set[Path]:
+    """Finish the result of `copy_unnamed`; return the folders, relative to it, that remain to be synced."""
+    parents = {Path()}
+    for entry, unnamed in zip(listing.entries, _unnamed(listing).entries, strict=True):
         path = target / entry.path
         path.parent.mkdir(parents=True, exist_ok=True)
-        parents.update(path.parents[: entry.path.count("/")])
+        parents.update(Path(entry.path).parents)
         if entry.target:
             path.symlink_to(entry.target)
         elif entry.is_folder:
             path.mkdir()
         else:
-            mode = 0o777 if entry.executable else 0o666
-            copy_file(source / entry.path, partial, modified_ns, reserve, mode)
-            partial.rename(path)
-    for parent in parents:
-        sync_folder(parent)
+            (target / unnamed.path).rename(path)
     set_mtime(target, modified_ns)
+    return parents
 
 
 def write_file(target: Path, data: bytes, modified_ns: int) -> None:

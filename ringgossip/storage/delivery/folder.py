@@ -10,9 +10,7 @@ overwritten or deleted. A delivery takes these steps, and may be killed after an
 5. Reduce the entry to the new content.
 6. Place each new sidecar by steps 1, 2, 4 and 5.
 
-Nothing is resumed after a crash: `deliver` compares what is there with what should be, and does the rest. A
-node has one staging path per folder, so temporary files cannot pile up. Its name starts with `.ringgossip`,
-which no artifact name may.
+Nothing is resumed after a crash: `deliver` compares what is there with what should be, and does the rest.
 
 Names come from other nodes. Admission keeps `..` and absolute paths out of them, and no symlink below the
 folder is followed.
@@ -22,6 +20,7 @@ import contextlib
 import os
 import stat
 import time
+from collections import deque
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from itertools import count
@@ -31,20 +30,24 @@ from typing import Final
 from ringgossip._base.log import log
 from ringgossip.content.chunks import hash_bytes
 from ringgossip.content.folders import Listing
-from ringgossip.content.record import Record
+from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.sidecars import MAX_BUNDLE_BYTES, unpack
 from ringgossip.errors import ArtifactRefused, OperationFailed, StoreError
 from ringgossip.kinds import KINDS
+from ringgossip.protocol.catalog.choice import outranks
 from ringgossip.storage import sqlite_files
 from ringgossip.storage.delivery.contents import (
     Content,
     copy_file,
-    copy_folder,
+    copy_unnamed,
     has_content,
+    has_unnamed,
+    name_files,
     signature_at,
     write_file,
 )
 from ringgossip.storage.delivery.ledger import Entry, Ledger
+from ringgossip.storage.delivery.staging import Staging
 from ringgossip.storage.disk import Signature, exchange, rename_if_free, sync_folder
 from ringgossip.storage.folders import list_folder, remove_all
 from ringgossip.storage.store import MIN_FREE_BYTES
@@ -52,6 +55,7 @@ from ringgossip.storage.store import MIN_FREE_BYTES
 LEDGERS: Final = "delivered"  # the subfolder of the data folder that holds the ledgers
 BACKUP: Final = ".ringgossip-backup."
 _MAX_BACKUP_STEM: Final = 200  # bytes of the original name in the name of a backup
+_MAX_TAKEN: Final = 100  # contents that are remembered for one path of an inbox
 _RACED: Final = "another program changed it during the delivery"
 
 
@@ -97,6 +101,7 @@ class Order:
     grace: float = 0.0
     published: Record | None = None
     suffixes: tuple[str, ...] = ()  # Files with these suffixes are sidecars, delivered or not.
+    once: bool = False  # Note what a program takes away, instead of delivering it again.
 
 
 @dataclass(slots=True)
@@ -114,12 +119,13 @@ class DeliveryFolder:
     def __init__(self, folder: Path, data: Path, node: str) -> None:
         self.folder = folder
         self._data = data
-        self.ledger = Ledger(data / LEDGERS / f"{hash_bytes(os.fsencode(folder))[:8].hex()}.db")
-        self._staged = folder / f".ringgossip-{hash_bytes(node.encode())[:4].hex()}.tmp"
-        self._displaced = self._staged.with_suffix(".old")
+        ledger = data / LEDGERS / f"{hash_bytes(os.fsencode(folder))[:8].hex()}.db"
+        self.ledger = Ledger(ledger)
+        self.ousted: deque[ArtifactKey] = deque()  # what lost its path to a model; the caller empties it
+        self._staging = Staging(folder, ledger, node)
         self._foreign: dict[str, _Foreign] = {}
         with contextlib.suppress(OSError):  # The first delivery reports an unusable folder.
-            self._clear_staging()
+            self._recover(list(self.ledger.entries))
 
     # --- whose file is it -------------------------------------------------------------------------
 
@@ -131,7 +137,7 @@ class DeliveryFolder:
         """Return the paths that may have changed, at one or two `stat` calls each."""
         found = []
         for path in paths:
-            if (entry := self.ledger.entries.get(path)) is None:
+            if (entry := self.ledger.entries.get(path)) is None or (entry.taken and not entry.contents):
                 continue
             try:
                 state = os.lstat(f"{self.folder}/{path}")
@@ -173,7 +179,7 @@ class DeliveryFolder:
     def _require_replaceable(self, path: str, signature: Signature, order: Order, is_new: bool) -> None:
         """Raise `Blocked` unless the user's file at `path` may be renamed to a backup."""
         what = "it" if path == order.path else f"its sidecar {PurePosixPath(path).name}"
-        delivered = path in self.ledger.entries and self.ledger.entries[path].contents
+        delivered = (entry := self.ledger.entries.get(path)) is not None and (entry.contents or entry.taken)
         why = "was modified after its delivery" if delivered else "was not put there by ringgossip"
         unpublished = path == order.path and not (
             order.published is not None and self._has(path, signature, Content.of(order.published))
@@ -201,6 +207,44 @@ class DeliveryFolder:
             except FileNotFoundError:
                 return
 
+    def _claim(self, path: str, kind: str) -> None:
+        """Remove what other kinds have at, above or below `path`, if `kind` outranks them."""
+        entries, target = self.ledger.entries, self.folder / path
+        in_the_way = [one for one in (*map(str, PurePosixPath(path).parents), path) if one in entries]
+        if not in_the_way and target.is_dir():
+            in_the_way = [one for one in entries if one.startswith(f"{path}/")]
+        for other in in_the_way:
+            if (entry := entries.get(other)) is None:
+                continue
+            if outranks(kind, entry.key.kind):
+                self.remove(other)
+                self.ousted.append(entry.key)
+            elif outranks(entry.key.kind, kind):
+                raise Blocked(_occupied(entry))
+
+    # --- inboxes ----------------------------------------------------------------------------------
+
+    def note_taken(self, path: str) -> bool:
+        """Return whether a program has just moved, changed or deleted a delivery, and remember that."""
+        entry = self.ledger.entries.get(path)
+        if entry is None or not entry.contents or not (entry.signature or entry.placing):
+            return False
+        if self._ours(path, signature_at(self.folder / path)) is not None:
+            return False
+        self._take(path, entry, entry.contents[-1].root)
+        return True
+
+    def leave(self, path: str, record: Record) -> None:
+        """Remember that the user's own file at `path` is this version, so that it is never delivered."""
+        entry = self.ledger.entries.get(path)
+        if entry is None or entry.is_of(record.kind, record.name):
+            taken = () if entry is None else entry.taken
+            self._take(path, Entry.of(record)._replace(taken=taken), record.root.hex())
+
+    def _take(self, path: str, entry: Entry, root: str) -> None:
+        taken = (*(one for one in entry.taken if one != root), root)[-_MAX_TAKEN:]
+        self.ledger.put(path, entry._replace(contents=(), signature=None, taken=taken, placing=0))
+
     # --- delivering -------------------------------------------------------------------------------
 
     def deliver(self, order: Order) -> bool:
@@ -208,70 +252,86 @@ class DeliveryFolder:
         try:
             return self._deliver(order)
         except BaseException:
-            with contextlib.suppress(OSError):
-                self._clear_staging()
+            with contextlib.suppress(OSError, StoreError):
+                self._recover([order.path])
             raise
 
     def _deliver(self, order: Order) -> bool:
         path, record = order.path, order.source.record
+        self._claim(path, record.kind)
         self._require_own_parents(path)
         before = self.ledger.entries.get(path, Entry(record.key))
-        if before.subject or before.key.kind != record.kind:
-            raise Blocked(f"{before.key.text} is delivered under that name")
+        if not before.is_of(record.kind, record.name):
+            raise Blocked(_occupied(before))
         content = Content.of(record, order.source.header)
         wanted = Content(content.root, target=str(order.source.path)) if order.link else content
         signature = signature_at(self.folder / path)
         found = self._ours(path, signature)
+        if order.once and found is None and self.note_taken(path):
+            raise Unsettled(_RACED)
         is_new = wanted not in before.contents or before.signature is None
         if signature is not None and found is None:
-            watched = Entry(record.key, record.sequence, record.stamp, (), signature)
+            watched = Entry.of(record)._replace(signature=signature)
             if before == watched or self._has(path, signature, content):
                 # The user's file is this version already. It stays the user's.
                 for sidecar in self.ledger.sidecars(path):
                     self._remove(sidecar)
-                self.ledger.put(path, watched)
+                if order.once:
+                    self.leave(path, record)
+                else:
+                    self.ledger.put(path, watched)
                 self._foreign.pop(path, None)
                 return False
             self._require_replaceable(path, signature, order, is_new)
         sidecars = self._read_sidecars(order)
         changed = found != wanted
-        after = Entry(record.key, record.sequence, record.stamp, (wanted,), signature, "", before.run_due)
+        after = Entry.of(record)._replace(contents=(wanted,), signature=signature, run_due=before.run_due)
+        after = after._replace(taken=tuple(root for root in before.taken if root != content.root))
         if changed:
             old = self._old_sidecars(order, sidecars, is_new)
             # A new version of a linked database is at the same path, so the link stays.
             relinks = found is None or not found.target or found.target != wanted.target
-            if relinks:
-                self._stage(order, wanted)
+            listing = self._stage(order, wanted) if relinks else None
             contents = (wanted,) if found is None else (found, wanted)
-            intent = before._replace(contents=contents, signature=None, run_due=order.run)
+            intent = before._replace(contents=contents, signature=None, run_due=order.run, placing=0)
+            if order.once and relinks:
+                sync_folder(self._staging.new.parent)
+                intent = intent._replace(placing=self._staging.new.lstat().st_ino)
             self.ledger.put(path, intent, durable=relinks)
             self._require_unchanged(path, signature)
             for sidecar in old:
                 self._vacate(sidecar)
             if relinks:
+                # The files of a folder get their names last, because a program may search hidden folders.
+                unsynced = name_files(self._staging.new, listing, record.life.modified_ns) if listing else ()
                 signature = self._place(path, signature, found is not None, KINDS[record.kind].live)
+                with contextlib.suppress(FileNotFoundError):  # A program may have moved it already.
+                    for inner in unsynced:
+                        sync_folder(self.folder / path / inner)
             after = after._replace(signature=signature, run_due=order.run)
         self.ledger.put(path, after)
         self._foreign.pop(path, None)
         return self._place_sidecars(order, sidecars) or changed
 
-    def _stage(self, order: Order, wanted: Content) -> None:
-        source, record = order.source, order.source.record
-        self.folder.mkdir(parents=True, exist_ok=True)
-        self._clear_staging()
+    def _stage(self, order: Order, wanted: Content) -> Listing | None:
+        """Stage a verified copy or a link; for a folder, return the listing that names its files."""
+        source, record, listing = order.source, order.source.record, None
+        self._staging.prepare()
+        staged = self._staging.new
         if not source.path.exists():
             raise SourceChanged(record, source.path)
         if wanted.target:
-            self._staged.symlink_to(wanted.target)
-            return
+            staged.symlink_to(wanted.target)
+            return None
         reserve = MIN_FREE_BYTES if self.folder.stat().st_dev == self._data.stat().st_dev else 0
         if record.is_folder:
             listing = source.listing or list_folder(source.path, record.chunk_size)[0]
-            copy_folder(source.path, self._staged, listing, record.life.modified_ns, reserve)
+            copy_unnamed(source.path, staged, listing, record.life.modified_ns, reserve)
         else:
-            copy_file(source.path, self._staged, record.life.modified_ns, reserve)
-        if not has_content(self._staged, wanted):
+            copy_file(source.path, staged, record.life.modified_ns, reserve)
+        if not (has_content(staged, wanted) if listing is None else has_unnamed(staged, listing, wanted)):
             raise SourceChanged(record, source.path)
+        return listing
 
     def _require_unchanged(self, path: str, signature: Signature | None) -> None:
         self._require_own_parents(path)
@@ -280,7 +340,7 @@ class DeliveryFolder:
 
     def _place(self, path: str, signature: Signature | None, ours: bool, live: bool) -> Signature | None:
         """Move the staged content to `path`, which was last seen with `signature`; return its new one."""
-        target, staged = self.folder / path, signature_at(self._staged)
+        target, staged = self.folder / path, signature_at(self._staging.new)
         target.parent.mkdir(parents=True, exist_ok=True)
         self._require_unchanged(path, signature)
         journals = sqlite_files.SIDECARS if live else ()
@@ -294,41 +354,45 @@ class DeliveryFolder:
             raise Unsettled(_RACED)
         placed = signature_at(target)
         sync_folder(target.parent)
-        self._clear_staging()
+        self._staging.clear()
         # The rename changed the ctime. Any other difference is a write by another program, just now.
         return placed if placed and staged and placed.same_file(staged) else staged
 
     def _swap_in(self, target: Path, old: Signature | None, new: Signature | None) -> bool:
         """Replace `old` at `target` by the staged `new`; return False if something else was there."""
         if not os.path.lexists(target):
-            return rename_if_free(self._staged, target)
+            return rename_if_free(self._staging.new, target)
         # With the arguments in this order, the last inotify event is the arrival at `target`.
-        if exchange(target, self._staged):
-            if _is_same(self._staged, old):
+        if exchange(target, self._staging.new):
+            if _is_same(self._staging.new, old):
                 return True
-            if not (exchange(target, self._staged) and _is_same(self._staged, new)):
-                _rescue(self._staged, target)
+            if not (exchange(target, self._staging.new) and _is_same(self._staging.new, new)):
+                _rescue(self._staging.new, target)
             return False
-        if _is_folder(target) or _is_folder(self._staged):  # The path is missing for an instant.
-            return self._displace(target, old) and rename_if_free(self._staged, target)
+        if _is_folder(target) or _is_folder(self._staging.new):  # The path is missing for an instant.
+            return self._displace(target, old) and rename_if_free(self._staging.new, target)
         if not _is_same(target, old):
             return False
-        self._staged.rename(target)
+        self._staging.new.rename(target)
         return True
 
     def _displace(self, target: Path, expected: Signature | None) -> bool:
         """Move `target` aside for deletion; if it is not as expected, put it back and return False."""
-        remove_all(self._displaced)
-        target.rename(self._displaced)
-        if _is_same(self._displaced, expected):
+        remove_all(self._staging.old)
+        target.rename(self._staging.old)
+        if _is_same(self._staging.old, expected):
             return True
-        if not rename_if_free(self._displaced, target):
-            _rescue(self._displaced, target)
+        if not rename_if_free(self._staging.old, target):
+            _rescue(self._staging.old, target)
         return False
 
-    def _clear_staging(self) -> None:
-        remove_all(self._staged)
-        remove_all(self._displaced)
+    def _recover(self, paths: Iterable[str]) -> None:
+        """Clear the staging paths after a crash or an error. What is still staged was never placed."""
+        staged = self._staging.inodes()
+        for path in paths if staged else ():
+            if (entry := self.ledger.entries.get(path)) is not None and entry.placing in staged:
+                self.ledger.put(path, entry._replace(placing=0), durable=True)
+        self._staging.clear()
 
     # --- sidecars ---------------------------------------------------------------------------------
 
@@ -349,6 +413,9 @@ class DeliveryFolder:
     def _old_sidecars(self, order: Order, new: Mapping[str, bytes] | None, is_new: bool) -> list[str]:
         """Return the sidecars that must go before a new file is placed; raise `Blocked` if one may not."""
         known = (*self.ledger.sidecars(order.path), *(new or ()), *(order.path + s for s in order.suffixes))
+        for path in new or ():
+            with contextlib.suppress(Blocked):  # `_place_sidecars` reports it.
+                self._claim(path, order.source.record.kind)
         paths = [path for path in dict.fromkeys(known) if self._is_free_for(path, order.path)]
         for path in paths:
             signature = signature_at(self.folder / path)
@@ -372,19 +439,25 @@ class DeliveryFolder:
             if path not in sidecars:
                 changed |= self._remove(path)
         for path, data in sidecars.items():
+            try:
+                self._claim(path, subject.key.kind)
+            except Blocked as error:
+                raise Blocked(f"its sidecar {PurePosixPath(path).name} is left out: {error}") from None
             if not self._is_free_for(path, order.path):
                 continue
             wanted, signature = Content.of_bytes(data), signature_at(self.folder / path)
             found = self._ours(path, signature)
             entry = self.ledger.entries.get(path, Entry(subject.key, subject=order.path))
+            if order.once and found is None and entry.signature and wanted in entry.contents:
+                continue
             if signature is not None and found is None:
                 if self._has(path, signature, wanted):
                     continue
                 self._require_replaceable(path, signature, order, wanted not in entry.contents)
             if found != wanted:
                 changed = True
-                self._clear_staging()
-                write_file(self._staged, data, order.bundle.record.life.modified_ns)
+                self._staging.prepare()
+                write_file(self._staging.new, data, order.bundle.record.life.modified_ns)
                 self.ledger.put(order.path, subject._replace(run_due=order.run))
                 contents = (wanted,) if found is None else (found, wanted)
                 self.ledger.put(path, entry._replace(contents=contents, signature=None), durable=True)
@@ -415,9 +488,9 @@ class DeliveryFolder:
     def _remove(self, path: str) -> bool:
         target = self.folder / path
         signature = signature_at(target)
-        found = self._ours(
-            path, signature
-        )  # This may hash the file, and another program may write meanwhile.
+        # This may hash the file, and another program may write meanwhile.
+        if (found := self._ours(path, signature)) is not None:
+            self._staging.choose()
         if found is not None and (
             (found.header and _has_commits(target)) or not self._displace(target, signature)
         ):
@@ -426,15 +499,25 @@ class DeliveryFolder:
             if found.header:
                 sqlite_files.remove_sidecars(Path(f"{target}{suffix}") for suffix in sqlite_files.SIDECARS)
             sync_folder(target.parent)
-            remove_all(self._displaced)
+            remove_all(self._staging.old)
         self.ledger.forget(path)
         self._foreign.pop(path, None)
         return found is not None
+
+    def command_due(self, path: str) -> None:
+        """Set `run_due`, so that the command runs again also after a restart."""
+        if (entry := self.ledger.entries.get(path)) is not None:
+            self.ledger.put(path, entry._replace(run_due=True))
 
     def command_ran(self, path: str, entry: Entry) -> None:
         """Clear `run_due`, unless the path was delivered again while the command for `entry` ran."""
         if self.ledger.entries.get(path) is entry:
             self.ledger.put(path, entry._replace(run_due=False))
+
+
+def _occupied(entry: Entry) -> str:
+    what = f"a sidecar of {entry.key.text}" if entry.subject else entry.key.text
+    return f"{what} is delivered under that name; give each rule a folder of its own"
 
 
 def _is_folder(path: Path) -> bool:

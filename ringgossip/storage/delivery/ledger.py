@@ -7,10 +7,10 @@ It is an SQLite file in the data folder, mirrored in memory. One thread writes i
 import json
 import sqlite3
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from ringgossip._base.log import log
-from ringgossip.content.record import ArtifactKey
+from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import StoreError
 from ringgossip.storage.delivery.contents import Content
 from ringgossip.storage.disk import Signature, remove
@@ -28,6 +28,21 @@ class Entry(NamedTuple):
     signature: Signature | None = None  # Saves hashing an untouched file; None during a replacement.
     subject: str = ""  # for a sidecar: the path of its file
     run_due: bool = False  # The rule's command has not run to its end since this delivery.
+    saved_ns: int = 0  # when the source was modified, but no later than its publication
+    taken: tuple[str, ...] = ()  # With `once`: the roots that a program moved, changed or deleted here.
+    placing: int = 0  # With `once`, during a replacement: the inode of the staged content.
+
+    @classmethod
+    def of(cls, record: Record) -> "Entry":
+        """Return the entry of a version, without any content."""
+        life = record.life
+        saved_ns = min(life.modified_ns, (life.published_at + 1) * 10**6) if life.published_at else 0
+        return cls(record.key, record.sequence, record.stamp, saved_ns=saved_ns)
+
+    def is_of(self, kind: str, name: str) -> bool:
+        """Return whether this is the entry of a file or folder with this name, by any author."""
+        ours = (self.key.kind, self.key.name.removesuffix("/"))
+        return not self.subject and ours == (kind, name.removesuffix("/"))
 
     @property
     def is_link(self) -> bool:
@@ -108,7 +123,18 @@ class Ledger:
 
 
 def _parse(text: str) -> Entry:
-    key, sequence, stamp, contents, signature, subject, run_due, *_ = json.loads(text)
+    key, sequence, stamp, contents, signature, subject, run_due, *more = json.loads(text)
     contents = tuple(Content(*content[: len(Content._fields)]) for content in contents)
     signature = signature and Signature(*signature)
-    return Entry(ArtifactKey(*key), sequence, stamp, contents, signature, subject, run_due)
+    more = [tuple(value) if isinstance(value, list) else value for value in more]
+    fields: tuple[Any, ...] = (
+        ArtifactKey(*key),
+        sequence,
+        stamp,
+        contents,
+        signature,
+        subject,
+        run_due,
+        *more,
+    )
+    return Entry(*fields[: len(Entry._fields)])

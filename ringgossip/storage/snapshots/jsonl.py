@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from ringgossip.content.chunks import HASH_BYTES, chunk_count, hash_bytes
-from ringgossip.content.kinds.jsonl import check_start, is_whole_value
+from ringgossip.content.kinds.jsonl import count_games, is_whole_value, why_not_lines
 from ringgossip.content.manifest import Manifest, changed_chunks
 from ringgossip.content.record import JSONL_EPOCH, Scalar
 from ringgossip.errors import ArtifactRefused, SnapshotPostponed
@@ -55,10 +55,11 @@ class JsonlSource:
         self._previous = previous if usable else None
         self._signature = signature
         self.size = self._end_of_lines()
-        if not self.size:
+        start = self._read(0, min(chunk_size, signature.size))
+        if start.strip() and (problem := why_not_lines(start)):
+            raise ArtifactRefused(f"{path} {problem}")
+        if not start[: self.size].strip():
             raise ArtifactRefused(f"{path} has no complete line yet")
-        if problem := check_start(self._chunk(0)):
-            raise ArtifactRefused(f"{path} {problem}, so it is not JSON Lines")
         self._appended = self._looks_appended()
         self._extends = False  # whether the snapshot begins with all bytes of the previous one
         self._lines = 0
@@ -161,7 +162,7 @@ class JsonlSource:
             if not hashes.startswith(hash_bytes(chunk), index * HASH_BYTES):
                 raise _Rewritten
             write_at(fd, memoryview(chunk), index * step)
-        self._extends, newlines, chunk = False, 0, b""
+        self._extends, self._lines, in_game = False, 0, False
         for index in range(first, chunk_count(self.size, step)):
             chunk = self._chunk(index)
             if self._previous is not None and index == last:
@@ -170,16 +171,14 @@ class JsonlSource:
                 if self._appended and not self._extends:
                     raise _Rewritten
                 if self._appended:
-                    newlines = int(self._previous.row.facts["games_total"] or 0) - _lines(tail)
+                    # A tail of only spaces continues the game that began in an earlier chunk.
+                    in_game = not tail.strip() and b"\n" not in tail
+                    counted = count_games(tail, in_game)[0]
+                    self._lines = int(self._previous.row.facts["games_total"] or 0) - counted
             hash_, at = hash_bytes(chunk), index * HASH_BYTES
             if not base.startswith(hash_, at) and not there.startswith(hash_, at):
                 write_at(fd, memoryview(chunk), index * step)
             hashes += hash_
-            newlines += chunk.count(b"\n")
-        self._lines = newlines + (not chunk.endswith(b"\n"))
+            games, in_game = count_games(chunk, in_game)
+            self._lines += games
         return bytes(hashes)
-
-
-def _lines(text: bytes) -> int:
-    """Count the lines that end in `text`, or at its end."""
-    return text.count(b"\n") + (not text.endswith(b"\n"))

@@ -37,6 +37,7 @@ from typing import Final
 
 from ringgossip.content.chunks import hash_bytes
 from ringgossip.content.kinds.games import HEADER_BYTES, schema_too_new
+from ringgossip.content.kinds.jsonl import why_not_database
 from ringgossip.errors import ArtifactRefused, RinggossipError, SnapshotPostponed, StoreError
 from ringgossip.storage.disk import copy_range, read_at, trouble
 from ringgossip.storage.snapshots.changes import Gathering, WalTracker, length_in_use, wal_pages
@@ -254,7 +255,7 @@ def _is_in_wal_mode(source: Path) -> bool:
     if not header:
         raise ArtifactRefused(f"{source} is empty: publish it when something was committed to it")
     if len(header) < HEADER_BYTES or not header.startswith(b"SQLite format 3\0"):
-        raise ArtifactRefused(f"{source} is not an SQLite database, or is encrypted")
+        raise ArtifactRefused(f"{source} {why_not_database(header)}")
     return header[19] == 2
 
 

@@ -1,0 +1,123 @@
+"""Inboxes, shards, order, waiting and echoes, between two real peers."""
+
+import os
+import shutil
+import time
+from collections.abc import Iterator
+
+import pytest
+from cluster import Cluster, Node
+from deliveries import arrives, publish, reload, save, srv, text
+from waiting import until
+
+from ringgossip.errors import TimedOut, UsageError
+
+
+@pytest.fixture(scope="module")
+def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Node]]:
+    cluster = Cluster(tmp_path_factory.mktemp("pipelines"))
+    for name in ("a", "b"):
+        top = cluster.folder / f"{name}-srv"
+        for folder in ("both", "games"):
+            (top / folder).mkdir(parents=True)
+        both = {"kind": "models", "folder": str(top / "both"), "match": "*.pth"}
+        log = ["sh", "-c", 'echo "$RINGGOSSIP_NAME" >> "$0"', str(top / "runs")]
+        cluster.node(
+            name,
+            min_interval_seconds=0,
+            share=[
+                both | {"sidecars": [".meta"], "settle_seconds": 0.3},
+                {"kind": "games", "folder": str(top / "games")},
+            ],
+            deliver=[
+                both,
+                {"kind": "models", "folder": str(top / "inbox"), "match": "net-*", "once": True},
+                {"kind": "models", "folder": str(top / "served"), "match": "step-*", "run": log},
+                {"kind": "games", "folder": str(top / "flat"), "by_node": False},
+            ],
+        ).start(wait=False)
+    found = [node.ready() for node in cluster.nodes.values()]
+    try:
+        cluster.meet(*found)
+        yield found
+    finally:
+        assert cluster.close() == []
+
+
+def published(node: Node, kind: str = "models") -> set[str]:
+    return {one.name for one in node.client.artifacts(kind, origin=node.name)}
+
+
+def test_wait_returns_the_delivered_path_and_needs_a_rule(nodes: list[Node]) -> None:
+    a, b = nodes
+    publish(a, "w.pth", "one")
+    assert b.client.wait_for("models", "w.pth", delivered=True).path == str(srv(b, "both/w.pth"))
+    srv(b, "both/w.pth").unlink()
+    b.client.wait_for("models", "w.pth", delivered=True)
+    assert text(srv(b, "both/w.pth")) == "one"
+    with pytest.raises(UsageError, match="no rule of `deliver:` matches"):
+        b.client.wait_for("models", "other.bin", delivered=True)
+    save(srv(b, "served/step-0"), "mine")
+    publish(a, "step-0", "theirs")
+    with pytest.raises(TimedOut, match="not put there by ringgossip"):
+        b.client.wait_for("models", "step-0", delivered=True, timeout=1)
+
+
+def test_commands_end_with_the_newest_source(nodes: list[Node]) -> None:
+    a, b = nodes
+    for name, age in (("step-2", 0), ("step-1", 600)):
+        path = save(a.folder / name, name)
+        os.utime(path, (time.time() - age,) * 2)
+        a.client.publish("models", path, copies=1)
+        until(lambda name=name: name in (text(srv(b, "runs")) or ""), "the command")
+    arrives(srv(b, "runs"), "step-2\nstep-1\nstep-2\n")
+
+
+def test_symlink_to_a_delivery_is_not_published_and_a_copy_is(nodes: list[Node]) -> None:
+    a, b = nodes
+    publish(a, "canonical.pth", "weights")
+    arrives(srv(b, "both/canonical.pth"), "weights")
+    srv(b, "both/link.pth").symlink_to("canonical.pth")
+    shutil.copy(srv(b, "both/canonical.pth"), srv(b, "both/copy.pth"))
+    until(lambda: "copy.pth" in published(b), "the copy")
+    assert "link.pth" not in published(b)
+
+
+def test_restored_model_does_not_get_the_sidecar_of_its_predecessor(nodes: list[Node]) -> None:
+    a, b = nodes
+    backup = save(a.folder / "backup", "good")
+    os.utime(backup, (time.time() - 3600,) * 2)
+    save(srv(a, "both/r.pth"), "bad")
+    srv(a, "both/r.pth.meta").write_text("of bad")
+    arrives(srv(b, "both/r.pth.meta"), "of bad")
+    shutil.copy2(backup, srv(a, "both/r.pth"))
+    until(lambda: "another content" in str(a.client.status()["shared"]), "the stale sidecar to be named")
+    arrives(srv(b, "both/r.pth"), "good")
+    assert not srv(b, "both/r.pth.meta").exists()
+
+
+def test_shared_games_keep_their_name_and_follow_by_node(nodes: list[Node]) -> None:
+    a, b = nodes
+    games = save(srv(a, "games/job/G.NDJSON"), '{"id": 1}\n\n{"id": 2}\n')
+    assert a.client.shared_as("games", games)["name"] == "job/G.NDJSON"
+    assert a.client.shared_as("games", a.folder / "elsewhere.db") == {}
+    arrives(srv(b, "flat/job/G.NDJSON"), games.read_text())
+    assert b.client.artifact("games", "a", "job/G.NDJSON").metadata["games_total"] == 2
+    reload(b, deliver=[*b.keys["deliver"][:-1], b.keys["deliver"][-1] | {"by_node": True}])
+    arrives(srv(b, "flat/a/job/G.NDJSON"), games.read_text())
+    assert not srv(b, "flat/job").exists()
+
+
+def test_inbox_delivers_each_content_once_also_after_a_restart(nodes: list[Node]) -> None:
+    a, b = nodes
+    there = srv(b, "inbox/net-1")
+    publish(a, "net-1", "one")
+    arrives(there, "one")
+    there.unlink()
+    b.stop()
+    b.start()
+    a.client.pin("models/a/net-1")  # a new sequence of the same content
+    b.client.wait_for("models", "net-1", newer_than=1, delivered=True)
+    assert not there.exists()
+    publish(a, "net-1", "two")
+    arrives(there, "two")
