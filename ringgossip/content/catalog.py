@@ -283,7 +283,11 @@ class Catalog:
         """
         if KINDS[record.kind].live or not (record.withdrawn or record.series):
             return False
-        return self.is_counted_out(record) or (self.unlisted(record) == "withdrawn" and record.life.renamed)
+        return self.is_counted_out(record) or self.is_renamed(record)
+
+    def is_renamed(self, record: Record) -> bool:
+        """Return whether a name is withdrawn only because its file was renamed."""
+        return self.unlisted(record) == "withdrawn" and record.life.renamed
 
     def _is_retired(self, record: Record) -> bool:
         signer = self._certificates.get(record.signer)

@@ -5,7 +5,7 @@ message, which are most of the cost for tiny files. One failing file does not fa
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from functools import cached_property, partial
 from itertools import count
@@ -17,6 +17,7 @@ from ringgossip._base.frozen import frozen
 from ringgossip.collecting.reading import FOLDER
 from ringgossip.content.metadata import fold_name, require_artifact_name
 from ringgossip.content.record import ArtifactKey, Life, Record, Scalar
+from ringgossip.content.sidecars import belongs_to, bundle_key
 from ringgossip.errors import OperationFailed, StoreError, TimedOut, UsageError
 from ringgossip.identity.certificate import BUNDLE_SUFFIX
 from ringgossip.net.thread_pools import Workers, one_by_one
@@ -134,7 +135,12 @@ class Publisher:
         if source is None or not await workers.call(Path(source).exists):
             return None
         what = Publication(key.kind, Path(source), key.name, record.metadata, restores=True)
-        return only(await self.publish([what], workers, deadline))[0].record
+        restored = only(await self.publish([what], workers, deadline))[0].record
+        bundle = engine.core.query.record(bundle_key(key))
+        if bundle is not None and belongs_to(bundle, restored):
+            with suppress(OperationFailed):  # Sidecars that have changed are published by their watcher.
+                await self._restore(bundle.key, deadline)
+        return restored
 
     async def roll_back(self, request: RollbackRequest) -> RolledBack:
         """Republish an older version's content, between the other publications of that name."""

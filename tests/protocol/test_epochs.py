@@ -69,6 +69,7 @@ def test_earlier_epoch_is_copied_up_to_copies_and_to_a_late_collector_only():
     batch(world, 200, begun_again=True)
     world.restart(2)
     assert world.run_until(lambda: "n2" in held_by(world, first), 120.0) is not None
+    world.run(5.0)
     world.restart(3), world.restart(4)
     world.run(120.0)
     assert held_by(world, first) == {"n1", "n2", "n4"}, "the author's snapshot goes once others have it"
@@ -101,6 +102,18 @@ def test_drain_covers_a_predecessor_that_only_this_node_has(has_receiver):
     assert held_by(world, first) == {"n1"}
     below = [short.artifact for short in drain(world, 1, 30.0).below]
     assert ("n2" in held_by(world, first)) == has_receiver == (f"{KEY.text}@1" not in below)
+
+
+def test_short_drain_moves_many_epochs_and_counts_them():
+    world = cluster(TAKES, TAKES)
+    world.crash(1)
+    for _ in range(12):
+        batch(world, begun_again=True)
+    assert len(core(world, 0).query.below_copies(world.now)) >= 11
+    world.restart(1)
+    world.run(1.0)
+    report = drain(world, 0, 5.0)
+    assert not report.below and report.copied >= 10 and len(core(world, 1).query.held()) == 12
 
 
 def test_later_epoch_is_no_pledge_for_an_earlier_one():

@@ -9,7 +9,7 @@ from ringgossip.config.settings import RetentionRule
 from ringgossip.content.record import ArtifactKey, Life
 from ringgossip.errors import TimedOut, UsageError
 from ringgossip.protocol.catalog.choice import Slot
-from ringgossip.protocol.requests.answers import GcRequest, WaitRequest
+from ringgossip.protocol.requests.answers import GcRequest, RollbackRequest, WaitRequest
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec
 
@@ -144,3 +144,14 @@ def test_slow_node_finishes_and_keeps_one_checkpoint_until_gc_is_forced():
     assert not row.obstacle and not core(world, READER).query.holds(record)
     world.run(60.0)
     assert held(world) == held(world, 1) == ["old/c7"]
+
+
+def test_renamed_file_can_be_rolled_back_before_its_next_version():
+    world, key = cluster(TAKES, TAKES), ArtifactKey("models", "old", "best")
+    good = publish_with(world, OLD, "models", "best", life=Life(versions=3))
+    publish_with(world, OLD, "models", "best", life=Life(versions=3))
+    world.nodes[OLD].give(3, 0, lambda now: core(world, OLD).withdraw(0, key, now, renamed=True))
+    world.run(5.0)
+    assert all(row.obstacle for row in request(world, READER, GcRequest()))
+    request(world, READER, RollbackRequest("models", "best", good.sequence))
+    assert request(world, NEW, WaitRequest("models", "best", newer_than=3)).record.root == good.root

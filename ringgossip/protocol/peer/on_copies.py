@@ -55,6 +55,7 @@ def found(m: Machines, record: Record, now: float) -> Out:
 def became_visible(m: Machines, record: Record, now: float) -> Out:
     """Handle a complete version that became readable here, by download or by publication."""
     m.history.arrived(record, now)
+    m.earlier.arrived(record, now)
     m.shared_storage.forget(record.key)
     shrank, before = m.versions.shrinks(record), m.versions.visible(record.key)
     if record.origin != m.name:

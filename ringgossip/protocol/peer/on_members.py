@@ -32,7 +32,7 @@ def up(m: Machines, notice: MemberUp, now: float) -> Out:
     """Handle a member that joined, recovered or restarted."""
     m.dialing.member_up(notice.peer, now)
     m.overlay.member_up(notice.peer, notice.boot, now)
-    m.earlier.member_up(notice.peer)
+    m.earlier.member_up(notice.peer, now)
     m.rules.member_up(notice.peer, now)
     m.transfer.member_up(notice.peer, now)
     m.remembered.members_changed(now)

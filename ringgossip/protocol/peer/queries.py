@@ -17,7 +17,7 @@ from ringgossip.protocol.policy.eligibility import DiskUse
 from ringgossip.protocol.policy.persisted_flags import PINNED
 from ringgossip.protocol.reachability import Heard
 from ringgossip.protocol.reports import Overview, overview
-from ringgossip.protocol.requests.answers import SyncProgress
+from ringgossip.protocol.requests.answers import Short, SyncProgress
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.protocol.views import Search, Views
 
@@ -116,7 +116,6 @@ class Queries(MemberQueries):
         self.ended_at = m.history.ended_at
         self.lost = m.survivors.lost
         self.only_here = m.repair.only_here
-        self.below_copies = m.repair.below
         self.missing_copies = m.repair.missing_copies
         self.artifact = views.artifact_view
         self.artifacts = views.artifacts
@@ -148,7 +147,6 @@ class Queries(MemberQueries):
         self.pulls = m.transfer.pulls
         self.transfers = views.transfers
         self.uploads = views.uploads
-        self.missing = m.transfer.missing
         self.flowing = m.transfer.flowing
         self.progress_of = m.transfer.progress_of
         self.bytes_in_flight = m.transfer.scheduler.outstanding
@@ -217,6 +215,14 @@ class Queries(MemberQueries):
             *m.retention_rules.problems(now),
             *filter(None, [m.expiry.problem(now)]),
         ]
+
+    def below_copies(self, now: float) -> list[Short]:
+        """Return the under-replicated versions that this peer repairs, the most endangered first."""
+        return [*self._m.repair.below(now), *self._m.earlier.below()]
+
+    def missing(self) -> int:
+        """Return how many wanted versions are not complete here."""
+        return self._m.transfer.missing() + self._m.earlier.waiting()
 
     def pending_offers(self) -> int:
         """Return how many offers wait for nodes that are offline."""

@@ -38,7 +38,7 @@ _DRAIN_INTERVAL: Final = 3.0
 _RENEW: Final = 1.0  # `History.fetch` lapses unless it is repeated
 _GIVE_UP: Final = 90.0  # seconds without progress or a new offer until a download ends
 _DECLINED: Final = 600.0  # seconds until a peer that declined gets another offer
-_MAX_OFFERS: Final = 50  # per round
+_MAX_OFFERS: Final = 200  # per round
 _MAX_PENDING: Final = 1000
 # The flag `had SEQUENCE` says why a version is no longer here.
 _HAD: Final = "had "
@@ -53,6 +53,14 @@ class _Answers:
     # (peer, whether its copy was needed) -> when it may get that offer again
     declined: dict[tuple[PeerId, bool], float] = field(default_factory=dict)
     offered: dict[PeerId, bool] = field(default_factory=dict)  # -> whether its copy was needed
+
+
+@dataclass(slots=True)
+class _Queue:
+    """The earlier versions of one artifact that we download, one at a time."""
+
+    until: float  # when to give up on the first
+    records: dict[Record, None] = field(default_factory=dict)
 
 
 class EarlierVersions:
@@ -91,7 +99,8 @@ class EarlierVersions:
                 self._had.setdefault(key, {})[flag] = number
         self._answers: dict[bytes, _Answers] = {}  # by entry
         self._unverified: dict[Record, None] = {}  # accepted offers whose signature is being verified
-        self._fetching: dict[ArtifactKey, tuple[Record, float]] = {}  # -> (version, when to give up)
+        self._fetching: dict[ArtifactKey, _Queue] = {}
+        self._below: list[Short] = []  # what lacked copies in the last round
         self._offer_at = self._renew_at = self._drain_at = NEVER
 
     # --- offering ---------------------------------------------------------------------------------
@@ -140,9 +149,10 @@ class EarlierVersions:
             if now >= answers.declined.get((one.peer, True), now)
         ]
 
-        def order(one: Candidate) -> tuple[bool, bool, float]:
+        def order(one: Candidate) -> tuple[bool, bool, bool, float]:
             is_taker = record.kind in wanted_kinds(one)
-            return one.ephemeral, not is_taker, -rendezvous(record.key.hash, one.peer, 1.0)
+            is_under_way = answers.offered.get(one.peer, False)
+            return not is_under_way, one.ephemeral, not is_taker, -rendezvous(record.key.hash, one.peer, 1.0)
 
         return sorted(found, key=order)
 
@@ -170,8 +180,10 @@ class EarlierVersions:
                 pause = _INTERVAL if self._placement.leaving else _DECLINED
                 answers.declined[peer, answers.offered[peer]] = now + pause
 
-    def member_up(self, peer: PeerId) -> None:
+    def member_up(self, peer: PeerId, now: float) -> None:
         """Forget the answers of a member: it may have a new disk, or collect games now."""
+        if self._offer_at != NEVER:
+            self.changed(now)
         for answers in self._answers.values():
             answers.covered.pop(peer, None)
             answers.declined = {key: until for key, until in answers.declined.items() if key[0] != peer}
@@ -181,7 +193,7 @@ class EarlierVersions:
         self._answers = {
             entry: self._answers[entry] for one, _ in held if (entry := entry_of(one)) in self._answers
         }
-        self._offer_at = now + _INTERVAL if held else NEVER
+        self._offer_at, self._below = now + _INTERVAL if held else NEVER, []
         for record, newest in held:
             if record.sequence == newest.sequence:
                 # Its author has a new data folder, and must sign its version again with a higher sequence.
@@ -190,11 +202,23 @@ class EarlierVersions:
                     out += [] if peer == self._me else self._unsent.say(peer, Records((record.packed,)))
             elif is_earlier_epoch(record, newest) and KINDS[record.kind].live:
                 others = filter(self._is_capable, self._placement.living(self._replica_map.holders(record)))
-                if offers < _MAX_OFFERS and all(self._me <= peer for peer in others):
-                    more = self._offer(record, newest, now)
+                if all(self._me <= peer for peer in others):
+                    self._below += self._shortage(record)
+                    more = self._offer(record, newest, now) if offers < _MAX_OFFERS else []
                     out, offers = out + more, offers + bool(more)
                 out += self._release_if_ours(record, now)
+        if offers == _MAX_OFFERS:
+            self._offer_at = now + _DRAIN_INTERVAL
         return out
+
+    def _shortage(self, record: Record) -> list[Short]:
+        places = self._places(record)
+        wanted, name = self._wanted(record, places), f"{record.key.text}@{record.sequence}"
+        return [Short(name, record.sequence, len(places), wanted, None, 0.0)] if len(places) < wanted else []
+
+    def below(self) -> list[Short]:
+        """Return the earlier epochs that lacked copies in the last round."""
+        return self._below
 
     def _release_if_ours(self, record: Record, now: float) -> Out:
         """Let go of our own snapshot of an earlier epoch once others have it: its file is gone."""
@@ -206,21 +230,17 @@ class EarlierVersions:
 
     def drain(self, now: float) -> tuple[Out, list[Short], bool]:
         """Make the offers of a drain. Also return what lacks copies, and whether more can be expected."""
-        out, below, is_coming = Out(), [], False
+        out, below, is_coming = Out(), list[Short](), False
         is_due = self._drain_at == NEVER or now >= self._drain_at
         if is_due:
             self._drain_at = now + _DRAIN_INTERVAL
         bucket = self._placement.bucket
         for record, newest in self._held():
-            places = self._places(record)
-            wanted = self._wanted(record, places)
+            shortage = self._shortage(record) if KINDS[record.kind].live else []
             # As with newest versions, another holder repairs what is not ours.
-            is_left_to_others = bool(places) and record.origin != self._rules.myself().name
-            if len(places) >= wanted or is_left_to_others or not KINDS[record.kind].live:
+            if not shortage or (shortage[0].copies and record.origin != self._rules.myself().name):
                 continue
-            below.append(
-                Short(f"{record.key.text}@{record.sequence}", record.sequence, len(places), wanted, None, 0)
-            )
+            below += shortage
             is_coming |= bool(self._receivers(record, newest, now)) or bucket.takes(record.kind)
             if is_due and len(below) <= _MAX_OFFERS:
                 out += self._offer(record, newest, now)
@@ -271,25 +291,42 @@ class EarlierVersions:
         return self.fetch(record, now) if self._catalog.unlisted(record) in ("", "expired") else []
 
     def fetch(self, record: Record, now: float) -> Out:
-        """Download an earlier version, and keep it as a predecessor. An artifact has one such download."""
-        if self._is_covered(record) or self._fetching.get(record.key, (record,))[0] != record:
+        """Download an earlier version, after those that wait already, and keep it as a predecessor."""
+        if self._is_covered(record):
             return []
-        self._fetching[record.key] = record, now + _GIVE_UP
-        self._versions.expect_predecessor(record)
-        self._renew_at = min(self._renew_at, now + _RENEW)
-        return self._history.fetch(record, now)
+        queue = self._fetching.setdefault(record.key, _Queue(now + _GIVE_UP))
+        if len(queue.records) < _MAX_PENDING:
+            queue.records[record] = None
+        if next(iter(queue.records)) == record:
+            queue.until, self._renew_at = now + _GIVE_UP, now
+        return []
+
+    def arrived(self, record: Record, now: float) -> None:
+        """Handle a complete version: the artifact's next download can begin."""
+        if record.key in self._fetching:
+            self._renew_at = now
+
+    def waiting(self) -> int:
+        """Return how many earlier versions wait behind another."""
+        return sum(len(queue.records) - 1 for queue in self._fetching.values())
 
     def _renew(self, now: float) -> Out:
         out: Out = []
-        for key, (record, until) in list(self._fetching.items()):
-            if self._transfer.is_progressing(record, now):
-                self._fetching[key] = record, until = record, now + _GIVE_UP
-            if now >= until or self._is_covered(record) or self._catalog.is_over(key):
-                del self._fetching[key]
+        for key, queue in list(self._fetching.items()):
+            while queue.records:
+                record = next(iter(queue.records))
+                if self._transfer.is_progressing(record, now):
+                    queue.until = now + _GIVE_UP
+                if now < queue.until and not self._is_covered(record) and not self._catalog.is_over(key):
+                    self._versions.expect_predecessor(record)
+                    out += self._history.fetch(record, now)
+                    break
+                del queue.records[record]
+                queue.until = now + _GIVE_UP
                 self._versions.expect_predecessor(record, False)
                 out += self._transfer.unwant(key, now) if self._transfer.wanted(key) == record else []
             else:
-                out += self._history.fetch(record, now)
+                del self._fetching[key]
         self._renew_at = now + _RENEW if self._fetching else NEVER
         return out
 

@@ -46,6 +46,7 @@ TOO_FEW: Final = "too few other nodes hold it"
 ONLY_EPHEMERAL: Final = "all its other holders are ephemeral"
 LAST_OF_SERIES: Final = "it is the newest checkpoint of its series on this node"
 WITH_SUBJECT: Final = "the file of these sidecars is still here"
+RENAMED: Final = "its file was renamed, and `versions` keeps the history"
 UNREAD: Final = "the collector has yet to read it"
 
 _MAX_PLEDGES: Final = 100_000
@@ -116,6 +117,8 @@ class Guard:
             return ""
         if cause in (Cause.EXPIRED, Cause.GC) and self.is_last_of_series(record):
             return LAST_OF_SERIES
+        if cause is Cause.GC and self._is_history_of_renamed(record):
+            return RENAMED
         if cause is Cause.EXPIRED:
             # A newer version may have been published while this peer was down.
             return self._expiry_obstacle(record) if ended == "expired" and self._caught_up() else LISTED
@@ -162,6 +165,10 @@ class Guard:
                 if is_later or (is_listed and is_above and not theirs.pinned):
                     return False
         return True
+
+    def _is_history_of_renamed(self, record: Record) -> bool:
+        newest = self._catalog.get(record.key)
+        return newest is not None and self._catalog.is_renamed(newest) and record.life.versions > 1
 
     def _expiry_obstacle(self, record: Record) -> str:
         newest = self._catalog.get(record.key)

@@ -7,7 +7,7 @@ message, verified like any other. An older record never enters the catalog or a 
 
 - Holders are queried first, then other linked peers, which may have seen the record: peers without the
   `LIFECYCLE` ability serve older content, but cannot be queried.
-- History ends at the last withdrawal or expiry of an artifact.
+- History ends at the last withdrawal or expiry of an artifact, but not because its file was renamed.
 - Nothing happens here unless a caller requests it, so an idle peer pays only for the bounded cache.
 """
 
@@ -106,7 +106,7 @@ class History:
     def _sequences(self, key: ArtifactKey) -> range:
         """Return the sequences since the last withdrawal or expiry; none for an unlisted artifact."""
         newest = self._catalog.get(key)
-        if newest is None or self._catalog.unlisted(newest):
+        if newest is None or (self._catalog.unlisted(newest) and not self._catalog.is_renamed(newest)):
             return range(0)
         return range(self.ended_at(newest) + 1, newest.sequence + 1)
 
@@ -126,7 +126,11 @@ class History:
             if not record.withdrawn and self._catalog.unlisted(record) in ("", "expired")
             if record.sequence < newest.sequence
         ]
-        return {entry_of(record): record for record in (*older, newest) if record.sequence in sequences}
+        return {
+            entry_of(record): record
+            for record in (*older, newest)
+            if record.sequence in sequences and not record.withdrawn
+        }
 
     def _holders(self, key: ArtifactKey) -> dict[bytes, list[PeerId]]:
         """Return the other living members that hold each version, by entry."""

@@ -112,7 +112,7 @@ class Predecessors:
     def _consider(self, record: Record, siblings: list[Record], newer: int) -> _Round:
         """Propose the removal of `record` if it is redundant. `newer` is the number of later predecessors."""
         visible, before = self._versions.visible(record.key), self._stays.get(record, Stays(""))
-        if visible is None or self._now < before.retry_at or not self._inventory.holds(record):
+        if visible is None or not self._inventory.holds(record):
             return
         others = (visible, *(one for one in siblings if one != record and self._inventory.holds(one)))
         watched = others[1:] if before.witness and newer >= _NEIGHBOURS else others
@@ -123,7 +123,7 @@ class Predecessors:
             self._stays[record] = Stays(f"its author keeps {visible.life.versions} versions")
         elif self._is_outlived(record):
             yield self._removal(record, Cause.OUTLIVED, "it has expired")
-        elif new:
+        elif new and self._now >= before.retry_at:
             found = (yield CompareGames(record, new, before.witness)) if before.witness else _Compared((), "")
             if found == ((), ""):
                 found = yield CompareGames(record, others, ())

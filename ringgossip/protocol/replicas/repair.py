@@ -347,7 +347,9 @@ class Repair:
                 drain.window[key] = item  # It may be a newer version by now.
         out: Out = []
         if now >= drain.earlier_at:
+            before = len(drain.earlier)
             out, drain.earlier, drain.awaits_earlier = self._earlier.drain(now)
+            drain.copied += max(0, before - len(drain.earlier))
             drain.earlier_at = now + _EARLIER_INTERVAL
         if now >= max(drain.deadlines.values()):
             return self._end_drain(now)

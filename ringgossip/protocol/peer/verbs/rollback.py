@@ -97,7 +97,7 @@ def _roll_back_sidecars(m: Machines, ticket: int, target: Record, deadline: floa
     """Republish the sidecars of a version, if any are left; return warnings."""
     slot = Slot(*bundle_key(target.key))
     current = m.catalog.latest(slot.kind, slot.name)
-    if current is None:
+    if current is None and not any(map(m.catalog.hides_older, m.catalog.named(slot.kind, slot.name))):
         return ()
     found = yield from versions.find(m, slot, deadline)
     bundle = next((record for record, _ in found if belongs_to(record, target)), None)
@@ -105,7 +105,7 @@ def _roll_back_sidecars(m: Machines, ticket: int, target: Record, deadline: floa
         return (f"version {target.sequence} has no sidecars, or no living member holds them",)
     try:
         yield from _fetch_if_only_in_bucket(m, bundle, deadline)
-        yield from _publish(m, ticket, bundle, current, deadline)
+        yield from _publish(m, ticket, bundle, current or bundle, deadline)
     except TimedOut:
         raise
     except OperationFailed as error:

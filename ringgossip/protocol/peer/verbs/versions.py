@@ -52,7 +52,7 @@ def why_unavailable(m: Machines, slot: Slot, sequence: int) -> str:
     newest = m.choice.records(slot)
     if not newest:
         return f"{slot.origin} has not published it" if slot.origin else "no node has published it"
-    if all(map(m.catalog.unlisted, newest)):
+    if all(m.catalog.unlisted(one) and not m.catalog.is_renamed(one) for one in newest):
         return f"it is {m.catalog.unlisted(newest[0])}"
     numbers = sorted({record.sequence for record, _ in m.choice.available(slot)})
     listing = "..., " * (len(numbers) > _MAX_NAMED) + ", ".join(map(str, numbers[-_MAX_NAMED:]))
@@ -68,7 +68,7 @@ def fetch(m: Machines, record: Record) -> tuple[str, Out]:
     """Request a version's download; return why this node refuses to receive it, if it does, and effects."""
     newest = m.catalog.get(record.key)
     assert newest is not None
-    code, out = m.fetching.refusal(m.me, newest), Out()
+    code, out = m.fetching.refusal(m.me, record if newest.withdrawn else newest), Out()
     is_refused = code not in ("", "storage_group")
     if record == newest:
         out = ask(m, record)
