@@ -271,9 +271,9 @@ def test_collector_gets_an_earlier_epoch_from_the_bucket_while_a_member_holds_th
     keys: Bucket | None,
 ) -> None:
     world = started(spec("worker", KEYS), collector(keys), first=1)
-    epochs = [publish(world, 0, "games", "games.db"), begun_again(world, 0), begun_again(world, 0)]
+    epochs = [publish(world, 0, "games", "games.db"), *(begun_again(world, 0, wait=15.0) for _ in range(8))]
     world.start(1)
-    world.run(120.0)
+    world.run(20.0)
     assert set(core(world, 1).query.held_of(epochs[0].key)) == set(epochs)
 
 

@@ -20,7 +20,7 @@ from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.sidecars import bundle_key
 from ringgossip.identity import PeerId
-from ringgossip.kinds import kinds_by_rank
+from ringgossip.kinds import KINDS, kinds_by_rank
 from ringgossip.protocol.bucket.access import Access
 from ringgossip.protocol.bucket.claims import Claims
 from ringgossip.protocol.bucket.contents import Contents
@@ -199,6 +199,8 @@ class Fetches:
             return []
         record, waited = parked.record, now - parked.since
         listed_at = self._first_read.listed_at(parked.since)
+        if record != newest and KINDS[key.kind].live and record in self._contents.kept(key_hash):
+            listed_at = -NEVER  # Its holders have had time to say so since the newest version was listed.
         settled = min(max(listed_at, self._joined_at) + GRACE, parked.since + _LONGEST_GRACE)
         due = max(-NEVER if key in self._requested else settled, self._failures.get(key, (0, -NEVER))[1])
         self._deadlines.set(

@@ -102,11 +102,11 @@ class KeptVersions:
         rivals = [one for one in dict.fromkeys((known, *kept)) if one != newest]
         rivals = [one for one in rivals if one.sequence == newest.sequence]
         out, kept = self._report_rivals(rivals), [one for one in (*rivals, *kept) if not one.withdrawn]
-        missing = next(filter(self._earlier.wants, kept), None) if self._is_wanted(newest) else None
-        if missing is not None:
+        missing = list(filter(self._earlier.wants, dict.fromkeys(kept))) if self._is_wanted(newest) else []
+        if missing:
             self._deadlines.set(("", key_hash), now + _RECHECK)
-            if self._versions.visible(newest.key) is not None or self._transfer.wanted(newest.key) != newest:
-                out += self._earlier.fetch(missing, now)
+        if self._versions.visible(newest.key) is not None or self._transfer.wanted(newest.key) != newest:
+            out += [effect for record in missing for effect in self._earlier.fetch(record, now)]
         return out
 
     def _report_rivals(self, rivals: list[Record]) -> Out:

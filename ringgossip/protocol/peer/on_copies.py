@@ -71,6 +71,7 @@ def became_visible(m: Machines, record: Record, now: float) -> Out:
     m.offers.here(record.key)
     m.bucket.uploads.changed(record, now)
     m.bucket.fetches.check(record.key, now)
+    m.bucket.kept.check(record, now)
     out += m.requests.held(m.me, record.key.hash, record.sequence, now)
     m.expiry.check(record, now)
     if shrank is not None or record in m.inventory.as_predecessors or m.placement.is_irreplaceable(record):
