@@ -1,7 +1,9 @@
 """Status reports: a member can query all others for their holdings, missing artifacts and transfers."""
 
+import pytest
 from cores import core, world_of
 
+from ringgossip.config import RetentionRule
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.reports import HOURS, REPORT_TIMEOUT, STALE, LastDay
 from ringgossip.protocol.settings import RuleSettings
@@ -109,6 +111,26 @@ def test_problem_text_is_reported_and_truncated() -> None:
     core(world, 1).machines.reports.report_problem("")
     world.run(2.0)
     assert look(world)["p1"].trouble == ""
+
+
+def test_old_member_lacks_only_what_has_not_expired(monkeypatch: pytest.MonkeyPatch) -> None:
+    aging = RuleSettings(retention=(RetentionRule(kind="models", seconds=5),))
+    world = world_of(PeerSpec("p0", rules=aging), PeerSpec("p1", rules=EVERYTHING))
+    world.publish(0, "models", "m.pth", size=1000)
+    world.run(60.0)
+    reports, old = core(world, 0).machines.reports, core(world, 1).me
+    alarm = "nothing arrived for 200 s while 1 artifact is missing"
+
+    def seen(count: int, size: int, trouble: str = alarm) -> tuple[object, str]:
+        reports.receive(Report((), (("models", count, size),), (), 0, 0, 0, trouble), old, world.now)
+        report = reports.known(world.now)[old]
+        return report.lacked, report.trouble
+
+    assert seen(1, 1000) == ((("models", 1, 1000),), alarm)
+    monkeypatch.setattr("ringgossip.protocol.reports.LIFECYCLE", "an ability that p1 lacks")
+    assert seen(1, 1000) == ((), "")
+    assert seen(2, 1007) == ((("models", 1, 7),), alarm)
+    assert seen(1, 1000, "the disk: full") == ((), "the disk: full")
 
 
 def test_stale_report_is_dropped() -> None:

@@ -1,4 +1,4 @@
-"""Folders below replicas/ go with their last file."""
+"""Folders below replicas/, and those of nested deliveries, go with their last file."""
 
 from pathlib import Path
 
@@ -6,6 +6,7 @@ import pytest
 from stores import receive
 
 from ringgossip.storage import receiving
+from ringgossip.storage.delivery.folder import DeliveryFolder, Order, Source
 from ringgossip.storage.store import Store
 
 
@@ -50,3 +51,16 @@ def test_startup_clears_empty_folders_but_none_inside_an_artifact(tmp_path: Path
             "models/alice/model@3",
             "models/alice/model@3/empty",
         ]
+
+
+@pytest.mark.parametrize("is_taken", [False, True], ids=["still there", "moved away by a program"])
+def test_folders_of_a_nested_delivery_go_with_it(tmp_path: Path, is_taken: bool) -> None:
+    name, out = "run/step-1/net.bin", tmp_path / "out"
+    with Store.open(tmp_path / "data") as store:
+        files = DeliveryFolder(out, store.data, "node")
+        assert files.deliver(Order(name, Source(*receive(store, b"1", name))))
+        if is_taken:
+            (out / name).unlink()
+        files.remove(name)
+        files.ledger.close()
+    assert list(out.iterdir()) == []
