@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 from collected import MOVES, ask, collect, ids, make, source
 
+from ringgossip.collecting.merging import Merger
 from ringgossip.collecting.source import Source
 
 VALUES = ["NULL", "'007'", "7", "7.0", "x'37'", "'München ♞'", "'a' || char(0) || 'b'"]
@@ -185,7 +186,9 @@ def test_all_games_of_two_epochs_with_the_same_ids(tmp_path: Path, order: str, i
         "new": Source("a", "g.db", 2, tmp_path / "new.db", epoch="2"),
     }
     folder = tmp_path / "collected"
-    collect(folder, *(sources[name] for name in order.split()))
+    with Merger(folder, batch=3) as merger:
+        for name in order.split():
+            list(merger.merge(sources[name]))  # One pass suffices: `keep:` may evict a source after it.
     query = "SELECT count(*), count(DISTINCT move_json) FROM games JOIN game_moves USING(game_id)"
     assert ask(folder, query) == [(5 * 15, 15)]
 
