@@ -65,6 +65,7 @@ def test_earlier_epoch_is_copied_up_to_copies_and_to_a_late_collector_only():
     world = cluster(twice, twice, twice, twice, replace(twice, collects=True))
     for late in (2, 3, 4):
         world.crash(late)
+    world.run(90.0)
     first = batch(world)
     batch(world, 200, begun_again=True)
     world.restart(2)
@@ -81,6 +82,7 @@ def test_earlier_epoch_is_copied_up_to_copies_and_to_a_late_collector_only():
 
 def test_earlier_epoch_ends_seconds_after_its_own_last_version():
     world = cluster(replace(TAKES, retention=(RetentionRule(kind="games", seconds=300),)), TAKES)
+    world.checks.removals_are_judged = True  # S2 knows no lifetimes of epochs.
     first = batch(world)
     world.run(200.0)
     second = batch(world, 200, begun_again=True)

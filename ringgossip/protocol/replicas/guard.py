@@ -122,9 +122,11 @@ class Guard:
         if cause is Cause.EXPIRED:
             # A newer version may have been published while this peer was down.
             return self._expiry_obstacle(record) if ended == "expired" and self._caught_up() else LISTED
+        if cause is Cause.OUTLIVED:
+            return "" if self.is_outlived(record) else LISTED
         if self._pledges.get(entry_of(record), now) > now or self._is_pulled(record.root):
             return RELIED_ON
-        if cause in (Cause.CONTAINED, Cause.OUTLIVED):
+        if cause is Cause.CONTAINED:
             return self._predecessor_obstacle(removal)
         if cause is not Cause.GC and self._awaits_collector(record):
             return UNREAD
@@ -196,8 +198,6 @@ class Guard:
 
     def _predecessor_obstacle(self, removal: RemoveCopy) -> str:
         record = removal.record
-        if removal.cause is Cause.OUTLIVED:
-            return "" if self.is_outlived(record) else LISTED
         # The newest of the compared versions may have been superseded by one that has its games.
         compared, *others = removal.within
         visible = self._versions.visible(record.key)
