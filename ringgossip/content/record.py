@@ -244,8 +244,9 @@ def without_epoch(metadata: Mapping[str, Scalar]) -> dict[str, Scalar]:
 
 
 def publication_of(record: Record) -> tuple[bytes, int, int]:
-    """Return what a version and its amendments have in common."""
-    return record.root, record.stamp, record.life.published_at
+    """Return what a version has in common with its amendments, and with a correction of its stamp."""
+    published_at = record.life.published_at
+    return record.root, 0 if published_at else record.stamp, published_at
 
 
 def make_record(

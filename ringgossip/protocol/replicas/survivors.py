@@ -18,6 +18,7 @@ from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.events import ArtifactLost, VersionLost
 from ringgossip.identity import PeerId
 from ringgossip.identity.member import Member
+from ringgossip.protocol.catalog.rollback import is_rollback
 from ringgossip.protocol.connections import Dialing
 from ringgossip.protocol.core import NEVER, Out, Tell, WantChanged
 from ringgossip.protocol.download.transfer import Transfer
@@ -28,7 +29,7 @@ from ringgossip.protocol.replicas.history import History
 from ringgossip.protocol.replicas.inventory import Inventory, Versions, why_shrunk
 from ringgossip.protocol.replicas.placement import Placement
 from ringgossip.protocol.replicas.repair import Repair
-from ringgossip.protocol.replicas.replica_map import ReplicaMap, entry_of
+from ringgossip.protocol.replicas.replica_map import ReplicaMap, entry_of, version_of
 
 GRACE = 6.0  # seconds for links to open and holdings to arrive before a version counts as gone
 FORGET_EPHEMERAL = 3600.0  # seconds until a departed ephemeral node is left out of health and metrics
@@ -143,6 +144,14 @@ class Survivors:
         current = None if newest is None else self._placement.current(newest)
         if newest is not None and current is not None and entry_of(current) == entry:
             self._suspect(newest, now)
+        for record in () if newest is None else self._catalog.named(newest.kind, newest.name):
+            # A rollback that is not complete anywhere depends on the copies of the older version.
+            if (
+                record.root == version_of(entry)[1]
+                and is_rollback(record)
+                and not self._catalog.unlisted(record)
+            ):
+                self._suspect(record, now)
 
     def copy_found(self, key: ArtifactKey, now: float) -> Out:
         """Handle a member, or this peer, gaining a version."""
