@@ -26,7 +26,7 @@ def test_fixed_seeds_keep_every_guarantee() -> None:
 def test_fixed_seeds_draw_every_lifecycle_task_and_feature() -> None:
     stories = [draw(seed) for seed in SEEDS]
     tasks = {word for story in stories for step in story["workload"] for word in step}
-    assert set(TASKS) - tasks == {"train", "retire", "enroll", "fill", "day", "sync", "signal"}
+    assert set(TASKS) - tasks == {"train", "retire", "fill", "day", "sync", "signal"}
     features = {key for story in stories for peer in story["peers"] for key in peer}
     assert {
         "retention",
@@ -102,6 +102,29 @@ FOUND = {
           - rollback: {by: c, at: 7.5}
         """,
         {},
+    ),
+    "rollback_whose_last_source_goes_falls_back": (
+        """
+        peers: [{name: a}, {name: b}, {name: c, down: 25 KB/s}]
+        network: {latency: 0.1, carrier: fluid}
+        workload:
+          - publish: {by: a, size: 64 KiB}
+          - publish: {by: a, size: 64 KiB, at: 15}
+          - rollback: {by: b, at: 18.2}
+        """,
+        {"b": ["a/file@2"]},
+    ),
+    "corrected_stamp_takes_no_place_in_the_history": (
+        """
+        peers: [{name: a}, {name: b, retention: [{kind: models, versions: 2}]}]
+        network: {latency: 0.1}
+        workload:
+          - publish: {by: b, size: 4 KiB}
+          - publish: {by: a, size: 4 KiB, at: 16}
+          - publish: {by: b, size: 4 KiB, at: 20.3}
+        faults: [{crash: {at: 15, peer: b, seconds: 5}}]
+        """,
+        {"a": ["a/file@2", "b/file@1", "b/file@3"]},
     ),
     "two_clocks_that_disagree_are_reported": (
         """

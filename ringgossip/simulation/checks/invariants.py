@@ -69,6 +69,7 @@ class Checks:
         self._asked: dict[tuple[PeerId, PeerId, int], tuple[bytes, dict[int, None]]] = {}
         self._bodies: dict[tuple[ArtifactKey, int], bytes] = {}
         self._announced: dict[tuple[int, int, str], int] = {}
+        self._evicted: dict[tuple[int, ArtifactKey], int] = {}  # the highest sequence that each peer evicted
         self._user_files: dict[int, dict[str, bytes]] = {}
         # Origins that may sign two records with one sequence: Byzantine ones, and those that lost data.
         self.forgetful: dict[str, None] = {}
@@ -208,9 +209,9 @@ class Checks:
             return
         holder = self.node_named(event.holder)
         key, disk = ArtifactKey.parse(event.artifact), holder.disk
-        # Skip Byzantine holders, and copies that a fault has destroyed since they were confirmed.
+        # Skip Byzantine holders, and copies that were destroyed or evicted while the news was on its way.
         exempt = event.holder in self.liars or (key, event.sequence) in disk.lost
-        if exempt:
+        if exempt or self._evicted.get((holder.index, key), 0) >= event.sequence:
             return
         if not disk.holds(key, event.sequence):
             self.fail("S6", node, f"counts a copy of {event.artifact} at {event.holder}, which has none")
@@ -253,7 +254,11 @@ class Checks:
     def before_evict(self, node: Node, record: Record) -> None:
         """Check S2: a user's files are never evicted, and other copies only while another peer has one."""
         holding = node.disk.holdings.get((record.key, record.sequence))
-        if holding is None or self.removals_are_judged:
+        if holding is None:
+            return
+        place = node.index, record.key
+        self._evicted[place] = max(record.sequence, self._evicted.get(place, 0))
+        if self.removals_are_judged:
             return
         query = None if node.core is None else node.core.query
         if query is not None and query.unlisted(query.record(record.key) or record) == "expired":

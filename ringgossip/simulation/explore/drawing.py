@@ -249,6 +249,16 @@ class _Drawing:
     def _pause(self) -> None:
         self._fault("pause", {"peer": self._victim(), "seconds": self._one((2, 12))})
 
+    def _slow_disk(self) -> None:
+        """Stretch the time between a decision and its effect on the disk, where races hide."""
+        self._fault("slow_disk", {"peer": self._victim(), "sync": self._one((0.3, 1.5)), "seconds": 20})
+
+    def _power_cut(self) -> None:
+        self._fault("power_cut", {"seconds": 2, "within": self._one((1, 15))})
+
+    def _enroll(self) -> None:
+        self._task("enroll", {"peers": self._victim()})
+
     def _skew(self) -> None:
         if not self._has_skew:  # The cluster's clock is a median, so most clocks must be right.
             self._fault("wall_clock", {"peer": self._victim(), "by": self._one((-_HOURS, -20, 20, _HOURS))})
@@ -275,6 +285,7 @@ class _Drawing:
         )
         faults = (self._terminate, self._crash, self._partition, self._pause, self._skew, self._outage)
         steps: list[Callable[[], None]] = [*self._some((*files, self._change), 0.3), *self._some(faults, 0.2)]
+        steps += self._some((self._slow_disk, self._power_cut, self._enroll), 0.15)
         steps += self._some((*games, *commands, self._replace), 0.4)
         self._write()
         for _ in range(self._one((10, 16, 24))):
