@@ -15,6 +15,7 @@ from ringgossip.events import ArtifactCompleted, ArtifactLost, BucketRecovered, 
 from ringgossip.filters import Filter
 from ringgossip.protocol.bucket.contents import BUCKET
 from ringgossip.protocol.bucket.jobs import Rebase, Uploaded
+from ringgossip.protocol.bucket.pruning import Chain, removable
 from ringgossip.protocol.core import UseBucket
 from ringgossip.protocol.replicas.replica_map import entry_of
 from ringgossip.protocol.settings import RuleSettings
@@ -603,6 +604,17 @@ def test_prune_removes_an_expired_model_but_not_an_expired_database() -> None:
     assert bucket_of(world).has(model)
     world.run(700.0)
     assert (bucket_of(world).has(games), bucket_of(world).has(model)) == (True, False)
+
+
+@pytest.mark.parametrize(
+    ("oldest", "kept", "going"),
+    [(Chain(1, 4), (), [2]), (Chain(1, 4), (3,), []), (Chain(1, 5), (), []), (Chain(1, 4, False), (), [])],
+)
+def test_note_covers_no_kept_version_and_none_of_another_writer(
+    oldest: Chain, kept: tuple[int, ...], going: list[int]
+) -> None:
+    newest = publish(started(spec("a")), 0, "games", "games.db")
+    assert removable(newest, False, [Chain(9, 9), Chain(6, 8, covers=(1, 4)), oldest], kept) == going
 
 
 def test_prune_leaves_the_only_version_with_a_game() -> None:
