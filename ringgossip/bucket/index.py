@@ -226,7 +226,9 @@ class Index:
     def write(self, description: Description, form: Form, parent: str = "", *manifest: bytes) -> Stored:
         """Write a record object, which completes a version."""
         record = description.record
-        stored = Stored(record.key.hash, record.sequence, record.root, form, parent)
+        stored = Stored(
+            record.key.hash, record.sequence, record.root, form, parent, 0.0, layout.suffix_of(record)
+        )
         self.put(stored.key, description._replace(manifest_bytes=sum(map(len, manifest))).pack(), *manifest)
         self._skipped.pop(stored.key, None)
         self._kept.pop((stored.key_hash, stored.sequence), None)

@@ -34,6 +34,7 @@ _FORMAT: Final = 1
 _LAST: Final = 10**16 - 1
 _RECORD_KEY: Final = re.compile(
     r"records/([0-9a-f]{64})/([0-9]{16})-([0-9a-f]{64})\.(file|same|withdrawn|patch-([0-9a-f]{16}))"
+    r"(\.v2)?"
 )
 _MARK_KEY: Final = re.compile(r"records/([0-9a-f]{64})/-kept-([0-9]{16})")
 _FILE_KEY: Final = re.compile(r"files/([^/]+)/([^/]+)/(.+?)@[0-9]{16}/[0-9a-f]{16}/")
@@ -57,11 +58,14 @@ class Stored(NamedTuple):
     form: Form
     parent: str = ""
     modified: float = 0.0
+    suffix: str = ""  # see `suffix_of`
 
     @property
     def key(self) -> str:
         form = f"patch-{self.parent}" if self.form is Form.PATCH else self.form.value
-        return f"{records_of(self.key_hash)}/{_LAST - self.sequence:016}-{self.root.hex()}.{form}"
+        return (
+            f"{records_of(self.key_hash)}/{_LAST - self.sequence:016}-{self.root.hex()}.{form}{self.suffix}"
+        )
 
     @property
     def entry(self) -> bytes:
@@ -75,7 +79,20 @@ class Stored(NamedTuple):
         if found is None or not 1 <= (sequence := _LAST - int(found[2])) <= MAX_SEQUENCE:
             return None
         form = Form(found[4].partition("-")[0])
-        return cls(bytes.fromhex(found[1]), sequence, bytes.fromhex(found[3]), form, found[5] or "", modified)
+        return cls(
+            bytes.fromhex(found[1]),
+            sequence,
+            bytes.fromhex(found[3]),
+            form,
+            found[5] or "",
+            modified,
+            found[6] or "",
+        )
+
+
+def suffix_of(record: Record) -> str:
+    """Return the end of a record's key. Release 0.3.0 skips `.v2`; it would take these games for SQLite."""
+    return ".v2" if record.is_jsonl and not record.name.endswith(".jsonl") else ""
 
 
 def short(root: bytes) -> str:

@@ -342,6 +342,14 @@ def test_earlier_epoch_that_is_uploaded_late_is_found(folder: Path, tmp_path: Pa
     assert reader.fetch(earlier) == data
 
 
+def test_record_that_release_0_3_would_misread_has_a_key_that_it_skips(folder: Path, tmp_path: Path) -> None:
+    writer, reader = pair(folder, tmp_path)
+    for count in (1, 2):
+        record = writer.publish(b"{}\n" * count, "games.ndjson", metadata={"jsonl_epoch": "a"})
+    assert all(key.endswith(".v2") for key in writer.keys("records"))
+    assert reader.fetch(record) == b"{}\n{}\n"
+
+
 def test_interrupted_upload_leaves_no_record(folder: Path, tmp_path: Path) -> None:
     writer, _ = pair(folder, tmp_path)
     record = ALICE.record(manifest_of(content(CHUNK), CHUNK))

@@ -106,6 +106,16 @@ def test_patches_and_a_drain_do_not_wait_for_a_new_base(monkeypatch: pytest.Monk
     assert drain(world, 0, 5.0).below == () and bucket_of(world).has(record) and bases == [1]
 
 
+def test_writer_uploads_a_deleted_source_before_it_releases_its_copy() -> None:
+    world = started(spec("alice", KEYS, want=()), spec("bob"))
+    for _ in range(2):
+        record = publish(world, 0, "games", "games.db", changed=0.1)
+    for is_held in (True, False):
+        world.nodes[0].give(3, 0, core(world, 0).source_deleted, record)
+        world.run(5.0)
+        assert bucket_of(world).has(record) and core(world, 0).query.holds(record) == is_held
+
+
 def test_drain_waits_for_the_version_after_a_running_upload() -> None:
     world = started(spec("alice", KEYS))
     bucket_of(world).bytes_per_second = 100_000

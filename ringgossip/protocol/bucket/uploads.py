@@ -137,6 +137,18 @@ class Uploads:
         if pending is not None or self._is_incomplete(record):
             self.changed(record, now)
 
+    def hurry_if_ours(self, record: Record, now: float) -> bool:
+        """Hurry a version if this node has yet to upload it, or may have to; return whether that is so."""
+        settings, newest = self._settings, self._catalog.get(record.key)
+        if settings is None or not settings.write or newest is None:
+            return False
+        if self._discovery.first_read.is_loading():
+            return True
+        if self._lacking(newest) != record or self._holders.ranked(record, writes=True)[:1] != [self._me]:
+            return False
+        self.changed(record, now, urgent=True)
+        return self._pending[record.key.hash].not_before == -NEVER  # Give up after a failure.
+
     def rescan(self) -> None:
         """Check every artifact, because the writers have changed."""
         self._scan = iter(list(self._catalog.records())) if self._holders.ours or self._pending else None

@@ -510,6 +510,8 @@ class PeerCore:
     def source_deleted(self, record: Record, now: float) -> list[Effect]:
         """The user deleted the source of our version: release our copy once the version is safe."""
         m = self.machines
+        if m.bucket.uploads.hurry_if_ours(record, now):
+            return finish(m, [], now)  # Otherwise we would download it again, to upload it.
         removal = RemoveCopy(record, Cause.SOURCE_DELETED, "its source was deleted")
         return finish(m, m.retention.release(removal, now), now)
 
