@@ -133,6 +133,7 @@ class ShareFolder:
         "suffixes of small files that travel with the file whose name they extend",
         default=(),
     )
+    after: str = key(TEXT, "for pointer files: glob of their targets, which arrive first", default="")
 
     def name_of(self, path: str) -> str:
         """Return the artifact name for a matching file or folder. `path` is relative to the shared folder."""
@@ -146,6 +147,8 @@ class ShareFolder:
         if self.sidecars and (self.folders or KINDS[self.kind].live):
             why = "put these files into the folder" if self.folders else f"{self.kind} change all the time"
             raise UsageError(f"sidecars: only finished single files have sidecars; {why}")
+        if self.after and (self.folders or KINDS[self.kind].live):
+            raise UsageError("after: a pointer is a single finished file, and neither a folder nor games")
         if self.as_.endswith("/") and not self.folders:
             raise UsageError(f"as: {self.as_!r} names a folder: add `folders: true`, or remove the slash")
         host, colon, folder = self.fetch.partition(":")
@@ -624,6 +627,11 @@ class PeerConfig(Policy):
     def __post_init__(self) -> None:
         if not self.provider:
             object.__setattr__(self, "provider", provider_of(self.node))
+        for share in (one for one in self.share if one.after):
+            if not any(one != share and one.folder == share.folder for one in self.share):
+                raise UsageError(
+                    f"share: `after: {share.after}` needs an entry for the targets in {share.folder}"
+                )
         for rule in self.deliver:  # Other nodes choose the names below a delivery folder.
             data = self.data.absolute()
             if rule.folder.is_relative_to(data) or data.is_relative_to(rule.folder):

@@ -997,6 +997,7 @@ class Peer:
                     publish_tiny,
                     self.deliveries,
                     sidecars,
+                    self._shared_folders.values(),
                 )
                 nursery.start_soon(engine.faults.keep_running, f"shared folder {share.folder}", folder.run)
                 if share.fetch:

@@ -49,6 +49,9 @@ class Publication:
     # True if the file was already in its shared folder at startup, so it may be outdated.
     preexisting: bool = False
     restores: bool = False  # bring back the expired version of this file, pinned
+    modified_ns: int | None = (
+        None  # Refuse a source with another mtime: `metadata` is about this state of it.
+    )
     # Files are read concurrently, but must be signed in order. A publication waits for the event `after`, and
     # then sets the event `signed` to let the next one proceed.
     after: trio.Event | None = None
@@ -201,7 +204,11 @@ class Publisher:
             raise OperationFailed(
                 f"{kind} {name} was published from {before}: use another name, or pass --replace"
             )
-        return store.prepare(kind, what.source, name, what.metadata, what.progress, what.inside, recycle)
+        prepared = store.prepare(kind, what.source, name, what.metadata, what.progress, what.inside, recycle)
+        if what.modified_ns not in (None, prepared.modified_ns):
+            store.discard(prepared)
+            raise OperationFailed(f"{what.source} changed while it was read")
+        return prepared
 
     def _sign(self, one: Prepared, what: Publication, ticket: int, now: float) -> list[Effect]:
         content = (one.size, one.chunk_size, one.root, one.metadata)

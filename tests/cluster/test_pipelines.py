@@ -4,6 +4,7 @@ import os
 import shutil
 import time
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 from cluster import Cluster, Node
@@ -121,3 +122,44 @@ def test_inbox_delivers_each_content_once_also_after_a_restart(nodes: list[Node]
     assert not there.exists()
     publish(a, "net-1", "two")
     arrives(there, "two")
+
+
+def test_pointer_follows_its_target_which_outlives_its_expiry(tmp_path: Path) -> None:
+    cluster, saved = Cluster(tmp_path), tmp_path / "a-srv"
+    saved.mkdir()
+    entry = {"kind": "models", "folder": str(saved), "settle_seconds": 0.2}
+    share = [entry | {"match": "step*", "folders": True}, entry | {"match": "latest", "after": "step*"}]
+    retention = [{"kind": "models", "match": "step*", "newest": 2}]
+    a = cluster.node("a", min_interval_seconds=0, share=share, retention=retention)
+    b, c = (
+        cluster.node(one, deliver=[{"kind": "models", "folder": str(tmp_path / f"{one}-srv")}])
+        for one in "bc"
+    )
+
+    def checkpoint(name: str, points: bool = True) -> None:
+        save(saved / name / "weights", name)
+        if points:
+            save(saved / "latest", name)
+
+    try:
+        cluster.meet(a.start(), b.start())
+        checkpoint("step1")
+        arrives(srv(b, "latest"), "step1")
+        assert text(srv(b, "step1/weights")) == "step1"
+        for node in (b, c):  # Files of the user's are in the way of the second checkpoint.
+            save(srv(node, "step2/mine"), "mine")
+        checkpoint("step2")
+        until(lambda: "waits until its target step2" in str(b.client.status()["warnings"]), "the warning")
+        assert text(srv(b, "latest")) == "step1"
+        c.start()
+        arrives(srv(c, "latest"), "step1")  # a version that was superseded before this node joined
+        checkpoint("step3", points=False)
+        until(lambda: b.client.artifact("models", "a", "step1/").unlisted, "the first one to expire")
+        until(lambda: not b.client.artifact("models", "a", "step1/").complete, "its replica to go")
+        b.client.wait_for("models", "step3", delivered=True)
+        assert text(srv(b, "step1/weights")) == "step1"
+        save(saved / "latest", "step3")
+        arrives(srv(b, "latest"), "step3")
+        arrives(srv(b, "step1/weights"), None)
+    finally:
+        assert cluster.close() == []

@@ -1,11 +1,13 @@
 """Which version a delivered path should hold, on the cores of simulated clusters."""
 
 from dataclasses import replace
+from functools import partial
 
 from cores import KB, core, world_of
 
 from ringgossip.config import RetentionRule
 from ringgossip.config.settings import Keep
+from ringgossip.content.pointers import KEPT_VERSIONS, Target, target_of
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.protocol.catalog.choice import Otherwise, Slot
 from ringgossip.protocol.settings import RuleSettings
@@ -98,3 +100,39 @@ def test_expiry_removes_a_file_unless_it_is_pinned_here() -> None:
         world.nodes[READER].give(3, 0, core(world, READER).pin, 0, key, pinned)
         world.run(200.0)
         assert chosen(world, entry) is outcome
+
+
+def point(world: World, name: str, size: int) -> Target:
+    """Publish a checkpoint and then a pointer to it, and return the target."""
+    publish(world, 0, name, size)
+    record = core(world, READER).query.latest("models", name)
+    target = Target.of("models", name, record.root.hex())
+    world.publish(0, "models", "latest", size=size // KB, metadata=target.metadata)
+    world.run(3.0)
+    return target
+
+
+KEEPING = replace(USUAL, retention=(RetentionRule(kind="models", match="latest", versions=KEPT_VERSIONS),))
+
+
+def test_newest_pointer_whose_target_is_there_is_delivered() -> None:
+    world = cluster(KEEPING)
+    targets = [point(world, f"step-{step}", step * 100 * KB) for step in (1, 2, 3)]
+    delivery = partial(core(world, READER).query.delivery, Slot("models", "", "latest"))
+    assert delivery(None, is_there=lambda _: False) is Otherwise.LEAVE
+    second = delivery(None, is_there=targets[:2].__contains__)
+    assert target_of(second) == targets[1]
+    assert delivery(delivered(second), is_there=targets[:1].__contains__) is Otherwise.LEAVE
+    assert target_of(delivery(delivered(second))) == targets[2]
+
+
+def test_overwritten_target_waits_for_its_own_pointer() -> None:
+    world = cluster(KEEPING)
+    point(world, "best", 100 * KB)
+    query, entry = core(world, READER).query, delivered(chosen(world))
+    pointers = [query.latest("models", "latest")]
+    assert query.delivery(SLOT, entry, pointers=pointers).sequence == 1
+    publish(world, 0, size=200 * KB)
+    assert query.delivery(SLOT, entry, pointers=pointers) is Otherwise.HELD
+    point(world, "best", 300 * KB)
+    assert query.delivery(SLOT, entry, pointers=pointers).sequence == 3

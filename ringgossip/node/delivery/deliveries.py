@@ -1,5 +1,6 @@
 """All deliveries of one peer: routes events and reloads to the folders, and reports their problems."""
 
+from collections.abc import Iterable
 from contextlib import suppress
 from itertools import islice
 from pathlib import Path
@@ -7,6 +8,7 @@ from typing import Any, Final
 
 import trio
 
+from ringgossip.content.pointers import Target
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.sidecars import subject_of
 from ringgossip.errors import TimedOut, UsageError
@@ -54,6 +56,9 @@ class Deliveries:
         self._stale = trio.Event()
         self.rules_changed()
 
+    def _all(self) -> Iterable[Destination]:
+        return self._destinations.values()
+
     # --- inputs -----------------------------------------------------------------------------------
 
     def hear(self, event: Event) -> None:
@@ -70,7 +75,7 @@ class Deliveries:
         """Apply the `deliver:` of the configuration in effect."""
         for rule in self._engine.config.deliver:
             if rule.folder not in self._destinations:
-                destination = Destination(rule.folder, self._engine, self._commands)
+                destination = Destination(rule.folder, self._engine, self._commands, self._all)
                 # Replace the table, because the threads of shared folders iterate over it.
                 self._destinations = {**self._destinations, rule.folder: destination}
         self._stale.set()
@@ -131,6 +136,10 @@ class Deliveries:
     def knows(self, real: Path) -> bool:
         """Return whether something was delivered to this resolved path. Thread-safe, and does no I/O."""
         return any(destination.entry_above(real) for destination in self._destinations.values())
+
+    def content_at(self, real: Path) -> Target | None:
+        """Return what was delivered to this resolved path."""
+        return next(filter(None, (one.content_at(real) for one in self._all())), None)
 
     async def owns(self, real: Path) -> bool:
         """Return whether this resolved path holds an unmodified delivery, which must not be published.

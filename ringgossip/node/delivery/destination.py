@@ -6,7 +6,7 @@ number of delivered paths per interval, and so finds those that another program 
 """
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
@@ -22,16 +22,19 @@ from ringgossip._base.log import log
 from ringgossip._base.text import names_text
 from ringgossip.config import DeliverRule, ShareFolder
 from ringgossip.content.order import is_older
+from ringgossip.content.pointers import Target, target_of
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.sidecars import belongs_to
-from ringgossip.errors import OperationFailed
+from ringgossip.errors import OperationFailed, RinggossipError
 from ringgossip.events import ArtifactDelivered
 from ringgossip.kinds import KINDS
 from ringgossip.node.delivery.commands import Commands, Run
 from ringgossip.node.engine import Engine
 from ringgossip.protocol.catalog.choice import Otherwise, Slot
+from ringgossip.protocol.catalog.pointing import first_usable
 from ringgossip.protocol.catalog.rollback import is_rollback
 from ringgossip.protocol.core import Tell
+from ringgossip.protocol.requests.answers import VersionsRequest, WaitRequest
 from ringgossip.storage.delivery.folder import DeliveryFolder, Order, Source, SourceChanged, Unsettled
 from ringgossip.storage.delivery.ledger import Entry
 from ringgossip.storage.disk import trouble
@@ -45,6 +48,7 @@ _BUNDLE_SECONDS, _SIDECAR_SECONDS = 30.0, 3.0
 _REPLACE_SECONDS = 2.0
 # In a shared folder the file gets this long, beyond `settle_seconds`, to be published first.
 _PUBLISH_SECONDS = 120.0
+_OLDER_SECONDS: Final = 2.0  # between two searches for earlier versions of the pointers that wait
 _OPEN_SECONDS: Final = 30.0
 _RETRY: Final = Backoff(1.0, 30.0)
 _RETRIES_PER_SECOND: Final = 20  # With thousands of problems, each is retried less often.
@@ -73,7 +77,11 @@ class _Waiter:
 class Destination:
     """The deliveries into one folder, for all rules that name it."""
 
-    def __init__(self, folder: Path, engine: Engine, commands: Commands) -> None:
+    def __init__(
+        self, folder: Path, engine: Engine, commands: Commands, all_: Callable[[], Iterable["Destination"]]
+    ) -> None:
+        """`all_` returns the destinations of this peer: a pointer and its target may be in different ones."""
+        self._all = all_
         self.folder = folder
         self.real = folder  # with symlinks resolved, once it is open
         self.problems: dict[str, str] = {}  # path below the folder -> why it is not delivered
@@ -92,6 +100,8 @@ class Destination:
         self._users: dict[str, Record] = {}  # paths at which the user's own file is the version that counts
         self._contested: dict[Slot, list[str]] = {}  # the authors of slots that have several
         self._living: dict[str, bool] = {}  # of those authors, at the last sweep
+        self._awaiting: dict[Slot, list[Target]] = {}  # pointers, with the targets that are missing
+        self._may_have_older: dict[Slot, None] = {}  # those for which other nodes have yet to be asked
         self._waiters: dict[Slot, list[_Waiter]] = {}
         self._is_laid_out = False  # whether the ledger's paths were compared with the rules in effect
         self._wake = trio.Event()
@@ -204,6 +214,8 @@ class Destination:
         shown = self._users.get(slot.path) or self._entry(slot)
         if shown is None or slot in self._pending:
             return False
+        if target_of(waiter.record) and is_older(shown, waiter.record) and slot in self._awaiting:
+            return False  # An earlier version of a marker has the same content.
         is_comparable = shown.key == waiter.record.key or not KINDS[slot.kind].live
         is_later = not waiter.exactly and is_comparable and is_older(waiter.record, shown)
         return is_later or self.has(slot, waiter.record.root.hex())
@@ -214,6 +226,11 @@ class Destination:
         """Deliver until cancelled."""
         files = await self._open_eventually()
         await self.mark_all()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._fetch_older_pointers)
+            await self._deliver(files)
+
+    async def _deliver(self, files: DeliveryFolder) -> None:
         sweep_at, retry_at = trio.current_time() + SWEEP_SECONDS, math.inf
         while True:
             now = trio.current_time()
@@ -322,13 +339,20 @@ class Destination:
     async def _update(self, files: DeliveryFolder, slot: Slot, waiting_since: float) -> None:
         core, rule, path = self._engine.core, self.rule_for(slot), slot.path
         self._contested.pop(slot, None)
+        awaited = self._awaiting.pop(slot, None)
         self.notes.pop(path, None)
         if rule is None or bool(slot.origin) != rule.is_by_node:
             return
-        if rule.once and self._entry(slot) is not None:
+        before = self._entry(slot)
+        if rule.once and before is not None:
             await self._thread.call(partial(files.note_taken, path))
         entry = self._entry(slot)
-        record = core.query.delivery(slot, entry, trio.current_time(), once=rule.once)
+        record = self._choose(slot, rule, entry)
+        if slot in self._awaiting and self._awaiting[slot] != awaited:
+            self._may_have_older[slot] = None
+        # The ledger of another folder may have a pointer to this file.
+        if record is Otherwise.REMOVE and any(one._is_opening() for one in self._all()):
+            raise Unsettled
         if record is Otherwise.LATER:
             raise Unsettled
         if record is Otherwise.REMOVE:
@@ -355,8 +379,33 @@ class Destination:
                 event = ArtifactDelivered(record.key.text, record.sequence, str(self.folder / path))
                 self._engine.perform([Tell(event)])
                 self._announced.pop(path, None)
+        self._follow_pointers(slot, before)
         self._note_rivals(slot)
         await self._queue_commands(files, rule, slot)
+
+    def _choose(self, slot: Slot, rule: DeliverRule, entry: Entry | None) -> Record | Otherwise:
+        missing: list[Target] = []
+
+        def is_there(target: Target) -> bool:
+            if not (found := self._is_there(target)):
+                missing.append(target)
+            return found
+
+        roots = [] if entry is None else [content.root for content in entry.contents]
+        pointers = [one for root in roots for one in self._pointers_to(slot, root)]
+        chosen = self._engine.core.query.delivery(
+            slot, entry, trio.current_time(), once=rule.once, is_there=is_there, pointers=pointers
+        )
+        if missing:
+            self._awaiting[slot] = missing
+            self.notes[slot.path] = f"waits until its target {missing[0].name} is delivered"
+        elif (
+            chosen is Otherwise.HELD and entry is not None and not self._engine.core.query.is_over(entry.key)
+        ):
+            self.notes[slot.path] = (
+                f"keeps version {entry.sequence} until {pointers[0].key.name} names another"
+            )
+        return chosen
 
     def _note_rivals(self, slot: Slot) -> None:
         query, shown = self._engine.core.query, self._users.get(slot.path) or self._entry(slot)
@@ -385,6 +434,9 @@ class Destination:
         settle = [share.settle_seconds + _PUBLISH_SECONDS for share in shares]
         own = core.query.record(ArtifactKey(record.kind, core.name, record.name)) if settle else None
         published_here = record.origin == core.name and not is_rollback(record)
+        # A replica changes under its link before we could remove the old sidecars, and heeds no pointer.
+        is_bound = bundle or target_of(record) or self._pointers_to(Slot(*record.key), record.root.hex())
+        links = rule.links and not is_bound
 
         def work() -> bool:
             origin = Path((published_here and store.source_of(record.kind, record.name)) or "/")
@@ -399,8 +451,7 @@ class Destination:
                 path,
                 Source(record, source, store.listing(record), store.header_of(record)),
                 Source(bundle, bundle_path) if bundle and bundle_path else None,
-                # A replica changes under its link before we could remove the old sidecars.
-                link=rule.links and bundle is None,
+                link=links,
                 run=bool(rule.run),
                 replace=rule.replace,
                 settle=_REPLACE_SECONDS if rule.replace else 0.0,
@@ -417,6 +468,83 @@ class Destination:
         shown = self._engine.core.query.shared_copy(record.key)
         on_shared_disk = Path(shown.path) if shown is not None and shown.record == record else None
         return self._engine.store.path_of(record) or on_shared_disk
+
+    # --- pointers ---------------------------------------------------------------------------------
+
+    def _is_opening(self) -> bool:
+        return self._files is None and trio.current_time() < self._open_by
+
+    def content_at(self, real: Path) -> Target | None:
+        """Return what was delivered to exactly this resolved path."""
+        path = str(real).removeprefix(f"{self.real}/")
+        entry = None if self._files is None else self._files.ledger.entries.get(path)
+        if entry is None or not entry.contents:
+            return None
+        return Target.of(entry.key.kind, entry.key.name, entry.contents[-1].root)
+
+    def _slots(self, target: Target) -> set[Slot]:
+        """Return the slots here that some author's artifact of this name has."""
+        named = self._engine.core.query.named
+        records = [*named(target.kind, target.name), *named(target.kind, f"{target.name}/")]
+        return {slot for record in records if (slot := self.slot_of(record.key))}
+
+    def _is_there(self, target: Target) -> bool:
+        """Return whether a target is in this folder or, without a rule here, in every one that gets it."""
+        folders = [one for one in self._all() if one.rule_for(Slot(target.kind, "", target.name))]
+        return all(
+            any(one.has(slot, target.root) for slot in one._slots(target))
+            for one in ([self] if self in folders else folders)
+        )
+
+    def _pointers_to(self, slot: Slot, root: str) -> list[Entry]:
+        target = Target.of(slot.kind, slot.name, root)
+        return [entry for one in self._all() if one._files for entry in one._files.ledger.pointers(target)]
+
+    def _follow_pointers(self, slot: Slot, before: Entry | None) -> None:
+        """Schedule the pointers that wait for this slot and, if it is a pointer, its old and new target."""
+        after = self._entry(slot)
+        has_changed = after != before
+        named = {Target.parse(entry.target) for entry in (before, after) if entry is not None}
+        for one in self._all():
+            for pointer, missing in one._awaiting.items():
+                if any(
+                    it[:2] == (slot.kind, slot.name) and self.has(slot, it.root) and one._is_there(it)
+                    for it in missing
+                ):
+                    one._mark(pointer)
+                elif has_changed and missing[0].kind == slot.kind:
+                    one._may_have_older[pointer] = None
+            for target in filter(None, named):
+                for its in (
+                    one._slots(target) - {slot} if one.rule_for(Slot(target.kind, "", target.name)) else ()
+                ):
+                    # Two pointers that name each other must not wake each other for ever.
+                    if has_changed or not ((entry := one._entry(its)) and entry.target):
+                        one._mark(its)
+
+    async def _fetch_older_pointers(self) -> None:
+        """Get the versions of waiting pointers that this node has missed, if their targets are here."""
+        while True:
+            await trio.sleep(_OLDER_SECONDS)
+            due, self._may_have_older = self._may_have_older, {}
+            for slot in (one for one in due if one in self._awaiting):
+                try:
+                    await self._fetch_older_pointer(slot)
+                except RinggossipError:
+                    self._may_have_older[slot] = None
+
+    async def _fetch_older_pointer(self, slot: Slot) -> None:
+        engine, rivals = self._engine, self._engine.core.query.rivals(slot)
+        if len(rivals) == 1 and rivals[0].sequence == 1:
+            return
+        found = await engine.request(VersionsRequest(slot.kind, slot.name, slot.origin or None))
+        entry = self._entry(slot)
+        record = first_usable((version for version, _ in found), entry, self._is_there)
+        if record is not None and (entry is None or is_older(entry, record)):
+            await engine.request(
+                WaitRequest(slot.kind, slot.name, record.origin, None, record.sequence, 10.0)
+            )
+            self._mark(slot)
 
     # --- commands ---------------------------------------------------------------------------------
 

@@ -13,6 +13,7 @@ import trio
 from ringgossip._base.log import log
 from ringgossip.config import ShareFolder
 from ringgossip.content.metadata import with_facts
+from ringgossip.content.pointers import Target, target_of
 from ringgossip.content.record import ArtifactKey, Record, without_epoch
 from ringgossip.errors import OperationFailed, StoreError, TimedOut
 from ringgossip.node.engine import Engine
@@ -76,6 +77,16 @@ class ShareRecords:
                 names.append(name)
                 self.published(name, record)
         return names
+
+    def target_then(self, name: str, modified_ns: int) -> Target | None:
+        """Return the target with which this state of a pointer file was published before."""
+        record = self._record(name)
+        return target_of(record) if record is not None and record.life.modified_ns == modified_ns else None
+
+    def as_target(self, name: str) -> Target | None:
+        """Return our version of a name."""
+        record = self._record(name)
+        return None if record is None else Target.of(record.kind, name, record.root.hex())
 
     def is_superseded(self, name: str, modified_ns: int) -> bool:
         """Return whether our version of `name` came from a source modified after this time."""

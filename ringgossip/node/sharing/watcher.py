@@ -19,6 +19,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from fnmatch import fnmatchcase
 from functools import partial
 from itertools import islice
 from pathlib import Path
@@ -28,6 +29,7 @@ import trio
 from ringgossip._base.log import log
 from ringgossip.config import ShareFolder
 from ringgossip.content.chunks import TINY_BYTES
+from ringgossip.content.pointers import KEPT_VERSIONS, Target, newest_until
 from ringgossip.errors import (
     OperationFailed,
     PeerGone,
@@ -79,6 +81,8 @@ class _Seen:
     last_found: float = 0.0  # the time of the last scan that found it
     after: trio.Event | None = None  # `after` and `signed` make files get signed in order; see `Publication`.
     signed: trio.Event | None = None
+    content: Target | None = None  # what it held when `done` was set, unless it was refused
+    target: Target | None = None  # what it points to, with `after:`
 
     def release(self) -> None:
         """Mark this file's publication as over, even if it failed, so that the next file can be signed."""
@@ -133,14 +137,17 @@ class SharedFolder:
         publish_tiny: Publish | None = None,
         deliveries: Deliveries | None = None,
         sidecars: Sidecars | None = None,
+        others: Iterable["SharedFolder"] = (),
     ) -> None:
         """`contain` receives any unexpected exception that aborts the publication of a file.
 
         `skipped` records the files that are not published. When the result of `ended()` changes (this node
         was retired), earlier publications are void and the folder is rescanned as at startup. `publish_tiny`
         publishes tiny files, so that they never wait behind large ones. What `deliveries` put into the
-        folder is not published, and `sidecars` is notified of each published file.
+        folder is not published, and `sidecars` is notified of each published file. The targets of `after:`
+        are found by the `others` that share the same folder.
         """
+        self._others = others
         self._deliveries = deliveries
         self._sidecars = sidecars
         self._described: set[str] = set()  # unpublished files whose writer has gone on to their sidecars
@@ -252,6 +259,8 @@ class SharedFolder:
             done = found.keys() - last.values()
         for name, look in found.items():
             seen = _Seen(look, now, looks=0, done=look if name in done else None, preexisting=True)
+            if name in done and self._records is not None and not self._share.as_:
+                seen.content = self._records.as_target(name)
             self._seen.setdefault(name, seen)
 
     def _modified(self, name: str, look: Look) -> int:
@@ -367,9 +376,11 @@ class SharedFolder:
                 for one, look in files.items()
                 if not await self._skip_delivered(one, look, real[one])
             }
+        if self._share.after:
+            files = {name: look for name, look in files.items() if self._find_target(name, look, started)}
         if not files:
             return
-        batch = [self._publication(name) for name in files]
+        batch = [self._publication(name, look) for name, look in files.items()]
         try:
             outcomes = await publish(batch)
         except Exception as error:
@@ -377,18 +388,48 @@ class SharedFolder:
         for (name, look), outcome in zip(files.items(), outcomes, strict=True):
             self._note(name, look, outcome, started)
 
-    def _publication(self, name: str) -> Publication:
+    def _find_target(self, name: str, look: Look, now: float) -> bool:
+        """Set a pointer's target. If that is not published, return False and try again later."""
+        share, seen = self._share, self._seen[name]
+        # After a restart, the target of an unchanged pointer may have been deleted or modified.
+        records = self._records
+        seen.target = None if records is None else records.target_then(share.name_of(name), look[1])
+        others = [one for one in self._others if one is not self and one._share.folder == share.folder]
+        if seen.target is None and all(one._scanned_at >= seen.since for one in others):
+            pattern = share.after.removesuffix("/")
+            found = {
+                path: one
+                for one in others
+                for path in one._seen
+                if fnmatchcase(path.removesuffix("/"), pattern)
+            }
+            times = {path: one._modified(path, one._seen[path].look) for path, one in found.items()}
+            newest = newest_until(times, look[1])
+            its = None if newest is None else found[newest]._seen[newest]
+            is_done = its is None or its.done == its.look
+            seen.target = its.content if its is not None and is_done else None
+            if seen.target is None and is_done:
+                missing = f"no match of `after: {share.after}` is as old as it"
+                self._refused[name] = f"its target {newest} is not published" if newest else missing
+                seen.done_at = now  # A drain does not wait for it.
+        if seen.target is None:
+            seen.release()
+        return seen.target is not None
+
+    def _publication(self, name: str, look: Look) -> Publication:
         share, seen = self._share, self._seen[name]
         return Publication(
             share.kind,
             share.folder / name,
             share.name_of(name),
-            share.metadata,
+            share.metadata if seen.target is None else {**share.metadata, **seen.target.metadata},
             replace=bool(share.as_),
             # An unchanged file does not undo a withdrawal or expiry, unless it was renamed to this name.
             revive=name in self._renames.targets and not seen.preexisting,
             inside=share.folder,
             preexisting=seen.preexisting,
+            versions=KEPT_VERSIONS if share.after else 0,
+            modified_ns=max(0, look[1]) if share.after else None,
             after=seen.after,
             signed=seen.signed,
         )
@@ -402,7 +443,7 @@ class SharedFolder:
             return False
         if not seen.preexisting:
             log.info("%s is not published: it is older than the current %s", share.folder / name, share.as_)
-        seen.done = look
+        seen.done, seen.content = look, None
         seen.release()
         return True
 
@@ -416,7 +457,7 @@ class SharedFolder:
         except OperationFailed as error:
             self._note(name, look, error, trio.current_time())
         else:
-            seen.done = look
+            seen.done, seen.content = look, self._deliveries.content_at(real)
             seen.release()
             self._refused.pop(name, None)
         return True
@@ -424,7 +465,7 @@ class SharedFolder:
     def _note(self, name: str, look: Look, outcome: Outcome, started: float) -> None:
         """Record the outcome of a file's publication, and when to retry it."""
         seen = self._seen[name]
-        seen.tried_at = started
+        seen.tried_at, seen.content = started, None
         reading: float | None = None  # seconds spent reading a database; None: the whole attempt
         try:
             if isinstance(outcome, Exception):
@@ -435,6 +476,7 @@ class SharedFolder:
             if self._sidecars is not None and prepared.root == published.record.root:
                 self._sidecars.published(name, look, published.record)
             seen.done, seen.done_at = look, started
+            seen.content = Target.of(prepared.kind, prepared.name, prepared.root.hex())
             seen.not_before = started + self._min_interval
             self._refused.pop(name, None)
             reading = prepared.snapshot_seconds

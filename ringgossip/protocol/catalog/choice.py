@@ -66,6 +66,7 @@ class Otherwise(Enum):
 
     LEAVE = auto()
     REMOVE = auto()
+    HELD = auto()  # It would be replaced or removed, but a delivered pointer names it.
     LATER = auto()  # The first read of the bucket may still find a later version.
 
 

@@ -7,6 +7,7 @@ state machine's own method, which has the signature and the documentation; addin
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.identity import PeerId
 from ringgossip.protocol.catalog.choice import Slot
+from ringgossip.protocol.catalog.pointing import Pointing
 from ringgossip.protocol.explaining import Waiting
 from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.membership.node_metadata import BRIDGES, LEAF, max_streams
@@ -86,7 +87,7 @@ class Queries(MemberQueries):
         self.is_over = m.catalog.is_over
         self.set_root = m.catalog.added_root
         self.is_beyond_count = m.retention_rules.is_beyond_count
-        self.delivery = m.choice.delivery
+        self.delivery = Pointing(m.choice, m.catalog, m.versions, m.history).delivery
         self.sidecars = m.choice.sidecars
         self.rivals = m.choice.rivals
         self.left_out = m.choice.left_out

@@ -243,7 +243,7 @@ class DeliveryFolder:
 
     def _take(self, path: str, entry: Entry, root: str) -> None:
         taken = (*(one for one in entry.taken if one != root), root)[-_MAX_TAKEN:]
-        self.ledger.put(path, entry._replace(contents=(), signature=None, taken=taken, placing=0))
+        self.ledger.put(path, entry._replace(contents=(), signature=None, taken=taken, placing=0, target=""))
 
     # --- delivering -------------------------------------------------------------------------------
 
@@ -284,10 +284,10 @@ class DeliveryFolder:
                 return False
             self._require_replaceable(path, signature, order, is_new)
         sidecars = self._read_sidecars(order)
-        changed = found != wanted
         after = Entry.of(record)._replace(contents=(wanted,), signature=signature, run_due=before.run_due)
         after = after._replace(taken=tuple(root for root in before.taken if root != content.root))
-        if changed:
+        # A marker has the same content in every version.
+        if changed := found != wanted or before.target != after.target:
             old = self._old_sidecars(order, sidecars, is_new)
             # A new version of a linked database is at the same path, so the link stays.
             relinks = found is None or not found.target or found.target != wanted.target

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from ringgossip._base.log import log
+from ringgossip.content.pointers import Target, target_of
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import StoreError
 from ringgossip.storage.delivery.contents import Content
@@ -31,13 +32,15 @@ class Entry(NamedTuple):
     saved_ns: int = 0  # when the source was modified, but no later than its publication
     taken: tuple[str, ...] = ()  # With `once`: the roots that a program moved, changed or deleted here.
     placing: int = 0  # With `once`, during a replacement: the inode of the staged content.
+    target: str = ""  # for a pointer: `Target.text`
 
     @classmethod
     def of(cls, record: Record) -> "Entry":
         """Return the entry of a version, without any content."""
         life = record.life
         saved_ns = min(life.modified_ns, (life.published_at + 1) * 10**6) if life.published_at else 0
-        return cls(record.key, record.sequence, record.stamp, saved_ns=saved_ns)
+        target = "" if (named := target_of(record)) is None else named.text
+        return cls(record.key, record.sequence, record.stamp, saved_ns=saved_ns, target=target)
 
     def is_of(self, kind: str, name: str) -> bool:
         """Return whether this is the entry of a file or folder with this name, by any author."""
@@ -58,6 +61,7 @@ class Ledger:
         self._file = file
         self.entries: dict[str, Entry] = {}
         self._sidecars: dict[str, set[str]] = {}
+        self._pointers: dict[str, tuple[str, ...]] = {}  # target -> the paths of the pointers that name it
         try:
             file.parent.mkdir(mode=0o700, exist_ok=True)
             try:
@@ -66,7 +70,7 @@ class Ledger:
                 raise  # a full or failing disk
             except (sqlite3.DatabaseError, TypeError, ValueError) as error:
                 log.warning("%s is damaged (%s): earlier deliveries now count as your own files", file, error)
-                self.entries, self._sidecars = {}, {}
+                self.entries, self._sidecars, self._pointers = {}, {}, {}
                 file.replace(file.with_suffix(".damaged"))
                 remove(Path(f"{file}-wal"))
                 self._open()
@@ -91,6 +95,19 @@ class Ledger:
         """Return the paths of the sidecars that were delivered with `path`."""
         return sorted(self._sidecars.get(path, ()))
 
+    def pointers(self, target: Target) -> list[Entry]:
+        """Return the entries of the pointers that name `target`. Thread-safe."""
+        return [entry for path in self._pointers.get(target.text, ()) if (entry := self.entries.get(path))]
+
+    def _retarget(self, path: str, target: str) -> None:
+        before = self.entries[path].target if path in self.entries else ""
+        if before and before != target:
+            self._pointers[before] = tuple(one for one in self._pointers[before] if one != path)
+            if not self._pointers[before]:
+                del self._pointers[before]
+        if target and target != before:
+            self._pointers[target] = (*self._pointers.get(target, ()), path)
+
     def put(self, path: str, entry: Entry, *, durable: bool = False) -> None:
         """Store an entry. Unless `durable`, it survives a killed process but maybe not a power failure."""
         if self.entries.get(path) != entry:
@@ -101,12 +118,14 @@ class Ledger:
         """Remove an entry, if there is one."""
         if path in self.entries:
             self._write("DELETE FROM delivered WHERE path = ?", (path,), False)
+            self._retarget(path, "")
             subject = self.entries.pop(path).subject
             self._sidecars.get(subject, set()).discard(path)
             if not self._sidecars.get(subject, True):
                 del self._sidecars[subject]
 
     def _remember(self, path: str, entry: Entry) -> None:
+        self._retarget(path, entry.target)
         self.entries[path] = entry
         if entry.subject:
             self._sidecars.setdefault(entry.subject, set()).add(path)

@@ -1,0 +1,82 @@
+"""What `deliver:` does about pointers (`content/pointers.py`) and their targets.
+
+A pointer is delivered only after its target. The target then stays until the pointer is replaced: it is not
+removed when it expires, and its author's next version of that name waits for a pointer of its own.
+"""
+
+from collections.abc import Callable, Iterable, Sequence
+
+from ringgossip.content.catalog import Catalog
+from ringgossip.content.order import Stamped, is_older, latest, precedence
+from ringgossip.content.pointers import Target, target_of
+from ringgossip.content.record import Record
+from ringgossip.protocol.catalog.choice import Choice, Delivered, Otherwise, Slot
+from ringgossip.protocol.catalog.rollback import is_rollback
+from ringgossip.protocol.replicas.history import History
+from ringgossip.protocol.replicas.inventory import Versions
+
+# Returns whether a target is delivered on this node, or no rule here delivers it.
+IsThere = Callable[[Target], bool]
+
+
+def first_usable(versions: Iterable[Record], delivered: Stamped | None, is_there: IsThere) -> Record | None:
+    """Return the newest version whose target is there, unless that would be a step back."""
+    for record in sorted(versions, key=precedence):
+        if delivered is not None and is_older(record, delivered):
+            continue
+        if (target := target_of(record)) is None or is_there(target):
+            return record
+    return None
+
+
+class Pointing:
+    """Amends the decisions of `Choice.delivery`. It has no state of its own."""
+
+    def __init__(self, choice: Choice, catalog: Catalog, versions: Versions, history: History) -> None:
+        self._choice = choice
+        self._catalog = catalog
+        self._versions = versions
+        self._history = history
+
+    def delivery(
+        self,
+        slot: Slot,
+        delivered: Delivered | None,
+        now: float = 0.0,
+        *,
+        once: bool = False,
+        is_there: IsThere = lambda _: True,
+        pointers: Sequence[Stamped] = (),
+    ) -> Record | Otherwise:
+        """Return what belongs at a slot's path. `pointers` are the delivered ones that name `delivered`."""
+        chosen = self._choice.delivery(slot, delivered, now, once=once)
+        if delivered is not None and pointers and self._is_held(chosen, delivered, pointers):
+            return Otherwise.HELD
+        if not isinstance(chosen, Record) or (target := target_of(chosen)) is None or is_there(target):
+            return chosen
+        held = (one for newest in self._choice.rivals(slot) for one in self._held(newest))
+        older = first_usable((one for one in held if is_older(one, chosen)), delivered, is_there)
+        is_taken = once and delivered is not None and older and older.root.hex() in delivered.taken
+        return Otherwise.LEAVE if older is None or is_taken else older
+
+    def _held(self, newest: Record) -> list[Record]:
+        since = self._history.ended_at(newest)
+        found = (*self._versions.held(newest.key), self._choice.readable(newest))
+        return [one for one in found if one is not None and one.sequence > since]
+
+    def _is_held(self, chosen: Record | Otherwise, delivered: Delivered, pointers: Sequence[Stamped]) -> bool:
+        if not isinstance(chosen, Record):
+            return chosen is Otherwise.REMOVE and not delivered.is_link
+        # No pointer follows a rollback, a withdrawal or another author's version, so those do not wait.
+        if chosen.key != delivered.key or is_rollback(chosen) or delivered.sequence <= chosen.life.since:
+            return False
+        wanted = Target.of(chosen.kind, chosen.name, chosen.root.hex())
+        return not any(self._lets_in(pointer, wanted) for pointer in pointers)
+
+    def _lets_in(self, pointer: Stamped, wanted: Target) -> bool:
+        """Return whether a delivered pointer has ended, or a version of it here allows `wanted`."""
+        listed = self._choice.listed(Slot(pointer.key.kind, "", pointer.key.name))
+        held = [one for newest in listed for one in self._held(newest) if not is_older(one, pointer)]
+        last = latest(held)
+        target = None if last is None else target_of(last)
+        return target is None or target[:2] != wanted[:2] or wanted in map(target_of, held)
