@@ -46,7 +46,8 @@ class Kind:
     files: tuple[str, str] = ("", "")
     # Bytes per chunk. Every record stores its chunk size, so a later release can change this value.
     chunk_size: int = 1 << 20
-    # True for SQLite databases that are published while being written. They are read only through snapshots.
+    # True for SQLite databases that are published while being written. They are read only through snapshots,
+    # and their names belong to their origin.
     live: bool = False
     # Transfer order: kinds with a smaller rank go first.
     rank: int = 1
@@ -57,7 +58,19 @@ class Kind:
     # What `strategy: auto` means for this kind, on a persistent and on an ephemeral node.
     strategy: str = "hybrid"
     ephemeral_strategy: str = "ephemeral"
+    # With `live`: any bytes instead of games. A file that only grows is published and delivered by appending.
+    appends: bool = False
 
+    @property
+    def has_games(self) -> bool:
+        """Whether its files are SQLite databases or JSON Lines, whose earlier versions may matter."""
+        return self.live and not self.appends
+
+
+# Logs, metrics, configurations and scripts. It gives way to a program's own kind of this name.
+FILES: Final = Kind(
+    "files", files=("file", "files"), chunk_size=64 << 10, live=True, rank=1000, wanted_by=(), appends=True
+)
 
 KINDS: Final[dict[str, Kind]] = {
     kind.name: kind
@@ -83,6 +96,7 @@ KINDS: Final[dict[str, Kind]] = {
             ephemeral_strategy="broadcast",
         ),
         Kind("npz", checks="ringgossip.content.kinds.npz"),
+        FILES,
     )
 }
 
@@ -98,11 +112,12 @@ def register_kind(kind: Kind) -> None:
         return
     if not is_kind_name(kind.name):
         raise UsageError(f"{kind.name!r} cannot name a kind: use up to 32 of a-z, 0-9, - and _")
-    taken = _words()
+    gives_way = has_files() and (FILES.name in (kind.name, *kind.aliases) or len(KINDS) >= MAX_KINDS)
+    taken = {word: name for word, name in _words().items() if not (gives_way and name == FILES.name)}
     for word in (kind.name, *kind.aliases):
         if word in taken or word == "all":
             raise UsageError(f"the name {word!r} is already used by kind {taken.get(word, word)!r}")
-    if len(KINDS) >= MAX_KINDS:
+    if len(KINDS) - gives_way >= MAX_KINDS:
         raise UsageError(f"there can be at most {MAX_KINDS} kinds")
     for strategy in (kind.strategy, kind.ephemeral_strategy):
         if strategy not in PLANS:
@@ -111,6 +126,8 @@ def register_kind(kind: Kind) -> None:
             )
     if kind.checks == "__main__":
         raise UsageError(f"put the checks of {kind.name} into a module of their own: peers import it")
+    if gives_way:
+        del KINDS[FILES.name]
     KINDS[kind.name] = kind
 
 
@@ -119,9 +136,14 @@ def kinds_by_rank() -> tuple[str, ...]:
     return tuple(sorted(KINDS, key=lambda kind: (KINDS[kind].rank, KINDS[kind].live)))
 
 
+def has_files() -> bool:
+    """Return whether `files` is the built-in kind, and no program has replaced it."""
+    return KINDS.get(FILES.name) is FILES
+
+
 def added_kinds() -> tuple[Kind, ...]:
     """Return the registered kinds that are not built in."""
-    return tuple(kind for kind in KINDS.values() if kind.name not in FIRST_KINDS)
+    return tuple(kind for kind in KINDS.values() if kind.name not in FIRST_KINDS and kind is not FILES)
 
 
 def normalise_kind(word: str) -> str:

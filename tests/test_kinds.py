@@ -7,7 +7,17 @@ import pytest
 
 from ringgossip.content.kinds import check_arrival, inspect_source
 from ringgossip.errors import ArtifactRefused, UsageError
-from ringgossip.kinds import KINDS, MAX_KINDS, Kind, files_text, kinds_by_rank, normalise_kind, register_kind
+from ringgossip.kinds import (
+    FILES,
+    KINDS,
+    MAX_KINDS,
+    Kind,
+    files_text,
+    kinds_by_rank,
+    normalise_kind,
+    register_kind,
+)
+from ringgossip.protocol.membership.node_metadata import kinds_of, our_abilities
 from ringgossip.protocol.policy.weights import plan_for
 from ringgossip.strategies import PLANS
 
@@ -46,7 +56,7 @@ def test_misspelt_kind_is_refused_with_a_suggestion() -> None:
 
 def test_games_chunks_are_page_aligned_and_only_games_are_live() -> None:
     assert KINDS["games"].chunk_size == 65536
-    assert [kind.name for kind in KINDS.values() if kind.live] == ["games"]
+    assert [kind.name for kind in KINDS.values() if kind.has_games] == ["games"]
 
 
 def test_registered_kind_gets_its_aliases_rank_and_strategy() -> None:
@@ -90,8 +100,18 @@ def test_a_check_that_fails_refuses_the_file_and_says_why(
         inspect_source("maps", tmp_path / "any")
 
 
+def test_own_kind_named_files_replaces_the_built_in_one_and_never_meets_it() -> None:
+    built_in = our_abilities()
+    assert "files" in kinds_of(built_in) and "kind:files" not in built_in
+    register_kind(Kind("files"))
+    own = our_abilities()
+    assert not KINDS["files"].appends and "files" in kinds_of(own) and "files" not in kinds_of(built_in)
+    KINDS["files"] = FILES
+    assert "files" not in kinds_of(own)
+
+
 def test_number_of_kinds_is_limited() -> None:
-    for number in range(MAX_KINDS - len(KINDS)):
+    for number in range(MAX_KINDS - len(KINDS) + 1):  # The built-in `files` gives way to the last.
         register_kind(Kind(f"kind-{number}"))
     with pytest.raises(UsageError, match="at most 16"):
         register_kind(Kind("one-more"))

@@ -46,6 +46,7 @@ class Version(NamedTuple):
     root: str
     parent: str
     path: Path
+    kind: str = "games"
 
 
 def versions(copy: Path) -> "dict[str, list[Version]]":
@@ -57,7 +58,9 @@ def versions(copy: Path) -> "dict[str, list[Version]]":
             for path in folder.glob(pattern):
                 root, _, parent = (path.parent.name if top == "files" else path.stem).partition("-")
                 if top == "patches" or path.name == name.rpartition("/")[2]:
-                    found.setdefault(name, []).append(Version(int(sequence), root, parent, path))
+                    found.setdefault(name, []).append(
+                        Version(int(sequence), root, parent, path, name.partition("/")[0])
+                    )
     return {name: sorted(each, key=lambda one: (-one.sequence, one.parent)) for name, each in found.items()}
 
 
@@ -86,7 +89,9 @@ def apply(patch: Path, database: Path) -> None:
 
 
 def is_jsonl(base: Version) -> bool:
-    """Return whether a base holds one game per line instead of a SQLite database."""
+    """Return whether a base holds one game per line, or any file, instead of a SQLite database."""
+    if base.kind == "files":
+        return True
     with base.path.open("rb") as file:
         return base.path.suffix.lower() in (".jsonl", ".ndjson") and file.read(16) != SQLITE
 

@@ -106,7 +106,7 @@ class Uploader:
             description = description._replace(kept=kept[-layout.MAX_KEPT :])
             if shrank:
                 self._index.mark(tip.record)
-        ledger = None if record.is_jsonl else self._ledger
+        ledger = None if _is_plain(record) else self._ledger
         if ledger is not None:
             if tip is None or shrank:
                 ledger.forget(record)
@@ -153,13 +153,13 @@ class Uploader:
             self._rebased.add(record.key.hash)
 
     def _covered(self, record: Record) -> set[bytes]:
-        return set() if self._ledger is None or record.is_jsonl else self._ledger.covered(record)
+        return set() if self._ledger is None or _is_plain(record) else self._ledger.covered(record)
 
     def _noted(self, description: Description, tip: Record, covered: set[bytes]) -> Description:
         """Add the note to a base's description if no game of the chain that ends in `tip` is lost."""
         with suppress(Damaged):
             chain = self._index.chain(entry_of(tip))
-            if description.record.is_jsonl:  # Within an epoch, each version begins with the one before.
+            if _is_plain(description.record):  # Within an epoch, each version begins with the one before.
                 is_covered = why_shrunk(self._index.read(chain[-1])[0].record, description.record) is None
             else:
                 is_covered = all(one.root in covered for one in chain)
@@ -307,9 +307,14 @@ def stored_tip(index: Index, job: Upload) -> Stored | None:
     return min(same, key=lambda one: (one.root != job.record.root, one.entry != job.previous))
 
 
+def _is_plain(record: Record) -> bool:
+    """Return whether a version of a live kind is no SQLite database."""
+    return record.is_jsonl or KINDS[record.kind].appends
+
+
 def may_lack_games(job: Upload, tip: Record) -> bool:
     """Return whether the version of a job may lack games of the stored one, which must then be kept."""
-    if tip.root == job.record.root:
+    if tip.root == job.record.root or (KINDS[tip.kind].appends and tip.sequence != job.record.sequence):
         return False
     return tip.sequence in (job.record.sequence, *job.kept) or why_shrunk(tip, job.record) is not None
 

@@ -34,7 +34,9 @@ class Bucket:
         "keys: from AWS_* or ~/.aws; instance: the machine's role",
         default="keys",
     )
-    kinds: tuple[str, ...] | None = key(KIND_LIST, "kinds to upload and fetch; none: all", default=None)
+    kinds: tuple[str, ...] | None = key(
+        KIND_LIST, "kinds to upload and fetch; none: all but files", default=None
+    )
     write: bool = key(SWITCH, "upload; false: only read", default=True)
     interval_seconds: float = key(
         seconds(0, DAY), "shortest time between uploads of a database", default=60.0

@@ -147,7 +147,7 @@ class ShareFolder:
         if self.sidecars and (self.folders or KINDS[self.kind].live):
             why = "put these files into the folder" if self.folders else f"{self.kind} change all the time"
             raise UsageError(f"sidecars: only finished single files have sidecars; {why}")
-        if self.after and (self.folders or KINDS[self.kind].live):
+        if self.after and (self.folders or KINDS[self.kind].has_games):
             raise UsageError("after: a pointer is a single finished file, and neither a folder nor games")
         if self.as_.endswith("/") and not self.folders:
             raise UsageError(f"as: {self.as_!r} names a folder: add `folders: true`, or remove the slash")
@@ -181,12 +181,12 @@ class DeliverRule:
     @property
     def links(self) -> bool:
         """Whether this rule delivers symlinks."""
-        return KINDS[self.kind].live if self.link is None else self.link
+        return KINDS[self.kind].has_games if self.link is None else self.link
 
     @property
     def is_by_node(self) -> bool:
         """Whether each author has a subfolder."""
-        return KINDS[self.kind].live if self.by_node is None else self.by_node
+        return KINDS[self.kind].has_games if self.by_node is None else self.by_node
 
     def matches(self, kind: str, name: str) -> bool:
         """Return whether this rule applies to an artifact. A folder's trailing `/` does not matter."""

@@ -58,6 +58,7 @@ SIGNATURE_BYTES: Final = 64
 JSONL_EPOCH: Final = "jsonl_epoch"  # the metadata key that marks games in JSON Lines
 # Databases mark their epoch with the same key, because 0.3.0 keeps the predecessor whenever it changes.
 EPOCH: Final = JSONL_EPOCH
+FILE_EPOCH: Final = "file_epoch"  # The same for the kind `files`, whose predecessors are not kept.
 
 _DOMAIN: Final = b"ringgossip record 1\0"
 _KEY_CONTEXT: Final = "ringgossip artifact key"

@@ -56,7 +56,7 @@ async def offload(
     if (listing := await workers.call(partial(store.listing, record))) is not None:
         original.require_covered({entry.path for entry in listing.entries})
     await workers.call(original.require_unused)
-    if record.is_jsonl:
+    if record.is_jsonl or KINDS[kind].appends:
         await workers.call(partial(original.require_content, record))
     request = OffloadRequest(record, prepared.root, copies, force, deadline - trio.current_time())
     holders = await engine.request(request)
@@ -72,4 +72,4 @@ def _original(path: Path, kind: str, data: Path) -> Original:
         resolved.is_relative_to(data) and not resolved.is_relative_to(data / "saved")
     ):
         raise UsageError(f"{path} belongs to the data folder: offload your own files, and use `gc` for these")
-    return Original(path, KINDS[kind].live)
+    return Original(path, KINDS[kind].has_games)

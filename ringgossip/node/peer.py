@@ -898,7 +898,7 @@ class Peer:
                 state: sum(member.state == state for member in members)
                 for state in ("alive", "suspect", "dead", "left")
             },
-            "kinds": kinds_to_json(members),
+            "kinds": kinds_to_json(members, any(core.query.records("files"))),
             "links": [link_to_json(link) for link in engine.links.all()],
             "breakers": [dict(breaker) for breaker in self.breakers()],
             "queue": queue_to_json(core, now),

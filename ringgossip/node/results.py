@@ -107,7 +107,7 @@ def plan_to_json(plan: Plan) -> dict[str, Any]:
     }
 
 
-def kinds_to_json(members: Iterable[Member]) -> dict[str, dict[str, list[str]]]:
+def kinds_to_json(members: Iterable[Member], uses_files: bool) -> dict[str, dict[str, list[str]]]:
     """Return the kinds that are unknown here or at other members, each with the nodes concerned."""
     unknown_here: dict[str, list[str]] = {}
     unknown_at: dict[str, list[str]] = {}
@@ -118,7 +118,8 @@ def kinds_to_json(members: Iterable[Member]) -> dict[str, dict[str, list[str]]]:
             if kind not in KINDS:
                 unknown_here.setdefault(kind, []).append(member.name)
         for kind in unknown_kinds(member.facts.abilities):
-            unknown_at.setdefault(kind, []).append(member.name)
+            if uses_files or not KINDS[kind].appends:  # No older release knows the built-in `files`.
+                unknown_at.setdefault(kind, []).append(member.name)
     return {"unknown_here": unknown_here, "unknown_at": unknown_at}
 
 

@@ -51,7 +51,7 @@ from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.holdings.table import is_database
 from ringgossip.storage.index import Pending
 from ringgossip.storage.places import Place, PlaceKind
-from ringgossip.storage.snapshots.jsonl import JsonlSource, Previous
+from ringgossip.storage.snapshots.jsonl import GrowingSource, JsonlSource, Previous
 from ringgossip.storage.snapshots.keeping import LiveDatabases, Snapshot
 from ringgossip.storage.snapshots.samples import Sample
 
@@ -140,7 +140,7 @@ class Publishing:
         try:
             if is_folder_name(name):
                 place, row, known, overwritten = self._folder(rules, path, progress, inside)
-            elif is_jsonl_name(kind, name):
+            elif is_jsonl_name(kind, name) or rules.appends:
                 place, row, known, taken = self._jsonl(rules, path, progress, inside, recycle)
             elif rules.live:
                 place, row, known, taken = self._snapshot(rules, path, name, progress, inside, recycle)
@@ -172,7 +172,7 @@ class Publishing:
             not known,
             taken.writer_stall,
             taken.seconds,
-            _modified_ns(path, place, rules.live),
+            _modified_ns(path, place, rules.has_games),
             taken.begun_again,
         )
 
@@ -582,14 +582,16 @@ class Publishing:
     def _jsonl(
         self, rules: Kind, path: Path, progress: Progress | None, inside: Path | None, recycle: bool
     ) -> tuple[Place, tables.SourceRow, bool, _Taken]:
-        """Like `_snapshot`, for JSON Lines."""
+        """Like `_snapshot`, for JSON Lines and the kind `files`."""
         before = self._source(rules, path)
         root = None if before is None else before.root
         manifest = None if root is None else self.holdings.manifests.get(root)
         previous = None if before is None or manifest is None else Previous(before, manifest)
         fd, found = _open_source(path, inside)
         try:
-            source = JsonlSource(path, fd, found, rules.chunk_size, previous)
+            source = (GrowingSource if rules.appends else JsonlSource)(
+                path, fd, found, rules.chunk_size, previous
+            )
             if before is not None and source.has_no_new_line:
                 place = self._held(before.root, path, None)
                 if place is not None:

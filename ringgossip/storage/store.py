@@ -595,6 +595,10 @@ class Store:
         """Return a folder's listing if the index has it; None for a file."""
         return self._holdings.copies.listing(record)
 
+    def manifest_of(self, record: Record) -> Manifest | None:
+        """Return the chunk hashes of a version that we hold."""
+        return self._holdings.manifests.get(record.root)
+
     def header_of(self, record: Record) -> bytes:
         """Return a database's header as it was published; empty for any other content."""
         return self._index.read(partial(tables.header, root=record.root), stale=True) or b""

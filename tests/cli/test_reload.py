@@ -9,7 +9,7 @@ from peers import PeerProcess, make_cluster
 from waiting import until
 
 from ringgossip.cli.demo.data import write_npz
-from ringgossip.kinds import FIRST_KINDS, KINDS
+from ringgossip.kinds import FIRST_KINDS
 
 HOSTS = """\
 auto_sync: {{min_games_to_sync: 25, votes: 3}}
@@ -51,8 +51,8 @@ def test_sighup_applies_changes_in_the_hosts_file(peer: PeerProcess, tmp_path: P
     write(tmp_path, role="gpu_training", mbps=20, excluded=excluded)
     peer.send(signal.SIGHUP)
     until(lambda: "reloaded" in peer.err.read_text())
-    assert (me(peer)["role"], me(peer)["wants"]) == ("training", list(KINDS))
-    assert me(peer)["refuses"] == {"games": "excluded"}
+    assert (me(peer)["role"], me(peer)["wants"]) == ("training", list(FIRST_KINDS))
+    assert me(peer)["refuses"] == {"games": "excluded", "files": "excluded"}
     line = next(line for line in peer.err.read_text().splitlines() if " reloaded: " in line)
     assert {"role", "exclude", "bandwidth"} <= set(line.partition(" reloaded: ")[2].split(", "))
 

@@ -19,7 +19,7 @@ def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Node]]:
     cluster = Cluster(tmp_path_factory.mktemp("pipelines"))
     for name in ("a", "b"):
         top = cluster.folder / f"{name}-srv"
-        for folder in ("both", "games"):
+        for folder in ("both", "games", "logs"):
             (top / folder).mkdir(parents=True)
         both = {"kind": "models", "folder": str(top / "both"), "match": "*.pth"}
         log = ["sh", "-c", 'echo "$RINGGOSSIP_NAME" >> "$0"', str(top / "runs")]
@@ -29,9 +29,11 @@ def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Node]]:
             share=[
                 both | {"sidecars": [".meta"], "settle_seconds": 0.3},
                 {"kind": "games", "folder": str(top / "games")},
+                {"kind": "files", "folder": str(top / "logs"), "settle_seconds": 1},
             ],
             deliver=[
                 both,
+                {"kind": "files", "folder": str(top / "logs")},
                 {"kind": "models", "folder": str(top / "inbox"), "match": "net-*", "once": True},
                 {"kind": "models", "folder": str(top / "served"), "match": "step-*", "run": log},
                 {"kind": "games", "folder": str(top / "flat"), "by_node": False},
@@ -107,6 +109,30 @@ def test_shared_games_keep_their_name_and_follow_by_node(nodes: list[Node]) -> N
     reload(b, deliver=[*b.keys["deliver"][:-1], b.keys["deliver"][-1] | {"by_node": True}])
     arrives(srv(b, "flat/a/job/G.NDJSON"), games.read_text())
     assert not srv(b, "flat/job").exists()
+
+
+def test_growing_log_is_followed_and_a_rewrite_keeps_no_predecessor(nodes: list[Node]) -> None:
+    a, b = nodes
+    source, there = srv(a, "logs/train.log"), srv(b, "logs/train.log")
+    source.touch()
+    arrives(there, "")
+    with there.open() as viewer, source.open("a", buffering=1) as writer:
+        until(lambda: writer.write("step\n") and viewer.read(), "a line while the log is still growing")
+    save(source, "new")
+    arrives(there, "new")
+    assert published(b, "files") == set() and not b.client.status()["kept"]["count"]
+
+
+def test_flat_file_stays_with_its_first_author_and_status_names_the_other(nodes: list[Node]) -> None:
+    a, b = nodes
+    save(srv(a, "logs/config.yaml"), "of a")
+    arrives(srv(b, "logs/config.yaml"), "of a")
+    b.client.publish("files", save(b.folder / "config.yaml", "of b"), copies=1)
+    for node in nodes:
+        until(
+            lambda node=node: "leaves out the file of b" in str(node.client.status()["warnings"]), "a warning"
+        )
+        assert text(srv(node, "logs/config.yaml")) == "of a"
 
 
 def test_inbox_delivers_each_content_once_also_after_a_restart(nodes: list[Node]) -> None:

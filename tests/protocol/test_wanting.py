@@ -10,11 +10,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ringgossip.content.chunks import hash_bytes
-from ringgossip.kinds import KINDS
+from ringgossip.kinds import FIRST_KINDS
 from ringgossip.protocol.policy.eligibility import Candidate, No
 from ringgossip.protocol.policy.wanting import Census, Wanted, rendezvous, wanted_kinds
 
-ALL = tuple(KINDS)
+ALL = FIRST_KINDS
 KEYS = [hash_bytes(b"%d" % index) for index in range(2000)]
 
 

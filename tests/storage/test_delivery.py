@@ -7,7 +7,7 @@ import sqlite3
 import sys
 import zipfile
 from collections.abc import Callable, Mapping
-from contextlib import closing
+from contextlib import closing, nullcontext
 from dataclasses import replace
 from itertools import count
 from pathlib import Path
@@ -17,10 +17,12 @@ from artifacts import Origin
 
 from ringgossip.content.chunks import hash_stream
 from ringgossip.content.manifest import Manifest
+from ringgossip.content.record import FILE_EPOCH
 from ringgossip.content.sidecars import pack, unpack
-from ringgossip.errors import ArtifactRefused
+from ringgossip.errors import ArtifactRefused, StoreError
 from ringgossip.storage.delivery import contents
 from ringgossip.storage.delivery import folder as delivery
+from ringgossip.storage.delivery.appending import Chunks
 from ringgossip.storage.delivery.folder import (
     Blocked,
     DeliveryFolder,
@@ -386,3 +388,46 @@ def test_model_takes_its_path_from_another_kind(site: Site, model: str, other: s
     with pytest.raises(Blocked, match=r"models/.* is delivered under that name"):
         site.files.deliver(loser)
     assert site.tree()[model] == b"models"
+
+
+def log(site: Site, data: bytes, epoch: str = "1") -> Order:
+    path = site.source("log", data).path
+    manifest = Manifest(len(data), CHUNK, hash_stream(io.BytesIO(data), len(data), CHUNK))
+    record = AUTHOR.record(
+        manifest, kind="files", name="log", sequence=int(path.name), metadata={FILE_EPOCH: epoch}
+    )
+    chunks = Chunks(manifest, lambda index: memoryview(path.read_bytes())[index * CHUNK :][:CHUNK])
+    return Order("log", Source(record, path, chunks=chunks))
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "epoch", "in_place"),
+    [(b"", b"a", "1", True), (b"a" * CHUNK, b"a" * 3 * CHUNK, "1", True), (b"a", b"ab", "1", True),
+     (b"a", b"ab", "2", False), (b"a", b"bb", "1", False), (b"ab", b"", "1", False)],
+    ids=range(6),
+)  # fmt: skip
+def test_log_is_appended_to_only_if_the_next_version_continues_it(site: Site, first, second, epoch, in_place):
+    site.files.deliver(log(site, first))
+    with (site.folder / "log").open("rb") as reader:
+        assert site.files.deliver(log(site, second, epoch))
+        assert reader.read() == (second if in_place else first)
+    assert site.tree() == {"log": second} and site.files.owns("log")
+
+
+@pytest.mark.parametrize("written", [b"", b"mine"])
+def test_interrupted_append_is_resumed_unless_a_program_has_written(site: Site, written: bytes) -> None:
+    whole, path = os.urandom(3 * CHUNK), site.folder / "log"
+    site.files.deliver(log(site, whole[:10]))
+    damaged = log(site, whole)
+    damaged.source.path.write_bytes(whole[:CHUNK] + bytes(2 * CHUNK))
+    with pytest.raises(StoreError):
+        site.files.deliver(damaged)
+    site.files.ledger.close()
+    site.start()
+    assert path.read_bytes() == whole[:CHUNK] and site.files.owns("log")
+    with path.open("ab") as file:
+        file.write(written)
+    with pytest.raises(Blocked, match="modified") if written else nullcontext():
+        site.files.deliver(log(site, whole + b"more"))
+    assert path.read_bytes() == (whole[:CHUNK] + written if written else whole + b"more")
+    assert site.files.owns("log") != bool(written)

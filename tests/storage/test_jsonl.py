@@ -10,7 +10,7 @@ import pytest
 from stores import publish, read_all
 
 from ringgossip.content.kinds.jsonl import count_games, is_start_of_any, why_not_database
-from ringgossip.content.record import JSONL_EPOCH, Record
+from ringgossip.content.record import FILE_EPOCH, JSONL_EPOCH, Record
 from ringgossip.errors import ArtifactRefused, OperationFailed, SnapshotPostponed
 from ringgossip.protocol.replicas.inventory import why_shrunk
 from ringgossip.storage.layout import Space
@@ -38,10 +38,10 @@ class Author:
         with self.path.open("ab") as file:
             file.write(data)
 
-    def publish(self, recycle: bool = True) -> Record:
+    def publish(self, recycle: bool = True, kind: str = "games") -> Record:
         before = self.newest
         sequence = before.sequence + 1 if before else 1
-        self.newest = publish(self.store, self.path, "games", sequence=sequence, recycle=recycle)
+        self.newest = publish(self.store, self.path, kind, sequence=sequence, recycle=recycle)
         if before:
             self.store.drop(before, superseded=True)
         return self.newest
@@ -141,6 +141,24 @@ def test_any_history_gives_exact_snapshots_and_keeps_what_a_version_drops(author
         assert record.metadata["games_total"] == sum(bool(line.strip()) for line in has.splitlines())
         assert (why_shrunk(before, record) is None) == has.startswith(had)
         before, had = record, has
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_files_end_at_any_byte_and_change_their_epoch_unless_they_grew(author: Author, seed: int) -> None:
+    rng = random.Random(seed)
+    if seed % 2:
+        store_deltas(author)
+    author.append(b"")
+    before, had = author.publish(kind="files"), b""
+    for step in range(1, 30):
+        if rng.random() < 0.3:
+            os.truncate(author.path, rng.choice([0, len(had) // 2]))
+        author.append(rng.randbytes(rng.choice([0, 1, CHUNK, 3 * CHUNK + 5])))
+        os.utime(author.path, ns=(step, step))
+        record, data = author.publish(kind="files"), author.path.read_bytes()
+        assert read_all(author.store, record) == data and why_shrunk(before, record) is None
+        assert (record.metadata[FILE_EPOCH] == before.metadata[FILE_EPOCH]) == data.startswith(had)
+        before, had = record, data
 
 
 @pytest.mark.parametrize("found_by", ["copying", "the next hour"])

@@ -35,9 +35,10 @@ from ringgossip.protocol.catalog.pointing import first_usable
 from ringgossip.protocol.catalog.rollback import is_rollback
 from ringgossip.protocol.core import Tell
 from ringgossip.protocol.requests.answers import VersionsRequest, WaitRequest
+from ringgossip.storage.delivery.appending import Chunks
 from ringgossip.storage.delivery.folder import DeliveryFolder, Order, Source, SourceChanged, Unsettled
 from ringgossip.storage.delivery.ledger import Entry
-from ringgossip.storage.disk import trouble
+from ringgossip.storage.disk import ChunkMissing, trouble
 
 SWEEP_SECONDS = 5.0
 _SWEEP_PATHS: Final = 250
@@ -315,7 +316,7 @@ class Destination:
                 await self._engine.copies.verify(error.record, math.inf)  # starts a repair if it is damaged
             why = trouble(error, "it cannot be written") if isinstance(error, OSError) else error
             # A version is often superseded while it is being copied, which is no problem yet.
-            if before.failures or not isinstance(error, SourceChanged):
+            if before.failures or not isinstance(error, SourceChanged | ChunkMissing):
                 self._report(slot.path, str(why))
             delay = max(_RETRY.delay(before.failures + 1), len(self._pending) / _RETRIES_PER_SECOND)
             self._pending[slot] = _Pending(trio.current_time() + delay, before.failures + 1, before.since)
@@ -424,7 +425,8 @@ class Destination:
         """Return the blocking work that delivers a version; None if the version has no file of its own."""
         core, store, target = self._engine.core, self._engine.store, self.real / path
         source, bundle_path = self._path_of(record), bundle and self._path_of(bundle)
-        if source is None:
+        appends = KINDS[record.kind].appends
+        if source is None and not appends:
             return None
         shares = [
             share
@@ -436,7 +438,7 @@ class Destination:
         published_here = record.origin == core.name and not is_rollback(record)
         # A replica changes under its link before we could remove the old sidecars, and heeds no pointer.
         is_bound = bundle or target_of(record) or self._pointers_to(Slot(*record.key), record.root.hex())
-        links = rule.links and not is_bound
+        links = rule.links and not is_bound and source is not None
 
         def work() -> bool:
             origin = Path((published_here and store.source_of(record.kind, record.name)) or "/")
@@ -447,9 +449,14 @@ class Destination:
                 else:
                     files.remove(path)  # only forgets the path
                 return False
+            # Our own snapshot of a large file may be a delta, which has no path.
+            manifest = store.manifest_of(record) if appends else None
+            chunks = None if manifest is None else Chunks(manifest, partial(store.read_chunk, record.root))
+            if source is None and chunks is None:
+                raise Unsettled
             order = Order(
                 path,
-                Source(record, source, store.listing(record), store.header_of(record)),
+                Source(record, source or store.data, store.listing(record), store.header_of(record), chunks),
                 Source(bundle, bundle_path) if bundle and bundle_path else None,
                 link=links,
                 run=bool(rule.run),
@@ -554,7 +561,7 @@ class Destination:
         if entry is None or not (rule.run and entry.run_due and entry.signature) or path in self._announced:
             return
         self._queue(files, path, entry)
-        if KINDS[slot.kind].live or not entry.saved_ns:
+        if KINDS[slot.kind].has_games or not entry.saved_ns:
             return
         known = self._newest.get(rule, "")
         if known == path or known not in entries or not entries[known].contents:

@@ -61,7 +61,7 @@ def scan_folder(
     folder itself is unreadable. Symlinks that `deliver:` made are ignored.
     """
     top = share.folder.resolve(strict=True)
-    live = KINDS[share.kind].live
+    live = KINDS[share.kind].has_games
     selection = selection_of(share)
     pending = [""]
 

@@ -7,6 +7,8 @@ another and has no writer counts as renamed too. The store checks the file again
 catches a writer that was merely slow. A live database is never finished: it is published whenever it or its
 WAL has changed, as often as the snapshot pacer allows, and at once for a drain (`flush`).
 
+A file of the kind `files` that only grows counts as unchanged, and so is published while it is written.
+
 Matching files that cannot be published are logged, and a refused file is retried when it changes.
 
 With `folders: true` whole folders are published instead. Models and npz that finish in one scan are
@@ -55,6 +57,8 @@ POLL_INTERVAL = 0.5
 # Scanning 100,000 files is slow, so spend at most this fraction of the time on scans.
 _MAX_SCAN_DUTY = 0.1
 _RETRY_SECONDS = 5.0
+_UNSETTLED_SECONDS = 30.0  # A file that is still changing this long after its settle time is reported.
+_MAX_SNAPSHOT_DUTY = 0.2  # the fraction of time for the snapshots of one growing file
 _FLUSH_POLL = 0.05
 _MAX_PUBLICATIONS = 8  # Most publications in progress at once; more than the store has threads.
 _TINY_BATCH = 64  # Most tiny files that are published in one batch.
@@ -71,6 +75,7 @@ class _Seen:
     look: Look
     since: float  # when this signature was first seen
     looks: int = 1
+    unsettled_since: float = math.inf  # the first scan that found it unfinished, since it was last finished
     done: Look | None = None  # its signature when it was published or refused
     tried_at: float = -math.inf  # when the last completed attempt to publish it began
     done_at: float = -math.inf  # the same, for the last attempt that set `done`
@@ -162,7 +167,9 @@ class SharedFolder:
         self._renames = Renames()
         self._contain = contain
         self._min_interval = min_interval  # Minimum seconds between two publications of the same file.
-        self._live = KINDS[share.kind].live
+        self._live = KINDS[share.kind].has_games
+        self._appends = KINDS[share.kind].appends and not share.after
+        self._unsettled: list[str] = []  # the files that never settle, as of the last scan
         self._seen: dict[str, _Seen] = {}
         self._folders = FoundFolders(share) if share.folders else None
         self._renamed: dict[str, int] = {}  # inodes of the files that were renamed into place, by name
@@ -202,6 +209,7 @@ class SharedFolder:
                 if self._records is not None:
                     self._records.withdraw_renamed(self._renames, nursery)
                 skipped.update(islice(self._refused.items(), MAX_SKIPPED))
+                skipped.update(dict.fromkeys(self._unsettled[:MAX_SKIPPED], self._why_unsettled()))
                 folder = self._share.folder
                 self._skipped.update(self, {str(folder / name): why for name, why in skipped.items()})
                 # Rescan as soon as a database's next snapshot is allowed.
@@ -311,14 +319,15 @@ class SharedFolder:
             self._renamed.pop(name, None)
             self._replaced.pop(name, None)
             self._refused.pop(name, None)
-        ready, settling = [], []
+        ready, settling, self._unsettled = [], [], []
         for name, look in found.items():
             seen = self._seen.get(name)
             if seen is None:
                 seen = self._seen[name] = _Seen(look, now)
             elif seen.look != look:
                 seen.preexisting = seen.preexisting and identity(seen.look) == identity(look)
-                seen.look, seen.since, seen.looks = look, now, 1
+                has_grown = self._appends and look[3] == seen.look[3] and look[0] > seen.look[0]
+                seen.look, seen.since, seen.looks = look, seen.since if has_grown else now, 1
             else:
                 seen.looks += 1
             seen.last_found = now
@@ -328,7 +337,15 @@ class SharedFolder:
                 continue
             if (self._live and is_urgent) or self._is_finished(name, seen, now):
                 ready.append(name)
-            elif seen.preexisting:
+                seen.unsettled_since = math.inf
+                continue
+            seen.unsettled_since = min(seen.unsettled_since, now)
+            if (
+                not self._live
+                and now > seen.unsettled_since + self._share.settle_seconds + _UNSETTLED_SECONDS
+            ):
+                self._unsettled.append(name)
+            if seen.preexisting:
                 settling.append(self._modified(name, look))
         # Keep the files found at startup in mtime order: hold back those that are ready while an older one is
         # still waiting for its settle time.
@@ -337,6 +354,12 @@ class SharedFolder:
             early = {name for name in ready if self._modified(name, found[name]) > oldest}
             ready = [name for name in ready if not (name in early and self._seen[name].preexisting)]
         return ready if self._live else self._in_order(ready, found)
+
+    def _why_unsettled(self) -> str:
+        remedy = "rename it into place" if self._appends else "share a growing file with `kind: files`"
+        return (
+            f"it is never unchanged for {self._share.settle_seconds:g} s; lower `settle_seconds`, or {remedy}"
+        )
 
     def _follow_renames(self, gone: list[str], found: Mapping[str, Look]) -> None:
         names: dict[Look, list[str]] = {}
@@ -476,8 +499,9 @@ class SharedFolder:
             if self._sidecars is not None and prepared.root == published.record.root:
                 self._sidecars.published(name, look, published.record)
             seen.done, seen.done_at = look, started
-            seen.content = Target.of(prepared.kind, prepared.name, prepared.root.hex())
-            seen.not_before = started + self._min_interval
+            seen.content = Target.of(self._share.kind, self._share.name_of(name), prepared.root.hex())
+            pause = prepared.snapshot_seconds / _MAX_SNAPSHOT_DUTY if self._appends else 0.0
+            seen.not_before = started + max(self._min_interval, pause)
             self._refused.pop(name, None)
             reading = prepared.snapshot_seconds
             if self._live and prepared.warnings and not seen.noted:

@@ -127,7 +127,8 @@ class BucketMachine:
             return ""
         if mode == WRITES and not self.first_read.is_loaded:
             mode = READS  # We can fetch what we have read, but do not know yet what the bucket lacks.
-        kinds = tuple(KINDS) if settings.kinds is None else settings.kinds
+        usual = tuple(name for name, kind in KINDS.items() if not kind.appends)
+        kinds = usual if settings.kinds is None else settings.kinds
         return ability(bucket_id(settings.url, self._name), mode, kinds, self._rules.facts().abilities)
 
     def drain(self, now: float) -> Out:

@@ -71,7 +71,9 @@ class KeptVersions:
 
     def readers_changed(self, now: float) -> None:
         """Check every database again."""
-        for kind in (name for name, kind in KINDS.items() if kind.live and self._rules.settings.collects):
+        for kind in (
+            name for name, kind in KINDS.items() if kind.has_games and self._rules.settings.collects
+        ):
             for record in self._catalog.records(kind):
                 self.check(record, now)
 

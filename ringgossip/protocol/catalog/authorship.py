@@ -237,7 +237,7 @@ class Authorship:
             if (
                 known is not None
                 and known.store != self._store
-                and KINDS[key.kind].live
+                and KINDS[key.kind].has_games
                 and (draft.amends or draft.withdrawn)
             ):
                 out += self._flags.offload(

@@ -41,7 +41,7 @@ class Slot(NamedTuple):
     @classmethod
     def of(cls, key: ArtifactKey, by_node: bool | None = None) -> "Slot":
         """Return the slot in which an artifact is delivered. By default only games have one per author."""
-        by_node = KINDS[key.kind].live if by_node is None else by_node
+        by_node = KINDS[key.kind].has_games if by_node is None else by_node
         return cls(key.kind, key.origin if by_node else "", key.name.removesuffix("/"))
 
     @property
@@ -155,7 +155,7 @@ class Choice:
     def rivals(self, slot: Slot) -> list[Record]:
         """Return the listed records of the authors that may be delivered in a slot."""
         # This node's own databases are on this machine already; a second path would count their games twice.
-        skipped = self._name if KINDS[slot.kind].live else ""
+        skipped = self._name if KINDS[slot.kind].has_games else ""
         return [one for one in self.listed(slot) if one.origin != skipped and not is_bundle(one)]
 
     def left_out(self, slot: Slot, shown: ArtifactKey, now: float) -> list[str]:

@@ -49,7 +49,12 @@ def with_epoch(known: Record | None, draft: Draft, sequence: int, is_source_gone
 
     `is_source_gone`: the file of `known` was offloaded, or belonged to another data folder.
     """
-    if not KINDS[draft.kind].live or is_jsonl_name(draft.kind, draft.name) or draft.amends or draft.withdrawn:
+    if (
+        not KINDS[draft.kind].has_games
+        or is_jsonl_name(draft.kind, draft.name)
+        or draft.amends
+        or draft.withdrawn
+    ):
         return draft
     metadata = without_epoch(draft.metadata)
     if known is not None:

@@ -31,7 +31,7 @@ from ringgossip.errors import PeerMisbehaved, UsageError
 from ringgossip.identity import PEER_ID_BYTES, Address, PeerId
 from ringgossip.identity.certificate import SIGNATURE_BYTES, NodeCertificate
 from ringgossip.identity.member import MemberFacts as MemberFacts
-from ringgossip.kinds import FIRST_KINDS, KINDS, added_kinds
+from ringgossip.kinds import FILES, FIRST_KINDS, KINDS, added_kinds, has_files
 from ringgossip.protocol.core import Signer
 
 # --- abilities --------------------------------------------------------------------------------
@@ -48,6 +48,7 @@ from ringgossip.protocol.core import Signer
 # folders          Supports versions that are whole folders. Only such members are sent their records.
 # jsonl            Supports games in JSON Lines. Only such members are sent their records.
 # ndjson           The same for JSON Lines that are named `.ndjson`, or in upper case.
+# files            Knows the built-in kind `files`. A program's own kind of that name is `kind:files`.
 # knocks           Dials back on request, to test whether we are reachable, and echoes datagrams.
 # compression      Serves deltas against an older version: chunks as zstd frames, and manifest page changes.
 # bridges          Relays between two members that cannot reach each other, and uses relays itself.
@@ -93,6 +94,7 @@ def our_abilities(
     others = (JOINED if joined else HEARS_KEYS, REFERRALS, EXTENSIONS, NDJSON, f"{_STREAMS}{streams}")
     words = (TOKENS, SHOWS_ITSELF, REPORTS, KNOCKS, BRIDGES, FOLDERS, JSONL, LIFECYCLE, EPOCHS, *others)
     optional: tuple[str, ...] = (COMPRESSION,) if can_compress() else ()
+    optional += (FILES.name,) if has_files() else ()
     optional += () if https is None else (f"{_HTTPS}{https}",)
     return frozenset((*words, *optional, *[_KIND + kind.name for kind in added_kinds()]))
 
@@ -115,13 +117,14 @@ def _number(abilities: Iterable[str], prefix: str) -> int | None:
 
 def kinds_of(abilities: Iterable[str]) -> tuple[str, ...]:
     """Return the kinds that a member with these abilities knows, in a fixed order."""
-    return (*FIRST_KINDS, *sorted(word.removeprefix(_KIND) for word in abilities if word.startswith(_KIND)))
+    # Of the two kinds that can be called `files`, only the one that we have counts.
+    other = _KIND + FILES.name if has_files() else FILES.name
+    words = (word for word in abilities if word != other and (word.startswith(_KIND) or word == FILES.name))
+    return (*FIRST_KINDS, *sorted(word.removeprefix(_KIND) for word in words))
 
 
 def unknown_kinds(abilities: Iterable[str]) -> dict[str, str]:
     """Map each locally registered kind that the member does not know to its refusal code."""
-    if len(KINDS) == len(FIRST_KINDS):
-        return {}
     known = kinds_of(abilities)
     return {kind: "unknown_kind" for kind in KINDS if kind not in known}
 

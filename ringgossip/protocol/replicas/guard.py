@@ -97,7 +97,7 @@ class Guard:
         self._collected = dict.fromkeys(records)
 
     def _awaits_collector(self, record: Record) -> bool:
-        if not self._rules.settings.collects or not KINDS[record.kind].live or record in self._collected:
+        if not self._rules.settings.collects or not KINDS[record.kind].has_games or record in self._collected:
             return False
         return not (record.is_jsonl or self._catalog.is_over(record.key) or self._catalog.unlisted(record))
 

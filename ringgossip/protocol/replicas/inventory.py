@@ -112,7 +112,7 @@ class Inventory:
 
 def why_shrunk(before: Record, record: Record) -> str | None:
     """Return why `record` may lack data that its predecessor has, or None if it safely replaces it."""
-    if before.root == record.root:
+    if before.root == record.root or KINDS[record.kind].appends:
         return None
     if before.store != record.store:
         if KINDS[record.kind].live:
@@ -135,7 +135,7 @@ def why_shrunk(before: Record, record: Record) -> str | None:
 
 def is_earlier_epoch(record: Record, later: Record) -> bool:
     """Return whether a database was begun again between two of its versions."""
-    if record.root == later.root or not KINDS[record.kind].live or record.is_jsonl:
+    if record.root == later.root or not KINDS[record.kind].has_games or record.is_jsonl:
         return False
     return record.metadata.get(EPOCH) != later.metadata.get(EPOCH)
 

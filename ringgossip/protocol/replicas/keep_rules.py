@@ -156,7 +156,7 @@ class KeepRules:
         rules = [rule for rule in settings.keep if rule.kind == record.kind]
         if not rules or record.origin == self._name or self._flags.is_pinned(record.key):
             return False
-        if settings.collects and KINDS[record.kind].live and not record.is_jsonl:
+        if settings.collects and KINDS[record.kind].has_games and not record.is_jsonl:
             return False  # The collector must read it once; its eviction is then remembered.
         if not self._time:
             return True  # The first scan of the catalog decides, a few seconds after the start.

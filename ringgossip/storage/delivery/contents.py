@@ -45,7 +45,7 @@ class Content(NamedTuple):
     @classmethod
     def of(cls, record: Record, header: bytes = b"") -> "Content":
         """Return the content of a version."""
-        header = header if KINDS[record.kind].live else b""
+        header = header if KINDS[record.kind].has_games else b""
         return cls(record.root.hex(), record.size, record.chunk_size, record.is_folder, "", header.hex())
 
     @classmethod

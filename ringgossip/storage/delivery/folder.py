@@ -10,7 +10,8 @@ overwritten or deleted. A delivery takes these steps, and may be killed after an
 5. Reduce the entry to the new content.
 6. Place each new sidecar by steps 1, 2, 4 and 5.
 
-Nothing is resumed after a crash: `deliver` compares what is there with what should be, and does the rest.
+A longer version of the kind `files` is appended instead, after step 2. After a crash `deliver` compares
+what is there with what should be, and does the rest.
 
 Names come from other nodes. Admission keeps `..` and absolute paths out of them, and no symlink below the
 folder is followed.
@@ -36,6 +37,7 @@ from ringgossip.errors import ArtifactRefused, OperationFailed, StoreError
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.catalog.choice import outranks
 from ringgossip.storage import sqlite_files
+from ringgossip.storage.delivery.appending import Chunks, append
 from ringgossip.storage.delivery.contents import (
     Content,
     copy_file,
@@ -48,7 +50,7 @@ from ringgossip.storage.delivery.contents import (
 )
 from ringgossip.storage.delivery.ledger import Entry, Ledger
 from ringgossip.storage.delivery.staging import Staging
-from ringgossip.storage.disk import Signature, exchange, rename_if_free, sync_folder
+from ringgossip.storage.disk import Signature, exchange, rename_if_free, set_mtime, sync_folder
 from ringgossip.storage.folders import list_folder, remove_all
 from ringgossip.storage.store import MIN_FREE_BYTES
 
@@ -83,6 +85,7 @@ class Source:
     path: Path
     listing: Listing | None = None  # of a folder; None: list it now
     header: bytes = b""  # of a database, as published
+    chunks: Chunks | None = None  # of the kind `files`; read instead of `path` if that is not a file
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,7 +134,15 @@ class DeliveryFolder:
 
     def owns(self, path: str) -> bool:
         """Return whether `path` is a delivered file or folder that is unmodified."""
-        return self._ours(path, signature_at(self.folder / path)) is not None
+        signature = signature_at(self.folder / path)
+        return self._is_torn(path, signature) or self._ours(path, signature) is not None
+
+    def _is_torn(self, path: str, signature: Signature | None) -> bool:
+        """Return whether an append to this file seems to have been interrupted."""
+        entry = self.ledger.entries.get(path)
+        if entry is None or signature is None or entry.appending != signature.inode or not entry.contents:
+            return False
+        return entry.contents[0].size < signature.size < entry.contents[-1].size
 
     def changed(self, paths: Iterable[str]) -> list[str]:
         """Return the paths that may have changed, at one or two `stat` calls each."""
@@ -267,6 +278,8 @@ class DeliveryFolder:
         wanted = Content(content.root, target=str(order.source.path)) if order.link else content
         signature = signature_at(self.folder / path)
         found = self._ours(path, signature)
+        if signature is not None and self._append(order, before, signature, found):
+            return True
         if order.once and found is None and self.note_taken(path):
             raise Unsettled(_RACED)
         is_new = wanted not in before.contents or before.signature is None
@@ -293,7 +306,9 @@ class DeliveryFolder:
             relinks = found is None or not found.target or found.target != wanted.target
             listing = self._stage(order, wanted) if relinks else None
             contents = (wanted,) if found is None else (found, wanted)
-            intent = before._replace(contents=contents, signature=None, run_due=order.run, placing=0)
+            intent = before._replace(
+                contents=contents, signature=None, run_due=order.run, placing=0, appending=0
+            )
             if order.once and relinks:
                 sync_folder(self._staging.new.parent)
                 intent = intent._replace(placing=self._staging.new.lstat().st_ino)
@@ -304,7 +319,7 @@ class DeliveryFolder:
             if relinks:
                 # The files of a folder get their names last, because a program may search hidden folders.
                 unsynced = name_files(self._staging.new, listing, record.life.modified_ns) if listing else ()
-                signature = self._place(path, signature, found is not None, KINDS[record.kind].live)
+                signature = self._place(path, signature, found is not None, KINDS[record.kind].has_games)
                 with contextlib.suppress(FileNotFoundError):  # A program may have moved it already.
                     for inner in unsynced:
                         sync_folder(self.folder / path / inner)
@@ -313,11 +328,53 @@ class DeliveryFolder:
         self._foreign.pop(path, None)
         return self._place_sidecars(order, sidecars) or changed
 
+    def _append(self, order: Order, before: Entry, signature: Signature, found: Content | None) -> bool:
+        """Extend our file in place to its author's longer version; return False if that is not possible."""
+        path, record, chunks = order.path, order.source.record, order.source.chunks
+        after = Entry.of(record)._replace(contents=(Content.of(record),), run_due=order.run)
+        continues = bool(after.epoch) and (before.key, before.epoch) == (after.key, after.epoch)
+        if chunks is None or order.link or order.once or not continues:
+            return False
+        if not (self._is_torn(path, signature) if found is None else chunks.begin_with(found)):
+            return False
+        try:
+            fd = os.open(self.folder / path, os.O_RDWR | os.O_APPEND | os.O_NOFOLLOW | os.O_CLOEXEC)
+        except PermissionError:
+            return False
+        try:
+            state = os.fstat(fd)
+            if found is None and not chunks.begin_with_file(fd, signature.size):
+                self.ledger.put(path, before._replace(appending=0))  # Another program wrote the rest.
+                return False
+            if found is not None and state.st_nlink != 1:
+                return False  # A hard link is the user's copy.
+            contents = (found or before.contents[0], *after.contents)
+            intent = before._replace(contents=contents, signature=None, appending=signature.inode)
+            self.ledger.put(path, intent._replace(run_due=order.run), durable=True)
+            if Signature.of(os.fstat(fd)) != signature:
+                raise Unsettled(_RACED)
+            append(fd, chunks, signature.size)
+            set_mtime(fd, record.life.modified_ns)
+            os.fsync(fd)
+            written = Signature.of(os.fstat(fd))
+        finally:
+            os.close(fd)
+        # With another size, a program has appended too, and the file is no longer ours.
+        self.ledger.put(path, after._replace(signature=written if written.size == record.size else None))
+        self._foreign.pop(path, None)
+        return True
+
     def _stage(self, order: Order, wanted: Content) -> Listing | None:
         """Stage a verified copy or a link; for a folder, return the listing that names its files."""
         source, record, listing = order.source, order.source.record, None
         self._staging.prepare()
         staged = self._staging.new
+        if source.chunks is not None and not source.path.is_file():
+            with staged.open("xb", buffering=0) as file:
+                append(file.fileno(), source.chunks, 0)
+                set_mtime(file.fileno(), record.life.modified_ns)
+                os.fsync(file.fileno())
+            return None
         if not source.path.exists():
             raise SourceChanged(record, source.path)
         if wanted.target:

@@ -11,8 +11,9 @@ from typing import Any, NamedTuple
 
 from ringgossip._base.log import log
 from ringgossip.content.pointers import Target, target_of
-from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.content.record import FILE_EPOCH, ArtifactKey, Record
 from ringgossip.errors import StoreError
+from ringgossip.kinds import KINDS
 from ringgossip.storage.delivery.contents import Content
 from ringgossip.storage.disk import Signature, remove
 
@@ -33,6 +34,8 @@ class Entry(NamedTuple):
     taken: tuple[str, ...] = ()  # With `once`: the roots that a program moved, changed or deleted here.
     placing: int = 0  # With `once`, during a replacement: the inode of the staged content.
     target: str = ""  # for a pointer: `Target.text`
+    epoch: str = ""  # of a file that may be appended to
+    appending: int = 0  # During an append, from the first to the last of `contents`: the file's inode.
 
     @classmethod
     def of(cls, record: Record) -> "Entry":
@@ -40,7 +43,8 @@ class Entry(NamedTuple):
         life = record.life
         saved_ns = min(life.modified_ns, (life.published_at + 1) * 10**6) if life.published_at else 0
         target = "" if (named := target_of(record)) is None else named.text
-        return cls(record.key, record.sequence, record.stamp, saved_ns=saved_ns, target=target)
+        epoch = str(record.metadata.get(FILE_EPOCH, "")) if KINDS[record.kind].appends and not target else ""
+        return cls(record.key, record.sequence, record.stamp, saved_ns=saved_ns, target=target, epoch=epoch)
 
     def is_of(self, kind: str, name: str) -> bool:
         """Return whether this is the entry of a file or folder with this name, by any author."""

@@ -20,7 +20,7 @@ _SERIES_LENGTH: Final = 4  # how many of the latest versions of a series are rem
 
 def is_database(record: Record) -> bool:
     """Return whether this is a version of an SQLite database."""
-    return record.kind in KINDS and KINDS[record.kind].live
+    return record.kind in KINDS and KINDS[record.kind].has_games
 
 
 def _series_of(record: Record) -> ArtifactKey | None:

@@ -1,4 +1,4 @@
-"""Snapshot a growing JSON Lines file at the cost of the appended bytes.
+"""Snapshot a growing file, such as JSON Lines or a log, at the cost of the appended bytes.
 
 The previous version's manifest supplies the hashes of the chunks that were already there. They are trusted
 if the file has the same inode, has grown, and a sample of those chunks is unchanged. Otherwise the whole file
@@ -15,7 +15,7 @@ from typing import Final
 from ringgossip.content.chunks import HASH_BYTES, chunk_count, hash_bytes
 from ringgossip.content.kinds.jsonl import count_games, is_whole_value, why_not_lines
 from ringgossip.content.manifest import Manifest, changed_chunks
-from ringgossip.content.record import JSONL_EPOCH, Scalar
+from ringgossip.content.record import FILE_EPOCH, JSONL_EPOCH, Scalar
 from ringgossip.errors import ArtifactRefused, SnapshotPostponed
 from ringgossip.storage.disk import Signature, write_at
 from ringgossip.storage.snapshots.changes import MAX_SHARE
@@ -39,30 +39,26 @@ class _Rewritten(Exception):
     """A chunk whose hash was trusted has other bytes."""
 
 
-class JsonlSource:
-    """An open JSON Lines file, up to the last line that was complete when it was opened. Blocks.
+class GrowingSource:
+    """An open file, up to the size that it had when it was opened. Blocks.
 
     Methods raise `OSError`, `ArtifactRefused` if the file cannot be published as it is, and
     `SnapshotPostponed` if it is truncated or rewritten while it is read.
     """
+
+    _EPOCH = FILE_EPOCH
 
     def __init__(
         self, path: Path, fd: int, signature: Signature, chunk_size: int, previous: Previous | None
     ) -> None:
         self._started = time.monotonic()
         self._path, self._fd, self._chunk_size = path, fd, chunk_size
-        usable = previous and previous.manifest.chunk_size == chunk_size and JSONL_EPOCH in previous.row.facts
+        usable = previous and previous.manifest.chunk_size == chunk_size and self._EPOCH in previous.row.facts
         self._previous = previous if usable else None
         self._signature = signature
-        self.size = self._end_of_lines()
-        start = self._read(0, min(chunk_size, signature.size))
-        if start.strip() and (problem := why_not_lines(start)):
-            raise ArtifactRefused(f"{path} {problem}")
-        if not start[: self.size].strip():
-            raise ArtifactRefused(f"{path} has no complete line yet")
+        self.size = self._end()
         self._appended = self._looks_appended()
         self._extends = False  # whether the snapshot begins with all bytes of the previous one
-        self._lines = 0
 
     def _read(self, offset: int, length: int) -> bytes:
         data = os.pread(self._fd, length, offset)
@@ -75,15 +71,14 @@ class JsonlSource:
         offset = index * self._chunk_size
         return self._read(offset, min(self._chunk_size, (size or self.size) - offset))
 
-    def _end_of_lines(self) -> int:
-        size = end = self._signature.size
-        while end:
-            start = max(0, end - self._chunk_size)
-            found = self._read(start, end - start).rfind(b"\n") + 1
-            end = start + found
-            if found:
-                break
-        return size if size - end <= _MAX_PARSED and is_whole_value(self._read(end, size - end)) else end
+    def _end(self) -> int:
+        return self._signature.size
+
+    def _begin_count(self, tail: bytes) -> None:
+        """Called before the first chunk that is read; `tail` is its part of the previous snapshot."""
+
+    def _count(self, chunk: bytes) -> None:
+        """Called with each chunk that is read, in order."""
 
     def _looks_appended(self) -> bool:
         if self._previous is None:
@@ -94,7 +89,7 @@ class JsonlSource:
             self._signature,
         )
         grown = now.inode == then.inode and now.size > then.size and self.size >= old.size
-        if not grown or now.mtime // _READ_ALL_NS != then.mtime // _READ_ALL_NS:
+        if not grown or not old.size or now.mtime // _READ_ALL_NS != then.mtime // _READ_ALL_NS:
             return False
         sample = {(old.chunk_count - 1) * step // (_SAMPLE - 1) for step in range(_SAMPLE)}
         return all(hash_bytes(self._chunk(index, old.size)) == old.chunk_hash(index) for index in sample)
@@ -108,10 +103,10 @@ class JsonlSource:
 
     def facts(self, root: bytes) -> dict[str, Scalar]:
         """Return the metadata of the snapshot, which has this root."""
-        epoch = "" if self._previous is None else str(self._previous.row.facts[JSONL_EPOCH])
+        epoch = "" if self._previous is None else str(self._previous.row.facts[self._EPOCH])
         if not self._extends:
             epoch = hash_bytes(epoch.encode() + root).hex()[:12]
-        return {"games_total": self._lines, JSONL_EPOCH: epoch}
+        return {self._EPOCH: epoch}
 
     def snapshot(self, target: Path, *, base: bytes, there: bytes, **_: object) -> SnapshotTaken:
         """Write the snapshot and sync it; the arguments are those of `SnapshotHelper.snapshot`."""
@@ -119,7 +114,9 @@ class JsonlSource:
         # Store a delta only if most chunks are likely to be in its base. A recycled delta file lacks those.
         likely = b"" if self._previous is None or not base else self._previous.manifest.hashes
         shared = len(likely) // HASH_BYTES - len(changed_chunks(likely, base))
-        if base and (shared < (1 - MAX_SHARE) * count or not base.startswith(hash_bytes(self._chunk(0)))):
+        if base and (
+            not count or shared < (1 - MAX_SHARE) * count or not base.startswith(hash_bytes(self._chunk(0)))
+        ):
             base = there = b""
         fd = os.open(target, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o666)
         try:
@@ -132,13 +129,13 @@ class JsonlSource:
             os.fsync(fd)
         finally:
             os.close(fd)
-        for index in {0, count - 1}:
+        for index in {0, count - 1} if count else ():
             if not hashes.startswith(hash_bytes(self._chunk(index)), index * HASH_BYTES):
                 raise SnapshotPostponed(f"{self._path} was rewritten while it was read")
         return SnapshotTaken(
             size=self.size,
             hashes=hashes,
-            games_total=self._lines,
+            games_total=None,
             games_completed=None,
             count_note="",
             check_note="ok",
@@ -150,19 +147,20 @@ class JsonlSource:
         )
 
     def _copy(self, fd: int, base: bytes, there: bytes) -> bytes:
-        """Write the chunks that neither `base` nor `there` has, and count the lines; return all hashes."""
+        """Write the chunks that neither `base` nor `there` has, and return all hashes."""
         step = self._chunk_size
         old = None if self._previous is None else self._previous.manifest
         last = -1 if old is None else old.chunk_count - 1  # The appended bytes begin in or after this chunk.
         first = last if self._appended else 0
-        kept = b"" if old is None else old.hashes[: last * HASH_BYTES]
+        kept = b"" if old is None else old.hashes[: max(0, last) * HASH_BYTES]
         hashes = bytearray(kept[: first * HASH_BYTES])
         for index in sorted({*changed_chunks(bytes(hashes), base)} & {*changed_chunks(bytes(hashes), there)}):
             chunk = self._chunk(index)
             if not hashes.startswith(hash_bytes(chunk), index * HASH_BYTES):
                 raise _Rewritten
             write_at(fd, memoryview(chunk), index * step)
-        self._extends, self._lines, in_game = False, 0, False
+        self._extends = old is not None and not old.size
+        self._begin_count(b"")
         for index in range(first, chunk_count(self.size, step)):
             chunk = self._chunk(index)
             if self._previous is not None and index == last:
@@ -171,14 +169,49 @@ class JsonlSource:
                 if self._appended and not self._extends:
                     raise _Rewritten
                 if self._appended:
-                    # A tail of only spaces continues the game that began in an earlier chunk.
-                    in_game = not tail.strip() and b"\n" not in tail
-                    counted = count_games(tail, in_game)[0]
-                    self._lines = int(self._previous.row.facts["games_total"] or 0) - counted
+                    self._begin_count(tail)
             hash_, at = hash_bytes(chunk), index * HASH_BYTES
             if not base.startswith(hash_, at) and not there.startswith(hash_, at):
                 write_at(fd, memoryview(chunk), index * step)
             hashes += hash_
-            games, in_game = count_games(chunk, in_game)
-            self._lines += games
+            self._count(chunk)
         return bytes(hashes)
+
+
+class JsonlSource(GrowingSource):
+    """An open JSON Lines file, up to the last line that was complete when it was opened."""
+
+    _EPOCH = JSONL_EPOCH
+
+    def _end(self) -> int:
+        size = end = self._signature.size
+        first = self._read(0, min(self._chunk_size, size))
+        if first.strip() and (problem := why_not_lines(first)):
+            raise ArtifactRefused(f"{self._path} {problem}")
+        while end:
+            start = max(0, end - self._chunk_size)
+            found = self._read(start, end - start).rfind(b"\n") + 1
+            end = start + found
+            if found:
+                break
+        if size - end <= _MAX_PARSED and is_whole_value(self._read(end, size - end)):
+            end = size
+        if not first[:end].strip():
+            raise ArtifactRefused(f"{self._path} has no complete line yet")
+        return end
+
+    def _begin_count(self, tail: bytes) -> None:
+        # A tail of only spaces continues the game that began in an earlier chunk.
+        self._games, self._in_game = 0, bool(tail) and not tail.strip() and b"\n" not in tail
+        if tail and self._previous is not None:
+            self._games = (
+                int(self._previous.row.facts["games_total"] or 0) - count_games(tail, self._in_game)[0]
+            )
+
+    def _count(self, chunk: bytes) -> None:
+        games, self._in_game = count_games(chunk, self._in_game)
+        self._games += games
+
+    def facts(self, root: bytes) -> dict[str, Scalar]:
+        """Return the metadata of the snapshot, which has this root."""
+        return {"games_total": self._games, **super().facts(root)}

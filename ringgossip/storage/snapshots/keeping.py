@@ -307,7 +307,7 @@ def _named(temporary: Path, root: bytes, chunk_size: int) -> Place:
 
 def _has_first_chunk(path: Path, manifest: Manifest) -> bool:
     with path.open("rb") as file:
-        return hash_bytes(file.read(manifest.chunk_size)) == manifest.chunk_hash(0)
+        return bool(manifest.size) and hash_bytes(file.read(manifest.chunk_size)) == manifest.chunk_hash(0)
 
 
 def _differing(manifest: Manifest, base: bytes) -> BitSet:

@@ -49,7 +49,7 @@ def offload(m: Machines, request: OffloadRequest) -> Task[list[str]]:
             holders = [holder.name for holder in m.verification.verified(check)]
             holders += [BUCKET_NAME] * (bucket and m.bucket.is_verified(record, now))
             if len(holders) >= copies:
-                if KINDS[key.kind].live and not m.flags.is_offloaded(key):
+                if KINDS[key.kind].has_games and not m.flags.is_offloaded(key):
                     # The next file of this name starts a new epoch.
                     yield Pause(m.flags.offload(key, record.sequence), now)
                     continue
