@@ -23,6 +23,7 @@ TOPICS = {
     "python": "run a peer in your program, or talk to a running one",
     "selfplay": "a complete self-play, train and promote loop of programs that only know folders",
     "recipes": "complete programs for PyTorch, Lightning, Hugging Face and Ray",
+    "pipelines": "KataGo, TensorBoard, a Trainer that fails over, and sharded checkpoints",
     "kinds": "games, models and npz: what is checked, how live databases are copied",
     "collecting": "one database of all games, and how to read what is new",
     "publishing": "versions, deltas, shared folders, withdrawing artifacts",

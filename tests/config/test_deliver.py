@@ -24,6 +24,16 @@ def test_examples_of_the_manual(tmp_path: Path) -> None:
     assert any(rule.once for one in others for rule in one.deliver)
 
 
+def test_pipeline_recipes_are_valid_and_players_get_no_candidates(tmp_path: Path) -> None:
+    blocks = [part.split("```")[0] for part in TEXTS["pipelines.md"].split("```yaml\n")[1:]]
+    _, gatekeeper, player, *_ = [load(tmp_path, block) for block in blocks]
+    [inbox], [accepted] = gatekeeper.deliver, player.deliver
+    assert inbox.once and inbox.matches("models", "modelstobetested/net-1/")
+    assert accepted.matches("models", "models/net-1/") and not accepted.matches(
+        "models", "modelstobetested/net-1/"
+    )
+
+
 def test_manual_example_of_a_subset_is_valid(tmp_path: Path) -> None:
     block = TEXTS["placement.md"].split("```yaml\nwant:")[1].split("```")[0]
     config = load(tmp_path, f"want:{block}")
