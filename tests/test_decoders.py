@@ -11,7 +11,7 @@ NAMES = (
     "message", "frames", "card", "record", "certificate", "grant", "authority", "key order", "token",
     "token's body", "gossip keys", "rights", "server name", "address", "artifact", "changes of a page",
     "folder", "sidecars", "control line", "compressed chunk", "read rights",
-    "token extension", "bucket key", "bucket record", "bucket patch", "bucket patch's pages",
+    "token extension", "bucket key", "bucket record", "bucket patch", "bucket patch's pages", "byte planes",
 )  # fmt: skip
 
 

@@ -153,7 +153,7 @@ _MAGIC: Final = bytes.fromhex("28b52ffd")
 _MIN_BASE: Final = 8  # bytes; zstd's minimum dictionary size
 _WINDOW_LOG: Final = 25  # fits the largest chunk (16 MiB) and its delta base
 _SAMPLES, _SAMPLE_BYTES = 16, 2048
-_MIN_GAIN: Final = 1 / 16  # Fraction of the chunk; a smaller saving is not worth decompressing.
+MIN_GAIN: Final = 1 / 16  # Fraction of the chunk; a smaller saving is not worth decompressing.
 
 
 def can_compress() -> bool:
@@ -173,7 +173,7 @@ def compress(chunk: memoryview, base: memoryview | None = None, least_gain: floa
     """
     if zstd is None or not chunk:
         return None
-    least_gain = max(least_gain, _MIN_GAIN)
+    least_gain = max(least_gain, MIN_GAIN)
     if base is None and len(chunk) >= _LARGE and not _may_shrink(chunk, least_gain):
         return None
     level = _LEVEL if len(chunk) < _LARGE else _LEVEL_OF_LARGE

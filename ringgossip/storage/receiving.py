@@ -25,6 +25,7 @@ from threading import RLock
 from typing import NamedTuple
 
 from ringgossip._base.bit_set import BitSet
+from ringgossip.content import planes
 from ringgossip.content.chunks import chunk_length, decompress, hash_bytes
 from ringgossip.content.kinds import check_arrival, jsonl
 from ringgossip.content.kinds.folders import check_arrived_folder
@@ -669,9 +670,11 @@ class Receiving:
 def _unpack(partial: Partial, index: int, frame: memoryview, older: memoryview | None) -> memoryview | None:
     """Decompress a chunk, with `older` as its delta base; return None if the frame is invalid."""
     length = partial.length(index)
-    partial.patched |= older is not None and _MIN_DELTA_RATIO * len(frame) < length
+    # A sender uses XOR only where it beats the other encodings, so its base is worth keeping at any ratio.
+    partial.patched |= older is not None and (_MIN_DELTA_RATIO * len(frame) < length or planes.is_xor(frame))
+    decode = planes.decode if planes.is_planes(frame) else decompress
     try:
-        return memoryview(decompress(frame, length, older))
+        return memoryview(decode(frame, length, older))
     except PeerMisbehaved:
         return None
 

@@ -35,7 +35,7 @@ def decoders(folder: Path) -> dict[str, Decoder]:
 
     from ringgossip.api.client import unpack_event
     from ringgossip.bucket import layout, patches
-    from ringgossip.content import chunks, sidecars
+    from ringgossip.content import chunks, planes, sidecars
     from ringgossip.content.folders import Entry, Listing, read_listing
     from ringgossip.content.manifest import changed_page, page_changes
     from ringgossip.content.record import ArtifactKey, unpack_record
@@ -169,6 +169,16 @@ def decoders(folder: Path) -> dict[str, Decoder]:
     if frame is not None:
         found["compressed chunk"] = Decoder(
             lambda data: chunks.decompress(memoryview(data), len(chunk)), PeerMisbehaved, (frame,)
+        )
+        noise = memoryview(hashlib.shake_128().digest(len(chunk)))
+        halves, singles = (bytes(b * (i % n > 0) for i, b in enumerate(noise)) for n in (2, 4))
+        bodies = [
+            planes.encode(memoryview(each), noise, len(chunk)) for each in (halves, singles, noise, chunk)
+        ]
+        found["byte planes"] = Decoder(
+            lambda data: planes.decode(memoryview(data), len(chunk), noise),
+            PeerMisbehaved,
+            tuple(filter(None, bodies)),
         )
     return found
 
