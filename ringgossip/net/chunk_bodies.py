@@ -21,7 +21,8 @@ from typing import Protocol
 
 import trio
 
-from ringgossip.content.chunks import compress, looks_compressed
+from ringgossip.content import planes
+from ringgossip.content.chunks import MIN_GAIN, compress, looks_compressed
 from ringgossip.identity import PeerId
 from ringgossip.net.core_host import CoreHost
 from ringgossip.net.segments import Head
@@ -186,7 +187,7 @@ class _Order:
 
 _MAX_BYTES = 16 * 2**20
 
-_Key = tuple[bytes, int, bytes]  # root, index, hash of the delta base
+_Key = tuple[bytes, int, bytes, bool]  # root, index, hash of the delta base, whether it is byte planes
 
 
 class OlderChunks(Protocol):
@@ -213,8 +214,14 @@ class CompressedChunks:
         self._lock = Lock()
 
     def get(self, chunk: SendChunk) -> bytes | None:
-        """Return the cached compressed form of a chunk for the requester's delta base, if any."""
-        key = (chunk.root, chunk.index, chunk.base)
+        """Return the cached compressed form of a chunk, unless the requester needs or may get another."""
+        found = self._find(chunk, as_planes=True) if chunk.accepts_planes else None
+        if found is not None or chunk.try_planes:
+            return found
+        return self._find(chunk, as_planes=False)
+
+    def _find(self, chunk: SendChunk, as_planes: bool) -> bytes | None:
+        key = (chunk.root, chunk.index, chunk.base, as_planes)
         with self._lock:
             found = self._known.get(key)
             if found is not None:
@@ -225,18 +232,22 @@ class CompressedChunks:
     def make(self, chunk: SendChunk, content: memoryview, older: OlderChunks) -> bytes | None:
         """Compress a chunk, as a delta if we have its base; return None if that saves too little."""
         base = older.find_chunk(chunk.base, chunk.root, chunk.index, True) if chunk.base else None
+        unrelated = False
         if base is None and chunk.base and not chunk.related_only:
-            unrelated = older.find_chunk(chunk.base, chunk.root, chunk.index)
-            if unrelated is not None:  # Not cached: the next requester may have no right to this base.
-                return compress(content, unrelated, chunk.least_gain)
-        made = compress(content, base, chunk.least_gain)
-        if made is not None:
+            base = older.find_chunk(chunk.base, chunk.root, chunk.index)
+            unrelated = base is not None
+        # The plain frame is always made: it finds sparse changes and moved data, which a sample can miss.
+        made = self._find(chunk, as_planes=False) or compress(content, base, chunk.least_gain)
+        if chunk.try_planes:
+            limit = len(content) * (1 - max(chunk.least_gain, MIN_GAIN)) if made is None else len(made)
+            made = planes.encode(content, base, limit) or made
+        if made is not None and not unrelated:  # The next requester may have no right to an unrelated base.
             self.keep(chunk.root, chunk.index, chunk.base, made)
         return made
 
     def keep(self, root: bytes, index: int, base: bytes, compressed: bytes) -> None:
         """Cache a verified compressed chunk for other requesters with the same delta `base`."""
-        key = (root, index, base)
+        key = (root, index, base, planes.is_planes(compressed))
         with self._lock:
             self._bytes += len(compressed) - len(self._known.pop(key, b""))
             self._known[key] = compressed
@@ -424,7 +435,7 @@ class Inbox:
         """Verify and write a body, in a thread; cache it if it arrived compressed."""
         good = self._writer.verify_and_write(root, index, data, hash_)
         question = self._asked.get(request)
-        if good and question is not None and looks_compressed(data):
+        if good and question is not None and (looks_compressed(data) or planes.is_planes(data)):
             self.compressed.keep(root, index, question.base_of(index), bytes(data))
         return good
 
@@ -590,7 +601,7 @@ class Outbox:
 
         def read() -> None:
             ready = self.read(body, view)
-            if len(ready) < len(view):
+            if ready.obj is not view.obj:  # A cached body can have the full length, if it only looks encoded.
                 view[: len(ready)] = ready
 
         self._workers.submit(read, lambda _: self._was_read(body), lambda error: self._was_read(body))

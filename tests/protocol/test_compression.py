@@ -138,6 +138,24 @@ def test_small_gains_are_accepted_only_on_slow_or_metered_links() -> None:
     assert least_gain_of(serving(budget=Budget(send_bytes_per_day=10**12))) == 0
 
 
+def test_planes_are_tried_only_for_an_able_peer_on_a_slow_link() -> None:
+    def flags(able: bool, **more) -> tuple[bool, bool]:
+        [chunk] = granted(ask(serving(accepts_planes=lambda peer: able, **more), 1, (0,), True))
+        return chunk.accepts_planes, chunk.try_planes
+
+    assert flags(True, rate=SLOW_LINE / 2) == (True, True)
+    assert flags(False, rate=SLOW_LINE / 2) == (False, False)
+    assert flags(True, rate=2 * SLOW_LINE) == flags(True) == (True, False)
+    assert flags(True, budget=Budget(send_bytes_per_day=10**12)) == (True, False)
+
+
+def test_short_last_chunk_starts_no_cooldown() -> None:
+    machine = Compression()
+    machine.grant((B, 1, 9), RECORD.root, 2000, True, False, 0.0)
+    machine.left((B, 1, 9), 2000)
+    assert machine.grant((B, 1, 0), RECORD.root, CHUNK, True, False, 0.0) == (True, CHUNK)
+
+
 def test_slow_link_is_detected_within_a_second() -> None:
     machine = serving()
     for request in range(1, 4):
@@ -270,10 +288,10 @@ def test_only_one_chunk_at_a_time_is_tried_after_a_failure() -> None:
     compression, receiver = Compression(), bytes(16)
 
     def tried(index: int) -> bool:
-        return compression.grant((receiver, 1, index), bytes(32), 1000, True, True, 0.0)[0]
+        return compression.grant((receiver, 1, index), bytes(32), CHUNK, True, True, 0.0)[0]
 
     assert tried(0)
-    compression.left((receiver, 1, 0), 1000)
+    compression.left((receiver, 1, 0), CHUNK)
     assert [index for index in range(1, 10) if tried(index)] == [2]
     compression.left((receiver, 1, 2), 10)
     assert tried(10) and tried(11)

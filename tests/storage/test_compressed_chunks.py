@@ -4,9 +4,10 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from floats import versions
 from stores import MIB, content, manifest_of, publish, read_all, receive, record_of
 
-from ringgossip.content import chunks
+from ringgossip.content import chunks, planes
 from ringgossip.content.chunks import hash_bytes
 from ringgossip.storage.store import Store
 
@@ -117,3 +118,21 @@ def test_receiver_of_deltas_keeps_the_base_to_serve_deltas(store, monkeypatch, a
     store.drop(old, superseded=True)
     assert store.find_chunk(hash_bytes(before[3]), record.root, 3) == (before[3] if as_patches else None)
     assert store.find_chunk(hash_bytes(before[3]), record.root, 2) is None
+
+
+def test_base_of_a_dense_update_is_kept_to_serve_the_delta(store: Store) -> None:
+    old, new = versions(4 * MIB)
+    first, _ = receive(store, old)
+    manifest = manifest_of(new)
+    record = record_of(manifest, sequence=2)
+    assert store.reserve(record) is None
+    assert store.older(record) is not None
+    store.begin_partial(record, manifest, first.root)
+    for index in range(4):
+        body = planes.encode(*(memoryview(data)[index * MIB :][:MIB] for data in (new, old)), MIB)
+        assert body is not None and len(body) > MIB / 4
+        assert store.verify_and_write(record.root, index, memoryview(body[:-1]), None) is False
+        assert store.verify_and_write(record.root, index, memoryview(body), None)
+    assert store.finalise(record).read_bytes() == new
+    store.drop(first)
+    assert store.find_chunk(hash_bytes(old[:MIB]), record.root, 0, True) == old[:MIB]

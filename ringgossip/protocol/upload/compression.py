@@ -7,6 +7,9 @@ weights barely compress, but two versions of them have much in common.
 
 Weights shrink by 7 % in fp32 and by a fifth in bf16, but compressing them doubles the CPU cost of sending a
 model. Small gains are therefore taken only on a slow link, or under a byte budget.
+
+Byte planes (`content/planes.py`) shrink weights much further, but are slower to encode. They are tried only
+on a link that is known to be slower than their encoder.
 """
 
 from collections import OrderedDict
@@ -16,18 +19,20 @@ from dataclasses import dataclass, field
 from ringgossip._base.backoff import Backoff
 from ringgossip._base.frozen import frozen
 from ringgossip._base.rate_meter import RateMeter
+from ringgossip.content.chunks import MIN_CHUNK_SIZE
 from ringgossip.content.manifest import page_changes
 from ringgossip.identity import PeerId
 from ringgossip.protocol.core import SendPages
 from ringgossip.wire.messages import Page
 
 _Key = tuple[PeerId, int, int]  # identifies a granted chunk: (peer, request number, chunk index)
-# Key of the compression statistics: (content root, whether sent as deltas, required saving).
-_Content = tuple[bytes, bool, float]
+# Key of the compression statistics: (content root, whether sent as deltas, required saving, byte planes).
+_Content = tuple[bytes, bool, float, bool]
 
 # Link speed in bytes per second above which one core cannot compress fast enough to help.
 FASTER_THAN_US = 750e6
 # Bytes per second, an estimate: below it, a fifth fewer bytes saves more time than compressing takes.
+# It is also below the speed at which one core encodes byte planes.
 SLOW_LINE = 50e6
 # The fraction of a chunk that compression must save on a fast link. Games shrink by more than this, and model
 # weights by less.
@@ -80,7 +85,12 @@ def least_gain(rate: float, metered: bool) -> float:
 
     `rate` is the lower of the link's rate and the rate limits, or 0 while it is unknown.
     """
-    return 0.0 if metered or 0.0 < rate < SLOW_LINE else _LARGE_GAIN
+    return 0.0 if metered or is_slow(rate) else _LARGE_GAIN
+
+
+def is_slow(rate: float) -> bool:
+    """Return whether a link is known to be slow; `rate` is 0 while it is unknown."""
+    return 0.0 < rate < SLOW_LINE
 
 
 @frozen
@@ -119,14 +129,15 @@ class Compression:
         has_base: bool,
         rate: float,
         least: float = 0.0,
+        planes: bool = False,
     ) -> tuple[bool, int]:
         """Return whether to compress a chunk, and its expected size on the wire.
 
-        `least` is the result of `least_gain` for this `rate`.
+        `least` is the result of `least_gain` for this `rate`. `planes`: byte planes would be tried too.
         """
         if not wanted:
             return False, length
-        content = (root, has_base, least)
+        content = (root, has_base, least, planes)
         gain = self._gains.get(content)
         if gain is None:
             first = _DELTA_COOLDOWN if has_base else _FIRST_COOLDOWN
@@ -147,7 +158,8 @@ class Compression:
         if granted is None:
             return 0, 0
         gain = self._gains.get(granted.content)
-        if gain is not None and granted.tried:
+        # The last few bytes of a file rarely shrink, which says nothing about its other chunks.
+        if gain is not None and granted.tried and granted.length >= MIN_CHUNK_SIZE:
             share = length / granted.length
             if share < 1.0:
                 gain.share = 0.75 * gain.share + 0.25 * share

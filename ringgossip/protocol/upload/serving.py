@@ -39,7 +39,7 @@ from ringgossip.protocol.rate_limits import TokenBucket
 from ringgossip.protocol.replicas.inventory import Inventory
 from ringgossip.protocol.settings import UploadSettings
 from ringgossip.protocol.upload.budget import Account
-from ringgossip.protocol.upload.compression import Compression, least_gain
+from ringgossip.protocol.upload.compression import Compression, is_slow, least_gain
 from ringgossip.protocol.upload.referrals import Referrals
 from ringgossip.protocol.upload.upload_queue import CRITICAL, Requester, UploadQueue, Wanted, order_of
 from ringgossip.wire.messages import (
@@ -152,16 +152,19 @@ class Serving:
         rate: float | None = None,
         refers: Callable[[PeerId], bool] = lambda peer: False,
         reader_of: Callable[[PeerId], Reader | None] = lambda peer: None,
+        accepts_planes: Callable[[PeerId], bool] = lambda peer: False,
     ) -> None:
         """`rate` limits all sending, in bytes per second.
 
         `refers(peer)` returns whether a peer supports being redirected to other holders.
         `reader_of(peer)` returns what a peer may read; None means everything.
+        `accepts_planes(peer)` returns whether a peer decodes byte planes.
         """
         self._settings = settings
         self._inventory = inventory
         self._limit_of = limit_of
         self._reader_of = reader_of
+        self._accepts_planes = accepts_planes
         self._compression = Compression()
         self.account = Account(budget or Budget(), spent or Spent())
         # A granted chunk is sent at once, so allow only enough burst to make up for late wakeups.
@@ -390,6 +393,8 @@ class Serving:
             requester.granted_bytes += wanted.length
             rate = self._rate_to(requester)
             least = least_gain(rate, metered=self.account.left() is not None)
+            accepts_planes = wanted.compressed and self._accepts_planes(requester.peer)
+            try_planes = accepts_planes and is_slow(rate)
             compress, length = self._compression.grant(
                 (requester.peer, *place),
                 wanted.root,
@@ -398,14 +403,14 @@ class Serving:
                 bool(wanted.base),
                 rate,
                 least,
+                try_planes,
             )
             swarm = wanted.root in self._progress
             self._queue.granted(requester, wanted, chunks if swarm else None, now, length / wanted.length)
             chunk = requester.peer, wanted.request, wanted.root, wanted.index, wanted.length
             related_only = bool(wanted.base) and self._reader_of(requester.peer) is not None
-            out.append(
-                SendChunk(*chunk, True, wanted.base, least, related_only) if compress else SendChunk(*chunk)
-            )
+            encoding = wanted.base, least, related_only, accepts_planes, try_planes
+            out.append(SendChunk(*chunk, True, *encoding) if compress else SendChunk(*chunk))
             out += self._charge(requester, length, now)
             if self.account.left() == 0:
                 out += self._refuse_queued()

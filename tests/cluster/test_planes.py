@@ -1,0 +1,49 @@
+"""Byte planes between real peers on slow links, beside a release that does not know them."""
+
+from pathlib import Path
+
+import pytest
+from cluster import Cluster, Node
+from floats import versions
+from releases import python_of
+from waiting import until
+
+from ringgossip.content import chunks
+
+if not chunks.can_compress():
+    pytest.skip("zstd is not installed: run pip install -e . again", allow_module_level=True)
+
+SIZE = 4 * 2**20 + 5003
+SLOW = {"bandwidth": {"send_bytes_per_second": "40 MB/s"}}
+
+
+def share(author: Node, receiver: Node, path: Path, content: bytes, copies: int = 1) -> float:
+    """Publish `content` to all running peers; return the fraction of it that `receiver` was sent."""
+    before = receiver.counter("chunk_bytes_received")
+    path.with_suffix(".new").write_bytes(content)
+    path.with_suffix(".new").rename(path)
+    assert author.client.publish("models", path, copies=copies, timeout=60).fulfilled
+    assert (receiver.data / "replicas/models" / author.name / path.name).read_bytes() == content
+    return (receiver.counter("chunk_bytes_received") - before) / len(content)
+
+
+def test_dense_update_is_a_delta_also_from_a_receiver(cluster: Cluster, tmp_path: Path) -> None:
+    (old, new), path = versions(SIZE), tmp_path / "model.bin"
+    author, relay, late = cluster.start(3, **SLOW)
+    share(author, relay, path, old, copies=2)
+    replica = late.data / "replicas/models" / author.name / path.name
+    late.stop()
+    assert share(author, relay, path, new) < 0.5
+    author.stop()
+    late.start(seeds=[relay.address])
+    until(lambda: replica.read_bytes() == new, "the second version")
+    assert 0 < until(lambda: late.counter("chunk_bytes_received")) < 0.5 * SIZE
+
+
+def test_older_peer_exchanges_plain_frames(cluster: Cluster, tmp_path: Path) -> None:
+    python = python_of("0.3.0")
+    nodes = [cluster.node("new", **SLOW).start(), cluster.node("old", **SLOW).start(python=python)]
+    until(lambda: all(node.sees(["new", "old"]) for node in nodes), "both to meet")
+    for offset, (author, receiver) in enumerate((nodes, nodes[::-1])):
+        for content in versions(2**20 + offset):
+            assert 0.9 < share(author, receiver, tmp_path / f"{author.name}.bin", content[offset:]) < 0.95

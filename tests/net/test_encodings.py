@@ -1,0 +1,116 @@
+"""Which encoding a sender picks for a chunk, and which cached bodies it passes on."""
+
+import io
+import random
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from types import SimpleNamespace
+
+import pytest
+from floats import versions
+
+from ringgossip.content import chunks, planes
+from ringgossip.net.chunk_bodies import BufferPool, CompressedChunks, Outbox
+from ringgossip.protocol.core import SendChunk
+
+if not chunks.can_compress():
+    pytest.skip("zstd is not installed: run pip install -e . again", allow_module_level=True)
+
+MIB = 2**20
+OLD_PEER = SendChunk(bytes(16), 1, bytes(32), 0, MIB, compress=True, base=b"b" * 32)
+FAST_LINK = replace(OLD_PEER, accepts_planes=True)
+SLOW_LINK = replace(FAST_LINK, try_planes=True)
+
+
+@dataclass
+class Older:
+    base: bytes | None
+    related: bool = True
+
+    def find_chunk(self, hash_: bytes, root: bytes, index: int, related_only: bool = False):
+        return None if self.base is None or (related_only and not self.related) else memoryview(self.base)
+
+
+def sent(chunk: SendChunk, new: bytes, older: Older, cache: CompressedChunks | None = None) -> bytes:
+    cache = cache or CompressedChunks()
+    return cache.get(chunk) or cache.make(chunk, memoryview(new), older) or new
+
+
+def test_cached_planes_go_only_to_peers_that_decode_them() -> None:
+    (old, new), cache = versions(MIB), CompressedChunks()
+    frame = sent(FAST_LINK, new, Older(old), cache)
+    body = sent(SLOW_LINK, new, Older(old), cache)
+    assert chunks.looks_compressed(memoryview(frame)) and planes.is_xor(body)
+    assert (cache.get(OLD_PEER), cache.get(FAST_LINK), cache.get(SLOW_LINK)) == (frame, body, body)
+
+
+def test_planes_against_an_unrelated_base_are_not_cached() -> None:
+    (old, new), cache = versions(MIB), CompressedChunks()
+    assert planes.is_xor(sent(SLOW_LINK, new, Older(old, related=False), cache))
+    assert not planes.is_xor(sent(replace(SLOW_LINK, related_only=True), new, Older(old, False), cache))
+
+
+@pytest.mark.parametrize("moved", [0, 8, 100_000])
+@pytest.mark.parametrize("changes", [100, 30_000])
+def test_sparse_update_is_never_larger_with_planes(changes: int, moved: int) -> None:
+    old, draw = versions(MIB)[0], random.Random(0)
+    new = bytearray(bytes(moved) + old)[:MIB]
+    for at in draw.sample(range(0, MIB, 4), changes):
+        new[at : at + 4] = draw.randbytes(4)
+    cache = CompressedChunks()
+    frame = sent(OLD_PEER, bytes(new), Older(old), cache)
+    assert len(sent(SLOW_LINK, bytes(new), Older(old))) <= len(frame) < MIB / 2
+    assert len(sent(SLOW_LINK, bytes(new), Older(None), cache)) <= len(frame), "a relay without the base"
+
+
+@pytest.mark.parametrize("start", [b"RGP\x04", bytes.fromhex("28b52ffd")])
+def test_cached_chunk_that_only_looks_encoded_is_sent_intact(start: bytes) -> None:
+    content, cache = start + random.Random(0).randbytes(MIB - 4), CompressedChunks()
+    cache.keep(FAST_LINK.root, 0, FAST_LINK.base, content)
+    workers = SimpleNamespace(submit=lambda work, done, failed: done(work()))
+    outbox = Outbox(None, workers, BufferPool(2 * MIB), lambda: None, cache)
+    outbox.add(FAST_LINK)
+    assert bytes(outbox.take().data) == content
+
+
+@pytest.fixture(scope="module")
+def checkpoints() -> list[dict]:
+    """Return a network's weights after 100 AdamW steps, and after 100, 20 and 1 more at falling rates."""
+    torch = pytest.importorskip("torch")
+    threads = torch.get_num_threads()
+    torch.set_num_threads(1)  # Several threads are many times slower on a busy machine.
+    with torch.random.fork_rng():
+        torch.manual_seed(0)
+        layers = torch.nn.Linear(64, 512), torch.nn.Linear(512, 256), torch.nn.Linear(256, 8)
+        network = torch.nn.Sequential(layers[0], torch.nn.ReLU(), layers[1], torch.nn.ReLU(), layers[2])
+        optimizer, found = torch.optim.AdamW(network.parameters()), []
+        for steps, rate in ((100, 1e-3), (100, 1e-3), (20, 1e-4), (1, 2e-5)):
+            optimizer.param_groups[0]["lr"] = rate
+            for batch in torch.randn(steps, 16, 64):
+                torch.nn.functional.mse_loss(network(batch), batch[:, :8]).backward()
+                optimizer.step()
+                optimizer.zero_grad()
+            found.append({name: tensor.clone() for name, tensor in network.state_dict().items()})
+    torch.set_num_threads(threads)
+    return found
+
+
+def files(checkpoints: list[dict], dtype: str, form: str) -> Iterator[bytes]:
+    torch = pytest.importorskip("torch")
+    for checkpoint in checkpoints:
+        tensors = {name: tensor.to(getattr(torch, dtype)) for name, tensor in checkpoint.items()}
+        if form == "safetensors":
+            yield pytest.importorskip("safetensors.torch").save(tensors)
+        else:
+            torch.save(tensors, file := io.BytesIO())
+            yield file.getvalue()
+
+
+@pytest.mark.parametrize("form", ["torch", "safetensors"])
+@pytest.mark.parametrize(
+    ("dtype", "limits"), [("float32", (0.85, 0.78, 0.65, 0.45)), ("bfloat16", (0.70, 0.53, 0.27, 0.04))]
+)
+def test_share_of_a_checkpoint_that_is_sent(checkpoints: list[dict], dtype: str, limits: tuple, form: str):
+    saved = list(files(checkpoints, dtype, form))
+    shares = [len(sent(SLOW_LINK, new, Older(old))) / len(new) for old, new in zip([None, *saved], saved)]
+    assert all(share <= limit for share, limit in zip(shares, limits, strict=True)), shares
