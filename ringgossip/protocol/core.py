@@ -158,6 +158,9 @@ class SendChunk:
     With `compress`, it is sent as a zstd frame if that saves the fraction `least_gain` of its length. `base`
     is the hash of an older chunk that the peer has; it is used as the dictionary if we have it too. With
     `related_only`, the peer may not read everything: seek the base only in versions related to `root`.
+
+    With `accepts_planes`, byte planes that are already encoded may be sent instead. With `try_planes`, the
+    link is also slow enough to encode them.
     """
 
     peer: PeerId
@@ -169,6 +172,8 @@ class SendChunk:
     base: bytes = b""
     least_gain: float = 0.0
     related_only: bool = False
+    accepts_planes: bool = False
+    try_planes: bool = False
 
 
 @frozen

@@ -51,6 +51,7 @@ from ringgossip.protocol.core import Signer
 # files            Knows the built-in kind `files`. A program's own kind of that name is `kind:files`.
 # knocks           Dials back on request, to test whether we are reachable, and echoes datagrams.
 # compression      Serves deltas against an older version: chunks as zstd frames, and manifest page changes.
+# planes           Decodes chunks that are sent as byte planes (see `content/planes.py`).
 # bridges          Relays between two members that cannot reach each other, and uses relays itself.
 # leaf             Uses relays, but does not act as one.
 # reports          Answers requests for a status report.
@@ -68,6 +69,7 @@ HEARS_KEYS = "keys"  # accepts the authority's order to rotate the gossip key
 SHOWS_ITSELF = "sni"
 KNOCKS = "knocks"
 COMPRESSION = "compression"
+PLANES = "planes"
 REFERRALS = "referred"  # follows referrals to other holders of a chunk, and reports if they failed
 REPORTS = "reports"
 BRIDGES = "bridges"
@@ -93,7 +95,7 @@ def our_abilities(
     """
     others = (JOINED if joined else HEARS_KEYS, REFERRALS, EXTENSIONS, NDJSON, f"{_STREAMS}{streams}")
     words = (TOKENS, SHOWS_ITSELF, REPORTS, KNOCKS, BRIDGES, FOLDERS, JSONL, LIFECYCLE, EPOCHS, *others)
-    optional: tuple[str, ...] = (COMPRESSION,) if can_compress() else ()
+    optional: tuple[str, ...] = (COMPRESSION, PLANES) if can_compress() else ()
     optional += (FILES.name,) if has_files() else ()
     optional += () if https is None else (f"{_HTTPS}{https}",)
     return frozenset((*words, *optional, *[_KIND + kind.name for kind in added_kinds()]))

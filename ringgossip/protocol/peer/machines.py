@@ -190,6 +190,7 @@ class Machines:
             settings.rules.bandwidth.send_bytes_per_second,
             rules.refers,
             reader_of=self._reader_on_link,
+            accepts_planes=rules.accepts_planes,
         )
         self.forwarding = Forwarding(settings.rules.forward, now)
         self.versions = versions = Versions(inventory, serving.is_pulled, restored.store)

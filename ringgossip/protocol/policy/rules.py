@@ -31,6 +31,7 @@ from ringgossip.protocol.membership.node_metadata import (
     FOLDERS,
     JSONL,
     NDJSON,
+    PLANES,
     REFERRALS,
     TOKENS,
     MemberFacts,
@@ -352,6 +353,11 @@ class Rules:
         member = self._member(peer)
         ours = COMPRESSION in self._facts.abilities
         return ours and member is not None and COMPRESSION in member.facts.abilities
+
+    def accepts_planes(self, peer: PeerId) -> bool:
+        """Return whether this member decodes chunks that are sent as byte planes."""
+        member = self._member(peer)
+        return member is not None and PLANES in member.facts.abilities
 
     def refers(self, peer: PeerId) -> bool:
         """Return whether this member follows referrals to other holders of a chunk."""
