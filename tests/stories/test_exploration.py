@@ -126,6 +126,16 @@ FOUND = {
         """,
         {"a": ["a/file@2", "b/file@1", "b/file@3"]},
     ),
+    "last_checkpoint_still_expires_by_age": (
+        """
+        peers:
+          - {name: a, retention: [{kind: models, newest: 1, authors: all, seconds: 20}]}
+          - {name: b, retention: [{kind: models, newest: 1, authors: all}]}
+          - {name: c, want: all, reads: ["models:old"]}
+        workload: [{publish: {by: a, name: old}}, {publish: {by: b, name: new, at: 12}}]
+        """,
+        {"c": []},
+    ),
     "two_clocks_that_disagree_are_reported": (
         """
         peers: [{name: a}, {name: b}]
