@@ -96,7 +96,7 @@ class Witness:
             )
         machine = Machine(node.name, [one.record for one in disk.holdings.values()], is_lasting(spec))
         _, machine.reads, machine.takes, machine.keeps = self._rights[node.index]
-        machine.known = disk.records
+        machine.known, machine.collects = disk.records, spec.rules.collects
         machine.files = {path.removeprefix(USER_FOLDER): root for path, root in disk.user_files.items()}
         machine.retention, machine.copies = spec.rules.retention, spec.rules.copies
         if node.core is not None:

@@ -39,6 +39,7 @@ class Machine:
     files: Mapping[str, bytes] = field(default_factory=dict)  # the content of its user's models, by name
     retention: Sequence[RetentionRule] = ()
     copies: int = 1
+    collects: bool = False
     reads: Collection[str] = ()  # the kinds that it may read
     takes: Collection[str] = ()  # the kinds of which it wants everything
     keeps: Mapping[str, int | None] = field(default_factory=dict)  # the kinds of `keep:`, with their `newest`

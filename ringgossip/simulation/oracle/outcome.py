@@ -145,16 +145,17 @@ class Outcome:
             if not KINDS[key.kind].live and len({one.root for one in held}) > versions:
                 yield Violation("space_returns", "more versions stay than `versions` keeps", what)
             # Of a database, `versions` keeps that many superseded versions and that many predecessors.
-            if KINDS[key.kind].live and self._redundant(held) > 2 * (versions - 1):
+            if KINDS[key.kind].has_games and self._redundant(held) > 2 * (versions - 1):
                 yield Violation("space_returns", "a predecessor without games of its own stays", what)
         for kind, limit in here.keeps.items():
             if limit is not None and counted[kind] > limit and not shown.explains_keep:
                 yield Violation("reports_true", "`keep:` is exceeded, and `status` is silent", here.name)
 
     def _may_be_leased(self, here: Machine, key: ArtifactKey) -> bool:
-        """Return whether a node may keep an older version on request; also for others, from the bucket."""
+        """Return whether a node may keep an older version for a user; from the bucket, also for others."""
         requesters = [name for name, artifact in self._oracle.fetched if artifact == key.name]
-        return here.name in requesters or (bool(requesters) and BUCKET in self._oracle.machines)
+        is_wanted = bool(requesters) or (KINDS[key.kind].has_games and self._oracle.has_collectors)
+        return here.name in requesters or (is_wanted and BUCKET in self._oracle.machines)
 
     def _has_newer(self, here: Machine, record: Record) -> bool:
         """Return whether a node holds a listed member of an expired version's series that is newer."""

@@ -35,6 +35,7 @@ class Oracle:
         self.ledger = Ledger(games)
         self.machines: dict[str, Machine] = {}
         self.disturbed_at = 0.0  # the last time at which a fault was active, or a node started or stopped
+        self.has_collectors = False  # now, or earlier
         self.pins: set[tuple[str, ArtifactKey]] = set()  # acknowledged, by machine
         self.protected: set[ArtifactKey] = set()  # Their authors pinned them, so they must stay listed.
         self.fetched: set[tuple[str, str]] = set()  # (machine, name) of each `wait` and `rollback`
@@ -51,6 +52,7 @@ class Oracle:
         ledger, before = self.ledger, self.machines
         ledger.now, self.machines = now, {machine.name: machine for machine in machines}
         for machine in machines:
+            self.has_collectors |= machine.collects
             ledger.rules.setdefault(machine.name, {}).update(dict.fromkeys(machine.retention))
             for record in machine.held:
                 if record in ledger.version_of:

@@ -463,7 +463,7 @@ class Save(OnFile):
 
     @model_validator(mode="after")
     def _games_need_a_database(self) -> "Save":
-        if (self.games or self.delete_games or self.begin_again) and not KINDS[self.kind].live:
+        if (self.games or self.delete_games or self.begin_again) and not KINDS[self.kind].has_games:
             raise ValueError(f"{self.kind} have no games: write `kind: games`, or leave out those keys")
         return self
 

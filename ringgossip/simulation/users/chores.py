@@ -95,7 +95,9 @@ class Chores:
         for slot in self._slots(core):
             last = self.delivered.get(slot)
             entry = (
-                None if last is None else _Entry(last.key, last.sequence, last.stamp, KINDS[slot.kind].live)
+                None
+                if last is None
+                else _Entry(last.key, last.sequence, last.stamp, KINDS[slot.kind].has_games)
             )
             choice = core.query.delivery(slot, entry, self._node.clock())
             if choice is Otherwise.REMOVE:
@@ -109,7 +111,7 @@ class Chores:
 
     def _collect(self, core: PeerCore) -> None:
         query = core.query
-        held = (one for one in (*query.all_visible(), *query.kept()) if KINDS[one.kind].live)
+        held = (one for one in (*query.all_visible(), *query.kept()) if KINDS[one.kind].has_games)
         read = [record for record in held if not query.is_over(record.key) and not query.unlisted(record)]
         self.collected.update(*(self._world.games.get(record.root, ()) for record in read))
         core.collector_read(read)
