@@ -25,6 +25,8 @@ main()
 
 def opening(node: Node) -> int:
     """Return how many keys the node accepts for decryption, according to its key file."""
+    if not (node.data / "gossip.keys").exists():
+        return 0
     ring = KeyRing.parse((node.data / "gossip.keys").read_text().partition("\n")[2])
     return sum(ring.opens(name) for name in ring.ids())
 

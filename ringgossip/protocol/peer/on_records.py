@@ -176,6 +176,8 @@ def _author_changed(m: Machines, record: Record, before: Record | None) -> Out:
     if not others:
         return []
     latest = others[0]
+    if m.authorship.is_blind and not m.placement.held_sequence(latest.key):
+        return []  # A newcomer does not report the cluster's past.
     if before is not None and is_older(latest, before):
         return []  # this origin's previous version was already current
     return [Tell(AuthorChanged(record.kind, record.name, record.origin, latest.origin))]

@@ -34,7 +34,8 @@ def damaged_slot(damaged: Record, successor: Record) -> ArtifactKey | None:
 
     Returns None if the copy may be the last one of its data, and so must never be overwritten.
     """
-    follows = damaged.sequence <= successor.sequence and why_shrunk(damaged, successor) is None
+    follows = damaged.store == successor.store and damaged.sequence <= successor.sequence
+    follows = follows and why_shrunk(damaged, successor) is None
     return damaged.key if follows else None
 
 
