@@ -17,6 +17,7 @@ from ringgossip.config import DeliverRule
 from ringgossip.content.record import ArtifactKey
 
 _KILL_SECONDS: Final = 2.0  # from SIGTERM to SIGKILL
+_EARLY_POLL: Final = 0.1
 _STDERR: Final = 2
 _NOT_INHERITED: Final = ("NOTIFY_SOCKET", "WATCHDOG_PID", "WATCHDOG_USEC")  # systemd's, for the peer alone
 
@@ -30,7 +31,7 @@ class Run(NamedTuple):
     sequence: int
     ended: Callable[[], None]
     age: tuple[int, int, str] = (0, 0, "")  # Smaller ones run first.
-    not_before: float = 0.0
+    is_early: Callable[[], bool] = lambda: False  # It stays in the queue while this returns True.
 
 
 class Commands:
@@ -60,12 +61,10 @@ class Commands:
     async def run(self) -> None:
         """Work through the queue until cancelled."""
         while True:
-            self._added, now = trio.Event(), trio.current_time()
-            due = (one for one in self._waiting.values() if one.not_before <= now)
+            self._added = trio.Event()
+            due = (one for one in self._waiting.values() if not one.is_early())
             if (run := min(due, key=lambda one: one.age, default=None)) is None:
-                with trio.move_on_at(
-                    min((one.not_before for one in self._waiting.values()), default=math.inf)
-                ):
+                with trio.move_on_after(_EARLY_POLL if self._waiting else math.inf):
                     await self._added.wait()
                 continue
             del self._waiting[run.path]

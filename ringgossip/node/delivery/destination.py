@@ -11,7 +11,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from functools import partial
-from itertools import islice
+from itertools import chain, islice
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -53,8 +53,8 @@ _OLDER_SECONDS: Final = 2.0  # between two searches for earlier versions of the 
 _OPEN_SECONDS: Final = 30.0
 _RETRY: Final = Backoff(1.0, 30.0)
 _RETRIES_PER_SECOND: Final = 20  # With thousands of problems, each is retried less often.
-# The newest match's command runs again once no older match has been delivered for this long.
-_RERUN_SECONDS: Final = 1.0
+# The newest match's command waits at most this long for older matches. After later ones it runs again.
+_LAST_SECONDS: Final = 30.0
 MAX_LISTED: Final = 100  # Max number of problems listed in `status` and in the log.
 
 
@@ -94,6 +94,7 @@ class Destination:
         self._open_by = trio.current_time() + _OPEN_SECONDS
         self._shares: list[tuple[Path, ShareFolder]] = []  # each with its resolved folder
         self._dirty: dict[Slot, None] = {}
+        self._current: Slot | None = None  # the slot that is being handled
         self._pending: dict[Slot, _Pending] = {}
         self._unswept: list[str] = []
         self._announced: dict[str, object] = {}  # path -> a token for its last queued command
@@ -249,7 +250,9 @@ class Destination:
                 slot = next(iter(self._dirty))
                 del self._dirty[slot]
                 waiters = list(self._waiters.get(slot, ()))
+                self._current = slot
                 await self._attempt(files, slot)
+                self._current = None
                 while files.ousted:
                     self.mark(files.ousted.popleft())
                 for waiter in waiters:
@@ -560,7 +563,7 @@ class Destination:
         entries, path, entry = files.ledger.entries, slot.path, self._entry(slot)
         if entry is None or not (rule.run and entry.run_due and entry.signature) or path in self._announced:
             return
-        self._queue(files, path, entry)
+        self._queue(files, rule, path, entry)
         if KINDS[slot.kind].has_games or not entry.saved_ns:
             return
         known = self._newest.get(rule, "")
@@ -572,9 +575,21 @@ class Destination:
         newest = self._newest[rule] = max([(path, entry), *matches], key=lambda match: _age(*match))[0]
         if newest != path:
             await self._thread.call(partial(files.command_due, newest))
-            self._queue(files, newest, entries[newest], trio.current_time() + _RERUN_SECONDS)
+            self._queue(files, rule, newest, entries[newest])
 
-    def _queue(self, files: DeliveryFolder, path: str, entry: Entry, not_before: float = 0.0) -> None:
+    def _expects_older(self, rule: DeliverRule, entry: Entry) -> bool:
+        """Return whether a match that may be older than `entry` is on its way here for the first time."""
+        records = (pull.record for pull in self._engine.core.query.pulls())
+        older = (
+            one
+            for one in records
+            if rule.matches(one.kind, one.name) and one.life.modified_ns < entry.saved_ns
+        )
+        slots = chain(map(self.slot_of, (one.key for one in older)), self._dirty, [self._current])
+        return any(slot and self._entry(slot) is None and self.rule_for(slot) == rule for slot in slots)
+
+    def _queue(self, files: DeliveryFolder, rule: DeliverRule, path: str, entry: Entry) -> None:
+        deadline = trio.current_time() + _LAST_SECONDS
         turn = self._announced[path] = object()
 
         def ended() -> None:
@@ -586,8 +601,12 @@ class Destination:
             if self._announced.get(path) is turn:
                 del self._announced[path]
 
-        rule, age = partial(self.rule_for, Slot(*entry.key)), _age(path, entry)
-        self._commands.add(Run(rule, self.folder / path, entry.key, entry.sequence, ended, age, not_before))
+        def is_early() -> bool:
+            is_newest = self._newest.get(rule) == path
+            return is_newest and trio.current_time() < deadline and self._expects_older(rule, entry)
+
+        current, age = partial(self.rule_for, Slot(*entry.key)), _age(path, entry)
+        self._commands.add(Run(current, self.folder / path, entry.key, entry.sequence, ended, age, is_early))
 
 
 def _age(path: str, entry: Entry) -> tuple[int, int, str]:
