@@ -58,6 +58,10 @@ class Publication:
     signed: trio.Event | None = None
 
 
+class Postponed(StoreError):
+    """The core cannot sign now, for example with an expired token. The disk is healthy."""
+
+
 Outcome = tuple[Published, Prepared] | Exception
 
 
@@ -249,7 +253,7 @@ class Publisher:
             return TimedOut(f"{prepared.kind} {prepared.name} is prepared, but its record is not on disk yet")
         if isinstance(answer, PublishRefused):
             # `StoreError` marks a local disk problem, not a bad file, so a shared folder retries it.
-            error = StoreError if answer.again else OperationFailed
+            error = (StoreError if answer.by_disk else Postponed) if answer.again else OperationFailed
             return error(f"{prepared.kind} {prepared.name} was not published: {answer.reason}")
         self._names.add(prepared.kind, prepared.name)
         return answer, prepared

@@ -364,6 +364,7 @@ class PublishRefused:
     ticket: int
     reason: str
     again: bool = False
+    by_disk: bool = False  # The cause is this node's disk.
 
 
 @frozen

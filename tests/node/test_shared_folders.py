@@ -25,7 +25,7 @@ from ringgossip.events import ArtifactCompleted, StorageTrouble
 from ringgossip.identity import Address
 from ringgossip.kinds import KINDS
 from ringgossip.node.opening import open_runtime_peer
-from ringgossip.node.publisher import OwnNames
+from ringgossip.node.publisher import OwnNames, Postponed
 from ringgossip.node.sharing import watcher
 from ringgossip.node.sharing.records import ShareRecords
 from ringgossip.node.sharing.renames import Renames
@@ -147,6 +147,26 @@ async def test_waiting_for_a_database_does_not_count_as_snapshot_time(autojump_c
         await folder.publish(look)
         again, now = {"games.db": (number + 1,)}, trio.current_time() + rest
         assert folder.finished(again, now - 0.1) == []
+
+
+@pytest.mark.trio
+async def test_expired_token_is_no_disk_error_and_the_file_is_tried_again(autojump_clock) -> None:
+    async def publish(batch):
+        return [Postponed("models a.pth was not published: the token has expired")]
+
+    events, look = [], {"a.pth": (1, 1, 1, 1)}
+    folder = SharedFolder(ShareFolder(kind="models", folder=Path("/shared")), publish, None, events.append)
+    folder.finished(look, trio.current_time())
+    await folder.publish(look)
+    assert (events, folder._refused) == ([], {"a.pth": "the token has expired"})
+    assert folder.finished(look, trio.current_time() + 10) == ["a.pth"]
+
+
+@pytest.mark.parametrize("kind", ["models", "files"])
+def test_growing_file_is_published_as_files_and_otherwise_reported(kind: str) -> None:
+    folder = SharedFolder(ShareFolder(kind=kind, folder=Path("/shared")), None, None, lambda _: None)
+    ready = [folder.finished({"log": (now, now, now, 1)}, float(now)) for now in range(40)]
+    assert (ready[-1], folder._unsettled) == ((["log"], []) if kind == "files" else ([], ["log"]))
 
 
 def test_links_out_of_the_folder_and_sidecars_are_not_seen(tmp_path) -> None:

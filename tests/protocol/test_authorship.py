@@ -68,7 +68,7 @@ def test_failed_write_refuses_publication_and_frees_the_sequence() -> None:
     desk = Desk()
     out = desk.author.publish(desk.draft(1), 0.0)
     assert isinstance(out[0], Persist)
-    refused = PublishRefused(1, "disk full", again=True)
+    refused = PublishRefused(1, "disk full", again=True, by_disk=True)
     assert desk.author.persist_failed(out[0].record, "disk full") == [refused]
     assert desk.persist(desk.author.publish(desk.draft(2), 0.0))[0].sequence == 1
 

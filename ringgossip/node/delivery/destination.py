@@ -94,6 +94,8 @@ class Destination:
         self._open_by = trio.current_time() + _OPEN_SECONDS
         self._shares: list[tuple[Path, ShareFolder]] = []  # each with its resolved folder
         self._dirty: dict[Slot, None] = {}
+        # For rules with `run:`, the slots that await their first version: its time, and until when to wait.
+        self._coming: dict[Slot, tuple[int, float]] = {}
         self._current: Slot | None = None  # the slot that is being handled
         self._pending: dict[Slot, _Pending] = {}
         self._unswept: list[str] = []
@@ -561,6 +563,10 @@ class Destination:
     async def _queue_commands(self, files: DeliveryFolder, rule: DeliverRule, slot: Slot) -> None:
         """Queue the slot's command if it is due, and after it that of a newer match, which must come last."""
         entries, path, entry = files.ledger.entries, slot.path, self._entry(slot)
+        coming = self._coming.pop(slot, (0, trio.current_time() + _LAST_SECONDS))
+        listed = self._engine.core.query.rivals(slot) if entry is None and rule.run else []
+        if listed and path not in self._users:
+            self._coming[slot] = Entry.of(listed[0]).saved_ns, coming[1]
         if entry is None or not (rule.run and entry.run_due and entry.signature) or path in self._announced:
             return
         self._queue(files, rule, path, entry)
@@ -579,14 +585,19 @@ class Destination:
 
     def _expects_older(self, rule: DeliverRule, entry: Entry) -> bool:
         """Return whether a match that may be older than `entry` is on its way here for the first time."""
-        records = (pull.record for pull in self._engine.core.query.pulls())
+        now = trio.current_time()
         older = (
             one
-            for one in records
-            if rule.matches(one.kind, one.name) and one.life.modified_ns < entry.saved_ns
+            for one, (saved_ns, until) in self._coming.items()
+            if saved_ns <= entry.saved_ns and now < until
         )
-        slots = chain(map(self.slot_of, (one.key for one in older)), self._dirty, [self._current])
-        return any(slot and self._entry(slot) is None and self.rule_for(slot) == rule for slot in slots)
+        slots = chain(older, self._dirty, [self._current])
+        return any(slot and self._is_unannounced(slot) and self.rule_for(slot) == rule for slot in slots)
+
+    def _is_unannounced(self, slot: Slot) -> bool:
+        # The folder's thread writes an entry some time before its command is queued.
+        entry = self._entry(slot)
+        return entry is None or (entry.run_due and slot.path not in self._announced)
 
     def _queue(self, files: DeliveryFolder, rule: DeliverRule, path: str, entry: Entry) -> None:
         deadline = trio.current_time() + _LAST_SECONDS

@@ -44,7 +44,7 @@ from ringgossip.events import Event, SnapshotDeferred, StorageTrouble
 from ringgossip.kinds import KINDS
 from ringgossip.net.thread_pools import Workers
 from ringgossip.node.delivery.deliveries import Deliveries
-from ringgossip.node.publisher import Outcome, Publication
+from ringgossip.node.publisher import Outcome, Postponed, Publication
 from ringgossip.node.sharing.records import ShareRecords
 from ringgossip.node.sharing.renames import Look, Renames, identity
 from ringgossip.node.sharing.scanning import has_no_writer, reason, scan_folder
@@ -515,6 +515,9 @@ class SharedFolder:
             now = trio.current_time()
             seen.not_before = now + max(_RETRY_SECONDS, now - started)
             reading = 0.0  # most of the attempt was spent waiting, not reading
+        except Postponed as error:
+            self._refused[name] = str(error).partition(" was not published: ")[2]
+            seen.not_before = trio.current_time() + _RETRY_SECONDS
         except (StoreError, TimedOut) as error:
             self._tell(StorageTrouble(f"{self._share.folder / name} is not published yet: {error}"))
             seen.not_before = trio.current_time() + _RETRY_SECONDS

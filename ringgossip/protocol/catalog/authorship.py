@@ -335,7 +335,7 @@ class Authorship:
         ticket = self.record_persisted(record)
         if ticket is None:
             return []
-        return [PublishRefused(ticket, reason, again=True), *self.next_after(record.key)]
+        return [PublishRefused(ticket, reason, again=True, by_disk=True), *self.next_after(record.key)]
 
     def met(self, record: Record, ours: Record | None, now: float) -> Out:
         """Republish our version above an admitted record that our previous store (a lost disk) made.
