@@ -597,7 +597,8 @@ class Destination:
     def _is_unannounced(self, slot: Slot) -> bool:
         # The folder's thread writes an entry some time before its command is queued.
         entry = self._entry(slot)
-        return entry is None or (entry.run_due and slot.path not in self._announced)
+        is_due = entry is None or (entry.run_due and slot.path not in self._announced)
+        return is_due and slot.path not in self.problems
 
     def _queue(self, files: DeliveryFolder, rule: DeliverRule, path: str, entry: Entry) -> None:
         deadline = trio.current_time() + _LAST_SECONDS
