@@ -185,9 +185,9 @@ class Index:
         first = takewhile(lambda one: one.key < f"{folder}/0", listing(self.backend, folder))
         return [mark[1] for one in first if (mark := layout.parse_mark(one.key))]
 
-    def mark(self, record: Record) -> None:
+    def mark(self, key_hash: bytes, sequence: int) -> None:
         """Mark a stored version as one that may have games which later versions lack."""
-        self.put(layout.mark_key(record.key.hash, record.sequence))
+        self.put(layout.mark_key(key_hash, sequence))
 
     def chain(self, entry: bytes) -> list[Stored]:
         """Return the record objects that make up a version, from its own down to a base. Raises `Damaged`."""

@@ -44,7 +44,7 @@ class Ledger(Protocol):
 
     def forget(self, record: Record) -> None: ...
 
-    def add(self, record: Record, is_urgent: bool) -> None: ...
+    def add(self, record: Record, stored: int, is_urgent: bool) -> int: ...
 
     def covered(self, record: Record) -> set[bytes]: ...
 
@@ -68,7 +68,7 @@ class Uploader:
     """Uploads versions from the local store, one at a time per artifact."""
 
     def __init__(self, index: Index, content: Content, folder: Path, ledger: Ledger | None) -> None:
-        """`folder` holds the digest caches and temporary files. Only a writer that prunes has a `ledger`."""
+        """`folder` holds the digest caches and temporary files."""
         self._ledger = ledger
         self._rebased: set[bytes] = set()  # the key hashes whose tip counts patches that no longer matter
         self._index = index
@@ -101,16 +101,13 @@ class Uploader:
         record, key_hash = job.record, job.record.key.hash
         tip, problem = self._tip(job, is_live=True)
         shrank = tip is not None and may_lack_games(job, tip.record)
+        to_keep, kept = self._to_keep(job, tip, shrank), None
         if tip is not None:
-            kept = (*tip.kept, tip.record.sequence) if shrank else tip.kept
-            description = description._replace(kept=kept[-layout.MAX_KEPT :])
-            if shrank:
-                self._index.mark(tip.record)
-        ledger = None if _is_plain(record) else self._ledger
-        if ledger is not None:
-            if tip is None or shrank:
-                ledger.forget(record)
-            ledger.add(record, job.is_urgent)
+            description = description._replace(kept=tip.kept)
+            if to_keep and to_keep not in tip.kept:
+                self._index.mark(key_hash, to_keep)
+                description = description._replace(kept=(*tip.kept, to_keep)[-layout.MAX_KEPT :])
+                kept = tip.record if to_keep == tip.record.sequence and not shrank else None
         # Release 0.3.0 prunes on the assumption that the number of games never falls within a chain.
         if job.repair or (shrank and not job.is_urgent) or (tip is not None and not tip.is_complete):
             tip = None
@@ -129,7 +126,16 @@ class Uploader:
         self._tips[key_hash] = new
         if len(self._tips) > _MAX_TIPS:
             self._tips.pop(next(iter(self._tips)), None)
-        return Uploaded(is_base, problem, new.needs_base)
+        return Uploaded(is_base, problem, new.needs_base, kept)
+
+    def _to_keep(self, job: Upload, tip: _Tip | None, shrank: bool) -> int:
+        """Show a version to the ledger. Return the latest sequence that has games of its own, or 0."""
+        stored, lost = 0 if tip is None else tip.record.sequence, 0
+        if self._ledger is not None and not _is_plain(job.record):
+            if tip is None or shrank:
+                self._ledger.forget(job.record)
+            lost = self._ledger.add(job.record, stored, job.is_urgent)
+        return stored if shrank else lost
 
     def _put_earlier(self, description: Description) -> Uploaded:
         """Store a kept version unless it is intact in the bucket, and mark it so that readers find it."""
@@ -137,7 +143,7 @@ class Uploader:
             require_present(self._index, description.record)
         except Damaged:
             self._put_whole(description)
-        self._index.mark(description.record)
+        self._index.mark(description.record.key.hash, description.record.sequence)
         return Uploaded(is_base=False)
 
     def rebase(self, job: Rebase) -> None:

@@ -1,8 +1,11 @@
-"""A fingerprint of every game that the uploaded versions of a database have had, for pruning a bucket.
+"""A fingerprint of every game that the uploaded versions of a database have had, for a bucket.
 
 The previous version is gone when the next one is uploaded, so the two cannot be compared. Instead each
 upload adds its new games to a ledger, and a new base is checked against the whole ledger. An upload reads
-the ids of all games, but the moves of only the new and the unfinished ones.
+the ids of all games, but the moves of only the new and the unfinished ones, and of a small sample.
+
+When a finished game is lost, the version before is kept, unless a version that is kept already has that game.
+This is the greedy cover of the games' lifetimes by versions, so no smaller set of versions has them all.
 
 A game survives as in `containment.py`: with its id and all the moves that it had, or, if it is finished
 without any move or the schema has no moves table, with the same rows.
@@ -23,6 +26,8 @@ from ringgossip.errors import OperationFailed
 
 _BUSY_SECONDS: Final = 120.0  # The check of a base and the upload of a patch share the ledger.
 _MAX_VERSIONS: Final = 30_000  # three times the longest chain
+_QUICK: Final = 64 * 2**20  # bytes of a database whose games are all read even while a drain waits
+_SAMPLE: Final = 8  # finished games that each upload reads again: those with the highest ids
 _BY_MOVES, _BY_ROWS, _BY_ID = range(3)  # what a fingerprint covers; a game gets the first that applies
 _ERRORS: Final = (sqlite3.Error, OSError, OperationFailed, UnicodeError)
 # `top` is the highest move number that `digest` covers, and `seen` the sequence that it was taken from.
@@ -30,6 +35,7 @@ _SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS ledger.games(
     id PRIMARY KEY, method, top, digest, is_open, seen, is_lost DEFAULT 0) WITHOUT ROWID;
 CREATE TABLE IF NOT EXISTS ledger.versions(sequence, root, PRIMARY KEY(sequence, root));
+CREATE TABLE IF NOT EXISTS ledger.kept(sequence PRIMARY KEY);
 CREATE TEMP TABLE plan(source_id PRIMARY KEY, top) WITHOUT ROWID;
 CREATE TEMP TABLE found(id, method, top, digest, PRIMARY KEY(id, method)) WITHOUT ROWID;
 """
@@ -41,7 +47,7 @@ _PLANNED: Final = "known.id IN (SELECT source_id FROM temp.plan)"
 
 
 class GameLedger:
-    """The ledgers of one writer, a file per database. No method raises: an error only prevents pruning."""
+    """The ledgers of one writer, a file per database. No method raises: an error leaves a version unseen."""
 
     def __init__(self, folder: Path, path_of: Callable[[Record], Path | None]) -> None:
         """`path_of` returns the file of a version that is held, if it has one."""
@@ -56,22 +62,27 @@ class GameLedger:
         with suppress(OSError):
             self._file(record).unlink()
 
-    def add(self, record: Record, is_urgent: bool) -> None:
-        """Remember the games of a version. If it is urgent, do not begin a ledger, which reads them all."""
-        if is_urgent and not self._file(record).exists():
-            return
+    def add(self, record: Record, stored: int, is_urgent: bool) -> int:
+        """Remember the games of a version that follows the sequence `stored` in the bucket.
+
+        Return the sequence of the latest version that must be kept for its games, or 0. It is returned again
+        by later calls, so a failed upload loses nothing. An urgent upload begins no large ledger.
+        """
+        if is_urgent and record.size > _QUICK and not self._file(record).exists():
+            return 0
         with suppress(*_ERRORS), self._opened(record) as (database, shape):
             run = database.execute
             run("BEGIN")
-            ids = f"SELECT +{quoted(shape.root.link)} FROM main.games"
-            run(f"UPDATE ledger.games SET is_lost = 1 WHERE NOT is_lost AND id NOT IN ({ids})")
-            _check(database, shape, "is_open AND NOT is_lost")
-            run(
-                "DELETE FROM ledger.games WHERE is_open AND NOT is_lost"
-            )  # They are added with their new moves.
+            _find_lost(database, shape)
+            kept = _keep(database, stored)
+            if run("DELETE FROM ledger.games WHERE is_lost").rowcount:
+                run("DELETE FROM ledger.versions")  # No later base covers them.
+            run("DELETE FROM ledger.games WHERE is_open")  # They are added with their new moves.
             _add_new(database, shape, record.sequence)
             run("INSERT OR IGNORE INTO ledger.versions VALUES(?, ?)", (record.sequence, record.root))
             run("COMMIT")
+            return kept
+        return 0
 
     def covered(self, record: Record) -> set[bytes]:
         """Check all games against a version that is to be a base. Return the roots whose games survive.
@@ -113,6 +124,32 @@ class GameLedger:
                 if type(error) is sqlite3.DatabaseError:  # A file is damaged; it may be the ledger.
                     self.forget(record)
                 raise
+
+
+def _find_lost(database: sqlite3.Connection, shape: Shape) -> None:
+    """Mark the games that the version lacks, as far as that shows without reading all moves."""
+    run, finished = database.execute, f"method = {_BY_MOVES} AND NOT is_open AND NOT is_lost"
+    ids = f"SELECT +{quoted(shape.root.link)} FROM main.games"
+    run(f"UPDATE ledger.games SET is_lost = 1 WHERE NOT is_lost AND id NOT IN ({ids})")
+    # SQLite gives the highest row ids out again after their rows were deleted.
+    sample = f"SELECT id FROM ledger.games WHERE {finished} ORDER BY id DESC LIMIT {_SAMPLE}"
+    _check(database, shape, f"NOT is_lost AND (is_open OR id IN ({sample}))")
+    if run(f"SELECT 1 FROM ledger.games AS known WHERE is_lost AND NOT is_open AND {_PLANNED}").fetchone():
+        _check(database, shape, finished)
+
+
+def _keep(database: sqlite3.Connection, stored: int) -> int:
+    """Keep the last stored version that was seen, if it has a lost game that no kept one has; see `add`."""
+    run = database.execute
+    kept: int = run("SELECT coalesce(max(sequence), 0) FROM ledger.kept").fetchone()[0]
+    last: int = run(
+        "SELECT coalesce(max(sequence), ?) FROM ledger.versions WHERE sequence <= ?", (stored, stored)
+    ).fetchone()[0]
+    lost = "SELECT 1 FROM ledger.games WHERE is_lost AND NOT is_open AND seen > ? AND seen <= ?"
+    if not run(lost, (kept, last)).fetchone():
+        return kept
+    run("INSERT INTO ledger.kept VALUES(?)", (last,))
+    return last
 
 
 def _check(database: sqlite3.Connection, shape: Shape, which: str) -> None:

@@ -65,7 +65,7 @@ class BucketDriver:
     @cached_property
     def _worker(self) -> Worker:
         folder = self._store.data / "bucket"
-        ledger = GameLedger(folder, self._store.path_of) if self._settings and self._settings.prune else None
+        ledger = GameLedger(folder, self._store.path_of)
         return Worker(self._backend, self._config.node, self._store, folder, self._verify, ledger)
 
     def perform(self, effect: UseBucket) -> None:

@@ -157,7 +157,7 @@ class BucketJobs:
             return Failed(Cause.LOCAL, "it cannot be read")
         tip = stored_tip(index, job)
         if job.is_earlier:
-            index.mark(record)
+            index.mark(record.key.hash, record.sequence)
         if tip is not None and tip.entry == entry_of(record) and self._bucket.has(record):
             return jobs.Uploaded(is_base=False)
         with suppress(Damaged):
@@ -173,7 +173,7 @@ class BucketJobs:
         """Return the description of a database's version that follows the stored `tip`."""
         before, description = tip.record, Description(job.record, job.certificate, tip.kept)
         if may_lack_games(job, before):
-            self._index.mark(before)
+            self._index.mark(before.key.hash, before.sequence)
             return description._replace(kept=(*tip.kept, before.sequence)[-layout.MAX_KEPT :])
         had, has = self._disk.games.get(before.root), self._disk.games.get(job.record.root)
         is_covered = had is not None and has is not None and had <= has

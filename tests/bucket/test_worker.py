@@ -8,6 +8,7 @@ from collections.abc import Iterable
 from contextlib import closing
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from artifacts import Origin
@@ -16,7 +17,7 @@ from games import large_games
 from stores import content, flip, manifest_of
 
 from ringgossip.bucket import restore, upload
-from ringgossip.bucket.backend import Backend, Bytes, Counted, Missing, listing
+from ringgossip.bucket.backend import Backend, BucketError, Bytes, Counted, Missing, listing
 from ringgossip.bucket.folder import FolderBackend
 from ringgossip.bucket.worker import Worker
 from ringgossip.collecting.ledger import GameLedger
@@ -43,6 +44,7 @@ class Node:
         ledger = GameLedger(folder, self._path_of)
         self.worker = Worker(self.backend, "alice", self, folder, ALICE.signer.verify_record, ledger)
         self.rebases = True  # whether `publish` stores a new base when one is due
+        self.is_urgent = False
         self.held: dict[bytes, tuple[bytes, Manifest]] = {}
         self.last: Record | None = None
         self._partial: tuple[bytearray, Manifest]
@@ -71,8 +73,9 @@ class Node:
         manifest, before = manifest_of(data, CHUNK), self.last
         self.held = {manifest.root: (data, manifest)}
         self.last = ALICE.record(manifest, name, kind, sequence=before.sequence + 1 if before else 1, **more)
+        previous = entry_of(before) if before else b""
         self.result = self.worker.run(
-            jobs.Upload(self.last, ALICE.signer.certificate.der, entry_of(before) if before else b"")
+            jobs.Upload(self.last, ALICE.signer.certificate.der, previous, is_urgent=self.is_urgent)
         )
         assert isinstance(self.result, Uploaded), self.result
         if self.result.needs_base and self.rebases:
@@ -444,6 +447,64 @@ def test_prune_keeps_exactly_the_chain_that_lost_a_game_and_downloads_no_content
     assert isinstance(reader.fetch(writer.last), bytes)
 
 
+def finished(*ids: int, move: str = "x") -> str:
+    return ";".join(
+        f"INSERT INTO games VALUES({one}, 'completed', 1); INSERT INTO game_moves VALUES({one}, 0, '{move}')"
+        for one in ids
+    )
+
+
+def deleted(where: str) -> str:
+    return f"DELETE FROM games WHERE game_id {where}; DELETE FROM game_moves WHERE game_id {where};"
+
+
+def kept(reader: Node, newest: Record) -> list[int]:
+    return sorted(one.sequence for one in reader.newest(newest, history=True).records[1:])
+
+
+@pytest.mark.parametrize(
+    ("third", "expected"),
+    [
+        (finished(30), []),
+        (deleted("> 9") + finished(*range(30, 60)), [2]),
+        (deleted("> 9") + finished(*range(10, 40), move="y"), [2]),
+        (deleted("= 2"), []),  # an unfinished game
+    ],
+    ids=["grown", "deleted", "ids reused", "unfinished"],
+)
+def test_version_is_kept_if_the_next_lacks_a_game_although_the_count_grows(
+    folder: Path, tmp_path: Path, third: str, expected: list[int]
+) -> None:
+    writer, reader = pair(folder, tmp_path)
+    history(writer, tmp_path / "games.db", PLAYED, finished(*range(10, 30)))
+    second = writer.last
+    history(writer, tmp_path / "games.db", third)
+    assert writer.result == Uploaded(is_base=False, kept=second if expected else None)
+    history(writer, tmp_path / "games.db", finished(99))
+    assert kept(reader, writer.last) == expected
+    assert reader.worker.run(jobs.Scan()).heads[0].kept == len(expected)
+
+
+def test_rolling_window_of_games_keeps_one_version_per_turnover(folder: Path, tmp_path: Path) -> None:
+    writer, reader = pair(folder, tmp_path)
+    writer.is_urgent = True
+    steps = [deleted(f"= {10 + step}") + finished(15 + step) for step in range(12)]
+    history(writer, tmp_path / "games.db", PLAYED + finished(*range(10, 15)), *steps)
+    assert kept(reader, writer.last) == [1, 6, 11]
+
+
+def test_lost_game_is_remembered_when_the_upload_fails(
+    folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    writer, reader = pair(bucket := FolderBackend(folder), tmp_path)
+    history(writer, tmp_path / "games.db", PLAYED)
+    with monkeypatch.context() as patch, pytest.raises(AssertionError, match="Failed"):
+        patch.setattr(bucket, "put", Mock(side_effect=BucketError("it cannot be reached")))
+        history(writer, tmp_path / "games.db", deleted("= 1") + ADD)
+    history(writer, tmp_path / "games.db", "")
+    assert kept(reader, writer.last) == [1]
+
+
 def test_prune_keeps_a_chain_with_a_version_that_its_writer_never_saw(
     folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -456,14 +517,14 @@ def test_prune_keeps_a_chain_with_a_version_that_its_writer_never_saw(
     assert second.bases() == [1, 7, 10]
 
 
-@pytest.mark.parametrize(("deleted", "left"), [(1, [1, 3]), (2, [1, 2])])
+@pytest.mark.parametrize(("gone", "left"), [(1, [1, 3]), (2, [1, 2])])
 def test_prune_relies_only_on_bases_that_are_there(
-    folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, deleted: int, left: list[int]
+    folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, gone: int, left: list[int]
 ) -> None:
     writer, _ = pair(folder, tmp_path)
     monkeypatch.setattr(upload, "_MAX_PATCHES", 1)
     history(writer, tmp_path / "games.db", PLAYED, "", "")
-    (folder / writer.keys("files")[deleted]).unlink()
+    (folder / writer.keys("files")[gone]).unlink()
     writer.worker.run(jobs.Prune(writer.last, expired=False))
     assert writer.bases() == left
 

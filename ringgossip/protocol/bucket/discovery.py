@@ -271,7 +271,7 @@ class Discovery:
         return self._stored([entry_of(record)], now) + self._report(BucketNews(entry_of(record), b""))
 
     def uploaded_earlier(self, record: Record) -> Out:
-        """Handle a kept version that we have stored after a later one."""
+        """Handle a kept version that we have stored, or marked, after a later one."""
         self._contents.outdate(record.key.hash)
         self._contents.add_kept([record])
         is_older = record.sequence < self._contents.sequence(record.key)  # Else it would pass for the newest.

@@ -179,6 +179,7 @@ class Uploaded:
     is_base: bool
     problem: str = ""
     needs_base: bool = False  # The chain has become long: `Rebase` should follow.
+    kept: Record | None = None  # the version before, if it lost games although the records do not show it
 
 
 class Cause(Enum):

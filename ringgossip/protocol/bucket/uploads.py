@@ -186,6 +186,8 @@ class Uploads:
             out += self._discovery.uploaded_earlier(record)
         elif isinstance(result, Uploaded):
             out += self._discovery.uploaded(record, now)
+            if result.kept is not None:
+                out += self._discovery.uploaded_earlier(result.kept)
             if KINDS[record.kind].live and self._settings and self._settings.prune:
                 self._stored.pop(key_hash, None)
                 self._stored[key_hash] = record
