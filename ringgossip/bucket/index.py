@@ -276,6 +276,13 @@ class Index:
                 found = self._kept[key_hash, sequence] = list(valid(same))
             return found
 
+        def up_to(key_hash: bytes, sequence: int) -> list[Description]:
+            """Return the versions with this sequence; if they are damaged, the newest intact one before."""
+            if found := at(key_hash, sequence):
+                return found
+            older = (at(key_hash, one.sequence) for one in self.versions(key_hash, sequence))
+            return next(filter(None, older), [])
+
         def read(key_hash: bytes) -> list[Description]:
             head = None if job.history else self._heads.pop(key_hash, None)
             if head is not None and (found := list(valid(iter([head])))):
@@ -295,8 +302,8 @@ class Index:
             for sequence in sorted(
                 {*found[0].kept, *self.marked(key_hash)} - {newest.sequence}, reverse=True
             ):
-                found += at(key_hash, sequence)
-            return found
+                found += up_to(key_hash, sequence)
+            return list({one.record: one for one in found}.values())
 
         artifacts, certificates = [], dict[bytes, None]()
         for key_hash, found in zip(job.key_hashes, prefetched(read, job.key_hashes, self.threads)):

@@ -345,6 +345,22 @@ def test_earlier_epoch_that_is_uploaded_late_is_found(folder: Path, tmp_path: Pa
     assert reader.fetch(earlier) == data
 
 
+@pytest.mark.parametrize(("top", "place"), [("patches", 1), ("records", 3)])
+def test_damaged_kept_version_gives_way_to_the_newest_intact_one_before(
+    folder: Path, tmp_path: Path, top: str, place: int
+) -> None:
+    writer, reader = pair(folder, tmp_path)
+    data, versions = content(4 * CHUNK), {}
+    for page in range(4):
+        data = changed(data, page)
+        versions[writer.publish(data)] = data
+    newest = writer.publish(content(CHUNK, 9), metadata={"jsonl_epoch": 5})
+    (folder / writer.keys(top)[place]).unlink()  # of version 3
+    assert isinstance(reader.fetch(reader.newest(newest, history=True).records[1]), Failed)
+    _, intact = reader.newest(newest, history=True).records
+    assert intact.sequence == 2 and reader.fetch(intact) == versions[intact]
+
+
 def test_record_that_release_0_3_would_misread_has_a_key_that_it_skips(folder: Path, tmp_path: Path) -> None:
     writer, reader = pair(folder, tmp_path)
     for count in (1, 2):

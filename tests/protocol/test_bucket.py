@@ -288,6 +288,21 @@ def test_collector_gets_an_earlier_epoch_from_the_bucket_while_a_member_holds_th
     assert set(core(world, 1).query.held_of(epochs[0].key)) == set(epochs)
 
 
+@pytest.mark.parametrize("keys", [KEYS, None])
+def test_collector_gets_the_newest_intact_version_of_a_damaged_epoch(keys: Bucket | None) -> None:
+    world = started(spec("worker", KEYS), collector(keys), first=1)
+    first, second = (publish(world, 0, "games", "games.db", wait=70.0) for _ in range(2))
+    begun_again(world, 0)
+    objects, key = bucket_of(world).objects, layout.file_key(second)
+    missing = objects.pop(key)
+    world.start(1)
+    world.run(130.0)
+    assert first in core(world, 1).query.held_of(first.key)
+    objects[key] = missing
+    world.run(1400.0)
+    assert second in core(world, 1).query.held_of(first.key)
+
+
 @pytest.mark.parametrize("survives", [True, False])
 @pytest.mark.parametrize("size", [1000, 1001, 1002, 1003])  # Hashes decide which of the two records wins.
 def test_equal_sequence_from_a_new_data_folder_hides_no_games(size: int, survives: bool) -> None:

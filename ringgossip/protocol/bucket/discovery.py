@@ -137,7 +137,7 @@ class Discovery:
         return [
             BucketRead(result.orders, (), result.members),
             *self._replace(entries, self._scan_began, True),
-            *self._outdated(outdated),
+            *self._outdated([*outdated, *result.readable]),
             *self.first_read.scanned(unread, now),
         ]
 
