@@ -22,7 +22,7 @@ from ringgossip.bucket.layout import Description, Form, Stored, short
 from ringgossip.bucket.patches import DigestCache, PatchWriter, page_digests
 from ringgossip.content.folders import TRAILER_BYTES, Listing, listing_start, read_listing
 from ringgossip.content.manifest import Manifest, changed_chunks
-from ringgossip.content.record import Record
+from ringgossip.content.record import EPOCH, Record
 from ringgossip.errors import ArtifactRefused
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.bucket.jobs import Rebase, Upload, Uploaded
@@ -208,6 +208,8 @@ class Uploader:
             except Damaged:
                 return None
             changed, digests = changed_chunks(manifest.hashes, before.hashes), []
+            if _is_begun_again(parent, record) and 2 * len(changed) > manifest.chunk_count:
+                return None  # A patch would save a drain little, and tie this epoch to the earlier one.
             with tempfile.TemporaryFile(dir=self._folder) as file:
                 with closing(PatchWriter(file, record.size)) as writer:
                     for at in changed:
@@ -316,6 +318,10 @@ def stored_tip(index: Index, job: Upload) -> Stored | None:
 def _is_plain(record: Record) -> bool:
     """Return whether a version of a live kind is no SQLite database."""
     return record.is_jsonl or KINDS[record.kind].appends
+
+
+def _is_begun_again(before: Record, record: Record) -> bool:
+    return before.store != record.store or before.metadata.get(EPOCH) != record.metadata.get(EPOCH)
 
 
 def may_lack_games(job: Upload, tip: Record) -> bool:

@@ -361,6 +361,18 @@ def test_damaged_kept_version_gives_way_to_the_newest_intact_one_before(
     assert intact.sequence == 2 and reader.fetch(intact) == versions[intact]
 
 
+@pytest.mark.parametrize("again", [{"store": b"new disk"}, {"metadata": {"jsonl_epoch": 2}}])
+@pytest.mark.parametrize(("is_urgent", "is_similar"), [(False, True), (True, False), (True, True)])
+def test_database_that_is_begun_again_starts_a_base_unless_a_patch_shortens_a_drain(
+    folder: Path, tmp_path: Path, again: dict[str, Any], is_urgent: bool, is_similar: bool
+) -> None:
+    writer, _ = pair(folder, tmp_path)
+    writer.publish(data := content(4 * CHUNK))
+    writer.is_urgent = is_urgent
+    writer.publish(changed(data, 1) if is_similar else content(4 * CHUNK, 7), **again)
+    assert writer.bases() == ([1] if is_urgent and is_similar else [1, 2])
+
+
 def test_record_that_release_0_3_would_misread_has_a_key_that_it_skips(folder: Path, tmp_path: Path) -> None:
     writer, reader = pair(folder, tmp_path)
     for count in (1, 2):
