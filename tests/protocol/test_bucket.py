@@ -290,7 +290,7 @@ def test_collector_gets_an_earlier_epoch_from_the_bucket_while_a_member_holds_th
 
 @pytest.mark.parametrize("keys", [KEYS, None])
 def test_collector_gets_the_newest_intact_version_of_a_damaged_epoch(keys: Bucket | None) -> None:
-    world = started(spec("worker", KEYS), collector(keys), first=1)
+    world = started(spec("worker", KEYS, want=()), collector(keys), first=1)
     first, second = (publish(world, 0, "games", "games.db", wait=70.0) for _ in range(2))
     begun_again(world, 0)
     objects, key = bucket_of(world).objects, layout.file_key(second)
