@@ -136,6 +136,15 @@ FOUND = {
         """,
         {"c": []},
     ),
+    "new_epoch_with_fewer_versions_shortens_the_history": (
+        """
+        peers: [{name: a}, {name: b}]
+        workload:
+          - publish: {by: a, kind: games, games: 10, keep_versions: 3, every: 2, until: 7}
+          - publish: {by: a, kind: games, games: 10, begin_again: true, at: 12}
+        """,
+        {"b": ["a/file@2", "a/file@3"]},
+    ),
     "two_clocks_that_disagree_are_reported": (
         """
         peers: [{name: a}, {name: b}]

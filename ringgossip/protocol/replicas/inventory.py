@@ -326,6 +326,8 @@ class Versions:
             return before
         if before is not None:
             self._add_older(before, pinned, now)
+        if pinned and self._superseded(record.key):
+            self._check(record.key, now)  # The new version may keep a shorter history.
         return None
 
     def _add_older(self, record: Record, is_predecessor: bool, now: float) -> None:
