@@ -96,6 +96,7 @@ class Witness:
             )
         machine = Machine(node.name, [one.record for one in disk.holdings.values()], is_lasting(spec))
         _, machine.reads, machine.takes, machine.keeps = self._rights[node.index]
+        machine.behind = max(0.0, -node.clock.offset - node.clock.wall_offset)
         machine.known, machine.collects = disk.records, spec.rules.collects
         machine.files = {path.removeprefix(USER_FOLDER): root for path, root in disk.user_files.items()}
         machine.retention, machine.copies = spec.rules.retention, spec.rules.copies

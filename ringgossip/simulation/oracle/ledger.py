@@ -40,6 +40,7 @@ class Machine:
     retention: Sequence[RetentionRule] = ()
     copies: int = 1
     collects: bool = False
+    behind: float = 0.0  # seconds by which its wall clock is late
     reads: Collection[str] = ()  # the kinds that it may read
     takes: Collection[str] = ()  # the kinds of which it wants everything
     keeps: Mapping[str, int | None] = field(default_factory=dict)  # the kinds of `keep:`, with their `newest`
@@ -142,7 +143,10 @@ class Ledger:
         self.version_of[record] = version
 
     def _is_leftover(self, found: Version, other: Version) -> bool:
-        published = min(other.at, other.records[0].life.published_at / 1e3)
+        theirs = other.records[0]
+        if theirs.store == found.records[0].store and "rollback_of" not in theirs.metadata:
+            return False  # The user has overwritten the very file that `other` was published from.
+        published = min(other.at, theirs.life.published_at / 1e3)
         return found.records[0].life.modified_ns / 1e9 + self.slack < published
 
     def prefer(self, record: Record, known: Iterable[Record]) -> None:

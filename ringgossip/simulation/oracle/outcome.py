@@ -133,9 +133,10 @@ class Outcome:
                 yield Violation("latest_counts", "an offloaded version came back to its author", what)
             if (here.name, key) in oracle.pins:
                 continue
-            counted[key.kind] += key.origin != here.name
+            counted[key.kind] += key.origin != here.name and not self._may_be_leased(here, key)
             is_expired = here.unlisted(newest) == "expired" and len(self._running()) > 1
-            if 0 < newest.expires_at < ledger.now - ledger.slack and not shown.explains_expiry:
+            is_overdue = 0 < newest.expires_at < ledger.now - ledger.slack - here.behind
+            if is_overdue and not shown.explains_expiry:
                 yield Violation("reports_true", "a lifetime has passed, and `status` is silent", what)
             elif is_expired and self._has_newer(here, held[-1]):
                 yield Violation("space_returns", "an expired copy stays", what)

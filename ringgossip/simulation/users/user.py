@@ -51,7 +51,7 @@ class User:
         self._witness = witness
         self.files = Files(world, node)
         self.results: list[Result] = []
-        # A database is compared with its last version, so its publications take turns. By (boot, name).
+        # The publications of a name take turns, if the oracle judges their order. By (boot, name).
         self._waiting: dict[tuple[int, Name], list[Callable[[], None]]] = {}
         # By data folder: each file as it was last published.
         self._sources: dict[tuple[bytes, Name], File] = {}
@@ -107,9 +107,9 @@ class User:
         store, turn = node.disk.store, (self._world.kernel.boot(node.index), name)
         if turn in self._waiting:
             again = partial(self.publish, name, versions=versions, lifetime=lifetime, revive=revive)
-            self._waiting[turn].append(partial(again, restores=restores, then=then))
+            self._waiting[turn].append(partial(again, preexisting=preexisting, restores=restores, then=then))
             return
-        if file.games:
+        if self._witness is not None:
             self._waiting[turn] = []
 
         def answered(answer: Published | PublishRefused) -> None:
