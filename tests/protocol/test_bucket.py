@@ -296,7 +296,7 @@ def test_collector_gets_the_newest_intact_version_of_a_damaged_epoch(keys: Bucke
     objects, key = bucket_of(world).objects, layout.file_key(second)
     missing = objects.pop(key)
     world.start(1)
-    world.run(130.0)
+    world.run(60.0)
     assert first in core(world, 1).query.held_of(first.key)
     objects[key] = missing
     world.run(1400.0)

@@ -55,6 +55,7 @@ class KeptVersions:
         self._discovery = discovery
         self._earlier = earlier
         self._fetched: set[bytes] = set()  # the databases that this node has fetched from the bucket
+        self._missing: dict[bytes, list[Record]] = {}  # key hash -> the versions that we wait for
         self._deadlines = Deadlines()  # by key hash
 
     def fetched(self, record: Record, now: float) -> None:
@@ -88,6 +89,7 @@ class KeptVersions:
         contents, newest = self._contents, self._catalog.with_key_hash(key_hash)
         if newest is None or self._catalog.unlisted(newest) or key_hash not in contents.newest:
             self._fetched.discard(key_hash)
+            self._missing.pop(key_hash, None)
             return []
         has_rival = contents.sequence(newest.key) == newest.sequence and not contents.has(newest)
         if not has_rival and not self._is_wanted(newest):
@@ -105,7 +107,11 @@ class KeptVersions:
         rivals = [one for one in rivals if one.sequence == newest.sequence]
         out, kept = self._report_rivals(rivals), [one for one in (*rivals, *kept) if not one.withdrawn]
         missing = list(filter(self._earlier.wants, dict.fromkeys(kept))) if self._is_wanted(newest) else []
+        for record in self._missing.pop(key_hash, ()):
+            if record not in kept:  # It is damaged, and would hold up the version that replaces it.
+                self._earlier.give_up(record, now)
         if missing:
+            self._missing[key_hash] = missing
             self._deadlines.set(("", key_hash), now + _RECHECK)
         if self._versions.visible(newest.key) is not None or self._transfer.wanted(newest.key) != newest:
             out += [effect for record in missing for effect in self._earlier.fetch(record, now)]

@@ -301,6 +301,14 @@ class EarlierVersions:
             queue.until, self._renew_at = now + _GIVE_UP, now
         return []
 
+    def give_up(self, record: Record, now: float) -> None:
+        """Stop waiting for a version whose source has gone, unless it is arriving from another."""
+        queue = self._fetching.get(record.key)
+        if queue is not None and next(iter(queue.records)) == record:
+            queue.until = self._renew_at = now
+        elif queue is not None:
+            queue.records.pop(record, None)
+
     def arrived(self, record: Record, now: float) -> None:
         """Handle a complete version: the artifact's next download can begin."""
         if record.key in self._fetching:
