@@ -217,6 +217,8 @@ class DiskEffects:
         disk, record = self.disk, effect.record
         if isinstance(effect, Drop):
             disk.keep_spare(record, ours=record.signer == self.signer.certificate.peer_id)
+        elif disk.trouble is None:
+            disk.sync()  # The index commits in order, so an eviction is as durable as the removal.
         disk.drop(record)
 
     def _check_copy(self, effect: CheckCopy) -> None:

@@ -145,6 +145,15 @@ FOUND = {
         """,
         {"b": ["a/file@2", "a/file@3"]},
     ),
+    "power_cut_after_offload_downloads_nothing": (
+        """
+        peers: [{name: a, want: all}, {name: b}, {name: c}]
+        network: {latency: 0.002}
+        workload: [{publish: {by: a, kind: games, games: 10, size: 4 KiB}}, {offload: {by: a, kind: games}}]
+        faults: [{crash: {peer: a, at: 10.1, machine: true}}]
+        """,
+        {"a": []},
+    ),
     "two_clocks_that_disagree_are_reported": (
         """
         peers: [{name: a}, {name: b}]

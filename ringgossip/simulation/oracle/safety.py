@@ -193,7 +193,11 @@ class Oracle:
         """Judge a drain that reported enough copies of everything."""
         others = [one for _, one in self._elsewhere(name, _DRAIN_SECONDS, removed=True)]
         for record in self.machines[name].held:
-            if not self.ledger.covers(others, record) and not self.ledger.may_be_ended(record):
+            # A rollback supersedes it too, although others have that content only as an older version.
+            later = [record] if KINDS[record.kind].live else self.ledger.since(record)
+            if not any(self.ledger.covers(others, one) for one in later) and not self.ledger.may_be_ended(
+                record
+            ):
                 guarantee = "epochs_kept" if self._is_earlier_database(record) else "reports_true"
                 raise Violation(
                     guarantee, "a drain succeeded with the only copy", f"{name} has {label(record)}"
