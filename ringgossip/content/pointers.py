@@ -54,6 +54,11 @@ def target_of(record: Record) -> Target | None:
     return Target.parse(str(record.metadata.get(_TARGET)))
 
 
+def taken_mark(record: Record) -> str:
+    """Return what an inbox remembers of a version: its root and, for a pointer, its target."""
+    return record.root.hex() + ("" if (target := target_of(record)) is None else target.text)
+
+
 def newest_until(modified: Mapping[str, int], limit: int) -> str | None:
     """Return the name with the latest time that is not after `limit`. In a tie `step-10` beats `step-9`."""
     early = (name for name, time in modified.items() if time <= limit)

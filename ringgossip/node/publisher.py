@@ -299,7 +299,10 @@ class OwnNames:
         """
         other = self.collision(kind, name)
         if other is not None:
-            where = "" if name.strip("/") == other.strip("/") else " on disks that ignore case"
+            first, second = sorted((f"{name.strip('/')}/", f"{other.strip('/')}/"), key=len)
+            is_folder = second.startswith(first) and first != second
+            where = "" if second.startswith(first) else " on disks that ignore case"
+            where += ", because a file and a folder cannot share a name" * is_folder
             raise OperationFailed(f"{kind} {name} conflicts with {other}{where}: use another name")
         folded = fold_name(name).removesuffix("/")
         folders = [(kind, folder) for folder in _folders(folded)]

@@ -189,3 +189,35 @@ def test_pointer_follows_its_target_which_outlives_its_expiry(tmp_path: Path) ->
         arrives(srv(b, "step1/weights"), None)
     finally:
         assert cluster.close() == []
+
+
+def test_inbox_gets_a_marker_for_each_target_and_a_live_log_is_never_replaced(tmp_path: Path) -> None:
+    cluster = Cluster(tmp_path)
+    out, inbox, theirs, ours = (tmp_path / name for name in ("out", "inbox", "theirs", "ours"))
+    for folder in (out, theirs, ours):
+        folder.mkdir()
+    models, logs = {"kind": "models", "folder": str(out), "settle_seconds": 0.2}, {"kind": "files"}
+    share = [models | {"match": "*.bin"}, models | {"match": "READY", "after": "*.bin"}]
+    a = cluster.node("a", min_interval_seconds=0, share=[*share, logs | {"folder": str(theirs)}])
+    deliver = [
+        {"kind": "models", "folder": str(inbox), "once": True},
+        logs | {"folder": str(ours), "replace": True},
+    ]
+    b = cluster.node("b", min_interval_seconds=0, share=[logs | {"folder": str(ours)}], deliver=deliver)
+    try:
+        cluster.meet(a.start(), b.start())
+        save(theirs / "train.log", "theirs")
+        arrives(ours / "train.log", "theirs")
+        (ours / "train.log").write_text("ours")
+        until(lambda: published(b, "files"), "our log")
+        save(theirs / "train.log", "theirs, and more")
+        for weights in ("one", "two"):
+            save(out / "net.bin", weights)
+            save(out / "READY", "ok")
+            arrives(inbox / "net.bin", weights)
+            arrives(inbox / "READY", "ok")
+            (inbox / "READY").unlink()
+        until(lambda: "train.log" in str(b.client.status()["delivered"]["files"]), "the blocked delivery")
+        assert [(path.name, path.read_text()) for path in ours.iterdir()] == [("train.log", "ours")]
+    finally:
+        assert cluster.close() == []

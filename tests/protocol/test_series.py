@@ -6,8 +6,9 @@ import pytest
 from cores import KB, core, publish_with, request, world_of
 
 from ringgossip.config.settings import RetentionRule
+from ringgossip.content.pointers import Target
 from ringgossip.content.record import ArtifactKey, Life
-from ringgossip.errors import TimedOut, UsageError
+from ringgossip.errors import OperationFailed, TimedOut, UsageError
 from ringgossip.protocol.catalog.choice import Slot
 from ringgossip.protocol.requests.answers import GcRequest, RollbackRequest, WaitRequest
 from ringgossip.protocol.settings import RuleSettings
@@ -155,3 +156,14 @@ def test_renamed_file_can_be_rolled_back_before_its_next_version():
     assert all(row.obstacle for row in request(world, READER, GcRequest()))
     request(world, READER, RollbackRequest("models", "best", good.sequence))
     assert request(world, NEW, WaitRequest("models", "best", newer_than=3)).record.root == good.root
+
+
+def test_rollback_of_a_pointer_whose_target_has_expired_is_refused():
+    world = cluster(rule(1), TAKES)
+    for step in (1, 2):
+        save(world, OLD, step)
+        root = core(world, OLD).query.latest("models", f"c{step}").root
+        named = Target.of("models", f"c{step}", root.hex())
+        publish_with(world, OLD, "models", "latest", life=Life(versions=3), metadata=named.metadata)
+    with pytest.raises(OperationFailed, match="points to c1"):
+        request(world, READER, RollbackRequest("models", "latest", 1))

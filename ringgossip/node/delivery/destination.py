@@ -443,6 +443,8 @@ class Destination:
         published_here = record.origin == core.name and not is_rollback(record)
         # A replica changes under its link before we could remove the old sidecars, and heeds no pointer.
         is_bound = bundle or target_of(record) or self._pointers_to(Slot(*record.key), record.root.hex())
+        # Renaming a live file of ours would take it away from its writer, and end its replication.
+        replaces = rule.replace and not (KINDS[record.kind].live and own and not core.query.unlisted(own))
         links = rule.links and not is_bound and source is not None
 
         def work() -> bool:
@@ -465,7 +467,7 @@ class Destination:
                 Source(bundle, bundle_path) if bundle and bundle_path else None,
                 link=links,
                 run=bool(rule.run),
-                replace=rule.replace,
+                replace=replaces,
                 settle=_REPLACE_SECONDS if rule.replace else 0.0,
                 grace=max(settle, default=0.0),
                 published=own,

@@ -10,6 +10,7 @@ from typing import Final, NamedTuple, Protocol
 
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.order import Stamped, is_older, latest, precedence
+from ringgossip.content.pointers import taken_mark
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.sidecars import belongs_to, bundle_key, is_bundle
 from ringgossip.identity import PeerId
@@ -58,7 +59,7 @@ class Delivered(Stamped, Protocol):
 
     @property
     def taken(self) -> tuple[str, ...]:
-        """The roots, in hex, of the contents that a program moved, changed or deleted there."""
+        """The `taken_mark` of each version that a program moved, changed or deleted there."""
 
 
 class Otherwise(Enum):
@@ -142,7 +143,7 @@ class Choice:
 
     def _was_taken(self, record: Record, delivered: Delivered) -> bool:
         has_ended = record.key == delivered.key and delivered.sequence <= record.life.since
-        return record.root.hex() in delivered.taken and not has_ended
+        return taken_mark(record) in delivered.taken and not has_ended
 
     def is_living(self, author: str, now: float) -> bool:
         """Return whether a node is a member that has neither died nor left."""

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Sequence
 
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.order import Stamped, is_older, latest, precedence
-from ringgossip.content.pointers import Target, target_of
+from ringgossip.content.pointers import Target, taken_mark, target_of
 from ringgossip.content.record import Record
 from ringgossip.protocol.catalog.choice import Choice, Delivered, Otherwise, Slot
 from ringgossip.protocol.catalog.rollback import is_rollback
@@ -56,7 +56,7 @@ class Pointing:
             return chosen
         held = (one for newest in self._choice.rivals(slot) for one in self._held(newest))
         older = first_usable((one for one in held if is_older(one, chosen)), delivered, is_there)
-        is_taken = once and delivered is not None and older and older.root.hex() in delivered.taken
+        is_taken = once and delivered is not None and older and taken_mark(older) in delivered.taken
         return Otherwise.LEAVE if older is None or is_taken else older
 
     def _held(self, newest: Record) -> list[Record]:

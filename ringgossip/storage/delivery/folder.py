@@ -253,7 +253,8 @@ class DeliveryFolder:
             self._take(path, Entry.of(record)._replace(taken=taken), record.root.hex())
 
     def _take(self, path: str, entry: Entry, root: str) -> None:
-        taken = (*(one for one in entry.taken if one != root), root)[-_MAX_TAKEN:]
+        mark = root + entry.target  # A marker has the same content for every target.
+        taken = (*(one for one in entry.taken if one != mark), mark)[-_MAX_TAKEN:]
         self.ledger.put(path, entry._replace(contents=(), signature=None, taken=taken, placing=0, target=""))
 
     # --- delivering -------------------------------------------------------------------------------
@@ -298,7 +299,7 @@ class DeliveryFolder:
             self._require_replaceable(path, signature, order, is_new)
         sidecars = self._read_sidecars(order)
         after = Entry.of(record)._replace(contents=(wanted,), signature=signature, run_due=before.run_due)
-        after = after._replace(taken=tuple(root for root in before.taken if root != content.root))
+        after = after._replace(taken=tuple(one for one in before.taken if one != content.root + after.target))
         # A marker has the same content in every version.
         if changed := found != wanted or before.target != after.target:
             old = self._old_sidecars(order, sidecars, is_new)

@@ -31,7 +31,7 @@ class Entry(NamedTuple):
     subject: str = ""  # for a sidecar: the path of its file
     run_due: bool = False  # The rule's command has not run to its end since this delivery.
     saved_ns: int = 0  # when the source was modified, but no later than its publication
-    taken: tuple[str, ...] = ()  # With `once`: the roots that a program moved, changed or deleted here.
+    taken: tuple[str, ...] = ()  # With `once`: each root (and `target`) that a program took from here.
     placing: int = 0  # With `once`, during a replacement: the inode of the staged content.
     target: str = ""  # for a pointer: `Target.text`
     epoch: str = ""  # of a file that may be appended to

@@ -1,5 +1,6 @@
 """`rollback`: publish the content of an older version, and its sidecars, as the next version."""
 
+from ringgossip.content.pointers import target_of
 from ringgossip.content.record import Record
 from ringgossip.content.sidecars import belongs_to, bundle_key
 from ringgossip.errors import OperationFailed, TimedOut, UsageError
@@ -32,6 +33,12 @@ def roll_back(m: Machines, ticket: int, request: RollbackRequest) -> Task[Rolled
     current = counting or target
     if counting and counting.root == target.root and _is_available(m, counting):
         return RolledBack(counting, unchanged=True)
+    named = target_of(target)
+    if named is not None and not m.choice.listed(Slot(named.kind, "", named.name)):
+        raise OperationFailed(
+            f"cannot roll {kind} {name} back to version {sequence}: it points to {named.name}, which has "
+            "expired or is withdrawn, so no node would deliver it; first bring that back with `pin`"
+        )
     reader = m.rules.reader(m.me)
     if reader is not None and not reader.may_read(*target.key):
         raise OperationFailed(
