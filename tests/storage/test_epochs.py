@@ -228,3 +228,16 @@ def test_late_predecessor_is_restored_as_one(
         assert visible.read_bytes() == new
         receive(store, make(tmp_path / "next.db", [3]).read_bytes(), "g.db", 3, kind="games")
         assert store.drop(newest) and read_all(store, late) == old
+
+
+def test_earlier_epoch_that_is_overtaken_while_it_is_finalised_is_restored_as_a_predecessor(
+    tmp_path: Path,
+) -> None:
+    old, new = (make(tmp_path / f"{number}.db", [number]).read_bytes() for number in (1, 2))
+    late = record_of(manifest_of(old), "g.db", 1, kind="games")
+    with Store.open(tmp_path / "data") as store:
+        fill(store, late, manifest_of(old), old)
+        newest, _ = receive(store, new, "g.db", 2, kind="games", metadata={"jsonl_epoch": 2})
+        store.finalise(late)
+    with Store.open(tmp_path / "data") as store:
+        assert store.restored.holdings == (late, newest) and not store.restored.unpinned
