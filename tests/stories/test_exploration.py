@@ -154,6 +154,21 @@ FOUND = {
         """,
         {"a": []},
     ),
+    "hidden_version_is_not_delivered_while_its_successor_arrives": (
+        """
+        peers:
+          - {name: a}
+          - {name: b, retention: [{kind: models, newest: 1}]}
+          - {name: c, deliver: [{kind: models}], down: 25 KB/s}
+        network: {carrier: fluid}
+        workload:
+          - publish: {by: a, size: 4 KiB}
+          - publish: {by: b, size: 4 KiB, at: 8}
+          - publish: {by: b, name: next, size: 4 KiB, at: 12}
+          - publish: {by: a, size: 64 KiB, at: 20}
+        """,
+        {"c": ["a/file@4", "b/next@1"]},
+    ),
     "two_clocks_that_disagree_are_reported": (
         """
         peers: [{name: a}, {name: b}]

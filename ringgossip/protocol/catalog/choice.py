@@ -187,6 +187,10 @@ class Choice:
         # An older version by the same author will do, or an author that publishes faster than we download
         # would never be delivered. Another author's will not: it may be a leftover.
         local = latest(self.readable(one) for one in listed if counting is None or one.key == counting.key)
+        if local is not None and not slot.origin:
+            hiding = (one for one in self.records(slot) if one.key != local.key and is_older(local, one))
+            if any(map(self._catalog.hides_older, hiding)):
+                local = None  # Its author has published again, but that version is still on its way.
         if not listed and slot.origin != self._name and (last := self._last_of_series(slot)) is not None:
             return last if delivered is None or is_older(delivered, last) else Otherwise.LEAVE
         # Without a record the index was lost, and the record has yet to come back.
