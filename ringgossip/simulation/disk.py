@@ -104,7 +104,8 @@ class Disk:
         for holding in [holding for holding in self.holdings.values() if holding.unlinked]:
             self.lose(holding.record)
             if holding.path not in self.user_files:  # What its author deleted is not downloaded again.
-                self._set_flag(holding.record.key, EVICTED, holding.record.sequence)
+                before = self.flags.get((holding.record.key, EVICTED), 0)
+                self._set_flag(holding.record.key, EVICTED, max(before, holding.record.sequence))
                 self._set_flag(holding.record.key, ASKED, 0)
         held = [self.holdings[version] for version in sorted(self.holdings)]
         paths = {(*holding.record.key, holding.record.sequence): holding.path for holding in held}

@@ -154,7 +154,7 @@ def _restore_copies(holdings: Holdings, on_problem: Callable[[str], None]) -> fr
 
 def _evict(database: sqlite3.Connection, record: Record) -> None:
     """Flag a version as evicted, to prevent its download: its author deleted it while the peer was off."""
-    tables.put_flag(database, record.key, EVICTED, record.sequence)
+    tables.raise_flag(database, record.key, EVICTED, record.sequence)
     tables.put_flag(database, record.key, ASKED, 0)
 
 

@@ -196,6 +196,13 @@ def put_flag(database: sqlite3.Connection, key: ArtifactKey, flag: str, sequence
         )
 
 
+def raise_flag(database: sqlite3.Connection, key: ArtifactKey, flag: str, sequence: int) -> None:
+    """Store a flag, unless it has a higher sequence already."""
+    where = "kind = ? AND origin = ? AND name = ? AND mark = ?"
+    row = database.execute(f"SELECT * FROM marks WHERE {where}", (*key, flag)).fetchone()
+    put_flag(database, key, flag, max(sequence, 0 if row is None else row[-1]))
+
+
 def put_spent(database: sqlite3.Connection, spent: Spent) -> None:
     """Store how much of the byte budgets has been used."""
     numbers = json.dumps([spent.day, spent.today, spent.this_month])

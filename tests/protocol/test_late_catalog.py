@@ -44,3 +44,17 @@ def test_leftover_of_a_new_data_folder_gives_way_to_the_earlier_version(seed):
     world.run(120.0)
     query = core(world, 1).query
     assert query.latest("models", "best").root == query.visible(trained.key).root == trained.root
+
+
+def test_leftover_gives_way_also_if_the_first_exchange_was_with_another_newcomer():
+    world = world_of(*(PeerSpec(name, rules=TAKES) for name in ("new", "other", "trainer")))
+    world.crash(0), world.crash(1)
+    world.run(90.0)
+    publish_with(world, 2, "models", "best")
+    world.crash(2)
+    world.restart(0), world.restart(1)
+    world.run(30.0)
+    publish_with(world, 0, "models", "best", life=Life(modified_ns=1, preexisting=True))
+    world.restart(2)
+    world.run(120.0)
+    assert {core(world, i).query.latest("models", "best").origin for i in range(3)} == {"trainer"}

@@ -167,3 +167,11 @@ def test_rollback_of_a_pointer_whose_target_has_expired_is_refused():
         publish_with(world, OLD, "models", "latest", life=Life(versions=3), metadata=named.metadata)
     with pytest.raises(OperationFailed, match="points to c1"):
         request(world, READER, RollbackRequest("models", "latest", 1))
+
+
+def test_expiry_of_the_version_that_it_replaced_does_not_make_a_file_a_leftover():
+    world = cluster(rule(1, "own"), TAKES)
+    save(world, OLD, 1)
+    save(world, NEW, 1, preexisting=True)
+    save(world, OLD, 2)
+    assert request(world, READER, WaitRequest("models", "c1", timeout=5.0)).record.origin == "new"

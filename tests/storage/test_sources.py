@@ -91,6 +91,19 @@ def test_a_deleted_predecessor_stops_being_the_delta_base(
     assert store.find_chunk(manifest_of(SHARD).chunk_hash(0), new.root, 0) is None
 
 
+def test_an_older_deleted_version_does_not_lower_the_eviction_flag(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("ringgossip.storage.publishing.clone", lambda *_: False)
+    write(tmp_path, {"net.bin": SHARD})
+    with Store.open(tmp_path / "data") as store:
+        record = publish(store, tmp_path / "net.bin")
+        store.remember(record.key, EVICTED, 2)
+    (tmp_path / "net.bin").unlink()
+    with Store.open(tmp_path / "data") as store:
+        assert (record.key, EVICTED, 2) in store.restored.flags
+
+
 def test_a_file_deleted_while_no_peer_ran_is_not_downloaded_back(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -370,19 +370,30 @@ class Authorship:
     def judge_again(self, now: float) -> Out:
         """Correct the stamps of what we published before the catalog was known. Call this once it is."""
         blind, self._blind = self._blind or {}, None
-        out: Out = []
-        for ours in filter(None, map(self._catalog.get, blind)):
-            rival = self._top(ours.kind, ours.name, but=ours.origin)
-            if rival is None or self.is_busy(ours.key) or not self._inventory.holds(ours):
-                continue
-            draft, life = replace(draft_of(REPUBLICATION, ours), forced=True), ours.life
-            if is_older(rival, ours) and ours.stamp != LEFTOVER_STAMP and is_leftover(life, rival):
-                out += self.publish(replace(draft, stamp=LEFTOVER_STAMP), now)
-            elif (
-                is_older(ours, rival) and not life.preexisting and life.published_at > rival.life.published_at
-            ):
-                out += self.publish(draft, now)
-        return out
+        records = filter(None, map(self._catalog.get, blind))
+        return [effect for ours in records for effect in self._judged(ours, now)]
+
+    def rival_admitted(self, rival: Record, now: float) -> Out:
+        """Judge our leftover of this name again: our first exchange may have been with another newcomer."""
+        ours = self._catalog.get(rival.key._replace(origin=self._signer.certificate.name))
+        return self._judged(ours, now) if ours is not None and ours.life.preexisting else []
+
+    def _judged(self, ours: Record, now: float) -> Out:
+        rival = self._top(ours.kind, ours.name, but=ours.origin)
+        if (
+            rival is None
+            or self.is_busy(ours.key)
+            or self._catalog.unlisted(ours)
+            or not self._inventory.holds(ours)
+        ):
+            return []
+        draft, life = replace(draft_of(REPUBLICATION, ours), forced=True), ours.life
+        if rival.withdrawn and rival.life.published_at > life.published_at:
+            return []  # It has the time of its end, which says nothing about the age of its file.
+        if is_older(rival, ours) and ours.stamp != LEFTOVER_STAMP and is_leftover(life, rival):
+            return self.publish(replace(draft, stamp=LEFTOVER_STAMP), now)
+        is_later = not life.preexisting and life.published_at > rival.life.published_at
+        return self.publish(draft, now) if is_later and is_older(ours, rival) else []
 
     def exchange_completed(self, now: float) -> Out:
         """Release held publications: after one catalog exchange we have seen our own history."""

@@ -143,6 +143,8 @@ def admitted(m: Machines, record: Record, before: Record | None, sender: PeerId 
     out += m.rumors.tell(record, now, but=sender)
     if record.origin == m.name:
         out += m.authorship.met(record, before, now)
+    elif not KINDS[record.kind].live:
+        out += m.authorship.rival_admitted(record, now)
     if not listed:
         out += m.requests.entered(record, now)
         return out + ended(m, record, now)
