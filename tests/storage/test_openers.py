@@ -69,6 +69,7 @@ def test_uninspectable_process_matters_only_if_it_has_the_mount(tmp_path, monkey
         assert not openers._has_mounted(tmp_path, file.fileno())
     monkeypatch.setattr(openers, "_file_system", lambda _: openers._OVERLAY)
     monkeypatch.setattr(openers, "_maps_of", denied)
+    monkeypatch.setattr(openers, "_has_mounted", lambda *_: True)  # A zombie's mounts cannot be read.
     assert "Permission denied" in openers.why_readers_are_unknown(tmp_path)
 
 
