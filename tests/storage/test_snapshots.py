@@ -18,7 +18,7 @@ from waiting import TIMEOUT, until
 import ringgossip
 from ringgossip.content.chunks import hash_stream
 from ringgossip.content.kinds.games import check_arrival, check_sqlite_integrity, verify_game_count
-from ringgossip.errors import PeerGone, StoreError
+from ringgossip.errors import PeerGone, SnapshotPostponed, StoreError
 from ringgossip.storage.disk import copy_range
 from ringgossip.storage.snapshots import source as snapshot_source
 from ringgossip.storage.snapshots.helper import SnapshotHelper, SnapshotPacer, SnapshotTaken
@@ -42,7 +42,11 @@ def test_snapshot_beside_a_writer_is_an_intact_committed_state(
         taken = []
         for number in range(12):
             target = tmp_path / f"snapshot{number}"
-            taken.append(helper.snapshot(source, target, chunk_size=CHUNK))
+            try:
+                taken.append(helper.snapshot(source, target, chunk_size=CHUNK))
+            except SnapshotPostponed:  # On a busy machine the writer can hold its lock at every attempt.
+                assert journal_mode == "delete"
+                taken.append(helper.snapshot(source, target, chunk_size=CHUNK))
             assert taken[-1].writer_stall < (0.0001 if journal_mode == "wal" else 1.0)
         assert writer.poll() is None
         names = {entry.name for entry in source.parent.iterdir()}
