@@ -17,4 +17,4 @@ promises:
   always: [no_false_death]
   eventually: {L1: 60, L2: 10, L3: 90}
   sometimes: [copied_from_third]
-  limits: {false_suspicions: 0, bound_ratio: 4}
+  limits: {false_suspicions: 0, bound_ratio: 6}

@@ -298,7 +298,9 @@ def _send(message: dict[str, Any]) -> None:
 
 def main() -> None:
     """Read the settings from the first input line, then run the collector."""
-    settings = json.loads(sys.stdin.readline())
+    if not (first := sys.stdin.readline()):
+        return  # The peer was killed while this process was starting.
+    settings = json.loads(first)
     os.nice(NICENESS)
     orders = _Orders()
     threading.Thread(target=orders.hear, daemon=True).start()

@@ -13,7 +13,7 @@ from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.protocol.core import KeyStep, Restored, Spent
 from ringgossip.protocol.policy.persisted_flags import ASKED, EVICTED
-from ringgossip.protocol.replicas.inventory import is_earlier_epoch, why_shrunk
+from ringgossip.protocol.replicas.inventory import is_overtaken, why_shrunk
 
 # As in `storage/`: the minimum size at which a receiver keeps a spare (an old version used as a delta base),
 # and the fraction of the disk that spares must leave free.
@@ -350,9 +350,7 @@ class Disk:
             if holding.path == path:
                 holding.path = f"{path}@{holding.record.sequence}"
         held = (holding.record for holding in self._by_key.get(record.key, {}).values())
-        as_predecessor |= any(
-            one.sequence > record.sequence and is_earlier_epoch(record, one) for one in held
-        )
+        as_predecessor |= any(is_overtaken(record, one) for one in held)
         if keep_predecessor:
             self._pin_newest(record.key)
         self._hold(Holding(record, path, of_user=False, pinned=as_predecessor))

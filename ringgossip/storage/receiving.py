@@ -32,7 +32,7 @@ from ringgossip.content.kinds.folders import check_arrived_folder
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record
 from ringgossip.errors import ArtifactRefused, PeerMisbehaved, StoreError
-from ringgossip.protocol.replicas.inventory import is_earlier_epoch
+from ringgossip.protocol.replicas.inventory import is_overtaken
 from ringgossip.storage import tables
 from ringgossip.storage.disk import (
     ChunkChanged,
@@ -341,9 +341,7 @@ class Receiving:
             self._index.ask(lambda database: tables.put_partial(database, row))
         # A later epoch may have become visible since the core's decision.
         versions = (one for place in self._holdings.table.versions(record.key) for one in place.records)
-        as_predecessor |= any(
-            one.sequence > record.sequence and is_earlier_epoch(record, one) for one in versions
-        )
+        as_predecessor |= any(is_overtaken(record, one) for one in versions)
         if keep_predecessor and not as_predecessor:
             self._keep_visible(record)
         self._holdings.reader.keep_header(record, partial.path)

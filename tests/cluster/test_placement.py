@@ -86,7 +86,9 @@ def nodes(shared_cluster: Cluster) -> Iterator[dict[str, Node]]:
 def _agree(nodes: dict[str, Node]) -> bool:
     cards = [{m["name"]: m["refuses"] for m in node.client.members()} for node in nodes.values()]
     return all(
-        card == cards[0] and card["full-1"] == {"games": "disk", "npz": "disk"} and len(card) == len(nodes)
+        card == cards[0]
+        and card["full-1"] == dict.fromkeys(("games", "npz", "files"), "disk")
+        and len(card) == len(nodes)
         for card in cards
     )
 

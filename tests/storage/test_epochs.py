@@ -234,7 +234,7 @@ def test_earlier_epoch_that_is_overtaken_while_it_is_finalised_is_restored_as_a_
     tmp_path: Path,
 ) -> None:
     old, new = (make(tmp_path / f"{number}.db", [number]).read_bytes() for number in (1, 2))
-    late = record_of(manifest_of(old), "g.db", 1, kind="games")
+    late = record_of(manifest_of(old), "g.db", 1, kind="games", store=b"old disk")
     with Store.open(tmp_path / "data") as store:
         fill(store, late, manifest_of(old), old)
         newest, _ = receive(store, new, "g.db", 2, kind="games", metadata={"jsonl_epoch": 2})

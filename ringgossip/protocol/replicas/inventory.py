@@ -140,6 +140,16 @@ def is_earlier_epoch(record: Record, later: Record) -> bool:
     return record.metadata.get(EPOCH) != later.metadata.get(EPOCH)
 
 
+def is_overtaken(record: Record, later: Record) -> bool:
+    """Return whether an author's new data folder has begun an epoch after this version.
+
+    That author may publish while it is finalising the older version, so the store applies this rule too.
+    """
+    return (
+        later.sequence > record.sequence and later.store != record.store and is_earlier_epoch(record, later)
+    )
+
+
 class Versions:
     """The state machine that tracks each artifact's visible version and drops superseded ones."""
 
@@ -233,7 +243,7 @@ class Versions:
         if visible is None or visible.sequence <= record.sequence:
             return False
         was_overtaken = is_earlier_epoch(record, visible) and record not in self._leases
-        return was_overtaken or record in self._inventory.as_predecessors
+        return was_overtaken or is_overtaken(record, visible) or record in self._inventory.as_predecessors
 
     def retain(self, record: Record) -> None:
         """Keep a version until `release`, even if it is superseded."""
