@@ -252,15 +252,19 @@ def test_writer_notices_that_its_base_was_deleted(
     assert reader.fetch(record) == data
 
 
-@pytest.mark.parametrize(("name", "top"), [("games.db", "patches"), ("games.db", "files"), ("run/", "files")])
+@pytest.mark.parametrize(
+    ("name", "top", "estimate", "requests"),
+    [("games.db", "patches", 5, 5), ("games.db", "files", 5, 5), ("run/", "files", 3, 7)],
+)
 def test_audit_finds_a_deleted_object_in_a_few_requests(
-    folder: Path, tmp_path: Path, name: str, top: str
+    folder: Path, tmp_path: Path, name: str, top: str, estimate: int, requests: int
 ) -> None:
     writer, reader = pair(folder, tmp_path)
     for seed in range(20):
         data = folder_content({"a": content(99, seed), "b": b"b"}, CHUNK)
         record = writer.publish(data, name, "models" if name.endswith("/") else "games")
-    assert reader.worker.run(jobs.Audit(record)) in (3, 5) and sum(reader.backend.requests.values()) <= 7
+    assert reader.worker.run(jobs.Audit(record)) == estimate
+    assert sum(reader.backend.requests.values()) <= requests
     (folder / writer.keys(top)[-1]).unlink()
     assert reader.worker.run(jobs.Audit(record)).reason.endswith("is missing")
 

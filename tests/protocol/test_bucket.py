@@ -16,6 +16,7 @@ from ringgossip.filters import Filter
 from ringgossip.protocol.bucket.contents import BUCKET
 from ringgossip.protocol.bucket.jobs import Rebase, Uploaded
 from ringgossip.protocol.bucket.pruning import Chain, removable
+from ringgossip.protocol.catalog.choice import Otherwise, Slot
 from ringgossip.protocol.core import UseBucket
 from ringgossip.protocol.replicas.replica_map import entry_of
 from ringgossip.protocol.settings import RuleSettings
@@ -498,6 +499,18 @@ def test_name_that_a_pattern_selects_is_fetched_before_the_history() -> None:
     world = new_machine(100, want_filters=(Filter("models", "best.*"),))
     world.run(15.0)
     assert completed(world)[:2] == ["second/best.pt", "first/best.pt"]
+
+
+def test_delivery_waits_until_the_first_read_has_the_name() -> None:
+    world = started(spec("a"), spec("new", KEYS), first=1)
+    record = publish(world, 0, "models", "best.pt", size=1000)
+    bucket_of(world).latency = 20.0
+    world.start(1)
+    world.run(15.0)
+    delivery = partial(core(world, 1).query.delivery, Slot("models", "", "best.pt"), None)
+    assert delivery(world.now) is Otherwise.LATER
+    world.run(200.0)
+    assert delivery(world.now) == record
 
 
 def test_what_keep_would_evict_is_not_fetched() -> None:

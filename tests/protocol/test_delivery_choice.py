@@ -59,6 +59,34 @@ def test_inbox_skips_taken_content_and_gets_new_content() -> None:
     assert query.delivery(SLOT, entry, once=True).origin == "n1"
 
 
+def test_inbox_gets_taken_content_again_after_a_withdrawal() -> None:
+    world = cluster()
+    publish(world, 0)
+    first = chosen(world)
+    world.withdraw(0, "models", "best")
+    world.run(3.0)
+    publish(world, 0)
+    again = chosen(world)
+    entry = Entry.of(first)._replace(taken=(again.root.hex(),))
+    assert core(world, READER).query.delivery(SLOT, entry, once=True) == again
+
+
+def test_by_node_overrides_the_path_of_a_kind() -> None:
+    for kind, default in (("games", "n0/a"), ("npz", "a")):
+        key = ArtifactKey(kind, "n0", "a")
+        assert [Slot.of(key, by_node).path for by_node in (None, True, False)] == [default, "n0/a", "a"]
+
+
+def test_flat_games_come_from_the_author_whose_file_has_arrived() -> None:
+    rules = replace(USUAL, want=("games",))
+    slow = replace(rules, bandwidth=replace(rules.bandwidth, send_bytes_per_second=1e6))
+    world = world_of(*[PeerSpec(f"n{index}", rules=one) for index, one in enumerate((rules, slow, rules))])
+    for author, size in ((0, 100 * KB), (1, 500_000 * KB)):
+        world.publish(author, "games", "g.db", size=size)
+        world.run(20.0)
+    assert core(world, READER).query.delivery(Slot("games", "", "g.db"), None, 100.0).origin == "n0"
+
+
 def test_flat_games_stay_with_their_first_living_author() -> None:
     rules = replace(USUAL, want=("games",))
     world = world_of(*[PeerSpec(f"n{index}", rules=rules) for index in range(3)])
@@ -73,6 +101,19 @@ def test_flat_games_stay_with_their_first_living_author() -> None:
     world.run(100.0)
     after = query.delivery(slot, entry, 200.0)
     assert after.origin == "n1" and query.left_out(slot, after.key, 200.0) == []
+
+
+def test_version_hidden_by_an_expiry_is_not_delivered_while_its_successor_arrives() -> None:
+    expiring = replace(USUAL, retention=(RetentionRule(kind="models", newest=1),))
+    slow = replace(USUAL, bandwidth=replace(USUAL.bandwidth, send_bytes_per_second=1e6))
+    world = world_of(*[PeerSpec(f"n{index}", rules=one) for index, one in enumerate((expiring, slow, USUAL))])
+    for author, name in ((1, "best"), (0, "best"), (0, "other")):
+        publish(world, author, name)
+    world.run(200.0)
+    publish(world, 1, size=50_000 * KB)
+    assert chosen(world) is Otherwise.LEAVE
+    world.run(200.0)
+    assert (chosen(world).origin, chosen(world).size) == ("n1", 50_000 * KB)
 
 
 def test_eviction_removes_a_link_and_keeps_a_copy() -> None:
