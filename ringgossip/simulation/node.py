@@ -549,7 +549,7 @@ class Node:
         self._pass_on(effect.ticket, self.answers[effect.ticket])
 
     def _pass_on(self, ticket: int, answer: Any) -> None:
-        """Give an answer to whoever awaits it, once the effects of this input are done."""
+        """Schedule the ticket's callback with `answer`, to run after the effects of this input."""
         if (then := self.awaited.pop(ticket, None)) is not None:
             self.kernel.at(self.kernel.now, self.index, self.kernel.boot(self.index), then, answer)
 

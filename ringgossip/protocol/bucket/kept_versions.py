@@ -1,7 +1,8 @@
 """Get the older versions of databases from the bucket that may have games which the newest one lacks.
 
-A collecting node gets them for every database that it wants, whoever holds the newest version. Any other node
-gets them for the databases that it fetches from the bucket. They arrive as predecessors, one at a time.
+A collecting node gets them for every database that it wants, even if a member holds the newest version. Any
+other node gets them for the databases that it fetches from the bucket. They arrive as predecessors, one at a
+time.
 
 Which versions are kept is read once per database, and again only on a sign that there are more.
 """

@@ -33,7 +33,7 @@ class _Drawing:
     def __init__(self, seed: int) -> None:
         self._random = Random(derive(seed, "explore"))
         self._names = list("abcde"[: self._one((3, 3, 4, 4, 5))])
-        self._present = list(self._names)  # those that have arrived and are not gone for good
+        self._present = list(self._names)  # nodes that have joined and are not permanently removed
         self._subjects = self._some((MODEL, SERIES, DATABASE), 0.25) or [self._one((MODEL, SERIES, DATABASE))]
         self._kinds = sorted({_kind(subject) for subject in self._subjects})
         self._authors = self._names[: self._one((1, 1, 2))]

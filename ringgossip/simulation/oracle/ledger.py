@@ -1,7 +1,7 @@
 """What was published, in which order, and what may have ended.
 
-Nodes act on partial knowledge, so many questions have two answers. `may_*` is true if any node could rightly
-think so, and excuses a deletion. `surely_*` is true if all nodes must agree in the end, and demands one.
+Nodes act on partial knowledge, so predicates come in two forms. `may_*` is true if some node could validly
+conclude it, and permits a deletion. `surely_*` is true if all nodes must eventually agree, and requires one.
 """
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
