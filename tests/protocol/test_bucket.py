@@ -369,6 +369,25 @@ def test_node_without_read_rights_causes_no_fetch() -> None:
     assert not bucket_of(world).bytes_downloaded
 
 
+def test_cutoff_reaches_the_bucket_although_its_checkpoint_never_did() -> None:
+    series = (RetentionRule(kind="models", match="step-*", newest=2, authors="all"),)
+    rules = RuleSettings(want=("models",), copies=1, retention=series)
+    trainers = [PeerSpec(name, rules=rules) for name in ("old", "next")]
+    world = started(spec("store", KEYS), *trainers, spec("new", KEYS), first=3)
+    for step in (1, 2):
+        publish(world, 1, "models", f"step-{step}", size=1000)
+    give_back(world, 1)
+    bucket_of(world).outage = "it is gone"
+    for step in range(3, 8):
+        publish(world, 2, "models", f"step-{step}", wait=20.0, size=1000)
+    bucket_of(world).outage = ""
+    world.run(400.0)
+    give_back(world, 0, 2)
+    world.start(3)
+    world.run(60.0)
+    assert sorted(record.name for record in core(world, 3).query.listed()) == ["step-6", "step-7"]
+
+
 def test_withdrawals_and_retirements_survive_in_the_bucket() -> None:
     world = started(spec("a", KEYS), spec("b"), spec("new", KEYS), first=2)
     for index, name in ((0, "withdrawn.pt"), (0, "stays.pt"), (1, "retired.pt")):

@@ -246,7 +246,9 @@ class Uploads:
         stored = self._contents.sequence(newest.key)
         if self._catalog.unlisted(newest):
             # Without the withdrawal, a cluster that starts from the bucket would list the artifact again.
-            return newest if newest.withdrawn and 0 < stored < newest.sequence else None
+            # A cutoff ends other authors' names, so it is needed even if this artifact was never stored.
+            is_needed = newest.withdrawn and (stored > 0 or newest.life.cutoff > 0)
+            return newest if is_needed and stored < newest.sequence else None
         current = self._placement.current(newest)
         if current is None or stored > current.sequence or self._contents.has(current):
             return self._lacking_earlier(newest)
