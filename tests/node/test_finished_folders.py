@@ -29,8 +29,8 @@ class Watched:
         self.skipped: dict[str, str] = {}
 
     def ready(self, now: float) -> list[str]:
-        found, self.skipped = self.folder._look()
-        return self.folder.finished(found, now)
+        found, self.skipped = self.folder.scanner.scan(self.folder.settling.seen)
+        return self.folder.settling.finished(found, now)
 
 
 def test_folder_is_finished_after_the_settle_time(tmp_path: Path) -> None:
@@ -94,7 +94,7 @@ def test_matching_folders_are_found_and_invalid_ones_reported(tmp_path: Path) ->
     assert watched.ready(5) == ["runs/a/checkpoint-1/"]
     assert list(watched.skipped) == ["runs/b/checkpoint-2/"]
     assert "leads out of the folder" in watched.skipped["runs/b/checkpoint-2/"]
-    assert by_folder([watched.folder._share]) == []
+    assert by_folder([watched.folder.share]) == []
     with pytest.raises(UsageError, match="one by one"):
         ShareFolder(kind="games", folder=tmp_path, folders=True)
 

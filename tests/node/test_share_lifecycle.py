@@ -17,6 +17,7 @@ from ringgossip.kinds import KINDS
 from ringgossip.node.opening import open_runtime_peer
 from ringgossip.node.peer import Peer
 from ringgossip.node.sharing import watcher
+from ringgossip.node.sharing.settling import Settling
 from ringgossip.node.sharing.watcher import SharedFolder
 
 Start = Callable[..., AbstractAsyncContextManager[Peer]]
@@ -144,9 +145,9 @@ RENAMED = (10, 1, 3, 77)
 def test_what_counts_as_a_rename(kind: str, scans: list[dict[str, Any]], pending: dict[str, str]) -> None:
     folder = SharedFolder(ShareFolder(kind=kind, folder=Path("/shared"), settle_seconds=0), None, None, None)
     for now, found in enumerate(scans):
-        for name in folder.finished(found, now):
-            folder._seen[name].done = found[name]
-    assert folder._renames.pending == pending
+        for name in folder.settling.finished(found, now):
+            folder.settling.seen[name].done = found[name]
+    assert folder.settling.renames.pending == pending
 
 
 @pytest.mark.trio
@@ -236,13 +237,13 @@ async def test_restart_does_not_undo_a_rollback(
                 assert await content(bob, "best.pth", newer_than=sequence) == body
             await alice.rollback("models", "best.pth", to=1)
             assert await content(bob, "best.pth", newer_than=2) == b"good"
-        judged, finished = [], SharedFolder.finished
+        judged, finished = [], Settling.finished
 
-        def note(folder: SharedFolder, found: Any, now: float) -> list[str]:
-            judged.extend(name for name, seen in folder._seen.items() if seen.done)
-            return finished(folder, found, now)
+        def note(settling: Settling, found: Any, now: float) -> list[str]:
+            judged.extend(name for name, seen in settling.seen.items() if seen.done)
+            return finished(settling, found, now)
 
-        monkeypatch.setattr(SharedFolder, "finished", note)
+        monkeypatch.setattr(Settling, "finished", note)
         async with start("alice", bob, share, retention=retention) as alice:
             await until_async(lambda: judged)
             assert await content(alice, "best.pth") == b"good"

@@ -26,7 +26,7 @@ from ringgossip.identity import Address
 from ringgossip.kinds import KINDS
 from ringgossip.node.opening import open_runtime_peer
 from ringgossip.node.publisher import OwnNames, Postponed
-from ringgossip.node.sharing import watcher
+from ringgossip.node.sharing import attempts, scanner
 from ringgossip.node.sharing.records import ShareRecords
 from ringgossip.node.sharing.renames import Renames
 from ringgossip.node.sharing.scanning import scan_folder
@@ -47,10 +47,10 @@ def shared_folder(kind: str = "models") -> SharedFolder:
 def test_unchanged_file_is_published_after_the_settle_time() -> None:
     folder = shared_folder()
     growing, still = {"a.pth": (10, 5, 5, 1)}, {"a.pth": (20, 6, 6, 1)}
-    assert folder.finished(growing, 0.0) == []
-    assert folder.finished(still, 4.0) == []
-    assert folder.finished(still, 8.9) == []
-    assert folder.finished(still, 9.0) == ["a.pth"]
+    assert folder.settling.finished(growing, 0.0) == []
+    assert folder.settling.finished(still, 4.0) == []
+    assert folder.settling.finished(still, 8.9) == []
+    assert folder.settling.finished(still, 9.0) == ["a.pth"]
 
 
 def test_rename_into_place_skips_the_settle_time_but_chmod_does_not(
@@ -59,7 +59,7 @@ def test_rename_into_place_skips_the_settle_time_but_chmod_does_not(
     folder = SharedFolder(ShareFolder(kind="models", folder=tmp_path, match="*.pth"), None, None, None)
 
     def look(now: float) -> list[str]:
-        return folder.finished(dict(scan_folder(folder._share, folder._renamed)), now)
+        return folder.settling.finished(folder.scanner.scan(folder.settling.seen)[0], now)
 
     (tmp_path / "written.pth").write_bytes(b"half")
     (tmp_path / "whole.tmp").write_bytes(b"all")
@@ -81,7 +81,8 @@ def test_closed_file_that_replaces_another_skips_the_settle_time(tmp_path: Path)
     def two_scans() -> list[str]:
         # As if the rename had come within the clock tick of the last write: ctime is not after mtime.
         os.utime(path, (2**32, 2**32))
-        return [name for _ in range(2) for name in folder.finished(folder._look()[0], 0.0)]
+        scans = (folder.scanner.scan(folder.settling.seen)[0] for _ in range(2))
+        return [name for found in scans for name in folder.settling.finished(found, 0.0)]
 
     path.write_bytes(b"first")
     assert two_scans() == []
@@ -100,21 +101,21 @@ def test_closed_file_that_replaces_another_skips_the_settle_time(tmp_path: Path)
 def test_published_file_is_published_again_only_when_it_changes() -> None:
     folder = shared_folder()
     first, second = {"a.pth": (10, 5, 6, 1)}, {"a.pth": (10, 5, 7, 2)}
-    folder.finished(first, 0.0)
-    assert folder.finished(first, 5.0) == ["a.pth"]
-    folder._seen["a.pth"].done = first["a.pth"]
-    assert folder.finished(first, 100.0) == []
-    assert folder.finished(second, 101.0) == []
-    assert folder.finished(second, 106.0) == ["a.pth"]
+    folder.settling.finished(first, 0.0)
+    assert folder.settling.finished(first, 5.0) == ["a.pth"]
+    folder.settling.seen["a.pth"].done = first["a.pth"]
+    assert folder.settling.finished(first, 100.0) == []
+    assert folder.settling.finished(second, 101.0) == []
+    assert folder.settling.finished(second, 106.0) == ["a.pth"]
 
 
 def test_a_live_database_is_due_at_once_and_then_when_its_wal_changes() -> None:
     folder = shared_folder("games")
     before, after = {"games.db": (10, 5, 5, 1, 7, 5, 5, 2)}, {"games.db": (10, 5, 5, 1, 9, 6, 6, 2)}
-    assert folder.finished(before, 0.0) == ["games.db"]
-    folder._seen["games.db"].done = before["games.db"]
-    assert folder.finished(before, 1.0) == []
-    assert folder.finished(after, 2.0) == ["games.db"]
+    assert folder.settling.finished(before, 0.0) == ["games.db"]
+    folder.settling.seen["games.db"].done = before["games.db"]
+    assert folder.settling.finished(before, 1.0) == []
+    assert folder.settling.finished(after, 2.0) == ["games.db"]
 
 
 def test_a_commit_to_a_database_behind_a_link_is_seen(tmp_path: Path) -> None:
@@ -143,10 +144,10 @@ async def test_waiting_for_a_database_does_not_count_as_snapshot_time(autojump_c
     now = trio.current_time()
     for number, rest in enumerate((2.25, 30.0, 210.0)):
         look = {"games.db": (number,)}
-        assert folder.finished(look, now) == ["games.db"]
-        await folder.publish(look)
+        assert folder.settling.finished(look, now) == ["games.db"]
+        await folder.attempts.publish(look)
         again, now = {"games.db": (number + 1,)}, trio.current_time() + rest
-        assert folder.finished(again, now - 0.1) == []
+        assert folder.settling.finished(again, now - 0.1) == []
 
 
 @pytest.mark.trio
@@ -156,17 +157,19 @@ async def test_expired_token_is_no_disk_error_and_the_file_is_tried_again(autoju
 
     events, look = [], {"a.pth": (1, 1, 1, 1)}
     folder = SharedFolder(ShareFolder(kind="models", folder=Path("/shared")), publish, None, events.append)
-    folder.finished(look, trio.current_time())
-    await folder.publish(look)
-    assert (events, folder._refused) == ([], {"a.pth": "the token has expired"})
-    assert folder.finished(look, trio.current_time() + 10) == ["a.pth"]
+    folder.settling.finished(look, trio.current_time())
+    await folder.attempts.publish(look)
+    assert (events, folder.settling.refused) == ([], {"a.pth": "the token has expired"})
+    assert folder.settling.finished(look, trio.current_time() + 10) == ["a.pth"]
 
 
 @pytest.mark.parametrize("kind", ["models", "files"])
 def test_growing_file_is_published_as_files_and_otherwise_reported(kind: str) -> None:
     folder = SharedFolder(ShareFolder(kind=kind, folder=Path("/shared")), None, None, lambda _: None)
-    ready = [folder.finished({"log": (now, now, now, 1)}, float(now)) for now in range(40)]
-    assert (ready[-1], folder._unsettled) == ((["log"], []) if kind == "files" else ([], ["log"]))
+    ready = [folder.settling.finished({"log": (now, now, now, 1)}, float(now)) for now in range(40)]
+    assert (ready[-1], list(folder.settling.skipped())) == (
+        (["log"], []) if kind == "files" else ([], ["log"])
+    )
 
 
 def test_links_out_of_the_folder_and_sidecars_are_not_seen(tmp_path) -> None:
@@ -273,7 +276,7 @@ async def test_symlink_loop_is_reported_and_the_peer_keeps_running(configs, tmp_
 @pytest.mark.trio
 async def test_publication_is_retried_after_a_disk_error(configs, tmp_path, monkeypatch) -> None:
     # The file never changes again, so without a retry it would never be published.
-    monkeypatch.setattr(watcher, "_RETRY_SECONDS", 0.1)
+    monkeypatch.setattr(attempts, "_RETRY_SECONDS", 0.1)
     shared = tmp_path / "shared"
     shared.mkdir()
     persist, refusals = Store.persist_all, ["the index cannot be written: the disk is full"] * 2
@@ -299,7 +302,7 @@ async def test_hung_file_server_blocks_no_other_folder(configs, tmp_path, monkey
     for number in range(8):
         (away / f"{number}.pth").write_bytes(os.urandom(1000))
     answers = threading.Event()
-    owner = watcher if hung == "scan_folder" else Store
+    owner = scanner if hung == "scan_folder" else Store
     real, waiting = getattr(owner, hung), []
 
     def hangs(*given):

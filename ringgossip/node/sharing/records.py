@@ -1,6 +1,6 @@
 """What the catalog and the store know about the files of one shared folder.
 
-The scanner (`watcher.py`) sees only files. It asks this module what is already published, when
+The watcher (`watcher.py`) sees only files. It asks this module what is already published, when
 the old name of a renamed file can be withdrawn, and which files are leftovers: files that were there at
 startup and are older than the current version of their name.
 """

@@ -1,0 +1,191 @@
+"""Hand the finished files of a shared folder to the publisher, and decide what follows each outcome.
+
+A file that failed for a passing reason is retried after a pause. A refused file is retried when it changes.
+"""
+
+import os
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+
+import trio
+
+from ringgossip._base.log import log
+from ringgossip.config import ShareFolder
+from ringgossip.content.pointers import KEPT_VERSIONS, Target
+from ringgossip.errors import (
+    OperationFailed,
+    PeerGone,
+    SnapshotPostponed,
+    StoreError,
+    TimedOut,
+    UsageError,
+)
+from ringgossip.events import Event, SnapshotDeferred, StorageTrouble
+from ringgossip.kinds import KINDS
+from ringgossip.net.thread_pools import Workers
+from ringgossip.node.delivery.deliveries import Deliveries
+from ringgossip.node.publisher import Outcome, Postponed, Publication
+from ringgossip.node.sharing.backlog import is_tiny
+from ringgossip.node.sharing.records import ShareRecords
+from ringgossip.node.sharing.renames import Look
+from ringgossip.node.sharing.scanner import Scanner
+from ringgossip.node.sharing.settling import Settling
+from ringgossip.node.sharing.sidecars import Sidecars
+from ringgossip.node.sharing.targets import Targets
+from ringgossip.storage.snapshots.helper import SnapshotPacer
+
+_RETRY_SECONDS = 5.0
+_MAX_SNAPSHOT_DUTY = 0.2  # the fraction of time for the snapshots of one growing file
+
+Publish = Callable[[Sequence[Publication]], Awaitable[Sequence[Outcome]]]
+
+
+@dataclass(kw_only=True)
+class Attempts:
+    """Publishes the files of one `share:` entry, and records each outcome in `settling`."""
+
+    share: ShareFolder
+    scanner: Scanner
+    settling: Settling
+    targets: Targets
+    publish_usual: Publish
+    publish_tiny: Publish
+    workers: Workers
+    emit: Callable[[Event], None]
+    min_interval: float  # Minimum seconds between two publications of the same file.
+    records: ShareRecords | None
+    contain: Callable[[str, Exception], None] | None
+    deliveries: Deliveries | None
+    sidecars: Sidecars | None
+
+    async def publish(self, files: Mapping[str, Look]) -> None:
+        """Publish finished files together."""
+        started = trio.current_time()
+        is_batch = all(is_tiny(self.share, look) for look in files.values())
+        publish = self.publish_tiny if is_batch else self.publish_usual
+        files = {name: look for name, look in files.items() if not self._skip_superseded(name, look)}
+        if self.deliveries and files:
+            real = await self.workers.call(partial(_resolve, self.scanner.top, files))
+            files = {
+                one: look
+                for one, look in files.items()
+                if not await self._skip_delivered(one, look, real[one])
+            }
+        if self.share.after:
+            files = {name: look for name, look in files.items() if self.targets.find(name, look, started)}
+        if not files:
+            return
+        batch = [self._publication(name, look) for name, look in files.items()]
+        try:
+            outcomes = await publish(batch)
+        except Exception as error:
+            outcomes = [error] * len(batch)
+        for (name, look), outcome in zip(files.items(), outcomes, strict=True):
+            self._note(name, look, outcome, started)
+
+    def _publication(self, name: str, look: Look) -> Publication:
+        share, seen = self.share, self.settling.seen[name]
+        return Publication(
+            share.kind,
+            share.folder / name,
+            share.name_of(name),
+            share.metadata if seen.target is None else {**share.metadata, **seen.target.metadata},
+            replace=bool(share.as_),
+            # An unchanged file does not undo a withdrawal or expiry, unless it was renamed to this name.
+            revive=name in self.settling.renames.targets and not seen.preexisting,
+            inside=share.folder,
+            preexisting=seen.preexisting,
+            versions=KEPT_VERSIONS if share.after else 0,
+            modified_ns=max(0, look[1]) if share.after else None,
+            after=seen.after,
+            signed=seen.signed,
+        )
+
+    def _skip_superseded(self, name: str, look: Look) -> bool:
+        """With `as:`, skip a file that is older than the source of the current version."""
+        share, seen = self.share, self.settling.seen[name]
+        if not share.as_ or self.records is None:
+            return False
+        if not self.records.is_superseded(share.name_of(name), self.scanner.modified(name, look)):
+            return False
+        if not seen.preexisting:
+            log.info("%s is not published: it is older than the current %s", share.folder / name, share.as_)
+        seen.done, seen.content = look, None
+        seen.release()
+        return True
+
+    async def _skip_delivered(self, name: str, look: Look, real: Path) -> bool:
+        """Skip a file that `deliver:` put there: publishing it would send it around in circles."""
+        seen = self.settling.seen[name]
+        try:
+            paths = dict.fromkeys((self.scanner.top / name, real))
+            if self.deliveries is None or not any([await self.deliveries.owns(one) for one in paths]):
+                return False
+        except OperationFailed as error:
+            self._note(name, look, error, trio.current_time())
+        else:
+            seen.done, seen.content = look, self.deliveries.content_at(real)
+            seen.release()
+            self.settling.refused.pop(name, None)
+        return True
+
+    def _note(self, name: str, look: Look, outcome: Outcome, started: float) -> None:
+        """Record the outcome of a file's publication, and when to retry it."""
+        seen, kind = self.settling.seen[name], KINDS[self.share.kind]
+        seen.tried_at, seen.content = started, None
+        reading: float | None = None  # seconds spent reading a database; None: the whole attempt
+        try:
+            if isinstance(outcome, Exception):
+                raise outcome
+            published, prepared = outcome
+            if self.records is not None:
+                self.records.published(name, published.record, published.leftover)
+            if self.sidecars is not None and prepared.root == published.record.root:
+                self.sidecars.published(name, look, published.record)
+            seen.done, seen.done_at = look, started
+            seen.content = Target.of(self.share.kind, self.share.name_of(name), prepared.root.hex())
+            appends = kind.appends and not self.share.after
+            pause = prepared.snapshot_seconds / _MAX_SNAPSHOT_DUTY if appends else 0.0
+            seen.not_before = started + max(self.min_interval, pause)
+            self.settling.refused.pop(name, None)
+            reading = prepared.snapshot_seconds
+            if kind.has_games and prepared.warnings and not seen.noted:
+                seen.noted = True
+                notes = "; ".join(prepared.warnings)
+                log.warning("%s is published. Note: %s", self.share.folder / name, notes)
+        except PeerGone:
+            return
+        except SnapshotPostponed as error:
+            self.emit(SnapshotDeferred(str(self.share.folder / name), str(error)))
+            now = trio.current_time()
+            seen.not_before = now + max(_RETRY_SECONDS, now - started)
+            reading = 0.0  # most of the attempt was spent waiting, not reading
+        except Postponed as error:
+            self.settling.refused[name] = str(error).partition(" was not published: ")[2]
+            seen.not_before = trio.current_time() + _RETRY_SECONDS
+        except (StoreError, TimedOut) as error:
+            self.emit(StorageTrouble(f"{self.share.folder / name} is not published yet: {error}"))
+            seen.not_before = trio.current_time() + _RETRY_SECONDS
+        except (OperationFailed, UsageError) as error:
+            # The file is corrupt or unsafe, or its name is taken: retry only when it changes.
+            path = f"{self.share.folder / name} "
+            text = str(error)
+            self.settling.refused[name] = f"it {text.removeprefix(path)}" if text.startswith(path) else text
+            seen.done, seen.done_at = look, started
+        except Exception as error:
+            if self.contain is None:
+                raise
+            self.contain(f"the publication of {self.share.folder / name}", error)
+            seen.done, seen.done_at = look, started
+        finally:
+            seen.release()
+            if kind.has_games:
+                now = trio.current_time()
+                seconds = now - started if reading is None else reading
+                self.settling.pacers.setdefault(name, SnapshotPacer()).finished(now, seconds)
+
+
+def _resolve(top: Path, names: Iterable[str]) -> dict[str, Path]:
+    return {name: Path(os.path.realpath(top / name)) for name in names}

@@ -1,0 +1,72 @@
+"""Queue the finished files of a shared folder for publication, in order.
+
+Files that finish in one scan are read concurrently, but signed in the order of their modification times; with
+`as:`, they go one at a time. Tiny files go in batches through a queue of their own, so that they never wait
+behind large ones.
+"""
+
+from collections import deque
+from collections.abc import Awaitable, Callable, Mapping
+
+import trio
+
+from ringgossip.config import ShareFolder
+from ringgossip.content.chunks import TINY_BYTES
+from ringgossip.kinds import KINDS
+from ringgossip.node.sharing.renames import Look
+from ringgossip.node.sharing.settling import Seen
+
+_MAX_PUBLICATIONS = 8  # Most publications in progress at once; more than the store has threads.
+_TINY_BATCH = 64  # Most tiny files that are published in one batch.
+_TINY_BATCHES = 2  # Concurrent batches of tiny files: one is read while the other waits for the disk.
+
+
+_Publish = Callable[[Mapping[str, Look]], Awaitable[None]]
+
+
+def is_tiny(share: ShareFolder, look: Look) -> bool:
+    """Return whether a file may be published in a batch with others."""
+    return not (KINDS[share.kind].has_games or share.as_ or share.folders) and look[0] <= TINY_BYTES
+
+
+class Backlog:
+    """The files of one `share:` entry that wait for publication."""
+
+    def __init__(self, share: ShareFolder, nursery: trio.Nursery, publish: _Publish) -> None:
+        self._share = share
+        self._usual = _Queue(nursery, publish, 1 if share.as_ else _MAX_PUBLICATIONS, 1)
+        self._tiny = _Queue(nursery, publish, _TINY_BATCHES, _TINY_BATCH)
+
+    def add(self, files: Mapping[str, Seen]) -> None:
+        """Queue the finished files of one scan. Each is signed after the one before it in its queue."""
+        previous: dict[_Queue, trio.Event] = {}
+        for name, seen in files.items():
+            seen.busy = True
+            queue = self._tiny if is_tiny(self._share, seen.look) else self._usual
+            if not KINDS[self._share.kind].has_games:
+                seen.after = previous.get(queue)
+                seen.signed = previous[queue] = trio.Event()
+            queue.add(name, seen.look)
+
+
+class _Queue:
+    """A publication queue with a bounded number of tasks: a task each for 20,000 files would take 100 MB."""
+
+    def __init__(self, nursery: trio.Nursery, publish: _Publish, tasks: int, batch: int) -> None:
+        self._batch = batch
+        self._nursery = nursery
+        self._publish = publish
+        self._free = tasks
+        self._waiting: deque[tuple[str, Look]] = deque()
+
+    def add(self, name: str, look: Look) -> None:
+        self._waiting.append((name, look))
+        if self._free:
+            self._free -= 1
+            self._nursery.start_soon(self._work)
+
+    async def _work(self) -> None:
+        while self._waiting:
+            count = min(self._batch, len(self._waiting))
+            await self._publish(dict(self._waiting.popleft() for _ in range(count)))
+        self._free += 1

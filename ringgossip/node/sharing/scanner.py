@@ -1,0 +1,81 @@
+"""Scan the folder of one `share:` entry, and note the signs that a writer has finished a file.
+
+A file is marked as finished when it was renamed into place after its last write, or when its writer has gone
+on to its sidecars. File times cannot show a rename within the clock tick of that write, so a file that has
+replaced another and has no writer counts as renamed too.
+"""
+
+from collections.abc import Iterable, Mapping
+from typing import Protocol
+
+from ringgossip.config import ShareFolder
+from ringgossip.kinds import KINDS
+from ringgossip.node.delivery.deliveries import Deliveries
+from ringgossip.node.sharing.renames import Look
+from ringgossip.node.sharing.scanning import has_no_writer, scan_folder
+from ringgossip.node.sharing.sidecars import Sidecars
+from ringgossip.node.sharing.whole_folders import FoundFolders
+
+
+class Known(Protocol):
+    """What earlier scans and publications have established about a file."""
+
+    look: Look
+    done: Look | None
+
+
+class Scanner:
+    """Lists the files or, with `folders: true`, the folders that one `share:` entry selects."""
+
+    def __init__(
+        self, share: ShareFolder, deliveries: Deliveries | None = None, sidecars: Sidecars | None = None
+    ) -> None:
+        self.top = share.folder  # with symlinks resolved, as of the last scan
+        self._share = share
+        self._deliveries = deliveries
+        self._sidecars = sidecars
+        self._live = KINDS[share.kind].has_games
+        self._folders = FoundFolders(share) if share.folders else None
+        self._renamed: dict[str, int] = {}  # inodes of the files that were renamed into place, by name
+        self._replaced: dict[str, Look] = {}  # files that replaced another one, and had no writer
+        self._described: set[str] = set()  # unpublished files whose writer has gone on to their sidecars
+
+    def scan(self, known: Mapping[str, Known]) -> tuple[dict[str, Look], dict[str, str]]:
+        """Scan the folder; return (name -> stat signature, skipped name -> reason). Blocks."""
+        skipped: dict[str, str] = {}
+        self.top = self._share.folder.resolve()
+        if self._folders is not None:
+            return self._folders.scan_folder(skipped), skipped
+        is_delivered = None if self._deliveries is None else self._deliveries.knows
+        scan = scan_folder(self._share, self._renamed, skipped, is_delivered)
+        found = {name: look for name, look in scan if not name.endswith(self._share.sidecars)}
+        for name, look in found.items() if not self._live else ():
+            seen = known.get(name)
+            if seen is not None and seen.look[3] != look[3] and has_no_writer(self.top / name):
+                self._replaced[name] = look
+        if self._sidecars is not None:
+            waiting = (name for name in found if name in known and known[name].done != found[name])
+            self._described = {name for name in waiting if self._sidecars.follow(name, found[name])}
+        return found, skipped
+
+    def is_marked(self, name: str, look: Look) -> bool:
+        """Return whether the writer has shown that this state of the file is final."""
+        if self._folders is not None and self._folders.whole.get(name) == look:
+            return True
+        _, mtime, ctime, inode, *_ = look
+        # A rename leaves ctime later than mtime. If they are equal, the file was written after the rename.
+        renamed = ctime > mtime and self._renamed.get(name) == inode
+        return renamed or self._replaced.get(name) == look or name in self._described
+
+    def modified(self, name: str, look: Look) -> int:
+        """Return the mtime of a file, or of a folder's newest file."""
+        return look[1] if self._folders is None else self._folders.modified.get(name, 0)
+
+    def in_order(self, names: Iterable[str], found: Mapping[str, Look]) -> list[str]:
+        """Sort by mtime. Break ties so that `step-9` comes before `step-10`."""
+        return sorted(names, key=lambda name: (self.modified(name, found[name]), len(name), name))
+
+    def forget(self, name: str) -> None:
+        """Drop the marks of a file that is gone."""
+        self._renamed.pop(name, None)
+        self._replaced.pop(name, None)

@@ -1,0 +1,161 @@
+"""Decide from successive scans when a file of a shared folder is finished. No I/O.
+
+A file is finished once it has been unchanged for the settle time, or at the second scan if its writer has
+marked it (`scanner.py`). The store checks the file again after hashing it, which catches a writer that was
+merely slow. A file of the kind `files` that only grows counts as unchanged, and so is published while it is
+written. A live database is never finished: it is published whenever it or its WAL has changed, as often as
+the snapshot pacer allows, and at once for a drain.
+"""
+
+import math
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from itertools import islice
+
+import trio
+
+from ringgossip.config import ShareFolder
+from ringgossip.content.pointers import Target
+from ringgossip.kinds import KINDS
+from ringgossip.node.sharing.renames import Look, Renames, identity
+from ringgossip.node.sharing.scanner import Scanner
+from ringgossip.node.sharing.skipped import MAX_SKIPPED
+from ringgossip.storage.snapshots.helper import SnapshotPacer
+
+_UNSETTLED_SECONDS = 30.0  # A file that is still changing this long after its settle time is reported.
+
+
+@dataclass(slots=True)
+class Seen:
+    """The state of one file in a shared folder."""
+
+    look: Look
+    since: float  # when this signature was first seen
+    looks: int = 1
+    unsettled_since: float = math.inf  # the first scan that found it unfinished, since it was last finished
+    done: Look | None = None  # its signature when it was published or refused
+    tried_at: float = -math.inf  # when the last completed attempt to publish it began
+    done_at: float = -math.inf  # the same, for the last attempt that set `done`
+    busy: bool = False
+    not_before: float = 0.0
+    noted: bool = False  # its publication warnings were logged
+    preexisting: bool = False  # found by the first scan, and not changed since
+    last_found: float = 0.0  # the time of the last scan that found it
+    after: trio.Event | None = None  # `after` and `signed` make files get signed in order; see `Publication`.
+    signed: trio.Event | None = None
+    content: Target | None = None  # what it held when `done` was set, unless it was refused
+    target: Target | None = None  # what it points to, with `after:`
+
+    def release(self) -> None:
+        """Mark this file's publication as over, even if it failed, so that the next file can be signed."""
+        if self.signed is not None:
+            self.signed.set()
+        self.busy, self.after, self.signed = False, None, None
+
+
+class Settling:
+    """Follows the files of one `share:` entry from scan to scan."""
+
+    def __init__(self, share: ShareFolder, scanner: Scanner) -> None:
+        self.seen: dict[str, Seen] = {}
+        self.refused: dict[str, str] = {}  # name -> reason, until it is published or gone
+        self.pacers: dict[str, SnapshotPacer] = {}  # of live databases
+        self.renames = Renames()
+        self.scanned_at = -math.inf  # when the last completed scan began
+        self.flushed_at = -math.inf  # when a drain last asked for every file
+        self._share = share
+        self._scanner = scanner
+        self._live = KINDS[share.kind].has_games
+        self._appends = KINDS[share.kind].appends and not share.after
+        self._unsettled: list[str] = []  # the files that never settle, as of the last scan
+
+    def forget_idle(self) -> None:
+        """Forget every file that is not being published, so that the next scan finds it anew."""
+        self.seen = {name: seen for name, seen in self.seen.items() if seen.busy}
+
+    def unpublished(self, names: Iterable[str], since: float) -> list[str]:
+        """Return the files that have changes from before `since` and are neither published nor refused."""
+        files = ((name, self.seen[name]) for name in names if name in self.seen)
+        return [name for name, seen in files if seen.done != seen.look and seen.done_at < since]
+
+    def can_finish(self, names: Iterable[str], deadline: float) -> bool:
+        """Return whether any of these files may still be published before `deadline`."""
+        settle = 0.0 if self._live else self._share.settle_seconds
+        files = map(self.seen.__getitem__, names)
+        return any(seen.busy or seen.looks < 2 or seen.since + settle < deadline for seen in files)
+
+    def skipped(self) -> dict[str, str]:
+        """Return name -> reason for the files that were refused or never settle."""
+        unsettled = dict.fromkeys(self._unsettled[:MAX_SKIPPED], self._why_unsettled())
+        return dict(islice(self.refused.items(), MAX_SKIPPED)) | unsettled
+
+    def finished(self, found: Mapping[str, Look], now: float) -> list[str]:
+        """Process one scan, and return the names that are ready to publish."""
+        gone = [name for name, seen in self.seen.items() if name not in found and not seen.busy]
+        if not self._live and not self._share.as_:
+            self._follow_renames(gone, found)
+        for name in gone:
+            del self.seen[name]
+            self._scanner.forget(name)
+            self.pacers.pop(name, None)
+            self.refused.pop(name, None)
+        ready, settling, self._unsettled = [], [], []
+        for name, look in found.items():
+            seen = self.seen.get(name)
+            if seen is None:
+                seen = self.seen[name] = Seen(look, now)
+            elif seen.look != look:
+                seen.preexisting = seen.preexisting and identity(seen.look) == identity(look)
+                has_grown = self._appends and look[3] == seen.look[3] and look[0] > seen.look[0]
+                seen.look, seen.since, seen.looks = look, seen.since if has_grown else now, 1
+            else:
+                seen.looks += 1
+            seen.last_found = now
+            # A flush grants each file one attempt without pacing.
+            is_urgent = self.flushed_at > seen.tried_at
+            if seen.busy or seen.done == look or (now < seen.not_before and not is_urgent):
+                continue
+            if (self._live and is_urgent) or self._is_finished(name, seen, now):
+                ready.append(name)
+                seen.unsettled_since = math.inf
+                continue
+            seen.unsettled_since = min(seen.unsettled_since, now)
+            if (
+                not self._live
+                and now > seen.unsettled_since + self._share.settle_seconds + _UNSETTLED_SECONDS
+            ):
+                self._unsettled.append(name)
+            if seen.preexisting:
+                settling.append(self._scanner.modified(name, look))
+        # Keep the files found at startup in mtime order: hold back those that are ready while an older one is
+        # still waiting for its settle time.
+        if settling:
+            oldest = min(settling)
+            early = {name for name in ready if self._scanner.modified(name, found[name]) > oldest}
+            ready = [name for name in ready if not (name in early and self.seen[name].preexisting)]
+        return ready if self._live else self._scanner.in_order(ready, found)
+
+    def _why_unsettled(self) -> str:
+        remedy = "rename it into place" if self._appends else "share a growing file with `kind: files`"
+        return (
+            f"it is never unchanged for {self._share.settle_seconds:g} s; lower `settle_seconds`, or {remedy}"
+        )
+
+    def _follow_renames(self, gone: list[str], found: Mapping[str, Look]) -> None:
+        names: dict[Look, list[str]] = {}
+        for name, seen in self.seen.items() if gone else ():
+            names.setdefault(identity(seen.look), []).append(name)
+        for name in gone:
+            old = self.seen[name]
+            if old.done is not None:
+                same_file = names.get(identity(old.done), ())
+                links = [other for other in same_file if self.seen[other].since < old.last_found]
+                self.renames.disappeared(name, old.done, links)
+        self.renames.update(found)
+
+    def _is_finished(self, name: str, seen: Seen, now: float) -> bool:
+        if self._live:
+            return self.pacers.setdefault(name, SnapshotPacer()).allowed(now)
+        if seen.looks >= 2 and self._scanner.is_marked(name, seen.look):
+            return True
+        return now - seen.since >= self._share.settle_seconds
