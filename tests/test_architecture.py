@@ -23,7 +23,7 @@ PACKAGE = Path(ringgossip.__file__).parent
 # The layers, lowest first.
 FLOORS = (
     ("_base", "errors"),
-    ("events", "filters", "strategies"),
+    ("events", "filters", "problems", "strategies"),
     ("kinds",),
     ("identity",),
     ("config",),

@@ -1,0 +1,108 @@
+"""Typed problems, and the one verdict that `status`, `/health`, `doctor`, `top` and the page show.
+
+A subsystem returns its own problems, made with `problem`. Logic reads `code` and `severity`; `text` and
+`remedy` are for people, and may be reworded in any release.
+"""
+
+from collections.abc import Iterable, Mapping
+from typing import Any, Final, NamedTuple
+
+FATAL: Final = "fatal"  # The peer cannot do its work.
+ERROR: Final = "error"  # A part of its work fails.
+WARNING: Final = "warning"  # Everything works, but probably not as the user intends, or not for long.
+NOTE: Final = "note"  # No action is needed.
+SEVERITIES: Final = (FATAL, ERROR, WARNING, NOTE)
+
+HEALTHY: Final = "healthy"
+DEGRADED: Final = "degraded"
+UNHEALTHY: Final = "unhealthy"
+
+# Code -> severity. Causes come before their symptoms, because the first problem is the peer's summary.
+# Codes are released: add one, with its row in docs/operation.md, but never rename one.
+CODES: Final = {
+    "stopped": FATAL,
+    "node_lost": FATAL,
+    "node_retired": FATAL,
+    "certificate_expired": FATAL,
+    "gossip_key_refused": FATAL,
+    "disk_failed": FATAL,
+    "disk_error": ERROR,
+    "bad_chunks": ERROR,
+    "holders_unreachable": ERROR,
+    "downloads_blocked": ERROR,
+    "quota_reached": ERROR,
+    "no_other_copy": ERROR,
+    "bucket_failing": ERROR,
+    "collecting_fails": ERROR,
+    "not_delivered": ERROR,
+    "command_failed": ERROR,
+    "nothing_arrives": ERROR,
+    "transfers_fail": ERROR,
+    "seed_refused": ERROR,
+    "alone": ERROR,
+    "disk_limit": ERROR,
+    "budget_spent": ERROR,
+    "snapshot_deferred": ERROR,
+    "certificate_expires": ERROR,
+    "address_taken": ERROR,
+    "token_ends": ERROR,
+    "plain_text": WARNING,
+    "not_published": WARNING,
+    "leftover_file": WARNING,
+    "delivery_incomplete": WARNING,
+    "keep_blocked": WARNING,
+    "newest_blocked": WARNING,
+    "expiry_blocked": WARNING,
+    "disk_filling": WARNING,
+    "https_port_closed": WARNING,
+    "status_port_open": WARNING,
+    "artifacts_lost": NOTE,
+    "cluster_too_small": NOTE,
+}
+_ORDER: Final = {code: place for place, code in enumerate(CODES)}
+
+
+class Problem(NamedTuple):
+    """What is wrong (`text`), and what to do (`remedy`). Each is one line without a final period."""
+
+    code: str
+    severity: str
+    text: str
+    remedy: str
+    about: str = ""  # the token that the problem concerns; empty if it concerns the node that reports it
+
+    @property
+    def message(self) -> str:
+        """The text and the remedy in one line."""
+        return f"{self.text}; {self.remedy}" if self.remedy else self.text
+
+    @property
+    def degrades(self) -> bool:
+        """Whether a peer with this problem is not healthy."""
+        return self.severity in (FATAL, ERROR)
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the problem as a JSON object."""
+        return self._asdict()
+
+    @classmethod
+    def read(cls, data: Mapping[str, Any]) -> "Problem":
+        """Build a problem from `to_json`, ignoring keys that a newer peer adds."""
+        return cls(*(data.get(field, "") for field in cls._fields))
+
+
+def problem(code: str, text: str, remedy: str, about: str = "") -> Problem:
+    """Return a problem with the severity that `CODES` gives its code."""
+    return Problem(code, CODES[code], text, remedy, about)
+
+
+def urgency(one: Problem) -> tuple[int, int]:
+    """Return the sort key that puts the worst problem first. A newer peer may send unknown values."""
+    severity = one.severity if one.severity in SEVERITIES else WARNING
+    return SEVERITIES.index(severity), _ORDER.get(one.code, len(_ORDER))
+
+
+def verdict(problems: Iterable[Problem]) -> str:
+    """Return `unhealthy`, `degraded` or `healthy`. Warnings and notes leave a peer healthy."""
+    severities = {one.severity for one in problems}
+    return UNHEALTHY if FATAL in severities else DEGRADED if ERROR in severities else HEALTHY
