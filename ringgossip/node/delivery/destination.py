@@ -496,19 +496,8 @@ class Destination:
             return None
         return Target.of(entry.key.kind, entry.key.name, entry.contents[-1].root)
 
-    def _slots(self, target: Target) -> set[Slot]:
-        """Return the slots here that some author's artifact of this name has."""
-        named = self._engine.core.query.named
-        records = [*named(target.kind, target.name), *named(target.kind, f"{target.name}/")]
-        return {slot for record in records if (slot := self.slot_of(record.key))}
-
     def _is_there(self, target: Target) -> bool:
-        """Return whether a target is in this folder or, without a rule here, in every one that gets it."""
-        folders = [one for one in self._all() if one.rule_for(Slot(target.kind, "", target.name))]
-        return all(
-            any(one.has(slot, target.root) for slot in one._slots(target))
-            for one in ([self] if self in folders else folders)
-        )
+        return self._engine.core.query.is_target_there(self, self._all(), target)
 
     def _pointers_to(self, slot: Slot, root: str) -> list[Entry]:
         target = Target.of(slot.kind, slot.name, root)
@@ -529,9 +518,7 @@ class Destination:
                 elif has_changed and missing[0].kind == slot.kind:
                     one._may_have_older[pointer] = None
             for target in filter(None, named):
-                for its in (
-                    one._slots(target) - {slot} if one.rule_for(Slot(target.kind, "", target.name)) else ()
-                ):
+                for its in self._engine.core.query.target_slots(one, target) - {slot}:
                     # Two pointers that name each other must not wake each other for ever.
                     if has_changed or not ((entry := one._entry(its)) and entry.target):
                         one._mark(its)

@@ -6,15 +6,16 @@ a living member holds, and which can be read here.
 
 from collections.abc import Callable
 from enum import Enum, auto
-from typing import Final, NamedTuple, Protocol
+from typing import Final, NamedTuple
 
 from ringgossip.content.catalog import Catalog
-from ringgossip.content.order import Stamped, is_older, latest, precedence
+from ringgossip.content.order import is_older, latest, precedence
 from ringgossip.content.pointers import taken_mark
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.sidecars import belongs_to, bundle_key, is_bundle
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
+from ringgossip.protocol.catalog.delivered import Delivered
 from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.policy.persisted_flags import PersistedFlags
 from ringgossip.protocol.replicas.guard import Guard
@@ -49,17 +50,6 @@ class Slot(NamedTuple):
     def path(self) -> str:
         """Its path below the delivery folder."""
         return f"{self.origin}/{self.name}" if self.origin else self.name
-
-
-class Delivered(Stamped, Protocol):
-    """The version that was last delivered to a path."""
-
-    @property
-    def is_link(self) -> bool: ...
-
-    @property
-    def taken(self) -> tuple[str, ...]:
-        """The `taken_mark` of each version that a program moved, changed or deleted there."""
 
 
 class Otherwise(Enum):

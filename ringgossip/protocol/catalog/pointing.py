@@ -5,18 +5,30 @@ removed when it expires, and its author's next version of that name waits for a 
 """
 
 from collections.abc import Callable, Iterable, Sequence
+from typing import Protocol
 
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.order import Stamped, is_older, latest, precedence
 from ringgossip.content.pointers import Target, taken_mark, target_of
-from ringgossip.content.record import Record
-from ringgossip.protocol.catalog.choice import Choice, Delivered, Otherwise, Slot
+from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.protocol.catalog.choice import Choice, Otherwise, Slot
+from ringgossip.protocol.catalog.delivered import Delivered
 from ringgossip.protocol.catalog.rollback import is_rollback
 from ringgossip.protocol.replicas.history import History
 from ringgossip.protocol.replicas.inventory import Versions
 
 # Returns whether a target is delivered on this node, or no rule here delivers it.
 IsThere = Callable[[Target], bool]
+
+
+class Folder(Protocol):
+    """A folder of `deliver:`, with the rules that name it."""
+
+    def slot_of(self, key: ArtifactKey) -> Slot | None:
+        """Return the slot in which an artifact is delivered here; None if no rule matches."""
+
+    def has(self, slot: Slot, root: str) -> bool:
+        """Return whether a content whose root begins like this, in hex, was put into a slot."""
 
 
 def first_usable(versions: Iterable[Record], delivered: Stamped | None, is_there: IsThere) -> Record | None:
@@ -58,6 +70,19 @@ class Pointing:
         older = first_usable((one for one in held if is_older(one, chosen)), delivered, is_there)
         is_taken = once and delivered is not None and older and taken_mark(older) in delivered.taken
         return Otherwise.LEAVE if older is None or is_taken else older
+
+    def slots(self, folder: Folder, target: Target) -> set[Slot]:
+        """Return the slots in a folder that some author's artifact of the target's name has."""
+        records = self._choice.records(Slot(target.kind, "", target.name))
+        return {slot for record in records if (slot := folder.slot_of(record.key))}
+
+    def is_there(self, here: Folder, folders: Iterable[Folder], target: Target) -> bool:
+        """Return whether a target is in the folder `here` or, without a rule there, in each that gets it."""
+        getting = [one for one in folders if one.slot_of(ArtifactKey(target.kind, "", target.name))]
+        return all(
+            any(one.has(slot, target.root) for slot in self.slots(one, target))
+            for one in ([here] if here in getting else getting)
+        )
 
     def _held(self, newest: Record) -> list[Record]:
         since = self._history.ended_at(newest)

@@ -87,7 +87,10 @@ class Queries(MemberQueries):
         self.is_over = m.catalog.is_over
         self.set_root = m.catalog.added_root
         self.is_beyond_count = m.retention_rules.is_beyond_count
-        self.delivery = Pointing(m.choice, m.catalog, m.versions, m.history).delivery
+        pointing = Pointing(m.choice, m.catalog, m.versions, m.history)
+        self.delivery = pointing.delivery
+        self.target_slots = pointing.slots
+        self.is_target_there = pointing.is_there
         self.sidecars = m.choice.sidecars
         self.rivals = m.choice.rivals
         self.left_out = m.choice.left_out

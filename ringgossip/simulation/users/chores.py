@@ -27,6 +27,7 @@ class _Entry(NamedTuple):
     stamp: int
     is_link: bool
     taken: tuple[str, ...] = ()
+    epoch: str = ""
 
 
 class Chores:

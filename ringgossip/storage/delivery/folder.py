@@ -36,6 +36,7 @@ from ringgossip.content.sidecars import MAX_BUNDLE_BYTES, unpack
 from ringgossip.errors import ArtifactRefused, OperationFailed, StoreError
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.catalog.choice import outranks
+from ringgossip.protocol.catalog.delivered import may_append, with_taken, without_taken
 from ringgossip.storage import sqlite_files
 from ringgossip.storage.delivery.appending import Chunks, append
 from ringgossip.storage.delivery.contents import (
@@ -57,7 +58,6 @@ from ringgossip.storage.store import MIN_FREE_BYTES
 LEDGERS: Final = "delivered"  # the subfolder of the data folder that holds the ledgers
 BACKUP: Final = ".ringgossip-backup."
 _MAX_BACKUP_STEM: Final = 200  # bytes of the original name in the name of a backup
-_MAX_TAKEN: Final = 100  # contents that are remembered for one path of an inbox
 _RACED: Final = "another program changed it during the delivery"
 
 
@@ -253,8 +253,7 @@ class DeliveryFolder:
             self._take(path, Entry.of(record)._replace(taken=taken), record.root.hex())
 
     def _take(self, path: str, entry: Entry, root: str) -> None:
-        mark = root + entry.target  # A marker has the same content for every target.
-        taken = (*(one for one in entry.taken if one != mark), mark)[-_MAX_TAKEN:]
+        taken = with_taken(entry.taken, root + entry.target)  # A marker has one content for all targets.
         self.ledger.put(path, entry._replace(contents=(), signature=None, taken=taken, placing=0, target=""))
 
     # --- delivering -------------------------------------------------------------------------------
@@ -299,7 +298,7 @@ class DeliveryFolder:
             self._require_replaceable(path, signature, order, is_new)
         sidecars = self._read_sidecars(order)
         after = Entry.of(record)._replace(contents=(wanted,), signature=signature, run_due=before.run_due)
-        after = after._replace(taken=tuple(one for one in before.taken if one != content.root + after.target))
+        after = after._replace(taken=without_taken(before.taken, content.root + after.target))
         # A marker has the same content in every version.
         if changed := found != wanted or before.target != after.target:
             old = self._old_sidecars(order, sidecars, is_new)
@@ -333,8 +332,7 @@ class DeliveryFolder:
         """Extend our file in place to its author's longer version; return False if that is not possible."""
         path, record, chunks = order.path, order.source.record, order.source.chunks
         after = Entry.of(record)._replace(contents=(Content.of(record),), run_due=order.run)
-        continues = bool(after.epoch) and (before.key, before.epoch) == (after.key, after.epoch)
-        if chunks is None or order.link or order.once or not continues:
+        if chunks is None or order.link or not may_append(before, record, order.once):
             return False
         if not (self._is_torn(path, signature) if found is None else chunks.begin_with(found)):
             return False

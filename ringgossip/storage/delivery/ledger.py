@@ -11,9 +11,9 @@ from typing import Any, NamedTuple
 
 from ringgossip._base.log import log
 from ringgossip.content.pointers import Target, target_of
-from ringgossip.content.record import FILE_EPOCH, ArtifactKey, Record
+from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import StoreError
-from ringgossip.kinds import KINDS
+from ringgossip.protocol.catalog.delivered import epoch_of
 from ringgossip.storage.delivery.contents import Content
 from ringgossip.storage.disk import Signature, remove
 
@@ -43,7 +43,7 @@ class Entry(NamedTuple):
         life = record.life
         saved_ns = min(life.modified_ns, (life.published_at + 1) * 10**6) if life.published_at else 0
         target = "" if (named := target_of(record)) is None else named.text
-        epoch = str(record.metadata.get(FILE_EPOCH, "")) if KINDS[record.kind].appends and not target else ""
+        epoch = epoch_of(record)
         return cls(record.key, record.sequence, record.stamp, saved_ns=saved_ns, target=target, epoch=epoch)
 
     def is_of(self, kind: str, name: str) -> bool:
