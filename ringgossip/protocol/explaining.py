@@ -17,7 +17,8 @@ from ringgossip.protocol.bucket.contents import BUCKET_NAME
 from ringgossip.protocol.connections import Dialing
 from ringgossip.protocol.core import BY_DIALLING, NEVER
 from ringgossip.protocol.download.pull import ASKING, Pull
-from ringgossip.protocol.download.transfer import NO_HOLDER, Transfer
+from ringgossip.protocol.download.supply import NO_HOLDER
+from ringgossip.protocol.download.transfer import Transfer
 from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.policy.eligibility import No, Verdict, may_receive
 from ringgossip.protocol.policy.rules import Rules
@@ -106,7 +107,7 @@ class Explainer:
                 said.append(self._state(record, peer, _of_the_node(reason, name), held, wanted, all_gone))
             if left and held:
                 said.append(f"But {name} is gone ({left}): its copy is unavailable.")
-            said.append(self._transfer.progress_of(key, now) if own and not all_gone else "")
+            said.append(self._transfer.progress.progress_of(key, now) if own and not all_gone else "")
             said += [held_back, all_gone or self._other_holders(record, holders, peer)]
             said += [self._in_bucket(record), self._survivor(record)]
             said.append(
@@ -146,7 +147,7 @@ class Explainer:
             self._all_gone(record)
             or self._survivor(record)
             or self._held_back(record, now)
-            or self._transfer.progress_of(record.key, now)
+            or self._transfer.progress.progress_of(record.key, now)
         )
         return said.removesuffix(".") or f"version {record.sequence} is known"
 
@@ -161,12 +162,12 @@ class Explainer:
 
     def blocked(self) -> str:
         """Return why the download queue is stalled; empty if it is moving or has no entries."""
-        found = self._transfer.blocked()
+        found = self._transfer.progress.blocked()
         if found is None:
             return ""
         queued, pull = found
         names = names_text(sorted(map(self._name_of, pull.holders)))
-        why = self._transfer.refusals(pull) or (f"no answer from {names}" if names else NO_HOLDER)
+        why = self._transfer.progress.refusals(pull) or (f"no answer from {names}" if names else NO_HOLDER)
         return f"{queued} queued behind {len(self._transfer.pulls())} stalled ({pull.record.key.text}: {why})"
 
     # --- lookups ----------------------------------------------------------------------------------
@@ -339,22 +340,24 @@ class Waiting:
 
     def count(self) -> int:
         """Return the number of waiting downloads."""
-        return self._transfer.waiting() + sum(map(_waits, self._transfer.pulls()))
+        return self._transfer.progress.waiting() + sum(map(_waits, self._transfer.pulls()))
 
     def _all(self, now: float) -> Iterator[WaitingView]:
         for pull in self._transfer.pulls():
             if _waits(pull):
-                reason, seconds = self._why(pull.record, self._transfer.refusals(pull), pull.search_at, now)
+                reason, seconds = self._why(
+                    pull.record, self._transfer.progress.refusals(pull), pull.search_at, now
+                )
                 yield WaitingView(
                     pull.record.key.text, pull.record.sequence, pull.record.size, reason, seconds
                 )
         for record, _, _, refusals in self._transfer.unserved:
             reason, seconds = self._why(record, refusals, self._transfer.unserved.check_at, now)
             yield WaitingView(record.key.text, record.sequence, record.size, reason, seconds)
-        for due, record, reason in self._transfer.refused():
+        for due, record, reason in self._transfer.progress.refused():
             seconds = max(0.0, due - now)
             yield WaitingView(record.key.text, record.sequence, record.size, reason, seconds)
-        for record in self._transfer.queued():
+        for record in self._transfer.progress.queued():
             yield WaitingView(record.key.text, record.sequence, record.size, _TURN, None)
 
     def _why(self, record: Record, refusals: str, due: float, now: float) -> tuple[str, float | None]:

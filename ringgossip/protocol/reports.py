@@ -309,7 +309,7 @@ class Reports:
         arriving = tuple(self._arriving(pull) for pull in pulls)
         return Report(
             self._held.at(now),
-            _sums((record.kind, left) for record, left in self._transfer.lacked()),
+            _sums((record.kind, left) for record, left in self._transfer.progress.lacked()),
             arriving,
             round(sum(rate for _, _, rate in self._serving.uploads(now))),
             sum(received for received, _ in hours),

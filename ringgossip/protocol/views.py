@@ -155,7 +155,7 @@ class Views:
     def arrived(self, peer: PeerId, record: Record) -> int:
         """Return the bytes of a version that we have downloaded, or that we have sent to another `peer`."""
         if peer == self._me:
-            return self._transfer.bytes_done(record.key)
+            return self._transfer.progress.bytes_done(record.key)
         return min(self._serving.sent_to(peer, record.root), record.size)
 
     def uploads(self, now: float) -> list[UploadView]:

@@ -87,26 +87,26 @@ class Puller:
                 case Reserve():
                     root = effect.record.root
                     if self.refusal is not None:
-                        queue += self.transfer.reserve_refused(root, self.refusal, self.now)
+                        queue += self.transfer.phases.reserve_refused(root, self.refusal, self.now)
                     else:
-                        queue += self.transfer.reserved(
+                        queue += self.transfer.phases.reserved(
                             root, self.manifests.get(root), self.now, self.bases.get(root)
                         )
                 case FindPages():
-                    queue += self.transfer.pages_found(effect.root, {}, self.now)
+                    queue += self.transfer.phases.pages_found(effect.root, {}, self.now)
                 case BeginPartial():
                     root = effect.record.root
                     self.manifests[root] = effect.manifest
                     have = self.on_disk.setdefault(root, 0)
                     copying = self.elsewhere.pop(root, 0) & ~have
-                    queue += self.transfer.partial_ready(root, have, copying, self.now)
+                    queue += self.transfer.phases.partial_ready(root, have, copying, self.now)
                     if copying:
                         self.on_disk[root] |= copying
-                        queue += self.transfer.chunks_copied(root, copying, 0, self.now)
+                        queue += self.transfer.phases.chunks_copied(root, copying, 0, self.now)
                 case Finalise():
                     self.finished.append(effect.record)
                     self.inventory.add(effect.record)
-                    queue += self.transfer.finalised(effect.record, self.now)
+                    queue += self.transfer.phases.finalised(effect.record, self.now)
                 case Abandon() if not effect.keep:
                     self.on_disk.pop(effect.root, None)
                     seen.append(effect)
@@ -131,7 +131,7 @@ class Puller:
         self.see(self.transfer.want(record, self.now))
 
     def hear(self, peer: PeerId, message: Message) -> list[Effect | Notice]:
-        return self.see(self.transfer.receive(message, peer, LINK_ID, self.now))
+        return self.see(self.transfer.replies.receive(message, peer, LINK_ID, self.now))
 
     def wake(self, now: float) -> list[Effect | Notice]:
         """Advance time, waking at every deadline; fail on a busy loop."""
@@ -148,13 +148,13 @@ class Puller:
     def deliver(self, peer: PeerId, request: int, index: int) -> bool:
         """Deliver a chunk body; return whether it was accepted and stored."""
         pull = self.pull
-        out = self.see(self.transfer.body_arrives(peer, request, index, pull.length(index), self.now))
+        out = self.see(self.transfer.bodies.body_arrives(peer, request, index, pull.length(index), self.now))
         if not (out and isinstance(out[0], AcceptBody)):
             return False
         accepted = out[0]
         self.on_disk[pull.root] |= 1 << index
         stored = (peer, request, pull.root, index, accepted.length)
-        self.see(self.transfer.chunk_stored(*stored, self.now))
+        self.see(self.transfer.bodies.chunk_stored(*stored, self.now))
         return True
 
     def give_pages(self, manifest: Manifest) -> None:

@@ -240,7 +240,7 @@ def test_compressed_body_is_accepted_only_if_requested() -> None:
         have_manifest(puller)
         puller.want(RECORD, A)
         _, request, index = puller.asked()[0]
-        out = puller.see(puller.transfer.body_arrives(A, request, index, 100, 0.0))
+        out = puller.see(puller.transfer.bodies.body_arrives(A, request, index, 100, 0.0))
         assert isinstance(out[0], AcceptBody if able else DiscardBody)
         assert puller.transfer.scheduler.sources[A].strikes == (0 if able else 1)
 
@@ -253,10 +253,10 @@ def test_receive_limit_counts_compressed_bytes() -> None:
     puller.want(RECORD, A)
     before = bucket._level
     for _, request, index in puller.asked():
-        puller.see(puller.transfer.body_arrives(A, request, index, 100, 0.0))
-        puller.see(puller.transfer.chunk_stored(A, request, RECORD.root, index, 100, 0.0))
+        puller.see(puller.transfer.bodies.body_arrives(A, request, index, 100, 0.0))
+        puller.see(puller.transfer.bodies.chunk_stored(A, request, RECORD.root, index, 100, 0.0))
     assert bucket._level - before > 0.9 * CHUNK
-    assert puller.transfer.chunk_bytes_not_received == len(puller.asked()) * (CHUNK - 100)
+    assert puller.transfer.bodies.chunk_bytes_not_received == len(puller.asked()) * (CHUNK - 100)
 
 
 def test_chunks_are_requested_without_delta_base_once_it_is_lost() -> None:
@@ -264,9 +264,9 @@ def test_chunks_are_requested_without_delta_base_once_it_is_lost() -> None:
     have_manifest(puller)
     puller.want(RECORD, A)
     _, request, index = puller.asked()[0]
-    puller.see(puller.transfer.body_arrives(A, request, index, 100, 0.0))
+    puller.see(puller.transfer.bodies.body_arrives(A, request, index, 100, 0.0))
     puller.log.clear()
-    puller.see(puller.transfer.base_lost(A, request, RECORD.root, index, 0.1))
+    puller.see(puller.transfer.bodies.base_lost(A, request, RECORD.root, index, 0.1))
     again = puller.sent(GetChunks)[0].message
     assert isinstance(again, GetChunks)
     assert index in again.indices
@@ -280,7 +280,7 @@ def test_partial_file_is_given_the_delta_base() -> None:
     have_manifest(puller)
     puller.known[RECORD.root] = [A]
     puller.transfer.want(RECORD, 0.0)
-    [begin] = puller.transfer.reserved(RECORD.root, NEW, 0.0, OLD)
+    [begin] = puller.transfer.phases.reserved(RECORD.root, NEW, 0.0, OLD)
     assert begin == BeginPartial(RECORD, NEW, OLD.root)
 
 

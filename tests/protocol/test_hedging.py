@@ -12,7 +12,7 @@ A, B, C = peer(1), peer(2), peer(3)
 def begin(puller: Puller, entry: tuple[PeerId, int, int]) -> None:
     """Deliver the first byte of a chunk."""
     who, request, index = entry
-    puller.see(puller.transfer.body_arrives(who, request, index, 65536, puller.now))
+    puller.see(puller.transfer.bodies.body_arrives(who, request, index, 65536, puller.now))
 
 
 def entry_of(puller: Puller, who: PeerId, index: int) -> tuple[PeerId, int, int]:
@@ -60,7 +60,7 @@ def test_first_byte_cancels_the_other_requests() -> None:
     puller.check()
     puller.wake(puller.now + 0.2)
     assert len(puller.asked()) == 3, "it is on its way: nobody is asked again"
-    puller.see(puller.transfer.chunk_stored(B, fast[1], record.root, 0, 65536, puller.now))
+    puller.see(puller.transfer.bodies.chunk_stored(B, fast[1], record.root, 0, 65536, puller.now))
     assert puller.finished == [record]
 
 
@@ -79,7 +79,7 @@ def test_hedge_delay_follows_measured_chunk_time() -> None:
     first, slow = puller.asked()
     begin(puller, first)
     puller.now += 20.0  # a slow link: each chunk takes this long
-    puller.see(puller.transfer.chunk_stored(*first[:2], record.root, first[2], 65536, puller.now))
+    puller.see(puller.transfer.bodies.chunk_stored(*first[:2], record.root, first[2], 65536, puller.now))
     begin(puller, slow)
     start = puller.now
     puller.wake(start + 39.0)
@@ -114,7 +114,7 @@ def test_chunk_after_two_timeouts_is_accepted_and_cancels_duplicates() -> None:
         puller.see(puller.transfer.scheduler.silent(source, puller.now))
         puller.see(puller.transfer.wake(puller.now))
     assert request in source.asks, "however late, it must not come in vain"
-    puller.see(puller.transfer.chunk_stored(who, request, record.root, index, 65536, puller.now))
+    puller.see(puller.transfer.bodies.chunk_stored(who, request, record.root, index, 65536, puller.now))
     if record not in puller.finished:
         puller.check()
     sources = puller.transfer.scheduler.sources.values()
@@ -132,7 +132,7 @@ def test_chunk_stored_since_the_last_scan_is_not_hedged() -> None:
     assert who == B
     came = next(entry for entry in late if entry[2] != first)
     begin(puller, came)
-    puller.see(puller.transfer.chunk_stored(A, came[1], record.root, came[2], 65536, puller.now))
+    puller.see(puller.transfer.bodies.chunk_stored(A, came[1], record.root, came[2], 65536, puller.now))
     puller.link(C)
     assert came[2] not in [index for who, _, index in puller.asked() if who == C]
     puller.check()

@@ -59,7 +59,9 @@ def test_origin_at_its_quota_waits_while_others_arrive_and_resumes_when_it_is_ra
     publish(world, TWO, "a", 200)
     assert held(world) == ["one/a 100", "one/b 100", "two/a 200"]
     assert core(world, HUB).query.full_quotas() == [(Account("one"), 200 * KB, 250 * KB, ("one",), 2)]
-    assert [left for _, left in core(world, HUB).machines.transfer.lacked()] == [100 * KB] * 2, "for `top`"
+    assert [left for _, left in core(world, HUB).machines.transfer.progress.lacked()] == [100 * KB] * 2, (
+        "for `top`"
+    )
     assert len(told(world, HUB, TransferStalled)) == 1, "one line per origin, not per file"
     assert core(world, HUB).query.explain(ArtifactKey("npz", "one", "c"), "hub", world.now).code == "quota"
     assert "quota" in rows(sync(world, ONE, data_type="npz", targets=("hub",)))["c", "hub"]

@@ -16,8 +16,8 @@ def test_small_chunks_of_a_database_leave_room_for_the_large_ones_of_a_model() -
     puller.want(puller.origin.record(model, "m.pth", "models"), peer(2))
     transfer = puller.transfer
     for holder, request, index in puller.asked()[:17]:
-        puller.see(transfer.body_arrives(holder, request, index, 65536, 0.0))
-        puller.see(transfer.chunk_stored(holder, request, games.root, index, 65536, 0.0))
+        puller.see(transfer.bodies.body_arrives(holder, request, index, 65536, 0.0))
+        puller.see(transfer.bodies.chunk_stored(holder, request, games.root, index, 65536, 0.0))
     assert any(
         getattr(effect, "to", None) == peer(2) and isinstance(effect.message, GetChunks)
         for effect in puller.log

@@ -348,7 +348,7 @@ def test_disk_error_backoff_survives_restart() -> None:
     world.nodes[1].give(3, 0, core(world, 1).sync, 7, SyncRequest(data_type="games", targets=("n1",)))
     world.run(70.0)
     key = ArtifactKey("games", "n0", "games.db")
-    tries = core(world, 1).machines.transfer._backoff.tries(key)
+    tries = core(world, 1).machines.transfer.backlog.backoff.tries(key)
     assert tries >= 4
     world.nodes[1].disk.trouble = None
     world.crash(1)

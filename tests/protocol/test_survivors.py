@@ -49,12 +49,14 @@ def died_in_transfer(
 def test_late_node_gets_the_surviving_version_and_the_newer_one_takes_over_later() -> None:
     world = died_in_transfer()
     world.restart(LATE)
-    assert world.run_until(lambda: core(world, LATE).machines.transfer.missing() == 1, 5.0) is not None
+    assert (
+        world.run_until(lambda: core(world, LATE).machines.transfer.progress.missing() == 1, 5.0) is not None
+    )
     assert world.run_until(lambda: "worker" in [one.name for one in told(world, KEEPER, PeerLost)], 60.0)
     assert world.run_until(lambda: "late" in holders(world, *KEY), 20.0) is not None
     world.run(300.0)
     for index in (KEEPER, LATE):
-        assert core(world, index).machines.transfer.missing() == 0
+        assert core(world, index).machines.transfer.progress.missing() == 0
         assert (view(world, index).fallback, view(world, index).lost) == (1, False)
     assert told(world, KEEPER, VersionLost) == [VersionLost(KEY.text, 2, 1)]
     world.restart(WORKER)
@@ -102,7 +104,7 @@ def test_lost_artifact_is_reported_once_stays_listed_and_returns_with_its_holder
     assert told(world, KEEPER, ArtifactLost) == [ArtifactLost(KEY.text, 2)]
     assert view(world, LATE).lost and not told(world, LATE, ArtifactLost), "it did not witness the loss"
     for index in (KEEPER, LATE):
-        assert core(world, index).machines.transfer.missing() == 0
+        assert core(world, index).machines.transfer.progress.missing() == 0
         assert core(world, index).machines.survivors.next_wakeup() == NEVER
     world.restart(WORKER)
     assert world.run_until(lambda: len(holders(world, *KEY, 2)) == 3, 120.0) is not None

@@ -215,14 +215,14 @@ def test_stall_reason_is_reported_once_all_holders_refuse() -> None:
             puller.hear(who, Busy(request, 30.0, why))
     [reason] = stalled()
     assert reason.count(why) == 2
-    assert reason in puller.transfer.progress_of(record.key, 0.0)
+    assert reason in puller.transfer.progress.progress_of(record.key, 0.0)
     before = len(puller.asked())
     puller.wake(20.0)
     assert len(puller.asked()) == before
     puller.wake(46.0)
     puller.deliver(*puller.asked()[before])
-    pull = puller.transfer._keys[record.key]
-    assert puller.transfer.refusals(pull).count(why) == 1, "what comes speaks for itself"
+    pull = puller.transfer._slots.by_key[record.key]
+    assert puller.transfer.progress.refusals(pull).count(why) == 1, "what comes speaks for itself"
 
 
 def test_chunks_arriving_after_a_refusal_are_accepted_and_reason_kept() -> None:
@@ -239,8 +239,8 @@ def test_chunks_arriving_after_a_refusal_are_accepted_and_reason_kept() -> None:
     refuse(first)
     assert puller.deliver(*first[0]) and puller.deliver(*first[-1])
     puller.check()
-    assert puller.transfer.chunk_bytes_wasted == 0
-    assert why in puller.transfer.refusals(puller.pull)
+    assert puller.transfer.bodies.chunk_bytes_wasted == 0
+    assert why in puller.transfer.progress.refusals(puller.pull)
     # Later requests are refused entirely, and must not accumulate while the budget stays spent.
     source = puller.transfer.scheduler.sources[A]
     kept = set(source.asks)
@@ -317,7 +317,7 @@ def test_silent_holders_requests_are_reassigned_and_late_reply_accepted() -> Non
     puller.link(B)
     puller.known[record.root].append(B)
     puller.wake(9.5)
-    puller.see(puller.transfer.holder_known(record.root, B, puller.now))
+    puller.see(puller.transfer.replies.holder_known(record.root, B, puller.now))
     puller.wake(10.0)
     assert {s.to for s in puller.sent(CancelChunks)} == {A}
     assert puller.deliver(*late[0])
@@ -342,9 +342,9 @@ def test_bad_chunk_is_reported_and_its_sender_deprioritized() -> None:
     puller, record = pulling(FORTY, A, B)
     who, request, index = puller.asked()[0]
     honest = B if who == A else A
-    puller.see(puller.transfer.body_arrives(who, request, index, 65536, 0.0))
+    puller.see(puller.transfer.bodies.body_arrives(who, request, index, 65536, 0.0))
     before = len(puller.asked())
-    out = puller.see(puller.transfer.chunk_bad(who, request, record.root, index, "another hash", 0.0))
+    out = puller.see(puller.transfer.bodies.chunk_bad(who, request, record.root, index, "another hash", 0.0))
     assert Tell(BadChunk(who.hex()[:2], record.key.text, index)) in out
     puller.check()
     puller.wake(6.0)  # all known complete holders are candidates again
@@ -357,7 +357,7 @@ def test_bad_chunk_is_reported_and_its_sender_deprioritized() -> None:
 def test_the_only_holder_may_try_again_after_a_wrong_chunk() -> None:
     puller, record = pulling(manifest_of(4), A)
     _, request, index = puller.asked()[0]
-    puller.see(puller.transfer.chunk_bad(A, request, record.root, index, "another hash", 0.0))
+    puller.see(puller.transfer.bodies.chunk_bad(A, request, record.root, index, "another hash", 0.0))
     assert len(puller.asked()) == 4
     for wrong in range(8):
         before = puller.now
@@ -366,13 +366,15 @@ def test_the_only_holder_may_try_again_after_a_wrong_chunk() -> None:
         assert puller.now - before >= min(300.0, 5.0 * 2**wrong), "later each time"
         _, request, again = puller.asked()[-1]
         assert again == index
-        puller.see(puller.transfer.chunk_bad(A, request, record.root, index, "another hash", puller.now))
+        puller.see(
+            puller.transfer.bodies.chunk_bad(A, request, record.root, index, "another hash", puller.now)
+        )
 
 
 def test_body_of_wrong_length_is_discarded_and_penalized() -> None:
     puller, _record = pulling(FORTY, A)
     _, request, index = puller.asked()[0]
-    out = puller.see(puller.transfer.body_arrives(A, request, index, 10, 0.0))
+    out = puller.see(puller.transfer.bodies.body_arrives(A, request, index, 10, 0.0))
     assert out[0] == DiscardBody(A, request, index, 10)
     assert puller.transfer.scheduler.sources[A].strikes == 1
     puller.check()
@@ -381,8 +383,8 @@ def test_body_of_wrong_length_is_discarded_and_penalized() -> None:
 def test_duplicate_body_is_discarded() -> None:
     puller, _ = pulling(FORTY, A)
     _, request, index = puller.asked()[0]
-    first = puller.see(puller.transfer.body_arrives(A, request, index, 65536, 0.0))
-    second = puller.see(puller.transfer.body_arrives(A, request, index, 65536, 0.0))
+    first = puller.see(puller.transfer.bodies.body_arrives(A, request, index, 65536, 0.0))
+    second = puller.see(puller.transfer.bodies.body_arrives(A, request, index, 65536, 0.0))
     assert not isinstance(first[0], DiscardBody)
     assert second == [DiscardBody(A, request, index, 65536)]
 
@@ -408,12 +410,12 @@ def test_cancelled_reply_in_flight_counts_against_the_limit() -> None:
     (first, request, _), (second, other, _) = puller.asked()
     bucket = puller.transfer.scheduler._bucket
     asked_for = bucket.ready_at(puller.now)
-    puller.transfer.body_arrives(second, other, 0, 65536, puller.now)
+    puller.transfer.bodies.body_arrives(second, other, 0, 65536, puller.now)
     assert bucket.ready_at(puller.now) < asked_for, "what was cancelled is given back"
-    late = puller.transfer.body_arrives(first, request, 0, 65536, puller.now)
+    late = puller.transfer.bodies.body_arrives(first, request, 0, 65536, puller.now)
     assert late == [DiscardBody(first, request, 0, 65536)]
     assert bucket.ready_at(puller.now) == approx(asked_for)
-    puller.transfer.body_arrives(first, request, 0, 65536, puller.now)
+    puller.transfer.bodies.body_arrives(first, request, 0, 65536, puller.now)
     assert bucket.ready_at(puller.now) == approx(asked_for), "what nobody asked for is no debt"
 
 
@@ -429,9 +431,9 @@ def test_cancelled_reply_in_flight_counts_against_the_artifact_limit() -> None:
         puller.wake(puller.now + 0.1)
     (first, request, _), (second, other, _) = puller.asked()
     asked_for = own.ready_at(puller.now)
-    puller.transfer.body_arrives(second, other, 0, 65536, puller.now)
+    puller.transfer.bodies.body_arrives(second, other, 0, 65536, puller.now)
     assert own.ready_at(puller.now) < asked_for
-    puller.transfer.body_arrives(first, request, 0, 65536, puller.now)
+    puller.transfer.bodies.body_arrives(first, request, 0, 65536, puller.now)
     assert own.ready_at(puller.now) == approx(asked_for)
 
 
@@ -615,12 +617,12 @@ def test_only_an_insisting_request_bypasses_disk_backoff() -> None:
 def test_write_error_parks_the_download_and_late_bodies_are_discarded() -> None:
     puller, record = pulling(FORTY, A)
     first, second = puller.asked()[:2]
-    puller.see(puller.transfer.body_arrives(*first, 65536, 0.0))
-    puller.see(puller.transfer.body_arrives(*second, 65536, 0.0))
-    puller.see(puller.transfer.chunk_unstored(A, first[1], record.root, first[2], "no space", 0.0))
-    puller.see(puller.transfer.chunk_stored(A, second[1], record.root, second[2], 65536, 0.0))
+    puller.see(puller.transfer.bodies.body_arrives(*first, 65536, 0.0))
+    puller.see(puller.transfer.bodies.body_arrives(*second, 65536, 0.0))
+    puller.see(puller.transfer.bodies.chunk_unstored(A, first[1], record.root, first[2], "no space", 0.0))
+    puller.see(puller.transfer.bodies.chunk_stored(A, second[1], record.root, second[2], 65536, 0.0))
     third = puller.asked()[2]
-    assert puller.see(puller.transfer.body_arrives(*third, 65536, 0.0)) == [DiscardBody(*third, 65536)]
+    assert puller.see(puller.transfer.bodies.body_arrives(*third, 65536, 0.0)) == [DiscardBody(*third, 65536)]
     puller.wake(10.0)
     puller.check()
     assert puller.pull.verified
@@ -629,11 +631,11 @@ def test_write_error_parks_the_download_and_late_bodies_are_discarded() -> None:
 def test_late_duplicate_body_does_not_prevent_completion() -> None:
     puller, record = pulling(ONE, A)
     ((_, request, _),) = puller.asked()
-    puller.transfer.body_arrives(A, request, 0, 65536, 0.0)
-    out = puller.transfer.chunk_stored(A, request, record.root, 0, 65536, 0.0)
+    puller.transfer.bodies.body_arrives(A, request, 0, 65536, 0.0)
+    out = puller.transfer.bodies.chunk_stored(A, request, record.root, 0, 65536, 0.0)
     assert Finalise(record, keep_predecessor=False) in out
     # The store has already closed the file, and reports that before it reports success.
-    assert puller.transfer.chunk_unstored(B, 9, record.root, 0, "it is no longer received", 0.0) == []
+    assert puller.transfer.bodies.chunk_unstored(B, 9, record.root, 0, "it is no longer received", 0.0) == []
     puller.see(out)
     assert puller.finished == [record]
 
@@ -642,9 +644,9 @@ def test_content_invalid_for_its_kind_is_not_downloaded_again() -> None:
     puller, record = pulling(ONE, A)
     del puller.inventory
     ((_, request, _),) = puller.asked()
-    puller.transfer.body_arrives(A, request, 0, 65536, 0.0)
-    puller.transfer.chunk_stored(A, request, record.root, 0, 65536, 0.0)
-    out = puller.transfer.rejected(record, "no SQLite database", True, 0.0)
+    puller.transfer.bodies.body_arrives(A, request, 0, 65536, 0.0)
+    puller.transfer.bodies.chunk_stored(A, request, record.root, 0, 65536, 0.0)
+    out = puller.transfer.phases.rejected(record, "no SQLite database", True, 0.0)
     assert Tell(ArtifactRejected(record.key.text, 1, "no SQLite database")) in out
     assert puller.transfer.want(record, 1.0) == []
 
@@ -661,7 +663,7 @@ def test_models_go_first_and_many_of_one_kind_do_not_keep_out_another() -> None:
     assert sorted(pull.record.kind for pull in puller.transfer.pulls()) == ["games", "models", "npz", "npz"]
     puller.log.clear()
     puller.give_pages(model) if puller.sent(GetPages) else None
-    assert puller.transfer.waiting() == 198
+    assert puller.transfer.progress.waiting() == 198
 
 
 def test_tiny_files_share_a_slot_and_a_model_still_gets_one() -> None:
@@ -670,7 +672,7 @@ def test_tiny_files_share_a_slot_and_a_model_still_gets_one() -> None:
     for number in range(200):
         tiny = Manifest(10_000, 2**20, bytes([number]) * 32)
         puller.want(puller.origin.record(tiny, f"{number}.npz", "npz"), A)
-    assert puller.transfer.waiting() == 200 - 9, "the ninth takes the second place"
+    assert puller.transfer.progress.waiting() == 200 - 9, "the ninth takes the second place"
     puller.want(puller.origin.record(manifest_of(40, "model"), "m.pth", "models"), A)
     assert "models" in [pull.record.kind for pull in puller.transfer.pulls()]
 
@@ -761,17 +763,19 @@ def run(steps: list[int]) -> Puller:
             case 8:
                 puller.see(transfer.unwant(record.key, now)) if rng.random() < 0.2 else None
             case 9 if ask is not None:
-                puller.see(transfer.chunk_bad(who, request, ask.root, index % 12, "bad", now))
+                puller.see(transfer.bodies.chunk_bad(who, request, ask.root, index % 12, "bad", now))
             case 10 if ask is not None:
-                puller.see(transfer.chunk_unstored(who, request, ask.root, index % 12, "full", now))
+                puller.see(transfer.bodies.chunk_unstored(who, request, ask.root, index % 12, "full", now))
             case _ if ask is not None and not ask.pages:
                 giver = next(source.peer for source in sources if request in source.asks)
                 for wanted in [*ask.waiting, *ask.late][: rng.randrange(1, 9)]:
-                    out = puller.see(transfer.body_arrives(giver, request, wanted, 65536, now))
+                    out = puller.see(transfer.bodies.body_arrives(giver, request, wanted, 65536, now))
                     if out and not isinstance(out[0], DiscardBody):
                         coming.append((giver, request, ask.root, wanted))
         while coming and rng.random() < 0.7:
-            puller.see(transfer.chunk_stored(*coming.pop(rng.randrange(len(coming))), 65536, puller.now))
+            puller.see(
+                transfer.bodies.chunk_stored(*coming.pop(rng.randrange(len(coming))), 65536, puller.now)
+            )
         puller.check()
         puller.wake(puller.now)
     return puller
@@ -786,8 +790,8 @@ def test_repeated_want_does_not_grow_the_queue() -> None:
             puller.want(record)
     puller.transfer.unwant(waiting[0].key, 0.0)
     puller.want(waiting[0])
-    assert puller.transfer.waiting() == 3
-    assert len(puller.transfer._queued._heaps["games"]) <= 4
+    assert puller.transfer.progress.waiting() == 3
+    assert len(puller.transfer.backlog.queue._heaps["games"]) <= 4
 
 
 def test_record_with_too_many_chunks_is_refused_before_reserving() -> None:
@@ -798,9 +802,9 @@ def test_record_with_too_many_chunks_is_refused_before_reserving() -> None:
         puller.want(bomb, A)
     (told,) = [effect.event for effect in puller.log if isinstance(effect, Tell)]
     assert isinstance(told, ArtifactRejected)
-    assert puller.transfer.waiting() == 0
+    assert puller.transfer.progress.waiting() == 0
     puller.want(puller.origin.record(FORTY, "large", size=2**40), A)
-    assert puller.transfer.waiting() == 1
+    assert puller.transfer.progress.waiting() == 1
 
 
 def test_record_with_known_root_and_false_size_is_rejected() -> None:
@@ -855,4 +859,4 @@ def test_urgent_download_gets_extra_slot_only_beside_less_urgent_ones() -> None:
     for record, waiting in ((second, 0), (first, 0), (third, 1)):
         puller.rules.ask(record.key, record.sequence, "high")
         puller.want(record)
-        assert puller.transfer.waiting() == waiting
+        assert puller.transfer.progress.waiting() == waiting

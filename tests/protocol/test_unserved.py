@@ -28,7 +28,10 @@ def orphans(count: int) -> World:
     world.crash(0)
     world.run(40.0)
     world.restart(2)
-    assert world.run_until(lambda: core(world, 2).machines.transfer.missing() == count, 10.0) is not None
+    assert (
+        world.run_until(lambda: core(world, 2).machines.transfer.progress.missing() == count, 10.0)
+        is not None
+    )
     return world
 
 
@@ -92,11 +95,11 @@ def test_queue_behind_silent_holder_is_reported_as_blocked() -> None:
     puller.link(A)
     for number in range(30):
         puller.want(puller.origin.record(manifest_of(2, str(number)), f"{number}.db"), A)
-    assert puller.transfer.blocked() is None
+    assert puller.transfer.progress.blocked() is None
     for second in range(400):
         puller.transfer.heard(A, float(second))
         puller.wake(float(second))
-    blocked = puller.transfer.blocked()
+    blocked = puller.transfer.progress.blocked()
     assert blocked is not None and blocked[0] == 30 - len(puller.transfer.pulls())
 
 

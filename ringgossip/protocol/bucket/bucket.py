@@ -21,6 +21,7 @@ from ringgossip.protocol.bucket.fetches import Fetches
 from ringgossip.protocol.bucket.first_read import FirstRead
 from ringgossip.protocol.bucket.kept_versions import KeptVersions
 from ringgossip.protocol.bucket.key_holders import READS, WRITES, ability, bucket_id
+from ringgossip.protocol.bucket.pending_fetches import PendingFetches
 from ringgossip.protocol.bucket.uploads import Uploads
 from ringgossip.protocol.connections import Dialing, Unsent
 from ringgossip.protocol.core import LINK, NEVER, BucketProgressed, Draw, Out, Send, Signer
@@ -66,6 +67,7 @@ class BucketMachine:
         versions: Versions,
         placement: Placement,
         transfer: Transfer,
+        pending: PendingFetches,
         history: History,
         earlier: EarlierVersions,
         rng: Draw,
@@ -98,14 +100,12 @@ class BucketMachine:
         )  # fmt: skip
         self.fetches = Fetches(
             catalog, dialing, unsent, rules, versions, placement, transfer, history, contents, access,
-            discovery, claims, is_held,
+            discovery, claims, pending, is_held,
         )  # fmt: skip
         self.kept = KeptVersions(
             catalog, membership, unsent, rules, versions, transfer, contents, discovery, earlier
         )
         self._auditor = Auditor(rules.me, catalog, versions, placement, access, discovery, rng)
-        transfer.from_bucket, transfer.on_unserved = self.fetches.is_fetching, self.fetches.check
-        transfer.in_bucket = contents.serves
         self._is_used = False  # whether we have a bucket, or have seen a member that has one
         self._due = NEVER
         self._verified: dict[bytes, float] = {}  # entry -> when it was read back and found intact

@@ -26,6 +26,7 @@ from ringgossip.protocol.bucket.claims import Claims
 from ringgossip.protocol.bucket.contents import Contents
 from ringgossip.protocol.bucket.discovery import Discovery
 from ringgossip.protocol.bucket.jobs import Cause, Failed, FetchChunks, FetchManifest
+from ringgossip.protocol.bucket.pending_fetches import PendingFetches
 from ringgossip.protocol.connections import Dialing, Unsent
 from ringgossip.protocol.core import NEVER, BucketNeeded, Out, WantChanged
 from ringgossip.protocol.download.transfer import Transfer
@@ -35,7 +36,6 @@ from ringgossip.protocol.replicas.inventory import Versions
 from ringgossip.protocol.replicas.placement import Placement
 from ringgossip.protocol.replicas.replica_map import entry_of
 from ringgossip.protocol.replicas.survivors import GRACE
-from ringgossip.protocol.timers import Deadlines
 from ringgossip.wire.messages import FETCH, HURRY, BucketWanted
 
 _LONGEST_GRACE: Final = 30.0  # while members keep joining
@@ -70,6 +70,7 @@ class Fetches:
         access: Access,
         discovery: Discovery,
         claims: Claims,
+        pending: PendingFetches,
         is_held: Callable[[Record], bool],
     ) -> None:
         """`is_held` returns whether a live member holds, or may hold, this very version."""
@@ -88,12 +89,13 @@ class Fetches:
         self._discovery = discovery
         self._claims = claims
         self._is_held = is_held
-        self._deadlines = Deadlines()  # by key hash
+        self._pending = pending
+        self._deadlines = pending.deadlines
         self._first_read = discovery.first_read
         self._ranks = {kind: rank for rank, kind in enumerate(kinds_by_rank())}
         self._ready: dict[ArtifactKey, _Turn] = {}
         self._turns: list[_Turn] = []  # a heap; entries that are not in `_ready` are stale
-        self._fetching: dict[ArtifactKey, Record] = {}
+        self._fetching = pending.running
         # Requests of other members, which have already waited -> whether a caller there awaits the version.
         self._requested: dict[ArtifactKey, bool] = {}
         self._failures: dict[ArtifactKey, tuple[int, float]] = {}  # -> (count, time of the next attempt)
@@ -101,26 +103,17 @@ class Fetches:
 
     # --- inputs -----------------------------------------------------------------------------------
 
-    def is_fetching(self, record: Record) -> bool:
-        """Return whether the download of this version comes from the bucket."""
-        return bool(self._fetching) and self._fetching.get(record.key) == record
-
-    def check(self, key: ArtifactKey, now: float) -> None:
-        """Check an artifact soon, if the bucket has it: its download waits, or has ended."""
-        if self._contents.newest and (key.hash in self._contents.newest or key in self._fetching):
-            self._deadlines.set(("", key.hash), now)
-
     def awaited(self, kind: str, name: str, now: float) -> None:
         """Move the versions of a name to the front."""
         for record in (*self._catalog.named(kind, name), *self._catalog.named(kind, f"{name}/")):
-            self.check(record.key, now)
-            self.check(bundle_key(record.key), now)
+            self._pending.check(record.key, now)
+            self._pending.check(bundle_key(record.key), now)
 
     def hurried(self, key: ArtifactKey, now: float) -> None:
         """Move a version that another member has requested to the front."""
         if key in self._requested:
             self._requested[key] = True
-            self.check(key, now)
+            self._pending.check(key, now)
 
     def member_up(self, now: float) -> None:
         """Give a new member time to announce what it holds."""
@@ -129,7 +122,7 @@ class Fetches:
     def readers_changed(self, now: float) -> None:
         """Check every waiting download again."""
         for parked in self._transfer.unserved:
-            self.check(parked.record.key, now)
+            self._pending.check(parked.record.key, now)
 
     def requested(self, entry: bytes, sender: PeerId, now: float) -> Out:
         """Handle a member's request to fetch a version for it."""
@@ -149,7 +142,7 @@ class Fetches:
         if record in self._versions.held(key) or not self._contents.has_exactly(record):
             return []
         self._requested.setdefault(key, False)
-        self.check(key, now)
+        self._pending.check(key, now)
         if record != self._placement.current(newest):
             return self._history.fetch(record, now)
         self._rules.ask(key, record.sequence)
@@ -166,14 +159,14 @@ class Fetches:
         """Handle the end of a job."""
         record, key = job.record, job.record.key
         if isinstance(result, Manifest):
-            return self._transfer.bucket_manifest(record, result, now)
+            return self._transfer.phases.bucket_manifest(record, result, now)
         if result is None:
             self._failures.pop(key, None)
             return []
         was_cancelled = self._transfer.under_way(key) != record
         if self._fetching.get(key) == record:
             del self._fetching[key]
-        out = self._transfer.bucket_failed(record, now)
+        out = self._transfer.phases.bucket_failed(record, now)
         if result.cause is Cause.OBJECT:
             out += self._discovery.found_damaged(record, result.reason, now)
         elif result.cause is Cause.LOCAL and not was_cancelled:
@@ -246,7 +239,7 @@ class Fetches:
             self._deadlines.set(("", key.hash), now + _POLL)
             return []
         del self._fetching[key]
-        self.check(key, now)
+        self._pending.check(key, now)
         return [WantChanged(newest, True)] if record != newest and self._rules.wanting(newest) else []
 
     def _start(self, now: float) -> Out:
@@ -262,7 +255,7 @@ class Fetches:
                 continue
             del self._ready[key]
             if parked is None or key in self._fetching or not self._contents.serves(parked.record):
-                self.check(key, now)
+                self._pending.check(key, now)
             elif self._is_beyond_keep(parked.record):
                 out += self._transfer.unwant(key, now)  # Newer versions have been read since it was wanted.
             else:

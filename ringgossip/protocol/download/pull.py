@@ -65,7 +65,7 @@ class Pull:
     builder: ManifestBuilder | None = None
     manifest: Manifest | None = None
     base: Manifest | None = None  # delta base: the manifest of a local older version
-    # Until the top page has arrived: whether a peer may send it. None if any may (see `Transfer`).
+    # Until the top page has arrived: whether a peer may send it. None if any may (see `lifecycle`).
     vouches: Callable[[PeerId], bool] | None = None
     pages_asked: dict[tuple[int, int], PeerId] = field(default_factory=dict)
     have: BitSet = field(default_factory=lambda: BitSet(0))

@@ -49,8 +49,8 @@ _COUNTED: tuple[tuple[str, Size, Limit], ...] = (
     ),
     (
         "entries in the download queues",
-        lambda m: sum(map(len, m.transfer._queued._heaps.values())),
-        lambda m: 3 * (65 + 4 * len(m.transfer._queued)),
+        lambda m: sum(map(len, m.transfer.backlog.queue._heaps.values())),
+        lambda m: 3 * (65 + 4 * len(m.transfer.backlog.queue)),
     ),
 )
 _tables_of = attrgetter(*[path for _, path, _ in _TABLES])
@@ -59,12 +59,12 @@ _tables_of = attrgetter(*[path for _, path, _ in _TABLES])
 MAX_SIZES = {
     "offers._early": 10_000, "offers._offerers": 10_000, "offers._listed": 4096, "asked_certificates": 4096,
     "event_throttle._told": 256, "limits_hit._hits": 256,
-    "refusal_summary._hosts": 1000, "admission._checked": 20_000, "transfer._hopeless": 10_000,
+    "refusal_summary._hosts": 1000, "admission._checked": 20_000, "transfer.backlog.invalid": 10_000,
     "transfer.scheduler._strikes": 4096, "guard._pledges": 100_000,
 }  # fmt: skip
 # Limits of nested tables, which hold requested or queued chunks.
 MAX_NESTED_SIZES = {
-    "transfer._pulls[].asked": 4096, "transfer._keys[].asked": 4096,
+    "transfer._slots.by_root[].asked": 4096, "transfer._slots.by_key[].asked": 4096,
     "transfer.scheduler.sources[].asks": 1024, "transfer.scheduler.sources[].cancelled": 64,
     "serving._requesters[].queue": 8192, "serving._requesters[].granted": 1024,
     "serving._waiting[].queue": 8192, "serving._waiting[].granted": 1024,

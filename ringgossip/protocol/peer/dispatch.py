@@ -113,7 +113,9 @@ _MESSAGES: dict[type, _Row] = {
     **_message([wire.VersionsWanted], lambda m, x, peer, _, now: m.history.answer(x, peer)),
     # Chunks.
     **_message(
-        _FROM_HOLDERS, lambda m, x, peer, source, now: m.transfer.receive(x, peer, source, now), TRANSFERS
+        _FROM_HOLDERS,
+        lambda m, x, peer, source, now: m.transfer.replies.receive(x, peer, source, now),
+        TRANSFERS,
     ),
     **_message(
         _FROM_REQUESTERS, lambda m, x, peer, source, now: m.serving.receive(x, peer, source, now), TRANSFERS

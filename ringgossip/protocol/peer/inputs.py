@@ -492,7 +492,7 @@ class PeerCore:
     def rejected(self, record: Record, reason: str, final: bool, now: float) -> list[Effect]:
         """Handle a download that could not be finalised."""
         m = self.machines
-        return finish(m, m.transfer.rejected(record, reason, final, now), now)
+        return finish(m, m.transfer.phases.rejected(record, reason, final, now), now)
 
     def copy_lost(self, record: Record, reason: str, now: float, deleted: bool = False) -> list[Effect]:
         """Stop serving a damaged or modified copy, and pull it again if we want it.
@@ -525,32 +525,32 @@ class PeerCore:
     ) -> list[Effect]:
         """Handle a successful `Reserve`. `base` is the manifest of an older version that we hold."""
         m = self.machines
-        return finish(m, m.transfer.reserved(root, manifest, now, base), now, TRANSFERS)
+        return finish(m, m.transfer.phases.reserved(root, manifest, now, base), now, TRANSFERS)
 
     def reserve_refused(self, root: bytes, reason: str, now: float) -> list[Effect]:
         """Handle a failed `Reserve`."""
         m = self.machines
-        return finish(m, m.transfer.reserve_refused(root, reason, now), now)
+        return finish(m, m.transfer.phases.reserve_refused(root, reason, now), now)
 
     def pages_found(self, root: bytes, found: dict[bytes, bytes], now: float) -> list[Effect]:
         """Handle the result of `FindPages`: the manifest pages that we already have."""
         m = self.machines
-        return finish(m, m.transfer.pages_found(root, found, now), now, TRANSFERS)
+        return finish(m, m.transfer.phases.pages_found(root, found, now), now, TRANSFERS)
 
     def partial_ready(self, root: bytes, have: int, copying: int, now: float) -> list[Effect]:
         """Handle the result of `BeginPartial`: the partial file is open."""
         m = self.machines
-        return finish(m, m.transfer.partial_ready(root, have, copying, now), now)
+        return finish(m, m.transfer.phases.partial_ready(root, have, copying, now), now)
 
     def chunks_copied(self, root: bytes, copied: int, failed: int, now: float) -> list[Effect]:
         """Record which chunks were, or could not be, copied from elsewhere in our store."""
         m = self.machines
-        return finish(m, m.transfer.chunks_copied(root, copied, failed, now), now, TRANSFERS)
+        return finish(m, m.transfer.phases.chunks_copied(root, copied, failed, now), now, TRANSFERS)
 
     def body_arrives(self, peer: PeerId, request: int, index: int, length: int, now: float) -> list[Effect]:
         """Return exactly one `AcceptBody` or `DiscardBody` for an incoming chunk."""
         m = self.machines
-        return finish(m, m.transfer.body_arrives(peer, request, index, length, now), now, TRANSFERS)
+        return finish(m, m.transfer.bodies.body_arrives(peer, request, index, length, now), now, TRANSFERS)
 
     def chunk_stored(
         self, peer: PeerId, request: int, root: bytes, index: int, length: int, now: float
@@ -558,9 +558,9 @@ class PeerCore:
         """Handle a chunk that was verified and written."""
         m = self.machines
         m.count("chunk_bytes_received", length)
-        before = m.transfer.chunk_bytes_not_received
-        out = m.transfer.chunk_stored(peer, request, root, index, length, now)
-        m.count("chunk_bytes_not_received", m.transfer.chunk_bytes_not_received - before)
+        before = m.transfer.bodies.chunk_bytes_not_received
+        out = m.transfer.bodies.chunk_stored(peer, request, root, index, length, now)
+        m.count("chunk_bytes_not_received", m.transfer.bodies.chunk_bytes_not_received - before)
         m.serving.chunk_held(root, index, now)
         return finish(m, out, now, TRANSFERS)
 
@@ -570,19 +570,19 @@ class PeerCore:
         """Handle a chunk that failed verification."""
         m = self.machines
         m.count("bad_chunks")
-        return finish(m, m.transfer.chunk_bad(peer, request, root, index, reason, now), now)
+        return finish(m, m.transfer.bodies.chunk_bad(peer, request, root, index, reason, now), now)
 
     def chunk_unstored(
         self, peer: PeerId, request: int, root: bytes, index: int, reason: str, now: float
     ) -> list[Effect]:
         """Handle a chunk that could not be written to our disk."""
         m = self.machines
-        return finish(m, m.transfer.chunk_unstored(peer, request, root, index, reason, now), now)
+        return finish(m, m.transfer.bodies.chunk_unstored(peer, request, root, index, reason, now), now)
 
     def base_lost(self, peer: PeerId, request: int, root: bytes, index: int, now: float) -> list[Effect]:
         """Handle a delta chunk whose base is no longer readable here."""
         m = self.machines
-        return finish(m, m.transfer.base_lost(peer, request, root, index, now), now)
+        return finish(m, m.transfer.bodies.base_lost(peer, request, root, index, now), now)
 
     def chunk_sent(
         self, peer: PeerId, request: int, index: int, length: int, now: float, seconds: float = 0.0

@@ -22,6 +22,7 @@ from ringgossip.identity.readers import Reader
 from ringgossip.kinds import FIRST_KINDS
 from ringgossip.protocol.breakers import Breakers
 from ringgossip.protocol.bucket.bucket import BucketMachine
+from ringgossip.protocol.bucket.pending_fetches import PendingFetches
 from ringgossip.protocol.catalog.admission import Admission
 from ringgossip.protocol.catalog.anti_entropy import AntiEntropy
 from ringgossip.protocol.catalog.authorship import Authorship
@@ -77,7 +78,7 @@ from ringgossip.protocol.replicas.replica_map import ReplicaMap
 from ringgossip.protocol.replicas.retention import Retention
 from ringgossip.protocol.replicas.shared_storage import SharedStorage
 from ringgossip.protocol.replicas.stragglers import Stragglers
-from ringgossip.protocol.replicas.survivors import Survivors
+from ringgossip.protocol.replicas.survivors import Substitution, Survivors
 from ringgossip.protocol.replicas.verification import Verification
 from ringgossip.protocol.reports import Reports
 from ringgossip.protocol.requests.offers import Fetching, Offers, PendingOffers
@@ -200,6 +201,7 @@ class Machines:
         )
         self.quotas = Quotas(rules, versions.replaced_by)
         inventory.on_change = self.quotas.held
+        self.pending_fetches = PendingFetches(placement.bucket)
         self.transfer = transfer = Transfer(
             settings.download,
             self.me,
@@ -216,6 +218,8 @@ class Machines:
             lambda peer: peer in membership.alive(),
             replica_map.has_copy,
             self.quotas,
+            Substitution(catalog, flags, versions, placement).substitute,
+            self.pending_fetches,
         )
 
         # Dissemination and publication of records.
@@ -285,10 +289,10 @@ class Machines:
             serving.is_pulled,
         )
         self.survivors = Survivors(
-            catalog, membership, dialing, rules, flags, inventory, versions, replica_map, placement,
+            catalog, membership, dialing, rules, inventory, versions, replica_map, placement,
             self.history, transfer, self.repair,
         )  # fmt: skip
-        transfer.substitute, rules.is_spared = self.survivors.substitute, placement.is_spared
+        rules.is_spared = placement.is_spared
         self.relaying = Relaying(
             cluster,
             signer,
@@ -308,7 +312,7 @@ class Machines:
 
         self.bucket: BucketMachine = BucketMachine(
             settings.rules.bucket, signer, catalog, membership, dialing, unsent, rules, flags, versions,
-            placement, transfer, self.history, self.earlier, rng,
+            placement, transfer, self.pending_fetches, self.history, self.earlier, rng,
             orders=self._orders,
             is_held=self.survivors.is_held_by_member,
             is_caught_up=lambda: self.anti_entropy.exchanges > 0 or not membership.seeds(),

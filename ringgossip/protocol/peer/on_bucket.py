@@ -77,7 +77,7 @@ def changed(m: Machines, notice: BucketChanged, now: float) -> Out:
     if notice.before:
         m.survivors.copy_dropped(notice.before, now)
     m.bucket.uploads.progressed(newest, now)
-    m.bucket.fetches.check(key, now)
+    m.pending_fetches.check(key, now)
     m.bucket.kept.check(newest, now)
     m.retention_rules.changed(newest, now)
     out += m.survivors.copy_found(key, now) if notice.is_new else m.survivors.older_version_known(key, now)

@@ -39,7 +39,7 @@ def finalised(m: Machines, record: Record, path: str, now: float) -> Out:
     m.count("artifacts_completed")
     if m.versions.visible(record.key) == record:
         out.append(Tell(ArtifactCompleted(record.key.text, record.sequence, record.size, path)))
-    out += m.transfer.finalised(record, now)
+    out += m.transfer.phases.finalised(record, now)
     return out
 
 
@@ -70,7 +70,7 @@ def became_visible(m: Machines, record: Record, now: float) -> Out:
         out.append(Tell(ArtifactShrank(record.key.text, record.sequence, kept_as, shrank)))
     m.offers.here(record.key)
     m.bucket.uploads.changed(record, now)
-    m.bucket.fetches.check(record.key, now)
+    m.pending_fetches.check(record.key, now)
     m.bucket.kept.check(record, now)
     out += m.requests.held(m.me, record.key.hash, record.sequence, now)
     m.expiry.check(record, now)
@@ -188,7 +188,7 @@ def confirmed(m: Machines, holder: PeerId, entries: list[bytes], now: float) -> 
     name = m.membership.name_of(holder)
     for entry in entries:
         sequence, root = version_of(entry)
-        out += m.transfer.holder_known(root, holder, now)
+        out += m.transfer.replies.holder_known(root, holder, now)
         # Several names, or versions that differ only in metadata, may share the same content.
         for own in m.inventory.with_content(root):
             if own.origin == m.name and own.key.hash == entry[:32] and own.sequence == sequence:

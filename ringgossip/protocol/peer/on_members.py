@@ -34,7 +34,7 @@ def up(m: Machines, notice: MemberUp, now: float) -> Out:
     m.overlay.member_up(notice.peer, notice.boot, now)
     m.earlier.member_up(notice.peer, now)
     m.rules.member_up(notice.peer, now)
-    m.transfer.member_up(notice.peer, now)
+    m.transfer.backlog.member_up(notice.peer, now)
     m.remembered.members_changed(now)
     m.survivors.members_changed(now)
     m.bucket.discovery.member_changed(notice.peer)

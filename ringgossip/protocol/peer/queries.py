@@ -151,8 +151,8 @@ class Queries(MemberQueries):
         self.pulls = m.transfer.pulls
         self.transfers = views.transfers
         self.uploads = views.uploads
-        self.flowing = m.transfer.flowing
-        self.progress_of = m.transfer.progress_of
+        self.flowing = m.transfer.progress.flowing
+        self.progress_of = m.transfer.progress.progress_of
         self.bytes_in_flight = m.transfer.scheduler.outstanding
         self.waiting = waiting.first
         self.waiting_count = waiting.count
@@ -226,7 +226,7 @@ class Queries(MemberQueries):
 
     def missing(self) -> int:
         """Return how many wanted versions are not complete here."""
-        return self._m.transfer.missing() + self._m.earlier.waiting()
+        return self._m.transfer.progress.missing() + self._m.earlier.waiting()
 
     def pending_offers(self) -> int:
         """Return how many offers wait for nodes that are offline."""

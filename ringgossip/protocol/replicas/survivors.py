@@ -38,6 +38,32 @@ _BATCH = 500
 _PAUSE = 0.01
 
 
+class Substitution:
+    """Applies the decisions of `Survivors` to downloads."""
+
+    def __init__(
+        self, catalog: Catalog, flags: PersistedFlags, versions: Versions, placement: Placement
+    ) -> None:
+        self._catalog = catalog
+        self._flags = flags
+        self._versions = versions
+        self._placement = placement
+        self._fallbacks = placement.fallbacks
+
+    def substitute(self, record: Record) -> Record | None:
+        """Return the version to download in place of a wanted one; None if there is nothing to get."""
+        held = self._versions.visible(record.key)
+        is_twin = held is not None and held.sequence == record.sequence and held.store != record.store
+        if held is not None and is_twin and why_shrunk(held, record):
+            return None  # It would overwrite our copy; `earlier.py` has its author renumber it.
+        if record.key not in self._fallbacks or self._catalog.get(record.key) != record:
+            return record
+        fallback = self._fallbacks[record.key]
+        if fallback is None or self._flags.is_evicted(fallback):
+            return None
+        return fallback if self._placement.held_sequence(record.key) < fallback.sequence else None
+
+
 class Survivors:
     """The state machine that detects when a version loses its last live holder, and when one returns."""
 
@@ -47,7 +73,6 @@ class Survivors:
         membership: Membership,
         dialing: Dialing,
         rules: Rules,
-        flags: PersistedFlags,
         inventory: Inventory,
         versions: Versions,
         replica_map: ReplicaMap,
@@ -60,7 +85,6 @@ class Survivors:
         self._membership = membership
         self._dialing = dialing
         self._rules = rules
-        self._flags = flags
         self._inventory = inventory
         self._versions = versions
         self._replica_map = replica_map
@@ -80,19 +104,6 @@ class Survivors:
         self._gone_at: dict[PeerId, float] = {}  # members that left or died in the last hour
 
     # --- queries ----------------------------------------------------------------------------------
-
-    def substitute(self, record: Record) -> Record | None:
-        """Return the version to download in place of a wanted one; None if there is nothing to get."""
-        held = self._versions.visible(record.key)
-        is_twin = held is not None and held.sequence == record.sequence and held.store != record.store
-        if held is not None and is_twin and why_shrunk(held, record):
-            return None  # It would overwrite our copy; `earlier.py` has its author renumber it.
-        if record.key not in self._fallbacks or self._catalog.get(record.key) != record:
-            return record
-        fallback = self._fallbacks[record.key]
-        if fallback is None or self._flags.is_evicted(fallback):
-            return None
-        return fallback if self._placement.held_sequence(record.key) < fallback.sequence else None
 
     def lost(self) -> int:
         """Return how many listed artifacts no living member holds."""

@@ -4,7 +4,7 @@ Each requester has a queue. `upload_queue.py` decides when a chunk may be sent, 
 one. A chunk is *granted* when it is handed to the driver for sending.
 
 Requests name content by its root. A peer with read restrictions is served only if we hold that root as an
-artifact that it may read; `download/transfer.py` ensures that it cannot simply publish one with that root.
+artifact that it may read; `download/lifecycle.py` ensures that it cannot simply publish one with that root.
 
 Little is granted ahead: two chunks per link, or 20 ms of its throughput. That keeps scheduling decisions
 late, and control messages never wait behind a queue of chunks.

@@ -175,13 +175,13 @@ class Swarm:
             elif isinstance(effect, AcceptBody):
                 peer.accepted[effect.peer, effect.request, effect.index] = effect
             elif isinstance(effect, Reserve):
-                work.extend(peer.transfer.reserved(self.record.root, self.manifest, now))
+                work.extend(peer.transfer.phases.reserved(self.record.root, self.manifest, now))
             elif isinstance(effect, BeginPartial):
-                work.extend(peer.transfer.partial_ready(self.record.root, 0, 0, now))
+                work.extend(peer.transfer.phases.partial_ready(self.record.root, 0, 0, now))
             elif isinstance(effect, Finalise):
                 peer.done_at = now
                 peer.inventory.add(self.record)
-                work.extend(peer.transfer.finalised(self.record, now))
+                work.extend(peer.transfer.phases.finalised(self.record, now))
                 work.extend(peer.serving.root_completed(self.record.root, now))
         alarm = min(peer.serving.next_wakeup(), peer.transfer.next_wakeup())
         if alarm < peer.alarm:
@@ -195,7 +195,7 @@ class Swarm:
         self._perform(peer, [*peer.serving.wake(self.now), *peer.transfer.wake(self.now)])
 
     def _hear(self, peer: _Peer, message: Message, sender: _Peer) -> None:
-        machine = peer.transfer if isinstance(message, _ANSWERS) else peer.serving
+        machine = peer.transfer.replies if isinstance(message, _ANSWERS) else peer.serving
         self._perform(peer, machine.receive(message, sender.id, _LINK, self.now))
 
     # --- bodies -----------------------------------------------------------------------------
@@ -229,7 +229,7 @@ class Swarm:
         self._perform(peer, out)
 
     def _begins(self, peer: _Peer, sender: _Peer, chunk: SendChunk) -> None:
-        out = peer.transfer.body_arrives(sender.id, chunk.request, chunk.index, chunk.length, self.now)
+        out = peer.transfer.bodies.body_arrives(sender.id, chunk.request, chunk.index, chunk.length, self.now)
         self._perform(peer, [effect for effect in out if not isinstance(effect, DiscardBody)])
 
     def _arrived(self, peer: _Peer, sender: _Peer, chunk: SendChunk) -> None:
@@ -238,7 +238,9 @@ class Swarm:
         if accepted is None:
             return
         root = accepted.root
-        out = peer.transfer.chunk_stored(sender.id, chunk.request, root, chunk.index, chunk.length, self.now)
+        out = peer.transfer.bodies.chunk_stored(
+            sender.id, chunk.request, root, chunk.index, chunk.length, self.now
+        )
         peer.serving.chunk_held(root, chunk.index, self.now)
         self._perform(peer, out)
 

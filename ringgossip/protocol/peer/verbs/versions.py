@@ -104,7 +104,11 @@ def wait(m: Machines, ticket: int, request: WaitRequest) -> Task[Arrived]:
             if record is None:
                 why = why_unavailable(m, slot, sequence)
             else:
-                why = refusal or m.transfer.progress_of(record.key, now) or "its download has not begun"
+                why = (
+                    refusal
+                    or m.transfer.progress.progress_of(record.key, now)
+                    or "its download has not begun"
+                )
             what = f"version {sequence} of {slot.kind} {slot.name}"
             raise TimedOut(f"{what} is not here after {request.timeout:g} s: {why}")
         yield Pause([], min(deadline, now + RENEW))

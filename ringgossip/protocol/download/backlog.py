@@ -1,0 +1,116 @@
+"""The wanted versions that have no slot, by what they wait for.
+
+- `queue`: a slot. Downloads start by their rank in `rules`, then scarcest first, then by a lottery weighted
+  with the drain urgency of their sources.
+- `unserved`: a source. A parked version keeps its verified chunks, and is queued again when a source appears.
+- `backoff`: the next attempt after an error of the local disk.
+- `quotas`: room in its origin's quota.
+
+Content that is invalid for its kind is never retried.
+"""
+
+from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.events import ArtifactRejected
+from ringgossip.identity import PeerId
+from ringgossip.protocol.core import (
+    NEVER,
+    NeedLink,
+    Out,
+    Tell,
+)
+from ringgossip.protocol.download.download_queue import DownloadQueue, RetryBackoff
+from ringgossip.protocol.download.supply import Supply
+from ringgossip.protocol.download.unserved import Unserved
+from ringgossip.protocol.policy.quotas import Quotas
+from ringgossip.protocol.policy.rules import Rules
+from ringgossip.protocol.settings import DownloadSettings
+
+_ENOUGH_HOLDERS = 8  # With this many known holders, a version no longer counts as scarce.
+
+
+class Backlog:
+    """Holds the waiting versions, and moves them between the queue and `unserved`."""
+
+    def __init__(
+        self,
+        settings: DownloadSettings,
+        rules: Rules,
+        supply: Supply,
+        queue: DownloadQueue,
+        backoff: RetryBackoff,
+        quotas: Quotas,
+    ) -> None:
+        self._settings = settings
+        self._rules = rules
+        self._supply = supply
+        self.queue = queue
+        self.backoff = backoff
+        self.quotas = quotas
+        self.unserved = Unserved()
+        self.invalid: dict[bytes, str] = {}  # record hash -> why its content was rejected
+
+    def remove(self, key: ArtifactKey) -> None:
+        """Forget an artifact that waits for a slot, a retry or a source."""
+        self.queue.leave(key)
+        self.backoff.leave(key)
+        self.unserved.pop(key)
+
+    def enqueue(self, record: Record, now: float) -> None:
+        """Queue a version for a slot, or park it if no source serves it."""
+        self.quotas.leave(record.key)
+        holders = self._supply.candidates(record)
+        if not self._supply.is_served(record, holders, now):
+            self.queue.leave(record.key)
+            self.await_source(record, holders, now)
+            return
+        self.unserved.pop(record.key)
+        # A linked origin that has not confirmed its copy has probably deleted it: those go last.
+        likely = not holders or any(self._supply.is_likely(peer, record) for peer in holders)
+        scarcity = min(_ENOUGH_HOLDERS, len(holders)) if likely else _ENOUGH_HOLDERS + 1
+        self.queue.put(record, self._rules.rank(record), scarcity, self._rules.urgency(record, holders, now))
+
+    def reject(self, record: Record, reason: str) -> Out:
+        """Mark a record's content as invalid, so that it is never tried again."""
+        if len(self.invalid) >= 10_000:
+            self.invalid.pop(next(iter(self.invalid)))
+        self.invalid[record.hash] = reason
+        return [Tell(ArtifactRejected(record.key.text, record.sequence, reason))]
+
+    def await_source(self, record: Record, holders: list[PeerId], now: float, since: float = NEVER) -> None:
+        """Park a version until one of `holders` serves again, or any peer confirms a copy."""
+        before = self.unserved.get(record.key)
+        since = min(since, now if before is None else before.since)
+        names = [self._supply.name_of(peer) for peer in holders]
+        if record.origin not in map(self._supply.name_of, self._supply.holders(record)):
+            names.append(record.origin)  # Wait for the origin too, although it is not a known member yet.
+        self.unserved.put(record, since, names, self._supply.refusals(holders, record))
+        self._supply.report_unserved(record.key, now)
+        for peer in holders:
+            if self._supply.is_linked(peer) or self._supply.alive(peer):
+                self.unserved.watch(peer, now + self._settings.look_interval)
+
+    def resume(self, peer: PeerId, now: float) -> None:
+        """Requeue the parked versions that this peer could serve."""
+        for record in self.unserved.waiting_for(self._supply.name_of(peer)):
+            self.enqueue(record, now)
+
+    def check_sources(self, now: float) -> Out:
+        """Dial the living peers that parked versions wait for; resume with those that serve again."""
+        out: Out = []
+        for peer in self.unserved.take_watched(now):
+            linked = self._supply.is_linked(peer)
+            if not self.unserved.awaits(self._supply.name_of(peer)) or not (
+                linked or self._supply.alive(peer)
+            ):
+                continue
+            self.unserved.watch(peer, now + self._settings.look_interval)
+            if not linked:
+                out.append(NeedLink(peer))
+            elif self._supply.may_serve(peer, now):
+                self.resume(peer, now)
+        return out
+
+    def member_up(self, peer: PeerId, now: float) -> None:
+        """Handle a member joining or coming back."""
+        if self.unserved.awaits(self._supply.name_of(peer)):
+            self.unserved.watch(peer, now)

@@ -1,0 +1,139 @@
+"""Incoming chunks: whether to accept each, and what follows once it is stored, or is not.
+
+A chunk is accepted even after its request has been reassigned, as long as we still lack it.
+"""
+
+from ringgossip.events import BadChunk
+from ringgossip.identity import PeerId
+from ringgossip.protocol.core import (
+    AcceptBody,
+    DiscardBody,
+    Out,
+    Tell,
+)
+from ringgossip.protocol.download.lifecycle import Lifecycle
+from ringgossip.protocol.download.phases import Phases
+from ringgossip.protocol.download.pull import Phase
+from ringgossip.protocol.download.request_scheduler import RequestScheduler
+from ringgossip.protocol.download.slots import Slots
+from ringgossip.protocol.download.supply import Supply
+
+
+class Bodies:
+    """Handles the chunks that arrive, and accounts for their bytes."""
+
+    def __init__(
+        self, slots: Slots, supply: Supply, lifecycle: Lifecycle, phases: Phases, scheduler: RequestScheduler
+    ) -> None:
+        self._slots = slots
+        self._supply = supply
+        self._lifecycle = lifecycle
+        self._phases = phases
+        self._scheduler = scheduler
+        self.chunk_bytes_wasted = 0
+        self.chunk_bytes_not_received = 0  # download bytes saved by compression and deltas
+
+    def body_arrives(self, peer: PeerId, request: int, index: int, length: int, now: float) -> Out:
+        """Return `AcceptBody` or `DiscardBody` for a chunk whose first bytes have arrived."""
+        source = self._scheduler.sources.get(peer)
+        ask = source.asks.get(request) if source is not None else None
+        if source is not None and ask is not None and not ask.pages and index not in ask.begun:
+            expected = ask.waiting.get(index, ask.late.get(index))
+            pull = self._slots.by_root.get(ask.root)
+            if expected is not None and (length == expected or (ask.compressed and length < expected)):
+                source.progressed(ask, now)
+                if source.cancelled and source.cancelled.pop((request, index), None) is not None:
+                    self._scheduler.charge(source, ask.root, expected, now)
+                self._scheduler.refund(source, ask.root, expected - length)
+                if (
+                    pull is not None
+                    and pull.verified
+                    and pull.manifest is not None
+                    and index not in pull.have
+                ):
+                    hash_ = pull.manifest.chunk_hash(index)
+                    others = self._scheduler.begins(source, ask, index, pull, now)
+                    return [AcceptBody(peer, request, ask.root, index, length, hash_), *others]
+                source.answered(ask, index)
+            elif expected is not None:
+                # A wrong length counts the same as a wrong hash.
+                self.chunk_bytes_wasted += length
+                discard = DiscardBody(peer, request, index, length)
+                return [discard, *self.chunk_bad(peer, request, ask.root, index, "wrong length", now)]
+        self.chunk_bytes_wasted += length
+        if ask is not None and (pull := self._slots.by_root.get(ask.root)) is not None:
+            pull.bytes_twice += length
+        if source is not None and (came := source.cancelled.pop((request, index), None)) is not None:
+            self._scheduler.charge(source, came, length, now)
+            if (pull := self._slots.by_root.get(came)) is not None:
+                pull.bytes_wasted += length
+        return [DiscardBody(peer, request, index, length)]
+
+    def chunk_stored(
+        self, peer: PeerId, request: int, root: bytes, index: int, length: int, now: float
+    ) -> Out:
+        """Handle a verified and written chunk; `length` is its size on the wire."""
+        pull = self._slots.by_root.get(root)
+        whole = length if pull is None or index >= pull.count else pull.length(index)
+        self.chunk_bytes_not_received += whole - length
+        source = self._scheduler.sources.get(peer)
+        ask = source.asks.get(request) if source is not None else None
+        begun: float | None = None
+        late = True  # also if its request was dropped and the chunk was reassigned
+        out: Out = []
+        if source is not None and ask is not None:
+            begun = ask.begun.get(index)
+            late = not source.answered(ask, index)
+            source.received(whole, now)
+            if source.withheld and pull is not None:
+                source.withheld.pop(pull.record.kind, None)
+            out += self._scheduler.answered(source)
+        if pull is None:
+            return out + self._scheduler.refill(source, now)
+        if begun is not None:
+            pull.took(now - begun)
+        twice = late or pull.asked.get(index, 0) > 1
+        stored = pull.stored(index, whole, now)
+        pull.bytes_spared += stored * (whole - length)
+        if not stored:
+            self.chunk_bytes_wasted += length
+            pull.bytes_twice += length
+        elif twice:
+            out += self._scheduler.cancel_others(root, index)
+        if pull.complete:
+            return out + self._phases.proceed(pull, now)
+        return out + self._scheduler.refill(source, now)
+
+    def chunk_bad(self, peer: PeerId, request: int, root: bytes, index: int, reason: str, now: float) -> Out:
+        """Handle a chunk that failed verification: it is not stored, and its sender is tried last."""
+        out: Out = []
+        self._scheduler.failed(peer, request, root, index)
+        source = self._scheduler.sources.get(peer)
+        if source is not None:
+            source.lied(now)
+        pull = self._slots.by_root.get(root)
+        if pull is not None:
+            pull.remove_from_holder(peer, (index,))
+            out.append(Tell(BadChunk(self._supply.name_of(peer), pull.record.key.text, index)))
+        return out + self._scheduler.fill(now)
+
+    def chunk_unstored(
+        self, peer: PeerId, request: int, root: bytes, index: int, reason: str, now: float
+    ) -> Out:
+        """Handle a chunk that could not be written to the local disk."""
+        self._scheduler.failed(peer, request, root, index)
+        pull = self._slots.by_root.get(root)
+        # Ignore a duplicate chunk that arrives while the version is being finalised.
+        return (
+            []
+            if pull is None or pull.phase is Phase.FINISHING
+            else self._lifecycle.retry_later(pull, reason, now)
+        )
+
+    def base_lost(self, peer: PeerId, request: int, root: bytes, index: int, now: float) -> Out:
+        """Handle an unreadable delta base: request the chunk again, and stop using deltas."""
+        self._scheduler.failed(peer, request, root, index)
+        pull = self._slots.by_root.get(root)
+        if pull is not None:
+            pull.base = None
+        return self._scheduler.fill(now)

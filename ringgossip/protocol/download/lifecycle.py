@@ -1,0 +1,216 @@
+"""When a download starts, and when it gives up its slot.
+
+- A download that no peer serves is parked, so that it holds no slot and no reserved space.
+- A version that is superseded during its download is finished as long as a peer serves it. Of the versions
+  published meanwhile, only the newest is queued.
+- An origin with read restrictions must prove that it has the content. It could otherwise publish the root of
+  an artifact that it may not read, have us complete that from our own or other copies, and read it back as
+  its own. So the manifest's top page, which the root does not reveal, must come from the origin, or from a
+  peer that holds that very version.
+"""
+
+from collections.abc import Callable
+
+from ringgossip.content.record import Record
+from ringgossip.events import TransferStalled
+from ringgossip.kinds import kinds_by_rank
+from ringgossip.protocol.core import (
+    Abandon,
+    Finalise,
+    Out,
+    Reserve,
+    Tell,
+)
+from ringgossip.protocol.download.backlog import Backlog
+from ringgossip.protocol.download.download_queue import Entry
+from ringgossip.protocol.download.pull import ASKING, Phase, Pull
+from ringgossip.protocol.download.request_scheduler import RequestScheduler
+from ringgossip.protocol.download.slots import Slots
+from ringgossip.protocol.download.sources import HolderSearch
+from ringgossip.protocol.download.supply import Supply
+from ringgossip.protocol.policy.eligibility import No
+from ringgossip.protocol.policy.rules import Rules
+from ringgossip.protocol.replicas.inventory import Inventory
+from ringgossip.protocol.settings import DownloadSettings
+
+STALLED = 30.0  # seconds without progress until a download is reported as stalled
+
+
+class Lifecycle:
+    """Moves versions from the backlog into slots, and back."""
+
+    def __init__(
+        self,
+        settings: DownloadSettings,
+        inventory: Inventory,
+        rules: Rules,
+        slots: Slots,
+        supply: Supply,
+        backlog: Backlog,
+        scheduler: RequestScheduler,
+        search: HolderSearch,
+        finalising: Callable[[Record], Finalise],
+    ) -> None:
+        self._settings = settings
+        self._inventory = inventory
+        self._rules = rules
+        self._slots = slots
+        self._supply = supply
+        self._backlog = backlog
+        self._scheduler = scheduler
+        self._search = search
+        self._finalising = finalising
+        self._kinds = kinds_by_rank()
+
+    # --- starting ---------------------------------------------------------------------------------
+
+    def advance(self, now: float) -> Out:
+        """Start downloads while slots are free, then fill the request windows."""
+        out: Out = []
+        for kind in self._kinds if self._backlog.queue else ():
+            postponed: list[Entry] = []
+            while (
+                self._backlog.queue.first_rank(kind) is not None
+                and self._slots.has_room(kind)
+                and len(postponed) < 64
+            ):
+                entry = self._backlog.queue.take(kind)
+                record = entry[-1]
+                if not self._supply.is_served(record, holders := self._supply.candidates(record), now):
+                    self._backlog.await_source(record, holders, now)
+                    continue
+                if isinstance(full := self._backlog.quotas.verdict(record), No):
+                    if self._backlog.quotas.hold(record, now):
+                        out.append(Tell(TransferStalled(record.key.text, record.sequence, full.sentence)))
+                    continue
+                rival = self._slots.by_root.get(record.root)
+                if rival is not None and not self._gives_way(rival, record, now):
+                    postponed.append(entry)  # The same content is being downloaded under another name.
+                    continue
+                if rival is not None:
+                    out += self._stop(rival, True, now)
+                    self._backlog.enqueue(rival.record, now)
+                verdict = self._rules.may_receive(record)
+                if verdict:
+                    out += self._start(record, entry[4], now)
+                elif isinstance(verdict, No):
+                    # The policy refuses this version for now, and calls `want` again once it is allowed.
+                    out.append(Tell(TransferStalled(record.key.text, record.sequence, verdict.sentence)))
+            for entry in postponed:
+                self._backlog.queue.put_back(entry)
+        return out + self._scheduler.fill(now)
+
+    def _start(self, record: Record, urgency: float, now: float) -> Out:
+        pull = Pull(record, self._rules.rank(record), now, urgency, last_progress=now)
+        pull.from_bucket = self._supply.from_bucket(record)
+        self._slots.add(pull)
+        if self._inventory.holds_content(record):
+            # Only the metadata is new, so no chunk is transferred or copied.
+            pull.phase = Phase.FINISHING
+            return [self._finalising(record)]
+        if self._needs_proof(record):
+            pull.vouches = lambda peer: (
+                self._supply.name_of(peer) == record.origin or self._supply.confirmed(peer, record)
+            )
+        return [*self.delete_partials(self._backlog.quotas.begin(record)), Reserve(record)]
+
+    def _needs_proof(self, record: Record) -> bool:
+        """Return whether a record's root might be that of content which its origin may not read."""
+        reader = self._rules.reader(record.signer)
+        if reader is None or record.signer == self._rules.me:
+            return False
+        return not any(reader.may_read(*held.key) for held in self._inventory.with_content(record.root))
+
+    def _gives_way(self, pull: Pull, record: Record, now: float) -> bool:
+        """Return whether a download yields to another record that claims a different size for its root.
+
+        A root commits to size and chunk size, so one record is false. They alternate until a page verifies.
+        A record whose origin does not prove that it has the content yields too.
+        """
+        same = (pull.record.size, pull.record.chunk_size) == (record.size, record.chunk_size)
+        if same and pull.vouches is None:
+            return False
+        unverified = pull.phase is Phase.MANIFEST and pull.awaits_top_page
+        return unverified and now >= pull.last_progress + self._settings.look_interval
+
+    # --- stopping ---------------------------------------------------------------------------------
+
+    def end(self, pull: Pull) -> None:
+        """Free a download's slot and request state."""
+        self._slots.remove(pull)
+        self._inventory.partial.pop(pull.root, None)
+        self._inventory.elsewhere.pop(pull.root, None)
+        self._scheduler.forget(pull.root)
+
+    def drop(self, pull: Pull, keep: bool, now: float) -> Out:
+        """Stop a download and start the next; `keep` keeps its verified chunks."""
+        return self._stop(pull, keep, now) + self.advance(now)
+
+    def _stop(self, pull: Pull, keep: bool, now: float) -> Out:
+        out: Out = [Abandon(pull.root, keep)]
+        out += self._search.withdraw_interest(pull)
+        out += self._scheduler.cancel(pull.root)
+        self.end(pull)
+        if pull.newer is not None:
+            self._backlog.enqueue(pull.newer, now)
+        return out
+
+    def delete_partials(self, roots: list[bytes]) -> Out:
+        """Delete the partial files of these roots, except those of active downloads."""
+        return [Abandon(root, keep=False) for root in roots if root not in self._slots.by_root]
+
+    def leave_unserved(self, pull: Pull, now: float, patience: float) -> Out:
+        """Switch to the waiting newer version if no peer serves the missing part of this one."""
+        if pull.newer is None or pull.phase not in ASKING or pull.copying:
+            return []
+        waited = now - pull.last_progress
+        # Abandon the older version after `patience` seconds without progress if no peer offers it, or after
+        # `silence` seconds even if one does.
+        if (waited < patience or pull.offered()) and waited < self._settings.silence:
+            return []
+        return self.drop(pull, keep=True, now=now)
+
+    def park_if_unserved(self, pull: Pull, now: float, patience: float) -> Out:
+        """Free the slot and space of a pull that no peer serves; after `patience` if others are queued."""
+        if pull.phase not in ASKING or pull.asked or pull.pages_asked or pull.copying or pull.newer:
+            return []
+        record = pull.record
+        excluded = self._supply.exclusions(self._supply.holders(record), record)
+        if now < pull.last_progress + (patience if self._backlog.queue or excluded else STALLED):
+            return []
+        for peer, chunks in pull.holders.items():
+            useful = chunks & pull.needed if pull.verified else pull.takes_pages_from(peer)
+            if useful and self._supply.may_serve(peer, now, record):
+                return []
+        holders = [peer for peer in self._supply.holders(record) if self._supply.is_likely(peer, record)]
+        # A peer that is being dialled, or refers us to others, gets the whole timeout.
+        if now < pull.last_progress + STALLED and any(
+            self._supply.may_serve(peer, now, record) for peer in holders
+        ):
+            return []
+        # Only a request shows whether a linked holder serves again. Until another download needs the slot or
+        # the space, keeping the pull is cheaper than reopening its file for every retry.
+        sources = filter(None, map(self._scheduler.sources.get, holders))
+        linked = any(not source.withholds(record.kind, now) for source in sources)
+        if linked and not self._backlog.queue and not self._backlog.backoff:
+            return []
+        out = self._supply.report_stall(pull) + self._stop(pull, True, now)
+        self._backlog.await_source(record, holders, now, since=pull.last_progress)
+        return out + self.advance(now)
+
+    def retry_later(self, pull: Pull, reason: str, now: float) -> Out:
+        """Stop a download that failed on the local disk, and schedule a retry."""
+        key, record = pull.record.key, pull.newer or pull.record
+        pull.newer = None
+        out: Out = [
+            Tell(TransferStalled(key.text, record.sequence, reason)),
+            *self._backlog.backoff.park(record, now, reason),
+        ]
+        return out + self.drop(pull, keep=True, now=now)
+
+    def refuse(self, pull: Pull, reason: str, keep: bool, now: float) -> Out:
+        """Stop a download whose content is invalid, for good."""
+        over = self._backlog.backoff.over(pull.record.key) + self.delete_partials(
+            self._backlog.quotas.discard(pull.record.key)
+        )
+        return [*over, *self._backlog.reject(pull.record, reason), *self.drop(pull, keep, now)]

@@ -1,0 +1,187 @@
+"""The phases of a download, each ended by a result from the local store.
+
+Space is reserved, the manifest is fetched and verified page by page, and chunks that are already in our store
+are copied. When peers or the bucket have supplied the rest, the version is finalised.
+"""
+
+from collections.abc import Callable
+
+from ringgossip.content.manifest import Manifest, ManifestBuilder
+from ringgossip.content.record import Record
+from ringgossip.events import TransferStarted
+from ringgossip.protocol.core import (
+    BeginPartial,
+    BucketNeeded,
+    Finalise,
+    FindPages,
+    Out,
+    Tell,
+)
+from ringgossip.protocol.download.backlog import Backlog
+from ringgossip.protocol.download.lifecycle import Lifecycle
+from ringgossip.protocol.download.pull import Phase, Pull
+from ringgossip.protocol.download.request_scheduler import RequestScheduler
+from ringgossip.protocol.download.slots import Slots
+from ringgossip.protocol.download.sources import HolderSearch
+from ringgossip.protocol.replicas.inventory import Inventory
+
+
+class Phases:
+    """Takes each active download from one `Phase` to the next."""
+
+    def __init__(
+        self,
+        inventory: Inventory,
+        slots: Slots,
+        backlog: Backlog,
+        lifecycle: Lifecycle,
+        scheduler: RequestScheduler,
+        search: HolderSearch,
+        finalising: Callable[[Record], Finalise],
+    ) -> None:
+        self._inventory = inventory
+        self._slots = slots
+        self._backlog = backlog
+        self._lifecycle = lifecycle
+        self._scheduler = scheduler
+        self._search = search
+        self._finalising = finalising
+
+    def reserved(
+        self, root: bytes, manifest: Manifest | None, now: float, base: Manifest | None = None
+    ) -> Out:
+        """Handle a successful space reservation.
+
+        `manifest` is given if it is already stored. `base` is the manifest of a local older version.
+        """
+        pull = self._slots.by_root.get(root)
+        if pull is None or pull.phase is not Phase.RESERVING:
+            return []
+        record = pull.record
+        if base is not None and base.chunk_size == record.chunk_size and base.root != root:
+            pull.base = base
+        if manifest is not None and (manifest.size, manifest.chunk_size) != (record.size, record.chunk_size):
+            return self._lifecycle.refuse(pull, "its size does not match its root hash", True, now)
+        if manifest is not None and pull.vouches is None:
+            return self._prepare(pull, manifest)
+        if pull.from_bucket and record.size:
+            return [BucketNeeded(record, 0)]
+        pull.builder = ManifestBuilder(record.root, record.size, record.chunk_size)
+        if pull.builder.complete:  # an empty file has no pages
+            return self._prepare(pull, pull.builder.build())
+        pull.phase = Phase.MANIFEST
+        out = self._search.tell(pull)
+        return out + self._search.look(pull, now) + self._scheduler.fill(now)
+
+    def reserve_refused(self, root: bytes, reason: str, now: float) -> Out:
+        """Handle a failed space reservation by scheduling a retry."""
+        pull = self._slots.by_root.get(root)
+        return [] if pull is None else self._lifecycle.retry_later(pull, reason, now)
+
+    def bucket_manifest(self, record: Record, manifest: Manifest, now: float) -> Out:
+        """Handle a manifest from the bucket. It is stored with this very record, which is proof enough."""
+        if (pull := self._slots.by_root.get(record.root)) is not None and pull.record == record:
+            pull.vouches = None
+        return self.reserved(record.root, manifest, now)
+
+    def bucket_failed(self, record: Record, now: float) -> Out:
+        """Stop a fetch from the bucket, keep its chunks, and let it wait for any source."""
+        pull = self._slots.by_key.get(record.key)
+        if pull is None or pull.record != record or not pull.from_bucket or pull.phase is Phase.FINISHING:
+            return []
+        pull.newer = pull.newer or record
+        return self._lifecycle.drop(pull, keep=True, now=now)
+
+    def pages_found(self, root: bytes, found: dict[bytes, bytes], now: float) -> Out:
+        """Add the manifest pages that were found locally, in other versions."""
+        pull = self._slots.by_root.get(root)
+        if pull is None or pull.builder is None:
+            return []
+        for page in pull.builder.wanted(len(found) + 4096):
+            data = found.get(page.hash)
+            if data is not None:
+                pull.builder.add(page.level, page.index, data)
+        return self.manifest_progress(pull, now, searched=True)
+
+    def manifest_progress(self, pull: Pull, now: float, searched: bool) -> Out:
+        """Take the next step after new pages; `searched` means that no local search is needed."""
+        builder = pull.builder
+        assert builder is not None
+        if builder.complete:
+            return self._prepare(pull, builder.build())
+        if not searched:
+            # An inner page lists child pages, which an older local version may already have.
+            pull.phase = Phase.FINDING_PAGES
+            wanted = builder.wanted(4096, pull.pages_asked)
+            return [FindPages(pull.root, tuple((page.level, page.index, page.hash) for page in wanted))]
+        pull.phase = Phase.MANIFEST
+        return self._scheduler.fill(now)
+
+    def _prepare(self, pull: Pull, manifest: Manifest) -> Out:
+        pull.builder = None
+        pull.manifest = manifest
+        pull.phase = Phase.PREPARING
+        return [BeginPartial(pull.record, manifest, b"" if pull.base is None else pull.base.root)]
+
+    def partial_ready(self, root: bytes, have: int, copying: int, now: float) -> Out:
+        """Start requesting chunks, now that the partial file is open."""
+        pull = self._slots.by_root.get(root)
+        if pull is None or pull.phase is not Phase.PREPARING:
+            return []
+        pull.begin(have, copying, now)
+        record = pull.record
+        self._inventory.partial[root] = (record, pull.have)
+        self._inventory.elsewhere[root] = pull.holders
+        missing = pull.count - pull.have.count
+        out: Out = [Tell(TransferStarted(record.key.text, record.sequence, record.size, missing))]
+        if pull.from_bucket and pull.needed:
+            out.append(BucketNeeded(record, pull.needed))
+            pull.copying, pull.needed = pull.copying | pull.needed, 0
+        elif not pull.complete:
+            # Now that we can track which chunks each holder has, ask the holders for their chunk sets.
+            pull.search_at = now
+            out += self._search.tell(pull)
+        return out + self.proceed(pull, now)
+
+    def chunks_copied(self, root: bytes, copied: int, failed: int, now: float) -> Out:
+        """Handle progress in copying chunks from the local store."""
+        pull = self._slots.by_root.get(root)
+        if pull is None or pull.phase is not Phase.PULLING:
+            return []
+        pull.copied(copied, failed, now)
+        if pull.from_bucket and pull.needed and not pull.copying:  # A local copy has failed.
+            pull.copying, pull.needed = pull.needed, 0
+            return [BucketNeeded(pull.record, pull.copying)]
+        return self.proceed(pull, now)
+
+    def proceed(self, pull: Pull, now: float) -> Out:
+        """Finalise a complete download, or request more of it."""
+        if pull.complete:
+            pull.phase = Phase.FINISHING
+            return [self._finalising(pull.record), *self._scheduler.fill(now)]
+        return self._search.look(pull, now) + self._scheduler.fill(now)
+
+    def finalised(self, record: Record, now: float) -> Out:
+        """Free the slot of a version that is now visible."""
+        pull = self._slots.by_key.get(record.key)
+        if pull is None or pull.record != record:
+            return []
+        out = self._search.withdraw_interest(pull)
+        out += self._backlog.backoff.over(record.key)
+        self._scheduler.limit(record.key, None)
+        newer = pull.newer
+        self._lifecycle.end(pull)
+        if newer is not None:
+            self._backlog.enqueue(newer, now)
+        return out + self._lifecycle.advance(now)
+
+    def rejected(self, record: Record, reason: str, final: bool, now: float) -> Out:
+        """Handle a failure to finalise; `final` means that the content is invalid, so there is no retry."""
+        pull = self._slots.by_key.get(record.key)
+        if pull is None or pull.record != record:
+            return []
+        return (
+            self._lifecycle.refuse(pull, reason, False, now)
+            if final
+            else self._lifecycle.retry_later(pull, reason, now)
+        )

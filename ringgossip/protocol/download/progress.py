@@ -1,0 +1,113 @@
+"""What the downloads have done and wait for, for status, reports and error messages."""
+
+from collections.abc import Iterator
+
+from ringgossip._base.text import bytes_text, estimate_text, names_text
+from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.kinds import files_text
+from ringgossip.protocol.download.backlog import Backlog
+from ringgossip.protocol.download.pull import Phase, Pull
+from ringgossip.protocol.download.slots import Slots
+from ringgossip.protocol.download.supply import NO_HOLDER, Supply
+
+
+class Progress:
+    """Read-only questions about active and waiting downloads."""
+
+    def __init__(self, slots: Slots, supply: Supply, backlog: Backlog) -> None:
+        self._slots = slots
+        self._supply = supply
+        self._backlog = backlog
+
+    def flowing(self) -> list[str]:
+        """Return the artifacts that are receiving chunks, whose earlier errors are therefore obsolete."""
+        return [
+            pull.record.key.text
+            for pull in self._slots.by_root.values()
+            if pull.phase is Phase.PULLING and pull.bytes_received and not pull.stall_told
+        ]
+
+    def missing(self) -> int:
+        """Return how many wanted versions are not complete here."""
+        return len(self._slots.by_root) + self.waiting()
+
+    def waiting(self) -> int:
+        """Return how many wanted versions have no download slot."""
+        return len(self._backlog.queue) + len(self._backlog.backoff) + len(self._backlog.unserved)
+
+    def blocked(self) -> tuple[int, Pull] | None:
+        """Return how many versions are queued while every slot is stalled, and the oldest of those pulls."""
+        if (
+            self._backlog.queue
+            and self._slots.by_root
+            and all(pull.stall_told for pull in self._slots.by_root.values())
+        ):
+            return len(self._backlog.queue), next(iter(self._slots.by_root.values()))
+        return None
+
+    def refused(self) -> list[tuple[float, Record, str]]:
+        """Return (retry time, version, reason) for each version that failed on the local disk."""
+        return self._backlog.backoff.listed()
+
+    def queued(self) -> list[Record]:
+        """Return the versions that wait for a slot."""
+        return self._backlog.queue.records()
+
+    def lacked(self) -> Iterator[tuple[Record, int]]:
+        """Yield every wanted version that is incomplete, with its remaining bytes."""
+        for pull in self._slots.by_root.values():
+            yield pull.record, pull.record.size - pull.bytes_done()
+        for record in (
+            *self._backlog.queue.records(),
+            *self._backlog.backoff.records(),
+            *self._backlog.quotas.waiting(),
+        ):
+            yield record, record.size
+        for parked in self._backlog.unserved:
+            yield parked.record, parked.record.size
+
+    def bytes_done(self, key: ArtifactKey) -> int:
+        """Return the bytes stored so far of this artifact's active download."""
+        pull = self._slots.by_key.get(key)
+        return 0 if pull is None else pull.bytes_done()
+
+    def progress_of(self, key: ArtifactKey, now: float) -> str:
+        """Describe a wanted artifact's progress and estimated time; empty if it is not wanted."""
+        pull = self._slots.by_key.get(key)
+        if pull is not None:
+            names = (
+                "the bucket"
+                if pull.from_bucket
+                else names_text(sorted(map(self._supply.name_of, pull.holders)))
+            )
+            share = 100 * pull.bytes_done() // max(pull.record.size, 1)
+            done = f"{bytes_text(pull.bytes_done())} of {bytes_text(pull.record.size)} ({share} %) are here"
+            refused = f" But {self.refusals(pull)}." if self.refusals(pull) else ""
+            if not names:
+                return f"{done}, but no peer that has the rest is reachable."
+            left = _time_left(pull.record.size - pull.bytes_done(), pull.meter.rate)
+            return f"It is coming from {names}{left}: {done}.{refused}"
+        parked = self._backlog.unserved.get(key)
+        if parked is not None:
+            return f"It waits for a source: {parked.refusals or NO_HOLDER}."
+        record = self._backlog.queue.get(key)
+        if record is None:
+            refusal = self._backlog.backoff.refusal(key)
+            if refusal is None:
+                return ""
+            again = f"it is tried again in {max(0.0, refusal[0] - now):.0f} s"
+            return f"It could not be stored here ({refusal[1]}); {again}."
+        pulls = [pull for pull in self._slots.by_root.values() if not pull.stall_told]
+        before = [*(pull.record for pull in pulls), *self._backlog.queue.before(key)]
+        size = record.size + sum(each.size for each in before) - sum(pull.bytes_done() for pull in pulls)
+        turn = f"after {files_text(each.kind for each in before)}" if before else "next"
+        return f"It comes {turn}{_time_left(size, sum(pull.meter.rate for pull in pulls))}."
+
+    def refusals(self, pull: Pull) -> str:
+        """Describe which holders are refusing to serve, and their reasons."""
+        return self._supply.refusals(pull.holders, pull.record)
+
+
+def _time_left(size: int, rate: float) -> str:
+    """Describe how long `size` bytes take at this rate; empty if the rate is 0."""
+    return f", in {estimate_text(size / rate)}" if rate > 0 else ""

@@ -1,0 +1,78 @@
+"""The active downloads, and how many may run at once.
+
+`active` sets the number of slots. Tiny downloads share one, stalled downloads take none, and urgent ones get
+extra slots.
+"""
+
+from collections import Counter
+from math import ceil
+
+from ringgossip.content.chunks import TINY_BYTES
+from ringgossip.content.record import ArtifactKey
+from ringgossip.protocol.download.download_queue import DownloadQueue
+from ringgossip.protocol.download.pull import Pull
+from ringgossip.protocol.settings import DownloadSettings
+
+_OVERTAKING = 4  # extra slots beyond `active` for downloads more urgent than a running one
+_BACKLOG = 32  # queue length above which tiny downloads share slots
+# Up to this multiple of the `active` setting may hold reserved disk space, counting stalled downloads.
+_ROOM = 4
+
+
+class Slots:
+    """The table of active downloads."""
+
+    def __init__(self, settings: DownloadSettings, queue: DownloadQueue) -> None:
+        self._settings = settings
+        self._queue = queue
+        self.by_root: dict[bytes, Pull] = {}
+        self.by_key: dict[ArtifactKey, Pull] = {}
+        self._active: dict[str, int] = {}  # downloads per kind
+        self._ranks: Counter[int] = Counter()  # downloads per rank
+        self._tiny = 0  # number of tiny downloads
+        self._stalled = 0  # number of stalled downloads at the last wakeup
+
+    def add(self, pull: Pull) -> None:
+        """Give a download a slot."""
+        self.by_root[pull.root] = self.by_key[pull.record.key] = pull
+        self._ranks[pull.rank] += 1
+        self._tiny += pull.record.size <= TINY_BYTES
+        self._active[pull.record.kind] = self._active.get(pull.record.kind, 0) + 1
+
+    def remove(self, pull: Pull) -> None:
+        """Free a download's slot."""
+        del self.by_root[pull.root]
+        del self.by_key[pull.record.key]
+        self._ranks[pull.rank] -= 1
+        self._tiny -= pull.record.size <= TINY_BYTES
+        self._active[pull.record.kind] -= 1
+        self._stalled -= pull.stall_told and self._stalled > 0
+
+    def set_rank(self, pull: Pull, rank: int) -> None:
+        """Change a download's priority."""
+        self._ranks[pull.rank] -= 1
+        self._ranks[rank] += 1
+        pull.rank = rank
+
+    def count_stalled(self) -> None:
+        """Count the stalled downloads again."""
+        self._stalled = sum(pull.stall_told for pull in self.by_root.values())
+
+    def has_room(self, kind: str) -> bool:
+        """Return whether a download of this kind may start."""
+        most, taken = self._settings.active, len(self.by_root)
+        room = _ROOM * most + _OVERTAKING
+        if self._tiny and (self._tiny > most + _OVERTAKING or len(self._queue) > _BACKLOG):
+            sharing = self._settings.tiny_per_place
+            taken -= self._tiny - ceil(self._tiny / sharing)
+            room += min(self._tiny, (sharing - 1) * most)
+        if len(self.by_root) >= room:
+            return False
+        moving = taken - self._stalled
+        if moving < most or moving >= most + _OVERTAKING or (first := self._queue.first_rank(kind)) is None:
+            return moving < most
+        # A download gets an extra slot if none of its kind is running, or if it is more urgent than one that
+        # is.
+        return not self._active.get(kind) or any(
+            count and rank > first for rank, count in self._ranks.items()
+        )
