@@ -285,7 +285,7 @@ class _PeerRunner:
 
         await trio.sleep(_ALONE_WARNING_DELAY)
         others = [member for member in peer.members() if member.name != peer.name]
-        if peer.other_seeds and not any(member.state == "alive" for member in others):
+        if peer.monitor.other_seeds and not any(member.state == "alive" for member in others):
             seeds = ", ".join(map(str, self._config.seeds)) or "the known addresses"
             text = f"alone: no member answers at {seeds} yet; is one running there, with its port open?"
             self._journal.tell(text, "warning")

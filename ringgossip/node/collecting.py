@@ -23,7 +23,6 @@ from ringgossip.config.settings import Collect
 from ringgossip.content.record import JSONL_EPOCH, Record
 from ringgossip.errors import OperationFailed
 from ringgossip.node.engine import Engine
-from ringgossip.node.event_listeners import EventBus
 
 _POLL_SECONDS: Final = 2.0  # How often to check for changes that emit no event.
 _DEBOUNCE: Final = 0.2  # Seconds to wait after an event, so that a burst of events is handled once.
@@ -47,10 +46,9 @@ def _epoch(record: Record) -> str:
 class Collector:
     """The peer's handle on its collecting process."""
 
-    def __init__(self, settings: Collect, engine: Engine, event_bus: EventBus) -> None:
+    def __init__(self, settings: Collect, engine: Engine) -> None:
         self._settings = settings
         self._engine = engine
-        self._event_bus = event_bus
         self._told: dict[str, Any] = {}
         self._reading = ""  # the source that the process is reading
         self._fatal = ""  # the fatal error that the process reported, if any
@@ -184,7 +182,7 @@ class Collector:
                     await orders.send_all(json.dumps({"sources": here}).encode() + b"\n")
                     sent = here
                 await trio.sleep(_DEBOUNCE)
-                await self._event_bus.changed(_POLL_SECONDS)
+                await self._engine.events.changed(_POLL_SECONDS)
 
     def _databases(self) -> list[tuple[str, Record]]:
         """Return (name, record) for each source database.

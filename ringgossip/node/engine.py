@@ -19,7 +19,7 @@ import trio
 from ringgossip.config import PeerConfig
 from ringgossip.content.record import Record
 from ringgossip.errors import PeerGone, RinggossipError
-from ringgossip.events import Event, StorageTrouble
+from ringgossip.events import StorageTrouble
 from ringgossip.identity import Address
 from ringgossip.identity.credentials import Credentials
 from ringgossip.net.chunk_bodies import BufferPool, Inbox
@@ -34,6 +34,7 @@ from ringgossip.net.tls import HttpsPort
 from ringgossip.node.bucket import BucketDriver
 from ringgossip.node.copy_checks import CopyChecks
 from ringgossip.node.disk_effects import DiskEffects
+from ringgossip.node.event_listeners import EventBus
 from ringgossip.node.faults import Faults
 from ringgossip.node.gossip_keys import change_keys, keep_keys, restore_keys
 from ringgossip.node.randomness import BufferedRandom
@@ -110,7 +111,6 @@ class Engine:
         pools: ThreadPools,
         boot: int,
         embedded: bool,
-        on_event: Callable[[Event], None],
         web: HttpsPort | None = None,
     ) -> None:
         self.config = config
@@ -129,7 +129,8 @@ class Engine:
         self.faults = Faults()
         self._mailbox = mailbox
         mailbox.contain = self.contain
-        self._on_event = on_event
+        self.events = EventBus()
+        self.closed = False  # set when the peer starts to leave, or has stopped on an error
         # The timer. Its deadline is moved when the next wakeup becomes earlier, or much later.
         self._alarm = trio.CancelScope()
         self._batching = False
@@ -192,6 +193,11 @@ class Engine:
     def gossip_key(self) -> str:
         """The id of the gossip key that we encrypt with. It reveals nothing about the key."""
         return self._credentials.gossip_keys.used.hex()
+
+    def require_open(self) -> None:
+        """Raise `PeerGone` if the peer was closed."""
+        if self.closed:
+            raise PeerGone("this peer was closed")
 
     # --- running ------------------------------------------------------------------------------
 
@@ -436,7 +442,7 @@ class Engine:
         )
 
     def _tell(self, effect: Tell) -> None:
-        self._on_event(effect.event)
+        self.events.tell(effect.event)
 
     def _answer(self, effect: Published | PublishRefused) -> None:
         answer = self.answers.pop(effect.ticket, None)

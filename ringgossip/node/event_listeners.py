@@ -5,6 +5,7 @@ and the next read returns an `EventsMissed` with the number of lost events.
 """
 
 from collections import deque
+from collections.abc import Callable
 
 import trio
 
@@ -63,13 +64,20 @@ class EventBus:
     """Broadcasts one peer's events to its listeners, and wakes the tasks that wait for any change."""
 
     def __init__(self) -> None:
+        self._subscribers: list[Callable[[Event], None]] = []
         self._listeners: list[Listener] = []
         self._opening: list[Event] = []  # the first events emitted during startup
         self._is_open = False
         self._changed: trio.Event | None = None  # created on demand by `changed`
 
+    def subscribe(self, subscriber: Callable[[Event], None]) -> None:
+        """Call `subscriber`, a part of the peer, with every event before any listener gets it."""
+        self._subscribers.append(subscriber)
+
     def tell(self, event: Event) -> None:
         """Deliver an event to all listeners, and wake the tasks that wait in `changed`."""
+        for subscriber in self._subscribers:
+            subscriber(event)
         if not self._is_open and len(self._opening) < MAX_WAITING:
             self._opening.append(event)
         for listener in self._listeners:

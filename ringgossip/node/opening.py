@@ -25,13 +25,16 @@ from ringgossip.net.ports import open_ports, open_tcp
 from ringgossip.net.thread_pools import Mailbox, ThreadPools
 from ringgossip.net.tls import HttpsPort
 from ringgossip.node.collecting import Collector
+from ringgossip.node.delivery.deliveries import Deliveries
 from ringgossip.node.disk_forecast import sample_disk
 from ringgossip.node.engine import Engine, boot_of
 from ringgossip.node.event_listeners import EventBus
 from ringgossip.node.faults import first_of
 from ringgossip.node.housekeeping import Housekeeping, watch_sources
 from ringgossip.node.peer import Peer
+from ringgossip.node.publisher import Publisher
 from ringgossip.node.settings import own_addresses
+from ringgossip.node.sharing.shares import Shares
 from ringgossip.node.termination import watch_termination
 from ringgossip.node.token_start import await_extension
 from ringgossip.protocol.core import Tell
@@ -128,26 +131,15 @@ async def _opened(config: PeerConfig | str | Path, embedded: bool) -> AsyncItera
                     _open_https, settings, settings.chunks, credentials, warnings.append
                 )
             boot = await trio.to_thread.run_sync(boot_of, store)
-            event_bus = EventBus()
-            engine = Engine(
-                settings,
-                credentials,
-                store,
-                ports,
-                mailbox,
-                pools,
-                boot,
-                embedded,
-                lambda event: peer.hear(event),
-                web,
-            )
-            collector = Collector(settings.collect, engine, event_bus)
-            peer = Peer(engine, event_bus, collector)
+            engine = Engine(settings, credentials, store, ports, mailbox, pools, boot, embedded, web)
+            publisher, deliveries = Publisher(engine), Deliveries(engine)
+            shares, collector = Shares(engine, publisher, deliveries), Collector(settings.collect, engine)
+            peer = Peer(engine, publisher, shares, deliveries, collector)
             for warning in warnings:
-                peer.warn(warning)
+                peer.monitor.warn(warning)
             failure: list[Exception] = []
             async with trio.open_nursery() as nursery:
-                await nursery.start(_guard, engine, peer, failure, nursery.cancel_scope)
+                await nursery.start(_guard, engine, failure, nursery.cancel_scope)
                 reports.connect(engine)
                 await await_extension(engine.core, credentials.certificate)
                 chores = Housekeeping(
@@ -163,15 +155,15 @@ async def _opened(config: PeerConfig | str | Path, embedded: bool) -> AsyncItera
                     ("watching published files", partial(watch_sources, engine)),
                     ("what opening found", reports.emit_startup_errors),
                     ("housekeeping", chores.run),
-                    ("shared folders", peer.share_folders),
-                    ("delivering", peer.deliveries.run),
+                    ("shared folders", shares.run),
+                    ("delivering", deliveries.run),
                     ("collecting games", collector.run),
-                    ("the disk forecast", partial(sample_disk, peer.forecast, engine)),
+                    ("the disk forecast", partial(sample_disk, peer.monitor.forecast, engine)),
                     ("notices of termination", notices),
                 ):
                     kept = partial(engine.faults.keep_running, what, work)
                     nursery.start_soon(_guard_work, kept, failure, nursery.cancel_scope)
-                nursery.start_soon(_end_startup, event_bus)
+                nursery.start_soon(_end_startup, engine.events)
                 try:
                     yield peer
                 finally:
@@ -218,7 +210,6 @@ async def _end_startup(event_bus: EventBus) -> None:
 
 async def _guard(
     engine: Engine,
-    peer: Peer,
     failure: list[Exception],
     scope: trio.CancelScope,
     task_status: trio.TaskStatus[None],
@@ -230,7 +221,8 @@ async def _guard(
         log.exception("a bug in ringgossip stopped this peer")
         failure.append(error)
     if failure or engine.stop_reason is not None:
-        peer._ended()
+        engine.closed = True
+        engine.events.close()
         scope.cancel()
 
 

@@ -30,7 +30,7 @@ from ringgossip.events import (
     TransferStarted,
     VersionLost,
 )
-from ringgossip.node.peer import Peer
+from ringgossip.node.status import Monitor
 from ringgossip.protocol.download.transfer import NO_HOLDER
 from ringgossip.protocol.membership.membership import Member
 from ringgossip.protocol.policy.quotas import FullAccount
@@ -272,7 +272,7 @@ _STATES = ("alive", "suspect", "dead", "left")
 class Watch:
     """Monitors one peer. Keep `run` running for the peer's lifetime."""
 
-    def __init__(self, peer: Peer) -> None:
+    def __init__(self, peer: Monitor) -> None:
         self._peer = peer
         self.tally = Tally(trio.current_time)
         self._received = 0

@@ -34,11 +34,11 @@ async def open_peer(
     try:
         async with AsyncExitStack() as stack:
             peer = await stack.enter_async_context(open_runtime_peer(config, embedded=embedded))
-            watch = Watch(peer)
+            watch = Watch(peer.monitor)
             nursery = await stack.enter_async_context(trio.open_nursery())
             stack.callback(nursery.cancel_scope.cancel)
             await nursery.start(watch.run)
-            peer.judge = watch.health
+            peer.monitor.judge = watch.health
             nursery.start_soon(watch.report)
             calls = {**CALLS, **(attachments or standalone()).calls}
             await stack.enter_async_context(control_socket(peer, peer.config.data, nursery, calls))
@@ -54,7 +54,7 @@ async def open_peer(
                         peer.note_fault,
                         names=peer.config.status_names,
                         outside=_external_names(peer.config),
-                        warn=peer.warn,
+                        warn=peer.monitor.warn,
                     )
                 )
             if peer.contents.port is not None:

@@ -10,6 +10,7 @@ from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, get_args, get_origin
+from unittest.mock import Mock
 
 import pytest
 import trio
@@ -37,9 +38,8 @@ METHODS = [name for name in NAMES if not isinstance(vars(Verbs)[name], property)
 
 
 def parameters(method: Any) -> list[tuple[str, Any, Any]]:
-    return [(each.name, each.kind, each.default) for each in inspect.signature(method).parameters.values()][
-        1:
-    ]
+    found = inspect.signature(method).parameters.values()
+    return [(each.name, each.kind, each.default) for each in found if each.name != "self"]
 
 
 @pytest.mark.parametrize("name", METHODS)
@@ -50,8 +50,9 @@ def test_every_entry_point_and_the_implementation_have_the_declared_signature(na
         assert parameters(method) == declared and method.__doc__
         assert inspect.iscoroutinefunction(method) == (waits and kind is Peer)
     # The implementation may have further parameters for callers inside the peer.
-    assert parameters(getattr(Implementation, name))[: len(declared)] == declared
-    assert inspect.iscoroutinefunction(getattr(Implementation, name)) == waits
+    implementation = getattr(Implementation(*[Mock()] * 5), name)
+    assert parameters(implementation)[: len(declared)] == declared
+    assert inspect.iscoroutinefunction(implementation) == waits
 
 
 def test_defaults_are_not_sent_and_paths_become_absolute() -> None:

@@ -69,7 +69,7 @@ async def test_skipped_game_is_named_and_the_peer_stays_healthy(nodes, tmp_path:
         await has_games(peer, 2)
         [game] = await until_async(lambda: peer.status()["collected"]["skipped"], "the report")
         assert (game["source"], game["game_id"]) == ("alice/a.db", "rowid 1")
-        assert Watch(peer).health().status == "healthy"
+        assert Watch(peer.monitor).health().status == "healthy"
 
 
 async def test_source_that_kills_the_process_degrades_and_costs_only_itself(
@@ -84,18 +84,18 @@ async def test_source_that_kills_the_process_degrades_and_costs_only_itself(
         expected = (
             "collecting fails: alice/a.db: the collecting process ended twice while reading it (signal 9)"
         )
-        await until_async(lambda: Watch(peer).health().message == expected, "the cause")
-        assert Watch(peer).health().status == "degraded"
+        await until_async(lambda: Watch(peer.monitor).health().message == expected, "the cause")
+        assert Watch(peer.monitor).health().status == "degraded"
 
 
 async def test_unusable_folder_degrades_until_it_is_fixed(nodes, tmp_path: Path) -> None:
     (tmp_path / "data").mkdir()
     (tmp_path / "data" / "collected").write_text("in the way")
     async with collecting(nodes, tmp_path) as peer:
-        await until_async(lambda: "File exists" in Watch(peer).health().message, "the cause")
-        assert Watch(peer).health().status == "degraded"
+        await until_async(lambda: "File exists" in Watch(peer.monitor).health().message, "the cause")
+        assert Watch(peer.monitor).health().status == "degraded"
         (tmp_path / "data" / "collected").unlink()
-        await until_async(lambda: Watch(peer).health().status == "healthy", "recovery")
+        await until_async(lambda: Watch(peer.monitor).health().status == "healthy", "recovery")
 
 
 @pytest.mark.parametrize("mode", ["delete", "wal"])

@@ -70,11 +70,11 @@ async def test_files_of_a_machine_without_a_peer_reach_others_under_our_name(
         newer = await bob.wait_for("models", "a.pth", newer_than=1, timeout=90)
         assert newer.path is not None and Path(newer.path).read_bytes() == b"newer"
         assert {artifact.name for artifact in alice.artifacts()} == set(data)
-        assert alice.skipped.files() == {}
+        assert alice.monitor.skipped.files() == {}
         # A failed fetch is reported, and the local files stay.
         shutil.rmtree(there)
-        await until_async(alice.skipped.files)
-        [(what, why)] = alice.skipped.files().items()
+        await until_async(alice.monitor.skipped.files)
+        [(what, why)] = alice.monitor.skipped.files().items()
         assert what == share.fetch
         assert why.startswith("it cannot be fetched: ") and "No such file or directory" in why
         assert (here / "a.pth").read_bytes() == b"newer"

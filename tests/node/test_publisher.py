@@ -24,7 +24,8 @@ async def publishing(folder):
     places = {"data": folder / "data", "credentials": folder / "alice", "listen": Address("127.0.0.1", 0)}
     async with open_runtime_peer(PeerConfig(cluster=CLUSTER, node="alice", **places)) as peer:
         readers, deadline = peer._engine.pools.publishers, trio.current_time() + 60
-        yield peer, lambda *batch: peer._publisher.publish(batch, readers, deadline)
+        publisher = peer.publish.__self__._publisher
+        yield peer, lambda *batch: publisher.publish(batch, readers, deadline)
 
 
 def model(folder, name, content, **more):

@@ -55,13 +55,14 @@ class Deliveries:
         self._destinations: dict[Path, Destination] = {}
         self._stale = trio.Event()
         self.rules_changed()
+        engine.events.subscribe(self._hear)
 
     def _all(self) -> Iterable[Destination]:
         return self._destinations.values()
 
     # --- inputs -----------------------------------------------------------------------------------
 
-    def hear(self, event: Event) -> None:
+    def _hear(self, event: Event) -> None:
         """Schedule the deliveries that an event may call for."""
         if isinstance(event, _CHANGES) and self._destinations:
             kind, origin, name = event.artifact.split("/", 2)

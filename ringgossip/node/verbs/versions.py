@@ -34,8 +34,9 @@ class VersionVerbs:
         self._publisher = publisher
         self._warned = ""
 
-    async def versions(self, kind: str, name: str, origin: str | None) -> list[Version]:
+    async def versions(self, kind: str, name: str, *, origin: str | None = None) -> list[Version]:
         """Return the versions of `name` that live members hold, the current one first."""
+        self._engine.require_open()
         request = VersionsRequest(normalise_kind(kind), require_artifact_name(name), origin)
         found: list[tuple[Record, list[PeerId]]] = await self._engine.request(request)
         return [
@@ -49,12 +50,21 @@ class VersionVerbs:
             for record, holders in found
         ]
 
-    async def wait_for(self, request: WaitRequest, delivered: bool = False) -> Artifact:
+    async def wait_for(
+        self,
+        kind: str,
+        name: str,
+        *,
+        origin: str | None = None,
+        newer_than: int | None = None,
+        version: int | None = None,
+        timeout: float = 60.0,
+        delivered: bool = False,
+    ) -> Artifact:
         """Return a verified local copy, with a warning if a newer version should count."""
-        request = request._replace(
-            kind=normalise_kind(request.kind), name=require_artifact_name(request.name)
-        )
-        version, newer_than = request.version, request.newer_than
+        self._engine.require_open()
+        kind, name = normalise_kind(kind), require_artifact_name(name)
+        request = WaitRequest(kind, name, origin, newer_than, version, timeout)
         if version is not None:
             _require_sequence(version)
             if newer_than is not None and version <= newer_than:

@@ -1,0 +1,84 @@
+"""All `share:` entries of one peer: starts their watchers, which hand their files to the publisher."""
+
+from collections.abc import Sequence
+from functools import partial
+
+import trio
+
+from ringgossip.config import ShareFolder
+from ringgossip.net.thread_pools import Workers
+from ringgossip.node.delivery.deliveries import Deliveries
+from ringgossip.node.engine import Engine
+from ringgossip.node.publisher import Outcome, Publication, Publisher
+from ringgossip.node.sharing.fetching import FetchedFolder
+from ringgossip.node.sharing.records import ShareRecords
+from ringgossip.node.sharing.sidecars import Sidecars
+from ringgossip.node.sharing.skipped import Skipped
+from ringgossip.node.sharing.unmatched import warn_of_unshared
+from ringgossip.node.sharing.watcher import SharedFolder
+from ringgossip.protocol.core import Tell
+
+_SHARED_TIMEOUT = 3600.0  # Seconds allowed for publishing one file from a shared folder, before a retry.
+
+
+class Shares:
+    """Applies `share:`."""
+
+    def __init__(self, engine: Engine, publisher: Publisher, deliveries: Deliveries) -> None:
+        self._engine = engine
+        self._publisher = publisher
+        self._deliveries = deliveries
+        self.skipped = Skipped()  # the files in shared folders that are not published
+        self._records: dict[ShareFolder, ShareRecords] = {}
+        self._folders: dict[ShareFolder, SharedFolder] = {}
+
+    def folders(self) -> list[SharedFolder]:
+        """Return the folders that are being watched."""
+        return list(self._folders.values())
+
+    def warnings(self) -> list[str]:
+        """Return the warnings of all entries, for `status`."""
+        return [text for records in self._records.values() for text in records.warnings()]
+
+    async def run(self) -> None:
+        """Publish the finished files in the shared folders, until cancelled."""
+        shares = self._engine.config.share
+        async with trio.open_nursery() as nursery:
+            for share in shares:
+                self._start(share, nursery)
+            if shares:
+                nursery.start_soon(
+                    warn_of_unshared, shares, self._engine.pools.folders, self._deliveries.knows
+                )
+
+    def _start(self, share: ShareFolder, nursery: trio.Nursery) -> None:
+        engine, keep_running = self._engine, self._engine.faults.keep_running
+        records = self._records[share] = ShareRecords(share, engine, self._publisher)
+        scanners, readers, tiny = engine.pools.for_folder()
+        publish_tiny, sidecars = partial(self._publish, tiny), None
+        if share.sidecars:
+            sidecars = Sidecars(share, engine, publish_tiny, scanners, self.skipped, self._deliveries.knows)
+            nursery.start_soon(keep_running, f"sidecars in {share.folder}", sidecars.run)
+        folder = self._folders[share] = SharedFolder(
+            share,
+            partial(self._publish, readers),
+            scanners,
+            lambda event: engine.perform([Tell(event)]),
+            engine.config.min_interval_seconds,
+            records,
+            engine.contain,
+            self.skipped,
+            partial(engine.core.query.retired, engine.core.name),
+            publish_tiny,
+            self._deliveries,
+            sidecars,
+            self._folders.values(),
+        )
+        nursery.start_soon(keep_running, f"shared folder {share.folder}", folder.run)
+        if share.fetch:
+            fetched = FetchedFolder(share, engine.config.ssh, scanners, self.skipped)
+            nursery.start_soon(keep_running, f"fetching {share.fetch}", fetched.run)
+
+    async def _publish(self, readers: Workers, batch: Sequence[Publication]) -> list[Outcome]:
+        self._engine.require_open()
+        return await self._publisher.publish(batch, readers, trio.current_time() + _SHARED_TIMEOUT)

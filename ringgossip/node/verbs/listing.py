@@ -1,0 +1,93 @@
+"""The verbs that list artifacts and transfers. Results are copies of the peer's state."""
+
+from collections.abc import Iterable
+from dataclasses import replace
+from typing import Any
+
+import trio
+
+from ringgossip.collecting.reading import Collected, pick
+from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.kinds import normalise_kind
+from ringgossip.node.collecting import Collector
+from ringgossip.node.engine import Engine
+from ringgossip.node.results import (
+    found_to_json,
+    route_text,
+)
+from ringgossip.node.verbs.lookup import artifact_key, find_record, local_artifact
+from ringgossip.protocol.explaining import Explanation
+from ringgossip.protocol.views import Wanted
+from ringgossip.results import (
+    Artifact,
+)
+
+_MAX_ROUTES = 3  # Most routes to other nodes that `explain` describes.
+
+
+class ListingVerbs:
+    """Answers from memory what the cluster has, and why a node has or lacks it."""
+
+    def __init__(self, engine: Engine, collector: Collector) -> None:
+        self._engine = engine
+        self._collector = collector
+
+    def artifacts(
+        self, kind: str | None = None, *, unlisted: bool = False, **filters: object
+    ) -> list[Artifact]:
+        """Return the listed artifacts. `filters` match `origin`, `name`, `complete` or metadata fields."""
+        kind = None if kind is None else normalise_kind(kind)
+        query = self._engine.core.query
+        origin, name = filters.get("origin"), filters.get("name")
+        if unlisted and kind and isinstance(origin, str) and isinstance(name, str):
+            # This is how a client's `artifact` arrives. Look it up, since a catalog may be large.
+            records: Iterable[Record] = filter(
+                None, [find_record(self._engine.core, ArtifactKey(kind, origin, name))]
+            )
+        else:
+            records = query.records(kind) if unlisted else query.listed(kind)
+        found = (local_artifact(self._engine, record) for record in records)
+        return [artifact for artifact in found if artifact.matches(filters)]
+
+    def artifact(self, kind: str, origin: str, name: str) -> Artifact | None:
+        """Return the newest version of one artifact, or None if it is unknown."""
+        record = find_record(self._engine.core, ArtifactKey(normalise_kind(kind), origin, name))
+        return None if record is None else local_artifact(self._engine, record)
+
+    def collected(
+        self,
+        board_type: str | None = None,
+        num_players: int | None = None,
+        *,
+        table: str = "games",
+        by: Iterable[Any] = (),
+    ) -> Collected:
+        """Return the merged database of all games for this board type and number of players."""
+        return pick(self._collector.shape(), board_type, num_players, table, by)
+
+    async def search(
+        self, kind: str = "", text: str = "", node: str = "", lacking: bool = False, after: str = ""
+    ) -> dict[str, Any]:
+        """Return one page of listed artifacts, filtered by `kind` and by `text` in the name.
+
+        With `node`, return only what that node holds, or with `lacking` what it does not hold. `after` is the
+        last artifact of the previous page.
+        """
+        steps = self._engine.core.query.search(Wanted(kind, text, node, lacking, after))
+        while True:
+            try:
+                next(steps)
+            except StopIteration as done:
+                return found_to_json(done.value)
+            await trio.lowlevel.checkpoint()
+
+    def explain(self, artifact: str, node: str) -> Explanation:
+        """Explain why a node has, lacks or will get an artifact (`kind/origin/name`)."""
+        core, links = self._engine.core, self._engine.links
+        key = artifact_key(self._engine.core, artifact)
+        answer = core.query.explain(key, node, trio.current_time())
+        # Describe the routes to the holders if `node` is this node, and otherwise the route to `node`.
+        others = answer.holders if node == core.name else (node,)
+        peers = [peer for name in others if (peer := core.query.peer_named(name)) is not None]
+        routes = [text for peer in peers if (text := route_text(links.current(peer)))]
+        return replace(answer, sentence=" ".join([answer.sentence, *routes[:_MAX_ROUTES]]))

@@ -1,0 +1,92 @@
+"""The verbs about the other members: their state, their reports, and the authority's orders."""
+
+import time
+from typing import Any
+
+import trio
+
+from ringgossip.node.engine import Engine
+from ringgossip.node.results import (
+    overview_to_json,
+    reach_to_json,
+)
+from ringgossip.node.status import Monitor
+from ringgossip.node.verbs.arguments import require_positive
+from ringgossip.protocol.reports import REPORT_TIMEOUT
+from ringgossip.results import (
+    Extended,
+    Member,
+    Retired,
+)
+
+_ECHO_RETRY = 0.5  # Seconds to wait for the echo of a test datagram before resending it.
+_REPORTS_POLL = 0.02
+
+
+class MembershipVerbs:
+    """Lists and queries the members, and submits signed orders to them."""
+
+    def __init__(self, engine: Engine, monitor: Monitor) -> None:
+        self._engine = engine
+        self._monitor = monitor
+
+    def members(self) -> list[Member]:
+        """Return all known members, including this node."""
+        breakers: dict[str, dict[str, str]] = {}
+        for breaker in self._monitor.breakers():
+            breakers.setdefault(breaker.peer, {})[breaker.route] = breaker.state
+        members = [
+            Member(each.peer, each.name, each.state, each.boot, each.incarnation, each.facts)
+            for each in self._engine.core.query.members()
+        ]
+        for member in members:
+            member["breakers"] = breakers.get(member.name, {})
+        return members
+
+    async def cluster(self) -> dict[str, Any]:
+        """Return the status of the whole cluster: a summary, nodes, transfers, and problems with fixes."""
+        core = self._engine.core
+        self._monitor.report_problem()
+        if not self._engine.closed:
+            self._engine.perform(core.look(trio.current_time()))
+            with trio.move_on_after(REPORT_TIMEOUT):
+                while core.query.reports_awaited() and not self._engine.closed:
+                    await trio.sleep(_REPORTS_POLL)
+                    self._engine.perform(core.look(trio.current_time()))
+        return overview_to_json(core, trio.current_time())
+
+    async def reachability(self, timeout: float = 8.0) -> list[dict[str, Any]]:
+        """Ask up to three members to connect back to this node, and return one report per member."""
+        self._engine.require_open()
+        engine, core = self._engine, self._engine.core
+        engine.perform(core.ask_reachability(False, trio.current_time()))
+        heard = core.query.dial_backs()
+        with trio.move_on_after(require_positive(timeout, "timeout")):
+            while not all(each.complete for each in heard):
+                await trio.sleep(_ECHO_RETRY)
+                self._engine.require_open()
+                engine.perform(core.ask_reachability(True, trio.current_time()))
+        return [reach_to_json(each, time.time() - trio.current_time()) for each in heard]
+
+    def retire(self, order: bytes) -> Retired:
+        """Submit the cluster authority's signed order to retire a node. It is gossiped to every peer."""
+        self._engine.require_open()
+        taken, effects = self._engine.core.order(order, trio.current_time())
+        self._engine.perform(effects)
+        return Retired((taken.name, taken.generation))
+
+    def extend(self, order: bytes) -> Extended:
+        """Submit the cluster authority's signed order to extend a join token."""
+        self._engine.require_open()
+        core = self._engine.core
+        extension, effects = core.extend(order, trio.current_time())
+        self._engine.perform(effects)
+        not_after = max(extension.not_after, core.query.token_end(extension.token))
+        return Extended(extension.token, not_after, core.query.too_old_for_extensions())
+
+    def new_gossip_key(self, order: bytes) -> list[str]:
+        """Submit the cluster authority's signed order to rotate the gossip key."""
+        self._engine.require_open()
+        too_old, effects = self._engine.core.new_gossip_key(order, trio.current_time())
+        self._engine.perform(effects)
+        return too_old

@@ -1,0 +1,235 @@
+"""The verbs that publish a version, or change how long one stays."""
+
+import os
+from collections.abc import Mapping
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import trio
+
+from ringgossip.config.settings import check_terms
+from ringgossip.content.metadata import (
+    describe,
+    is_folder_name,
+)
+from ringgossip.content.record import Record, Scalar
+from ringgossip.errors import SnapshotPostponed
+from ringgossip.identity import PeerId
+from ringgossip.kinds import normalise_kind
+from ringgossip.net.thread_pools import Workers
+from ringgossip.node.engine import Engine
+from ringgossip.node.publisher import Publication, Publisher
+from ringgossip.node.sharing.scanning import shared_as
+from ringgossip.node.verbs.gc import collect_garbage
+from ringgossip.node.verbs.lookup import artifact_key, local_artifact
+from ringgossip.node.verbs.offload import offload
+from ringgossip.node.verbs.versions import VersionVerbs
+from ringgossip.protocol.core import Published
+from ringgossip.protocol.requests.answers import (
+    RollbackRequest,
+    RolledBack,
+)
+from ringgossip.results import (
+    Artifact,
+    Receipt,
+)
+from ringgossip.storage.disk import only
+from ringgossip.storage.publishing import Progress
+
+_COPIES_POLL = 0.5  # Seconds between recounts of the copies, to catch changes that emit no event.
+
+
+class PublishingVerbs:
+    """Checks the arguments, hands the work to the publisher, and waits for the copies that were asked for."""
+
+    def __init__(self, engine: Engine, publisher: Publisher, versions: VersionVerbs) -> None:
+        self._engine = engine
+        self._publisher = publisher
+        self._versions = versions
+
+    async def publish(
+        self,
+        kind: str,
+        path: str | os.PathLike[str],
+        *,
+        board_type: str | None = None,
+        num_players: int | None = None,
+        quality: float | None = None,
+        metadata: Mapping[str, Any] | None = None,
+        name: str | None = None,
+        replace: bool = False,
+        copies: int = 0,
+        timeout: float = 60.0,
+        progress: Progress | None = None,
+        keep_versions: int | None = None,
+        expires: float | None = None,
+    ) -> Receipt:
+        """Publish a file, or a folder as one version, and wait until `copies` other peers hold it."""
+        self._engine.require_open()
+        source = Path(os.path.abspath(path))  # noqa: PTH100  Symlinks keep their own name.
+        metadata = describe(board_type, num_players, quality, metadata=metadata)
+        check_terms(keep_versions, expires)
+        name = source.name if name is None else name
+        if not is_folder_name(name) and await self._engine.pools.publishers.call(source.is_dir):
+            name += "/"
+        deadline = trio.current_time() + timeout
+        while True:
+            started = trio.current_time()
+            try:
+                return await self.publish_source(
+                    *(kind, source, name, metadata),
+                    replace=replace,
+                    copies=copies,
+                    timeout=deadline - started,
+                    progress=progress,
+                    versions=keep_versions or 0,
+                    lifetime=round(expires or 0),
+                )
+            except SnapshotPostponed:
+                # Back off for as long as the attempt took, since it may have read a lot of data.
+                now = trio.current_time()
+                pause = max(1.0, now - started)
+                if now + pause >= deadline:
+                    raise
+                await trio.sleep(pause)
+
+    async def publish_source(
+        self,
+        kind: str,
+        source: Path,
+        name: str,
+        metadata: Mapping[str, Scalar],
+        *,
+        replace: bool = False,
+        copies: int = 0,
+        timeout: float = 60.0,
+        progress: Progress | None = None,
+        revive: bool = True,
+        inside: Path | None = None,
+        crew: Workers | None = None,
+        versions: int = 0,
+        lifetime: int = 0,
+    ) -> Receipt:
+        """Publish `source` with arbitrary metadata; see `publish`.
+
+        With `revive=False`, a withdrawn artifact stays withdrawn until its content or metadata change. With
+        `inside`, `source` must resolve to a path under that folder. `crew` is the thread pool that reads it.
+        """
+        self._engine.require_open()
+        what = Publication(
+            *(normalise_kind(kind), source, name, metadata, replace, progress, revive, inside),
+            versions=versions,
+            lifetime=lifetime,
+        )
+        deadline, readers = trio.current_time() + timeout, crew or self._engine.pools.publishers
+        answer, prepared = only(await self._publisher.publish([what], readers, deadline))
+        await self._await_copies(answer.record, copies, deadline, progress)
+        warnings = prepared.warnings
+        if self._engine.core.query.is_beyond_count(answer.record):
+            warnings += ("its file is older than those that `newest` keeps, so it expires at once: `pin` it",)
+        return self._receipt(answer, copies, warnings, prepared.snapshot_seconds)
+
+    async def shared_as(self, kind: str, path: str | os.PathLike[str]) -> dict[str, Any]:
+        """Return the `path`, `name` and `metadata` that `share:` gives a file; empty if it is not shared."""
+        self._engine.require_open()
+        find = partial(shared_as, self._engine.config.share, normalise_kind(kind), Path(path))
+        return await self._engine.pools.publishers.call(find)
+
+    async def rollback(
+        self,
+        kind: str,
+        name: str,
+        to: int,
+        *,
+        origin: str | None = None,
+        copies: int = 0,
+        timeout: float = 60.0,
+    ) -> Receipt:
+        """Republish the content of version `to` as the next version; wait for `copies` as `publish` does."""
+        self._engine.require_open()
+        deadline = trio.current_time() + timeout
+        answer = await self._versions.rollback(RollbackRequest(kind, name, to, origin, timeout))
+        await self._await_copies(answer.record, copies, deadline, None)
+        return self._receipt(answer, copies, answer.warnings)
+
+    async def _await_copies(
+        self, record: Record, copies: int, deadline: float, progress: Progress | None
+    ) -> None:
+        core, tried = self._engine.core, dict[PeerId, None]()
+        while True:
+            holders = len(core.query.receipt(record.key, record).holders)
+            if progress is not None and copies:
+                progress("copies", holders, copies)
+            if holders >= copies:
+                return
+            if not self._engine.closed:
+                self._engine.perform(core.need_copies(record, copies, tried, trio.current_time()))
+            left = deadline - trio.current_time()
+            if left <= 0 or self._engine.closed:
+                return
+            await self._engine.events.changed(min(left, _COPIES_POLL))
+
+    def _receipt(
+        self,
+        answer: Published | RolledBack,
+        copies: int,
+        warnings: tuple[str, ...],
+        snapshot_seconds: float = 0.0,
+    ) -> Receipt:
+        core = self._engine.core
+        record = answer.record
+        holders = core.query.receipt(record.key, record).holders
+        others = {member.name for member in core.query.members() if member.state in ("alive", "suspect")}
+        missing = sorted(others - set(holders) - {core.name})
+        return Receipt(
+            *(local_artifact(self._engine, record), len(holders), copies, holders, tuple(missing)),
+            unchanged=answer.unchanged,
+            warnings=warnings,
+            snapshot_seconds=snapshot_seconds,
+        )
+
+    async def withdraw(self, artifact: str, *, timeout: float = 60.0) -> Artifact:
+        """Unlist one of this node's artifacts (`kind/origin/name`) and stop replicating it."""
+        self._engine.require_open()
+        key = artifact_key(self._engine.core, artifact)
+        return local_artifact(
+            self._engine, await self._publisher.withdraw(key, trio.current_time() + timeout)
+        )
+
+    async def pin(self, artifact: str, *, timeout: float = 60.0) -> Artifact:
+        """Exempt an artifact from expiry and `keep:` on this node."""
+        return await self._pin(artifact, True, timeout)
+
+    async def unpin(self, artifact: str, *, timeout: float = 60.0) -> Artifact:
+        """Undo `pin`. An artifact whose lifetime has ended meanwhile expires at once."""
+        return await self._pin(artifact, False, timeout)
+
+    async def _pin(self, artifact: str, pinned: bool, timeout: float) -> Artifact:
+        self._engine.require_open()
+        key = artifact_key(self._engine.core, artifact)
+        return local_artifact(
+            self._engine, await self._publisher.pin(key, pinned, trio.current_time() + timeout)
+        )
+
+    async def offload(
+        self,
+        kind: str,
+        path: str | os.PathLike[str],
+        *,
+        copies: int = 2,
+        name: str | None = None,
+        force: bool = False,
+        dry_run: bool = False,
+        timeout: float = 3600.0,
+    ) -> dict[str, Any]:
+        """Publish a file or folder, wait until `copies` non-ephemeral nodes verify it, then delete it."""
+        self._engine.require_open()
+        source = Path(os.path.abspath(path))  # noqa: PTH100
+        what = (self._engine, self._publisher, normalise_kind(kind), source)
+        return await offload(*what, name=name, copies=copies, force=force, dry_run=dry_run, timeout=timeout)
+
+    async def gc(self, *, dry_run: bool = False, force: bool = False) -> dict[str, Any]:
+        """Report disk usage, delete local copies of unlisted artifacts, and empty `damaged/`."""
+        self._engine.require_open()
+        return await collect_garbage(self._engine, dry_run=dry_run, force=force)

@@ -1,0 +1,216 @@
+"""The verbs that move artifacts now: `sync`, `drain`, and the signals of programs."""
+
+from collections.abc import Iterable, Mapping
+from itertools import count
+from typing import Any
+
+import trio
+
+from ringgossip._base.log import log
+from ringgossip._base.text import names_text
+from ringgossip.config.settings import PRIORITIES
+from ringgossip.content.metadata import (
+    describe,
+    parse_config_key,
+)
+from ringgossip.errors import OperationFailed, UsageError
+from ringgossip.events import (
+    OrphanGamesDetected,
+    TerminationNoticed,
+    signal,
+)
+from ringgossip.kinds import normalise_kind
+from ringgossip.node.engine import Engine
+from ringgossip.node.results import (
+    drain_result,
+    sync_result,
+)
+from ringgossip.node.sharing.shares import Shares
+from ringgossip.node.sharing.watcher import flush_all
+from ringgossip.node.verbs.arguments import require_positive
+from ringgossip.protocol.core import Tell
+from ringgossip.protocol.requests.answers import (
+    DrainReport,
+    SyncReport,
+    SyncRequest,
+)
+from ringgossip.protocol.requests.requests import ORPHANS
+from ringgossip.results import (
+    DrainResult,
+    SyncResult,
+)
+from ringgossip.storage.publishing import Progress
+
+_ANSWER_POLL = 0.25
+
+
+class SyncVerbs:
+    """Passes these requests to the core, and waits for its reports."""
+
+    def __init__(self, engine: Engine, shares: Shares) -> None:
+        self._engine = engine
+        self._shares = shares
+        self._tickets = count(1)
+
+    async def sync(
+        self,
+        data_type: str = "all",
+        targets: Iterable[str] | None = None,
+        *,
+        board_type: str | None = None,
+        num_players: int | None = None,
+        metadata: Mapping[str, Any] | None = None,
+        priority: str = "normal",
+        timeout: float | None = None,
+        bandwidth_limit: float | None = None,
+        exclude_nodes: Iterable[str] = (),
+        prefer_ephemeral: bool = False,
+        require_confirmation: bool = False,
+        source_node: str | None = None,
+        reason: str = "",
+        progress: Progress | None = None,
+    ) -> SyncResult:
+        """Replicate artifacts to `targets`, and return the outcome for each (artifact, target) pair."""
+        if timeout is None:
+            timeout = self._engine.config.sync_timeout_seconds
+        conditions: dict[str, Any] = describe(board_type, num_players, metadata=metadata)
+        asked = SyncRequest(
+            data_type="all" if data_type == "all" else normalise_kind(data_type),
+            targets=_names(targets, "targets"),
+            board_type=conditions.pop("board_type", None),
+            num_players=conditions.pop("num_players", None),
+            metadata=tuple(conditions.items()),
+            priority=_priority(priority),
+            timeout=require_positive(timeout, "timeout"),
+            bandwidth_limit=(
+                None if bandwidth_limit is None else require_positive(bandwidth_limit, "bandwidth_limit")
+            ),
+            exclude_nodes=_names(exclude_nodes, "exclude_nodes") or (),
+            prefer_ephemeral=prefer_ephemeral,
+            require_confirmation=require_confirmation,
+            source_node=source_node,
+            reason=reason,
+            sync_type="priority" if source_node is not None else "manual",
+        )
+        return sync_result(await self._sync(asked, progress), asked)
+
+    async def trigger_priority_sync(
+        self,
+        reason: str = ORPHANS,
+        source_node: str | None = None,
+        config_key: str | None = None,
+        data_type: str = "games",
+        *,
+        timeout: float | None = None,
+    ) -> SyncResult:
+        """Download the artifacts of `source_node` (None: any node) at critical priority, confirmed."""
+        board, players = (None, None) if config_key is None else parse_config_key(config_key)
+        return await self.sync(
+            data_type,
+            None if source_node is not None else [self._engine.core.name],
+            board_type=board,
+            num_players=players,
+            priority="critical",
+            timeout=timeout,
+            require_confirmation=True,
+            source_node=source_node,
+            reason=reason,
+        )
+
+    async def _sync(self, asked: SyncRequest, progress: Progress | None) -> SyncReport:
+        self._engine.require_open()
+        core, ticket = self._engine.core, next(self._tickets)
+        answers: list[SyncReport] = []
+        answered = trio.Event()
+
+        def answer(report: SyncReport | DrainReport) -> None:
+            assert isinstance(report, SyncReport)
+            answers.append(report)
+            answered.set()
+
+        self._engine.reports[ticket] = answer
+        try:
+            self._engine.perform(core.sync(ticket, asked, trio.current_time()))
+            while not answered.is_set():
+                with trio.move_on_after(_ANSWER_POLL):
+                    await answered.wait()
+                so_far = core.query.sync_progress(ticket)
+                if progress is not None and so_far is not None:
+                    progress("sync", so_far.bytes_done, so_far.bytes_total)
+                if not answered.is_set():
+                    self._engine.require_open()
+        finally:
+            self._engine.reports.pop(ticket, None)
+            core.cancel_sync(ticket)
+        return answers[0]
+
+    async def drain(self, deadline: float | None = None) -> DrainResult:
+        """Publish what is pending in shared folders, and copy what only this node holds to others."""
+        self._engine.require_open()
+        seconds = self._engine.config.drain_seconds if deadline is None else deadline
+        seconds = require_positive(seconds, "deadline")
+        core, ticket = self._engine.core, next(self._tickets)
+        answers: list[DrainReport] = []
+        answered = trio.Event()
+
+        def answer(report: SyncReport | DrainReport) -> None:
+            assert isinstance(report, DrainReport)
+            answers.append(report)
+            answered.set()
+
+        folders, end = self._shares.folders(), trio.current_time() + seconds
+        self._engine.reports[ticket] = answer
+        try:
+            # What is published already moves at once, however long a snapshot takes.
+            self._engine.perform(core.drain(ticket, seconds, trio.current_time(), awaits_more=bool(folders)))
+            try:
+                unpublished = await flush_all(folders, end)
+            finally:
+                if folders and not (answered.is_set() or self._engine.closed):
+                    now = trio.current_time()
+                    self._engine.perform(core.drain(ticket, max(0.0, end - now), now))
+            while not answered.is_set():
+                with trio.move_on_after(_ANSWER_POLL):
+                    await answered.wait()
+                if not answered.is_set():
+                    self._engine.require_open()
+        finally:
+            self._engine.reports.pop(ticket, None)
+        if unpublished:
+            remedy = "stop the writer first, raise drain_seconds, or lower settle_seconds"
+            log.warning("the drain ended before %s could be published: %s", names_text(unpublished), remedy)
+        return drain_result(answers[0], unpublished)
+
+    async def termination_noticed(self, where: str, deadline: float | None = None) -> None:
+        """Handle a termination notice for this machine by draining now. SIGTERM later drains again."""
+        self._engine.perform([Tell(TerminationNoticed(where))])
+        await self.drain(deadline)
+
+    def notify(self, name: str, /, **fields: Any) -> None:
+        """Report an application event from `events.SIGNALS`."""
+        self._engine.require_open()
+        try:
+            event_signal = signal(name, fields)
+            if isinstance(event_signal, OrphanGamesDetected) and event_signal.config_key:
+                parse_config_key(event_signal.config_key)
+        except ValueError as error:
+            raise UsageError(str(error)) from None
+        core = self._engine.core
+        if event_signal.node_id != core.name and core.query.peer_named(event_signal.node_id) is None:
+            raise OperationFailed(f"no node {event_signal.node_id} is known: `ringgossip members` names them")
+        self._engine.perform(core.signal(event_signal, trio.current_time()))
+
+
+def _names(given: Iterable[str] | None, what: str) -> tuple[str, ...] | None:
+    if given is None:
+        return None
+    names = (given,) if isinstance(given, str) else tuple(given)
+    if not all(isinstance(name, str) and name for name in names):
+        raise UsageError(f"{what} must be names of nodes")
+    return names
+
+
+def _priority(word: str) -> str:
+    if word not in PRIORITIES:
+        raise UsageError(f"priority {word!r} is none of {', '.join(PRIORITIES)}")
+    return word
