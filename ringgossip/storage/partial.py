@@ -17,9 +17,9 @@ from collections.abc import Callable
 from pathlib import Path
 from threading import Condition, Lock, Thread
 from time import monotonic
-from typing import Final
+from typing import Final, NamedTuple
 
-from ringgossip._base.bit_set import BitSet, bits_of, set_of
+from ringgossip._base.bit_set import BitSet, bits_of, full_set, set_of
 from ringgossip.content.chunks import HASH_BYTES, chunk_length, hash_bytes
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record
@@ -31,6 +31,7 @@ from ringgossip.storage.disk import (
     Handle,
     Signature,
     begin_to_write,
+    copy_range,
     read_at,
     set_mtime,
     set_room_aside,
@@ -52,6 +53,13 @@ TIDY_SECONDS: Final = 20.0
 _UPDATED: Final = 8
 
 
+class Prefix(NamedTuple):
+    """An open file whose first `chunks` chunks are also those of a new version."""
+
+    file: Handle[AnyFile]
+    chunks: int
+
+
 class Partial:
     """An open partial file. Thread-safe; several threads may write chunks at once."""
 
@@ -65,10 +73,14 @@ class Partial:
         basis: Basis | None = None,
         index: Index | None = None,
         older: OlderFolder | None = None,
+        prefix: Prefix | None = None,
     ) -> None:
         """Create or resume the file, or start from `basis`; `known` is the index's entry for it.
 
         For a folder, `index` stores the listing and `older` is a locally stored version.
+
+        The chunks of `prefix` are `borrowed`: they count as written, but are read from that file, and are
+        never recorded as synced.
 
         `claimed` holds the chunks that have data on disk but must be hashed before use: those written by a
         process that was killed before a sync, and all chunks if the data folder was moved.
@@ -90,6 +102,9 @@ class Partial:
         self.is_update = self._before is not None
         self.folder: ArrivingFolder | None = None
         self.synced = b""
+        self.written: BitSet
+        self._prefix = prefix
+        self.borrowed = 0 if prefix is None else full_set(prefix.chunks)
         self._lock = Lock()
         self._syncing = Lock()
         self._writing = Lock()
@@ -99,16 +114,20 @@ class Partial:
         else:
             self._open_file(known, basis)
         hashed = basis.have.as_int() if basis is not None else 0 if known is None else known.hashed
-        # Bit set of the written chunks that only an earlier process has verified.
-        self._unhashed = self.written.as_int() & ~hashed
+        if self.borrowed:
+            self.written = BitSet.of(self.written.length, self.written.as_int() | self.borrowed)
+        # Bit set of the written chunks that are borrowed, or that only an earlier process has verified.
+        self._unhashed = self.written.as_int() & ~hashed | self.borrowed
         # The chunks that are durable.
-        self.synced = (
-            bytes(len(self.written.packed())) if basis and not basis.synced else self.written.packed()
-        )
+        self.synced = bytes(len(self.written.packed())) if basis and not basis.synced else self._stored()
         self.row_committed: Pending[None] | None = None
         self._failed = False  # A sync failed: writes since the previous sync may be lost.
         self._dirty = 0
         self._dirty_since = 0.0
+
+    def _stored(self) -> bytes:
+        """Return the chunks that are in this very file, packed."""
+        return BitSet.of(self.written.length, self.written.as_int() & ~self.borrowed).packed()
 
     def _open_file(self, known: IdleFile | None, basis: Basis | None) -> None:
         record, path, there = self.record, self.path, b""
@@ -131,7 +150,9 @@ class Partial:
             if basis is None and not there:
                 if found.st_size:
                     os.ftruncate(fd, 0)
-                if not self.manifest.is_tiny:  # A tiny file needs only one write.
+                if self.borrowed:
+                    os.ftruncate(fd, record.size)
+                elif not self.manifest.is_tiny:  # A tiny file needs only one write.
                     set_room_aside(fd, record.size)
             self._resume(there)
             if there and not self.moved:
@@ -305,8 +326,9 @@ class Partial:
             if index >= self.written.length or index not in self.written or self._failed:
                 raise ChunkMissing("not here yet")
             unhashed = self._unhashed >> index & 1
+            handle = self._prefix.file if self._prefix and self.borrowed >> index & 1 else self._handle
         try:
-            with self._handle as fd:
+            with handle as fd:
                 got = read_at(fd, view, index * self.record.chunk_size)
         except OSError as problem:
             raise trouble(problem, f"{self.path} cannot be read") from None
@@ -314,6 +336,18 @@ class Partial:
             raise StoreError(f"{self.path} was cut short")
         if unhashed and hash_bytes(view) != self.manifest.chunk_hash(index):
             raise ChunkMissing("it was changed on disk")
+
+    def copy_borrowed(self) -> None:
+        """Copy the borrowed chunks into the file; `verify` hashes them."""
+        if self._prefix is None or not self.borrowed:
+            return
+        try:
+            with self._prefix.file as source, self._handle as fd:
+                copy_range(source, 0, self.span(0, self._prefix.chunks), fd, 0)
+        except OSError as problem:
+            raise trouble(problem, f"{self.record.key.text} cannot be written") from None
+        with self._lock:
+            self.borrowed = 0
 
     def seal(self) -> None:
         """Set the source's modification time and note the signature that the finished copy must keep."""
@@ -339,13 +373,13 @@ class Partial:
         if not self._unhashed:
             return
         buffer, wrong = memoryview(bytearray(self.record.chunk_size)), []
-        for index in bits_of(self._unhashed):
+        for index in bits_of(self._unhashed & ~self.borrowed):
             view = buffer[: self.length(index)]
             if self.read_back(index, view) < len(view) or hash_bytes(view) != self.manifest.chunk_hash(index):
                 wrong.append(index)
         with self._lock:
             self.written = BitSet.of(self.written.length, self.written.as_int() & ~set_of(wrong))
-            self._unhashed = 0
+            self._unhashed = self.borrowed
         if wrong:
             raise StoreError(
                 f"{len(wrong)} chunks of {self.path} were changed by another program: they are fetched again"
@@ -373,7 +407,7 @@ class Partial:
         """Flush the written chunks to disk, then record them in the index."""
         with self._syncing:
             with self._lock:
-                written, self._dirty = self.written.packed(), 0
+                written, self._dirty = self._stored(), 0
             self._sync_file(sync_data, names=False)
             self.synced = written
             row = self.row()
@@ -409,6 +443,8 @@ class Partial:
     def close(self) -> None:
         """Close the file when its last reader is done."""
         self._handle.close()
+        if self._prefix is not None:
+            self._prefix.file.close()
 
 
 class Keeper:

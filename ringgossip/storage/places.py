@@ -37,6 +37,7 @@ class PlaceKind(StrEnum):
     CHANGES = "changes"  # Our delta file: the chunks that differ from a base snapshot.
     REPLICA = "replica"  # A downloaded copy, visible to users.
     KEPT = "kept"  # A formerly visible version, at `<name>@<sequence>`.
+    PREFIX = "prefix"  # The start of a replica that has grown since, at a private hard link; never indexed.
 
 
 @dataclass(slots=True, eq=False)
@@ -44,8 +45,8 @@ class Place:
     """A file that stores the content `root`, and the versions (`records`) that it is the copy of.
 
     `verified` holds the chunks that are served without hashing; None means all, because this process
-    wrote or hashed them. A user's file is hashed at every read. A place with `base` is a delta file: it
-    stores only its `own` chunks, and the others come from the content `base`.
+    wrote or hashed them. A user's file and a prefix are hashed at every read. A place with `base` is a delta
+    file: it stores only its `own` chunks, and the others come from the content `base`.
 
     `unsure`: the file has the right size, but its mtime or inode changed since it was last verified. Another
     program wrote to it, or the data folder was moved or restored. The scrubber hashes it soon.
@@ -82,7 +83,7 @@ class Place:
         return self
 
     def is_verified(self, index: int) -> bool:
-        if self.kind is PlaceKind.USER:
+        if self.kind in (PlaceKind.USER, PlaceKind.PREFIX):
             return False
         return self.verified is None or (index in self.verified and not (index == 0 and self.is_database))
 

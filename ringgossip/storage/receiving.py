@@ -12,6 +12,8 @@ Crash safety depends on the order of the final steps:
 
 After a crash between 5 and 7, the replica has the inode that the index recorded for the partial file. Nothing
 is renamed before steps 1 and 2, so recovery accepts that file as complete and downloads nothing.
+
+A longer version of a log is appended to its replica instead (`growing.py`).
 """
 
 import contextlib
@@ -48,6 +50,7 @@ from ringgossip.storage.disk import (
     trouble,
 )
 from ringgossip.storage.folders import OlderFolder, look, rename_folder, set_mtimes
+from ringgossip.storage.growing import extend, find_prefix
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.holdings.copies import PREVIOUS_SECONDS
 from ringgossip.storage.holdings.damage import damaged_slot
@@ -80,8 +83,12 @@ class Receiving:
         spares: Spares,
         on_problem: Callable[[str], None],
         on_tidy: Callable[[], None],
+        in_place: bool,
     ) -> None:
-        """`on_tidy` is called with the periodic cleanup, in its thread."""
+        """`on_tidy` is called with the periodic cleanup, in its thread.
+
+        `in_place` allows extending replicas; safe only if no other machine reads our files.
+        """
         self._holdings = holdings
         self._layout = holdings.layout
         self._index = holdings.index
@@ -91,6 +98,7 @@ class Receiving:
         self._open: dict[bytes, Partial] = {}
         self._plans: dict[bytes, Reuse] = {}
         self._spares = spares
+        self._in_place = in_place
 
         def tidy() -> None:
             holdings.copies.forget_all_previous(PREVIOUS_SECONDS if space.is_plenty() else 0.0)
@@ -148,13 +156,15 @@ class Receiving:
             if root in self._open:
                 raise StoreError(f"{record.key.text} is already being received")
         known = self._spares.pop(root)
-        partial = None
+        partial = prefix = None
         try:
             basis = self._spares.begin(record, manifest) if known is None else None
             path = self._layout.part(root)
             self._space.move(root, path, lambda _: self._spares.evict(record))
             older = self._older_folder(record) if record.is_folder else None
-            partial = Partial(record, manifest, path, known, self._keeper.nudge, basis, self._index, older)
+            prefix = find_prefix(self._holdings, record, manifest) if self._in_place else None
+            nudge = self._keeper.nudge
+            partial = Partial(record, manifest, path, known, nudge, basis, self._index, older, prefix)
             partial.base = base
             row = partial.row()
             partial.row_committed = self._index.call(lambda database: tables.put_partial(database, row))
@@ -163,6 +173,8 @@ class Receiving:
             # Keep the file's state for the retry.
             if partial is not None:
                 partial.close()
+            elif prefix is not None:
+                prefix.file.close()
             if known is not None:
                 self._spares.put(known.row, known.hashed, known.signature)
             raise
@@ -312,6 +324,13 @@ class Receiving:
         partial = self._open.get(record.root)
         if partial is None or not partial.written.full:
             raise StoreError(f"{record.key.text} is not complete")
+        if partial.borrowed and not keep_predecessor and not as_predecessor:
+            partial.verify()
+            if (grown := extend(self._holdings, record, partial)) is not None:
+                self.abandon(record.root, keep=False)
+                self._spares.forget_older(record)
+                return grown.path
+        partial.copy_borrowed()
         # Older versions of a folder share hard links with this one, so setting its mtimes changes theirs.
         older = self._holdings.table.versions(record.key) if record.is_folder else []
         with self._holdings.reader.touching(older) if older else contextlib.nullcontext():
@@ -502,7 +521,7 @@ class Receiving:
     def _same_content(self, record: Record) -> Place | None:
         """Return the place of another version with the same content, in which case only the record is new."""
         for place in self._holdings.table.versions(record.key):
-            if place.root == record.root and place.own is None:
+            if place.root == record.root and place.own is None and place.kind is not PlaceKind.PREFIX:
                 with contextlib.suppress(ChunkChanged):
                     self._holdings.reader.verify(place)
                     return place

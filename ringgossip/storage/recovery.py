@@ -20,6 +20,7 @@ from ringgossip.protocol.policy.persisted_flags import ASKED, EVICTED
 from ringgossip.storage import manifests, tables
 from ringgossip.storage.disk import ChunkChanged, Signature, remove
 from ringgossip.storage.folders import file_signatures, look, remove_all, staging_path
+from ringgossip.storage.growing import undo_appends
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.holdings.damage import DAMAGED_SIZE
 from ringgossip.storage.holdings.table import is_database
@@ -41,6 +42,7 @@ _SAME_TIME: Final = 2 * 10**9  # nanoseconds
 def restore(holdings: Holdings, receiving: Receiving, on_problem: Callable[[str], None]) -> Restored:
     """Fill the table of places from the index and the disk."""
     ask = holdings.index.ask
+    undo_appends(holdings)
     _finish_renames(holdings)
     history = _restore_copies(holdings, on_problem)
     rows = [row for row in ask(tables.partials) if _is_there(holdings, row)]

@@ -92,7 +92,7 @@ class Store:
         self._publishing = Publishing(self._holdings, live)
         self._is_open = False
         self._receiving = Receiving(
-            self._holdings, self._space, self._spares, on_problem, self._make_predecessors_whole
+            self._holdings, self._space, self._spares, on_problem, self._make_predecessors_whole, not shared
         )
         self._scrubber = Scrubber(self._holdings)
         self._boot, self._boot_written = 0, True
@@ -604,8 +604,15 @@ class Store:
         return self._index.read(partial(tables.header, root=record.root), stale=True) or b""
 
     def path_of(self, record: Record) -> Path | None:
-        """Return the path of this version; None if it is not stored, or stored only as a delta."""
+        """Return the path of this version; None if it is not stored, or stored only as a delta.
+
+        The replica of a growing file is also the path of the earlier versions with which it begins.
+        """
         place = self._holdings.table.version(record)
+        if place is not None and place.kind is PlaceKind.PREFIX:
+            newest = self._holdings.table.versions(record.key)[:1]
+            is_start = any(one.signature.inode == place.signature.inode for one in newest)
+            return self._layout.replica_path(*record.key) if is_start else None
         return place.path if place is not None and place.own is None else None
 
     def close(self) -> None:

@@ -179,6 +179,8 @@ class Reader:
             if place.kind is PlaceKind.USER or place.is_unmodified(chunk):
                 return None
         with self._copies.renaming:
+            if place.kind is PlaceKind.PREFIX:
+                return None  # Its file grows, so each read is hashed instead.
             try:
                 found, looks = place.look()
             except OSError as problem:

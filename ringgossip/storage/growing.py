@@ -1,0 +1,155 @@
+"""Extend the replica of a growing file in place, so that a version costs only its appended bytes.
+
+The download borrows the replica's whole chunks, and fetches the rest into a sparse partial file. Then:
+
+    1. point the partial file's index row at the replica's inode, which announces the append
+    2. give the old version a private hard link, through which it is read as a prefix
+    3. append the verified bytes, and fsync
+    4. record the new version instead of the old one in the index
+
+After a crash between 1 and 4, `undo_appends` cuts the replica back to the old version. A replica that must
+not change is replaced as usual, by a partial file into which the borrowed chunks are copied first.
+"""
+
+import contextlib
+import os
+import sqlite3
+from secrets import token_hex
+
+from ringgossip._base.bit_set import BitSet, full_set
+from ringgossip._base.log import log
+from ringgossip.content.chunks import chunk_count
+from ringgossip.content.manifest import Manifest
+from ringgossip.content.record import Record
+from ringgossip.errors import StoreError
+from ringgossip.kinds import KINDS
+from ringgossip.storage import tables
+from ringgossip.storage.delivery.appending import Chunks, append
+from ringgossip.storage.delivery.contents import Content
+from ringgossip.storage.disk import Signature, remove, set_mtime, trouble
+from ringgossip.storage.holdings import Holdings
+from ringgossip.storage.partial import Partial, Prefix
+from ringgossip.storage.places import Place, PlaceKind
+from ringgossip.storage.spares import same_chunks
+
+_APPEND = os.O_WRONLY | os.O_APPEND | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
+
+
+def _grows(record: Record) -> bool:
+    return record.kind in KINDS and KINDS[record.kind].appends
+
+
+def _extendable(holdings: Holdings, record: Record) -> Place | None:
+    """Return the replica that `record` may extend, provided that it begins with the same bytes."""
+    if not _grows(record) or record.life.versions > 1 or holdings.table.before(record) is None:
+        return None
+    place, *older = holdings.table.versions(record.key)
+    # Appended bytes are written twice, so a file that more than doubles is cheaper to copy.
+    if place.kind is not PlaceKind.REPLICA or place.pinned or not place.size < record.size <= 2 * place.size:
+        return None
+    if place.chunk_size != record.chunk_size or not holdings.reader.is_unchanged(place):
+        return None
+    ours = sum(one.kind is PlaceKind.PREFIX and one.signature.inode == place.signature.inode for one in older)
+    try:
+        return place if place.path.lstat().st_nlink == 1 + ours else None  # Any other link is a user's copy.
+    except OSError:
+        return None
+
+
+def find_prefix(holdings: Holdings, record: Record, manifest: Manifest) -> Prefix | None:
+    """Open the replica whose whole chunks a download can borrow, if there is one."""
+    place = _extendable(holdings, record)
+    theirs = None if place is None else holdings.manifests.get(place.root)
+    if place is None or theirs is None:
+        return None
+    count = place.size // place.chunk_size
+    if not count or full_set(count) & ~same_chunks(manifest, theirs).as_int():
+        return None
+    try:
+        return Prefix(place.open(), count)
+    except OSError:
+        return None
+
+
+def extend(holdings: Holdings, record: Record, partial: Partial) -> Place | None:
+    """Append a complete download to the replica; return the new place, or None if it must be replaced.
+
+    Raises `StoreError`, and the replica is then the old version.
+    """
+
+    def read(index: int) -> memoryview:
+        view = memoryview(bytearray(partial.length(index)))
+        partial.read(index, view)
+        return view
+
+    old, chunks = _extendable(holdings, record), Chunks(partial.manifest, read)
+    if old is None or not chunks.begin_with(Content(old.root.hex(), old.size, old.chunk_size)):
+        return None
+    path, link = old.path, holdings.layout.partial / f"{token_hex(8)}.prefix"
+    with contextlib.ExitStack() as stack:
+        try:
+            stack.callback(os.close, fd := os.open(path, _APPEND))
+            intent = tables.PartialRow(record, old.signature.inode, BitSet(partial.written.length).packed())
+            holdings.index.ask(lambda database: tables.put_partial(database, intent))
+            with holdings.renaming:
+                if old.unsure or not Signature.of(os.fstat(fd)).same_file(old.signature):
+                    return None
+                os.link(path, link, follow_symlinks=False)
+                old.path, old.kind = link, PlaceKind.PREFIX
+        except OSError as problem:
+            log.info("%s is copied: %s", path, trouble(problem, "it cannot be extended in place"))
+            return None
+        try:
+            append(fd, chunks, old.size)
+            set_mtime(fd, record.life.modified_ns)
+            os.fsync(fd)
+            new = Place(PlaceKind.REPLICA, path, Signature.of(os.fstat(fd)), record.root, record.chunk_size)
+            if new.size != record.size:
+                raise StoreError(f"{path} was changed by another program")
+            _commit(holdings, record, old, new)
+        except (OSError, StoreError) as problem:
+            with holdings.renaming, contextlib.suppress(OSError):
+                old.path, old.kind = path, PlaceKind.REPLICA
+                remove(path if old.forgotten else link)
+                _cut_back(fd, old.signature)
+            if isinstance(problem, OSError):
+                raise trouble(problem, f"{path} cannot be extended") from None
+            raise
+    return new
+
+
+def _commit(holdings: Holdings, record: Record, old: Place, new: Place) -> None:
+    """Record the new version. The old one stays readable until it is dropped, or the process ends."""
+    if old.verified is not None:  # What an earlier process wrote is still hashed before it is sent.
+        whole = full_set(old.size // old.chunk_size)
+        new.verified = BitSet.of(chunk_count(new.size, new.chunk_size), old.hashed & whole)
+    row, outgrown = holdings.copies.row(record, new), list(old.records)
+
+    def work(database: sqlite3.Connection) -> None:
+        holdings.manifests.ensure(database, record.root)
+        tables.drop_partial(database, record.root)
+        tables.put_holding(database, row)
+        for held in outgrown:
+            tables.drop_holding(database, held)
+
+    holdings.index.ask(work)
+    holdings.table.link(record, new)
+
+
+def _cut_back(fd: int, signature: Signature) -> None:
+    os.ftruncate(fd, signature.size)
+    set_mtime(fd, signature.mtime)
+    os.fsync(fd)
+
+
+def undo_appends(holdings: Holdings) -> None:
+    """At startup, cut each replica whose append was interrupted back to the version in the index."""
+    intents = {(row.record.key, row.inode): row.record for row in holdings.index.ask(tables.partials)}
+    for row in holdings.index.ask(lambda database: list(tables.holdings(database))) if intents else ():
+        longer = intents.get((row.record.key, row.signature.inode))
+        if longer is None or row.place != PlaceKind.REPLICA or not _grows(longer):
+            continue
+        with contextlib.suppress(OSError), contextlib.ExitStack() as stack:  # It then counts as damaged.
+            stack.callback(os.close, fd := os.open(holdings.layout.found(row.path), _APPEND))
+            if row.record.size < os.fstat(fd).st_size <= longer.size:
+                _cut_back(fd, row.signature)
