@@ -6,6 +6,7 @@ passes a result to one of its functions, because it would add half to the client
 """
 
 from collections.abc import Mapping
+from functools import cache
 from typing import Any, ClassVar, Self, dataclass_transform, get_origin
 
 
@@ -32,6 +33,26 @@ class LikeDataclass:
     __slots__ = ()
     __dataclass_fields__: ClassVar[Any] = _FromDataclass()
     __dataclass_params__: ClassVar[Any] = _FromDataclass()
+
+
+@cache
+def register_with_yaml() -> None:
+    """Make PyYAML write every result as its JSON object. It knows types exactly, and no subclass of dict."""
+    try:
+        import yaml
+    except ImportError:  # A program that dropped its privileges may be unable to import; nor can it dump.
+        return
+
+    def represent(dumper: Any, result: Any) -> Any:
+        return dumper.represent_data(result.as_dict())
+
+    # A class inherits its table of representers, until a program adds one to it.
+    pending: list[Any] = [yaml.representer.SafeRepresenter]
+    while pending:
+        representer = pending.pop()
+        if representer is yaml.representer.SafeRepresenter or "yaml_multi_representers" in vars(representer):
+            representer.add_multi_representer(LikeDataclass, represent)
+        pending += representer.__subclasses__()
 
 
 @dataclass_transform(frozen_default=True)

@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable, Generator, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
+from ringgossip._base.result_types import register_with_yaml
 from ringgossip.api.connection import SILENCE, Broken, Connection
 from ringgossip.api.declaring import Call, Parts
 from ringgossip.api.verbs import Verbs
@@ -51,6 +52,7 @@ class Client(Verbs):
     """A blocking client for a local peer. Every call raises `PeerGone` if the peer is not running."""
 
     _connect: type[Connection] = Connection
+    _for_yaml = True  # Our own commands write no results as YAML, and save the import of PyYAML.
 
     def __init__(self, data: str | os.PathLike[str], *, patience: float = SILENCE) -> None:
         self._data = os.path.abspath(data)  # noqa: PTH100 - pathlib alone costs a fifth of the import
@@ -136,6 +138,8 @@ class Client(Verbs):
 
     def converse(self, call: Call) -> Generator[Connection, None, Any]:
         """Make a call without blocking: yield the connection whenever the caller must wait to read."""
+        if self._for_yaml:
+            register_with_yaml()
         # Only an attached program may send `quiet`: a client's peer may be 0.1.0, which refuses it.
         given = {**call.arguments, "quiet": True} if call.quiet and self._about else call.arguments
         parts: Parts = {}

@@ -5,12 +5,16 @@ import json
 import pickle
 import pprint
 from dataclasses import asdict, fields, replace
+from pathlib import Path
 from typing import Any
 
 import pytest
+import yaml
 
 from ringgossip.api.declaring import to_json
 from ringgossip.api.verbs import VERBS
+from ringgossip.client import Client
+from ringgossip.errors import PeerGone
 from ringgossip.identity import Address, PeerId
 from ringgossip.identity.member import MemberFacts
 from ringgossip.results import (
@@ -128,3 +132,11 @@ def test_keys_of_other_releases_are_tolerated() -> None:
     assert (transfer.spared, transfer["newer"]) == (0, 1)
     with pytest.raises(AttributeError, match="no phase: is the peer an older"):
         transfer.phase  # noqa: B018
+
+
+@pytest.mark.parametrize("result", [*DICTS, ARTIFACT, RECEIPT, *RESULTS["versions"]], ids=name_of)
+def test_result_is_written_as_plain_yaml(result: Any, tmp_path: Path) -> None:
+    with pytest.raises(PeerGone):
+        Client(tmp_path).members()  # Any call of a client makes the types known to PyYAML.
+    for dump in (yaml.safe_dump, yaml.dump):
+        assert yaml.safe_load(dump({"report": [result]})) == {"report": [result.as_dict()]}
