@@ -3,6 +3,11 @@
 import os
 from pathlib import Path
 
+# What `join` and `start` keep in the data folder.
+CREDENTIALS = "credentials"
+AUTHORITY = "authority"
+JOIN_TOKEN = "join.token"
+
 
 def default_data() -> Path:
     """Return the default data folder of a peer that has no node.yaml."""

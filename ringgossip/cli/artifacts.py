@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from ringgossip._base.text import bytes_text, nodes_text, printable, rate_text, seconds_text
-from ringgossip.cli.options import KINDS_HELP, data_option, duration, json_option, local_client
+from ringgossip.cli.options import KINDS_HELP, Seconds, data_option, duration, json_option, local_client
 from ringgossip.cli.output import count_only, emit, note, table
 
 if TYPE_CHECKING:
@@ -141,7 +141,12 @@ def _table(found: "list[Artifact]", filtered: bool = False) -> str:
     help="Wait until K other nodes hold a verified copy.",
 )
 @click.option(
-    "--timeout", metavar="S", type=float, default=60.0, show_default=True, help="Timeout in seconds."
+    "--timeout",
+    metavar="S",
+    type=Seconds(),
+    default=60.0,
+    show_default=True,
+    help="Such as 90 or 5m.",
 )
 @data_option
 @json_option
@@ -210,7 +215,12 @@ def receipt_text(receipt: "Receipt") -> str:
 @click.command("withdraw")
 @click.argument("artifact")
 @click.option(
-    "--timeout", metavar="S", type=float, default=60.0, show_default=True, help="Timeout in seconds."
+    "--timeout",
+    metavar="S",
+    type=Seconds(),
+    default=60.0,
+    show_default=True,
+    help="Such as 90 or 5m.",
 )
 @data_option
 @json_option
@@ -240,7 +250,12 @@ def withdraw_command(artifact: str, timeout: float, data: Path | None, as_json: 
 @click.option("--version", metavar="N", type=int, help="Exactly version N; see `ringgossip versions`.")
 @click.option("--delivered", is_flag=True, help="Wait until `deliver:` has placed it, and print that path.")
 @click.option(
-    "--timeout", metavar="S", type=float, default=60.0, show_default=True, help="Timeout in seconds."
+    "--timeout",
+    metavar="S",
+    type=Seconds(),
+    default=60.0,
+    show_default=True,
+    help="Such as 90 or 5m.",
 )
 @data_option
 @json_option
@@ -300,7 +315,10 @@ _MAX_SHOWN = 50
     "--bandwidth", metavar="BYTES", type=float, help="Bytes per second that each target may receive."
 )
 @click.option(
-    "--timeout", metavar="S", type=float, help="Timeout in seconds. [default: sync_timeout_seconds]"
+    "--timeout",
+    metavar="S",
+    type=Seconds(),
+    help="Such as 90 or 5m. [default: sync_timeout_seconds]",
 )
 @click.option("--wait", is_flag=True, help="Show speed and time left.")
 @data_option
@@ -385,7 +403,9 @@ def _sync_text(result: dict[str, Any]) -> str:
 
 
 @click.command("drain")
-@click.option("--deadline", metavar="S", type=float, help="Time limit in seconds. [default: drain_seconds]")
+@click.option(
+    "--deadline", metavar="S", type=Seconds(), help="Time limit in seconds. [default: drain_seconds]"
+)
 @data_option
 @json_option
 def drain_command(deadline: float | None, data: Path | None, as_json: bool) -> int:

@@ -2,12 +2,12 @@
 
 import difflib
 import shlex
-import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
 
+from ringgossip._base.locations import AUTHORITY, JOIN_TOKEN
 from ringgossip._base.text import bytes_text, names_text, utc_text
 from ringgossip.cli.options import (
     configured_data,
@@ -15,6 +15,7 @@ from ringgossip.cli.options import (
     duration,
     json_option,
     local_client,
+    read_input,
     unused_data_option,
 )
 from ringgossip.cli.output import emit, note
@@ -22,6 +23,22 @@ from ringgossip.errors import PeerGone, UsageError
 
 if TYPE_CHECKING:
     from ringgossip.client import Artifact
+
+
+def locate(place: Path, data: Path | None, output: Path | None = None) -> tuple[Path, Path | None]:
+    """Return the authority's folder and the peer to use.
+
+    `start` keeps the authority in its data folder. Either folder then names the authority, and that peer is
+    the default destination of an order.
+    """
+    from ringgossip.identity.authority import AUTHORITY_KEY
+
+    if (place / AUTHORITY / AUTHORITY_KEY).is_file() and not (place / AUTHORITY_KEY).is_file():
+        place /= AUTHORITY
+    home = place.absolute().parent
+    started = place.name == AUTHORITY and (home / JOIN_TOKEN).is_file() and (home / "index.db").is_file()
+    return place, home if started and data is None and output is None else data
+
 
 # --- init -------------------------------------------------------------------------------------
 
@@ -54,24 +71,12 @@ def init_command(folder: Path, cluster: str, as_json: bool) -> None:
 
 # --- enroll -----------------------------------------------------------------------------------
 
-_reads_option = click.option(
+reads_option = click.option(
     "--reads",
     multiple=True,
     metavar="RIGHTS",
-    help="What may be read besides own publications: kinds (models), name patterns, or none. [default: all]",
+    help="What may be read besides own publications: kinds, name patterns, all or none. [default: all]",
 )
-
-
-def _read_rights(texts: tuple[str, ...]) -> tuple[str, ...] | None:
-    """Parse `--reads`. An empty value, such as an unset shell variable, must not allow everything."""
-    from ringgossip.identity.certificate import read_rights
-
-    if texts == ("none",):
-        return ()
-    rights = read_rights(texts)
-    if texts and rights is None:
-        raise UsageError("--reads is empty: name kinds such as models, write none, or omit it to allow all")
-    return rights
 
 
 def _rights_text(rights: tuple[str, ...] | None) -> str:
@@ -96,9 +101,9 @@ _CREDENTIALS_DIR = "/etc/ringgossip"
     "--may",
     multiple=True,
     metavar="RIGHTS",
-    help="What the node may publish: kinds (games,npz) or name patterns (models:draft-*). [default: all]",
+    help="What the node may publish: kinds, name patterns (models:draft-*), all or none. [default: all]",
 )
-@_reads_option
+@reads_option
 @json_option
 @unused_data_option
 def enroll_command(
@@ -113,7 +118,8 @@ def enroll_command(
     from ringgossip.identity.certificate import read_rights
     from ringgossip.identity.credentials import Credentials
 
-    written = enroll(folder, node, output, may=read_rights(may), reads=_read_rights(reads))
+    folder, _ = locate(folder, None)
+    written = enroll(folder, node, output, may=read_rights(may, "--may"), reads=read_rights(reads, "--reads"))
     credentials = Credentials.load(written)
     generation = credentials.certificate.generation
     emit(
@@ -174,9 +180,9 @@ _MAX_SEEDS = 5
     metavar="RIGHTS",
     default=("games,npz",),
     show_default=True,
-    help="What the nodes may publish: kinds, or name patterns such as models:draft-*.",
+    help="What the nodes may publish: kinds, name patterns such as models:draft-*, all or none.",
 )
-@_reads_option
+@reads_option
 @click.option(
     "--ephemeral", is_flag=True, help="The machines may be preempted: they drain their data on SIGTERM."
 )
@@ -222,6 +228,7 @@ def token_command(
     from ringgossip.identity.certificate import read_rights
     from ringgossip.identity.tokens import make_token
 
+    folder, data = locate(folder, data)
     asked = _parse_seeds(seeds) if seeds else _default_seeds(data)
     token = make_token(
         folder,
@@ -229,13 +236,13 @@ def token_command(
         validity=duration(expires),
         seeds=asked,
         ephemeral=ephemeral,
-        may=read_rights(may),
-        reads=_read_rights(reads),
+        may=read_rights(may, "--may"),
+        reads=read_rights(reads, "--reads"),
     )
     ends = utc_text(token.grant.not_after)
     name = token.grant.token
     if output is not None:
-        _write_token(output, token.text())
+        write_token(output, token.text())
     result = {
         "token": token.text() if output is None else None,
         "name": name,
@@ -254,7 +261,7 @@ def token_command(
         emit(result, as_json, token.text)
 
 
-def _write_token(file: Path, text: str) -> None:
+def write_token(file: Path, text: str) -> None:
     from ringgossip.identity.files import PRIVATE, write_atomic
 
     try:
@@ -325,6 +332,7 @@ def retire_command(
     hidden on every node. To keep them available, do not retire the node: a dead node needs no action. If the
     machine comes back, enroll it again.
     """
+    place, data = locate(place, data, output)
     if dry_run:
         if node is None:
             raise UsageError("--dry-run needs the node's name: add --node NAME")
@@ -382,10 +390,9 @@ def _signed(folder: Path, node: str | None) -> tuple[bytes, str]:
 def _read_retirement(file: Path) -> bytes:
     from ringgossip.identity.files import single_pem
 
+    content = read_input(file)
     try:
-        return single_pem(sys.stdin.buffer.read() if str(file) == "-" else file.read_bytes())
-    except OSError as error:
-        raise UsageError(f"{file} cannot be read: {error.strerror}") from None
+        return single_pem(content)
     except ValueError:
         how = "`ringgossip retire DIR --node NAME -o FILE` writes one"
         raise UsageError(f"{file} is not an order that retires a node: {how}") from None
@@ -462,6 +469,7 @@ def revoke_command(
     """
     from ringgossip.identity.authority import retire
 
+    authority, data = locate(authority, data, output)
     name = name_of_token(name)
     deliver(retire(authority, name, replaced=replaced)[0], name, output, data, as_json)
 
@@ -470,7 +478,7 @@ def name_of_token(given: str) -> str:
     """Return the name of the token in `given`, or on standard input for `-`; return other names unchanged."""
     from ringgossip.identity.tokens import is_token, read_token
 
-    text = sys.stdin.read().strip() if given == "-" else given
+    text = read_input().decode("ascii", "replace").strip() if given == "-" else given
     return read_token(text).grant.token if is_token(text) else text
 
 
@@ -499,6 +507,7 @@ def rotate_keys_command(place: Path, output: Path | None, data: Path | None, as_
     """
     from ringgossip.identity.authority import keep_gossip_key, order_gossip_key
 
+    place, data = locate(place, data, output)
     if not place.is_dir():
         packed = _read_key_order(place)
         with local_client(data) as client:
@@ -516,10 +525,9 @@ def rotate_keys_command(place: Path, output: Path | None, data: Path | None, as_
 
 
 def _read_key_order(file: Path) -> bytes:
+    content = read_input(file)
     try:
-        return bytes.fromhex(sys.stdin.read() if str(file) == "-" else file.read_text("ascii"))
-    except OSError as error:
-        raise UsageError(f"{file} cannot be read: {error.strerror}") from None
+        return bytes.fromhex(content.decode("ascii"))
     except ValueError:
         how = "`ringgossip rotate-keys DIR -o FILE` writes one"
         raise UsageError(f"{file} is not an order for a gossip key: {how}") from None

@@ -1,18 +1,22 @@
 """The command `extend`: sign, write or submit the order that moves the end of a join token."""
 
-import sys
 from pathlib import Path
 from typing import Any
 
 import click
 
 from ringgossip._base.text import names_text, utc_text
-from ringgossip.cli.authority import name_of_token
-from ringgossip.cli.options import configured_data, data_option, duration, json_option, local_client
+from ringgossip.cli.authority import locate, name_of_token
+from ringgossip.cli.options import (
+    configured_data,
+    data_option,
+    duration,
+    json_option,
+    local_client,
+    read_input,
+)
 from ringgossip.cli.output import emit
 from ringgossip.errors import PeerMisbehaved, UsageError
-
-_MAX_FILE_BYTES = 4096
 
 
 @click.command("extend")
@@ -38,6 +42,7 @@ def extend_command(
     from ringgossip.identity.authority import extend_token
     from ringgossip.identity.extension import claimed_by
 
+    place, data = locate(place, data, output)
     if token is None and expires is None and not place.is_dir():
         order = _read_order(place)
     elif token is None or expires is None:
@@ -67,12 +72,10 @@ def extend_command(
 def _read_order(file: Path) -> bytes:
     from ringgossip.identity.extension import claimed_by
 
+    content = read_input(file)
     try:
-        with sys.stdin.buffer if str(file) == "-" else file.open("rb") as opened:
-            order = bytes.fromhex(opened.read(_MAX_FILE_BYTES).decode("ascii"))
+        order = bytes.fromhex(content.decode("ascii"))
         claimed_by(order)
-    except OSError as error:
-        raise UsageError(f"{file} cannot be read: {error.strerror}") from None
     except (ValueError, PeerMisbehaved):
         how = "`ringgossip extend AUTHORITY TOKEN --expires 30d -o FILE` writes one"
         raise UsageError(f"{file} is not an order that extends a token: {how}") from None

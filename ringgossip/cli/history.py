@@ -8,7 +8,7 @@ import click
 
 from ringgossip._base.text import bytes_text, nodes_text
 from ringgossip.cli.artifacts import receipt_text
-from ringgossip.cli.options import KINDS_HELP, data_option, json_option, local_client
+from ringgossip.cli.options import KINDS_HELP, Seconds, data_option, json_option, local_client
 from ringgossip.cli.output import count_only, emit, table
 
 if TYPE_CHECKING:
@@ -69,7 +69,12 @@ def _time(seconds: float | None) -> str:
     help="Wait until K other nodes hold the new version.",
 )
 @click.option(
-    "--timeout", metavar="S", type=float, default=60.0, show_default=True, help="Timeout in seconds."
+    "--timeout",
+    metavar="S",
+    type=Seconds(),
+    default=60.0,
+    show_default=True,
+    help="Such as 90 or 5m.",
 )
 @data_option
 @json_option

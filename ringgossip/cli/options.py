@@ -2,8 +2,9 @@
 
 import functools
 import os
-import re
+import sys
 from collections.abc import Callable
+from contextlib import nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -17,6 +18,8 @@ if TYPE_CHECKING:
     from ringgossip.client import Client
 
 # --- options ----------------------------------------------------------------------------------
+
+_MAX_INPUT_BYTES = 1 << 16
 
 _Decorator = Callable[[Callable[..., Any]], Callable[..., Any]]
 
@@ -80,15 +83,48 @@ def beside_options(function: Callable[..., Any]) -> Callable[..., Any]:
     return function
 
 
-_UNITS = {"s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
-
-
 def duration(text: str) -> float:
-    """Convert an `--expires` value such as `7d` to seconds."""
-    match = re.fullmatch(r"(\d{1,6})([smhd])", text.strip())
-    if match is None:
+    """Convert an `--expires` value such as `7d` to seconds. A bare 7 is refused: it might mean days."""
+    from ringgossip.config.checks import read_duration
+
+    found = read_duration(text)
+    if type(found) not in (int, float) or not text.strip()[-1].isalpha():
         raise UsageError(f"--expires {text!r}: write a number with s, m, h or d, for example 7d")
-    return int(match[1]) * _UNITS[match[2]]
+    return float(found)
+
+
+class Seconds(click.types.FloatParamType):
+    """The type of an option that takes seconds, or a time with a unit, from `low` to `high`."""
+
+    name = "duration"
+
+    def __init__(self, low: float | None = None, high: float | None = None) -> None:
+        self._range = click.FloatRange(low, high)
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        try:
+            float(value)
+        except ValueError:
+            from ringgossip.config.checks import read_duration
+
+            if type(found := read_duration(value)) not in (int, float):
+                self.fail(f"{value!r} is not a number of seconds, or a time such as 5m or 12h", param, ctx)
+            value = found
+        return self._range.convert(value, param, ctx)
+
+
+def read_input(file: Path = Path("-")) -> bytes:
+    """Return a token or an order from a file, or from standard input for `-`. Raises `UsageError`."""
+    name = "standard input" if str(file) == "-" else file
+    try:
+        with nullcontext(sys.stdin.buffer) if str(file) == "-" else file.open("rb") as opened:
+            content: bytes = opened.read(_MAX_INPUT_BYTES + 1)
+    except OSError as error:
+        raise UsageError(f"{name} cannot be read: {error.strerror}") from None
+    if len(content) > _MAX_INPUT_BYTES:
+        limit = f"{_MAX_INPUT_BYTES >> 10} KiB"
+        raise UsageError(f"{name} has more than {limit}, so it is no token or order: check what you passed")
+    return content
 
 
 # --- the local peer ---------------------------------------------------------------------------
@@ -140,4 +176,6 @@ def local_client(data: Path | None) -> "Client":
     """Connect to the peer in `data_folder(data)`; raises `PeerGone` if none is running."""
     from ringgossip.client import connect
 
-    return connect(data_folder(data))
+    client = connect(data_folder(data))
+    client._for_yaml = False
+    return client

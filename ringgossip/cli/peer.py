@@ -6,7 +6,6 @@ import logging
 import os
 import signal
 import socket
-import sys
 import time
 from collections.abc import Callable
 from datetime import datetime
@@ -17,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from ringgossip._base.text import printable_lines
-from ringgossip.cli.options import beside_options, config_option
+from ringgossip.cli.options import beside_options, config_option, read_input
 from ringgossip.cli.output import note, print_json, say
 from ringgossip.errors import RinggossipError, only_error
 
@@ -372,5 +371,5 @@ def join_command(
     """
     from ringgossip.node.joining import Joining
 
-    joining = Joining(sys.stdin.read() if token == "-" else token, config_path, data)
+    joining = Joining(read_input().decode("ascii", "replace") if token == "-" else token, config_path, data)
     return run(joining, Journal(log_format), as_json, verbose)

@@ -7,7 +7,7 @@ from typing import Any
 import click
 
 from ringgossip._base.text import bytes_text, printable
-from ringgossip.cli.options import data_option, json_option, local_client
+from ringgossip.cli.options import Seconds, data_option, json_option, local_client
 from ringgossip.cli.output import emit, table
 
 _MAX_ROWS = 50
@@ -31,7 +31,7 @@ dry_run_option = click.option("--dry-run", is_flag=True, help="Only show what wo
 @click.option(
     "--timeout",
     metavar="S",
-    type=click.FloatRange(0),
+    type=Seconds(0),
     default=3600.0,
     show_default=True,
     help="Give up after S seconds, and keep the file.",

@@ -9,7 +9,7 @@ import click
 from ringgossip.api.arguments import argument_type
 from ringgossip.api.declaring import to_json
 from ringgossip.api.verbs import VERBS
-from ringgossip.cli.options import data_option, json_option, local_client
+from ringgossip.cli.options import Seconds, data_option, json_option, local_client
 from ringgossip.cli.output import emit
 
 
@@ -38,6 +38,8 @@ def _parameter(parameter: inspect.Parameter) -> click.Parameter:
     if sent_as is dict or parameter.annotation is bytes or parameter.kind is parameter.POSITIONAL_ONLY:
         raise TypeError(f"the parameter {parameter.name} needs a command of its own")
     kind: Any = str if sent_as is list else sent_as
+    if parameter.name in ("timeout", "deadline"):
+        kind = Seconds()
     if parameter.default is parameter.empty:
         return click.Argument([parameter.name], type=kind, nargs=-1 if sent_as is list else 1, required=True)
     if sent_as is bool:

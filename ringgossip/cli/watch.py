@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from ringgossip.cli.options import data_option, local_client
+from ringgossip.cli.options import Seconds, data_option, local_client
 from ringgossip.cli.output import print_json, say
 
 if TYPE_CHECKING:
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 @click.command("watch")
-@click.option("--seconds", metavar="S", type=float, help="Stop after S seconds without an event.")
+@click.option("--seconds", metavar="S", type=Seconds(), help="Stop after S seconds without an event.")
 @click.option("--json", "as_json", is_flag=True, help="Print each event as one JSON object on its own line.")
 @data_option
 def watch_command(seconds: float | None, data: Path | None, as_json: bool) -> None:

@@ -24,6 +24,8 @@ SIZES = {
     "B": 1, "KIB": 2**10, "MIB": 2**20, "GIB": 2**30, "TIB": 2**40,
     "KB": 10**3, "MB": 10**6, "GB": 10**9, "TB": 10**12,
 }  # fmt: skip
+DURATIONS = {"ms": 0.001, "s": 1.0, "min": 60.0, "m": 60.0, "h": 3600.0, "d": 86400.0, "w": 7 * 86400.0}
+_DURATION = rf"([0-9]{{1,12}}(?:\.[0-9]{{1,9}})?) ?({'|'.join(DURATIONS)}) ?"
 
 
 def read_bool(text: str) -> bool:
@@ -77,6 +79,14 @@ def truth(value: Any) -> bool:
     if not isinstance(value, bool):
         raise ValueError(f"must be true or false, not {value!r}")
     return value
+
+
+def read_duration(value: Any) -> Any:
+    """Convert a duration (`30d`, `1h30m`) to seconds, whole ones to an int; pass the rest to `unquoted`."""
+    if not isinstance(value, str) or not re.fullmatch(f"(?:{_DURATION})+", value.strip()):
+        return unquoted(value)
+    total = sum(float(number) * DURATIONS[unit] for number, unit in re.findall(_DURATION, value))
+    return total if total % 1 else int(total)
 
 
 def read_size(value: Any) -> Any:

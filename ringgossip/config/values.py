@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
-from ringgossip.config.checks import did_you_mean, read_size, short, unquoted
+from ringgossip.config.checks import did_you_mean, read_duration, read_size, short, unquoted
 from ringgossip.config.model import Type
 from ringgossip.identity import Address, check_node_name
 from ringgossip.kinds import KINDS, normalise_kind
@@ -122,9 +122,22 @@ def number(low: float, high: float, unit: str = "", *, above: bool = False) -> T
     return plain(check, unit)
 
 
+def duration(amount: Type) -> Type:
+    """A number of seconds of the type `amount`, which may also be written with a unit: `30d`."""
+
+    def check(value: Any) -> Any:
+        if isinstance(found := read_duration(value), str):
+            raise ValueError(
+                f"must be a number of seconds, or a time such as 5m, 12h or 30d, not {short(found)}"
+            )
+        return amount.parse(found)
+
+    return plain(check, "seconds")
+
+
 def seconds(low: float | None = None, high: float = 30 * DAY) -> Type:
     """A duration; by default above 0."""
-    return number(low or 0, high, "seconds", above=low is None)
+    return duration(number(low or 0, high, above=low is None))
 
 
 PERCENT = number(0, 100, "%")

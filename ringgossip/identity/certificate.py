@@ -59,11 +59,20 @@ _MAX_RIGHTS = 16
 _MAX_RIGHT_LENGTH = 100
 
 
-def read_rights(texts: Iterable[str]) -> Rights:
-    """Parse user-supplied rights; return None if there are none. Raises `UsageError` for an invalid one."""
-    rights = [part.strip() for text in texts for part in text.split(",") if part.strip()]
+def read_rights(texts: Iterable[str], option: str = "a list of rights") -> Rights:
+    """Parse the values of an option; `all`, like no value at all, allows everything. Raises `UsageError`."""
+    rights: list[str] = []
+    for text in texts:
+        # An empty value, such as an unset shell variable, must not allow everything.
+        if not (parts := [part.strip() for part in text.split(",") if part.strip()]):
+            raise UsageError(f"{option} is empty: name kinds such as models, or write all or none")
+        rights += parts
+    if set(rights) in ({"all"}, {"none"}):
+        return None if "all" in rights else NOTHING
     for right in rights:
         kind, colon, pattern = right.partition(":")
+        if kind.lower() in ("all", "none"):
+            raise UsageError(f"{option}: write {kind.lower()} alone and in lower case, or name kinds instead")
         close = difflib.get_close_matches(kind, KINDS, n=1)
         if not is_kind_name(kind) or (kind not in KINDS and close):
             hint = f"; did you mean {close[0]!r}?" if close else f": write {', '.join(KINDS)}"
@@ -77,6 +86,11 @@ def read_rights(texts: Iterable[str]) -> Rights:
     if len(rights) > _MAX_RIGHTS:
         raise UsageError(f"{len(rights)} rights are too many for a certificate: at most {_MAX_RIGHTS}")
     return tuple(dict.fromkeys(rights)) or None
+
+
+def rights_text(rights: Rights) -> str:
+    """Return rights as `--may` and `--reads` take them."""
+    return "all" if rights is None else ",".join(rights) or "none"
 
 
 def pack_rights(rights: Sequence[str]) -> bytes:
