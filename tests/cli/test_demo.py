@@ -184,6 +184,23 @@ def test_an_interrupted_demo_leaves_nothing_running(folder: Path, number: signal
     until(lambda: processes_of(folder) == [])
 
 
+def test_a_killed_demo_leaves_no_process_and_no_folder(folder: Path) -> None:
+    folder.mkdir()
+    command = [sys.executable, "-m", "ringgossip", "demo", "--peers", "3"]
+    environment = os.environ | {
+        "TMPDIR": str(folder),
+        "PYTHONPATH": str(Path(ringgossip.__file__).parents[1]),
+    }
+    with subprocess.Popen(command, stderr=subprocess.DEVNULL, env=environment) as process:
+        try:
+            until(lambda: any(folder.rglob("data.log")), "the writer")
+            assert len(processes_of(folder)) >= 4
+        finally:
+            process.kill()
+    until(lambda: processes_of(folder) == [])
+    assert list(folder.glob("ringgossip-demo-*")) == []
+
+
 def test_startup_timeout_says_how_to_keep_the_log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(demo_cluster, "_READY_SECONDS", 0.05)
     node = demo_cluster.Node("node-1", tmp_path)

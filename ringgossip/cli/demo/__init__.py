@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from ringgossip._base.text import bytes_text, rate_text
-from ringgossip.cli.options import json_option, unused_data_option
+from ringgossip.cli.options import Seconds, json_option, unused_data_option
 from ringgossip.cli.output import emit, note
 from ringgossip.errors import RinggossipError, UsageError
 
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 @click.option(
     "--peers", type=click.IntRange(3, 20), default=5, show_default=True, help="How many peers to run."
 )
-@click.option("--seconds", type=click.FloatRange(1, 600), default=15.0, show_default=True,
+@click.option("--seconds", type=Seconds(1, 600), default=15.0, show_default=True,
               help="Publish the live database for at least S seconds.")  # fmt: skip
 @click.option("--keep", metavar="DIR", type=click.Path(path_type=Path),
               help="Work in this new folder and keep it, with logs, configurations and copies.")  # fmt: skip
@@ -45,7 +45,7 @@ def demo_command(peers: int, seconds: float, keep: Path | None, stay: bool, as_j
     from ringgossip.cli.demo.story import Story
 
     began = time.monotonic()
-    with _stoppable(), _folder(keep) as folder, Cluster(folder, peers) as cluster:
+    with _stoppable(), _folder(keep) as folder, Cluster(folder, peers, temporary=keep is None) as cluster:
         with _screen(cluster.nodes) as say:
             story = Story(cluster, seconds, say, stays=stay)
             result = story.tell()

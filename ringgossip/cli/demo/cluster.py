@@ -1,7 +1,8 @@
 """Start and stop the demo's peers on this machine.
 
 Each peer is a separate process, started as a user would start it, on a free port of 127.0.0.1, with its
-output redirected to files. Every process is killed by pid when the demo ends, also after an error.
+output redirected to files. Every process is killed by pid when the demo ends, also after an error. If the
+demo itself is killed, `reaper` kills them.
 """
 
 import json
@@ -16,6 +17,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any
 
 import ringgossip
+from ringgossip.cli.demo import reaper
 from ringgossip.client import Client
 from ringgossip.errors import OperationFailed, PeerGone, RinggossipError
 
@@ -44,8 +46,10 @@ def _free_port() -> int:
         return int(probe.getsockname()[1])
 
 
-def _run(module: str, *arguments: object, out: Path, log: Path) -> "subprocess.Popen[bytes]":
-    """Start `python -m module` with this copy of the package, with its output redirected to files."""
+def _run(
+    module: str, *arguments: object, out: Path, log: Path, group: int | None
+) -> "subprocess.Popen[bytes]":
+    """Start `python -m module` of this copy of the package in a process group, with its output in files."""
     here = str(Path(ringgossip.__file__).parent.parent)
     path = os.pathsep.join(filter(None, (here, os.environ.get("PYTHONPATH"))))
     command = [sys.executable, "-m", module, *map(str, arguments)]
@@ -56,6 +60,7 @@ def _run(module: str, *arguments: object, out: Path, log: Path) -> "subprocess.P
             stdout=stdout,
             stderr=stderr,
             env=os.environ | {"PYTHONPATH": path},
+            process_group=group,
         )
 
 
@@ -65,6 +70,7 @@ class Node:
 
     name: str
     folder: Path
+    group: int | None = None  # the process group to start it in
     process: "subprocess.Popen[bytes] | None" = None
     address: str = ""
     starts: int = 0
@@ -85,7 +91,9 @@ class Node:
         """Start the process; call `wait_ready` before using the client."""
         self.starts += 1
         configured = ("peer", "--config", self.folder / "node.yaml", "--json")
-        self.process = _run("ringgossip", *configured, out=self._output(), log=self.folder / "log")
+        self.process = _run(
+            "ringgossip", *configured, out=self._output(), log=self.folder / "log", group=self.group
+        )
 
     def wait_ready(self) -> None:
         """Wait for the `Ready` event and store its address; raise `OperationFailed` on exit or timeout."""
@@ -148,9 +156,18 @@ class Node:
 class Cluster:
     """The demo's peers; a context manager that kills every process it started."""
 
-    def __init__(self, folder: Path, peers: int) -> None:
+    def __init__(self, folder: Path, peers: int, *, temporary: bool = False) -> None:
+        """A `temporary` folder is removed if this process is killed."""
         self.folder = folder
-        self.nodes = [Node(f"node-{number}", folder / f"node-{number}") for number in range(1, peers + 1)]
+        self._reaper = subprocess.Popen(
+            [sys.executable, "-I", reaper.__file__, *([folder] if temporary else [])],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+            process_group=0,
+        )
+        names = [f"node-{number}" for number in range(1, peers + 1)]
+        self.nodes = [Node(name, folder / name, self._reaper.pid) for name in names]
         self.others: list[subprocess.Popen[bytes]] = []
         self._status = f"127.0.0.1:{_free_port()}"
 
@@ -211,7 +228,7 @@ class Cluster:
     def run(self, module: str, *arguments: object) -> "subprocess.Popen[bytes]":
         """Start another process that must not outlive the demo."""
         log = self.folder / f"{module.rpartition('.')[2]}.log"
-        process = _run(module, *arguments, out=log, log=log)
+        process = _run(module, *arguments, out=log, log=log, group=self._reaper.pid)
         self.others.append(process)
         return process
 
@@ -226,3 +243,5 @@ class Cluster:
             process.kill()
         for process in processes:
             process.wait()
+        self._reaper.kill()
+        self._reaper.communicate()
