@@ -30,6 +30,7 @@ from inspect import iscoroutinefunction
 from pathlib import Path
 from typing import Any, Final
 
+from ringgossip._base.durable import sync_file
 from ringgossip._base.log import log
 from ringgossip.client import Client
 from ringgossip.content.chunks import Readable, hash_stream
@@ -212,7 +213,7 @@ def _write(state: Any, path: Path) -> None:
 
             torch.save(state, temporary)
         with temporary.open("rb") as file:
-            os.fsync(file.fileno())
+            sync_file(file.fileno())
         temporary.replace(path)
     except BaseException:
         temporary.unlink(missing_ok=True)

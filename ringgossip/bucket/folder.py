@@ -9,6 +9,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Final
 
+from ringgossip._base.durable import sync_file
 from ringgossip.bucket.backend import PAGE, BucketError, Bytes, Listed, Missing, Refused
 
 _UNFINISHED: Final = "unfinished"  # the folder of files that are being written
@@ -51,7 +52,7 @@ class FolderBackend:
                 with scratch.open("xb") as file:
                     file.writelines(data)
                     file.flush()
-                    os.fsync(file.fileno())
+                    sync_file(file.fileno())
                 created = [folder for folder in path.parents if not folder.exists()]
                 path.parent.mkdir(parents=True, exist_ok=True)
                 scratch.replace(path)
@@ -113,6 +114,6 @@ def _sync_folder(folder: Path) -> None:
     descriptor = os.open(folder, os.O_RDONLY)
     try:
         with contextlib.suppress(OSError):  # SMB and some FUSE file systems cannot sync a folder.
-            os.fsync(descriptor)
+            sync_file(descriptor)
     finally:
         os.close(descriptor)

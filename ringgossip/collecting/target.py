@@ -21,6 +21,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
+from ringgossip._base.durable import SQLITE_FULL_SYNC
 from ringgossip.collecting.deduplication import Merge, among
 from ringgossip.collecting.faults import is_corruption, isolate
 from ringgossip.collecting.games import Copy, Rules, Shape, quoted, same
@@ -111,6 +112,7 @@ class Target:
         # A power cut must not undo commits that a reader saw, or their sequence numbers would be reused. If a
         # user restores an older file, `commits` reveals it and the sources are read again.
         ask(f"PRAGMA synchronous = {'FULL' if self._made_at is None else 'OFF'}")
+        ask(SQLITE_FULL_SYNC)
         ask(f"PRAGMA main.locking_mode = {'NORMAL' if self._made_at is None else 'EXCLUSIVE'}")
         ask(f"PRAGMA cache_size = -{_CACHE_KIB}")
         ask(f"PRAGMA wal_autocheckpoint = {_CHECKPOINT_PAGES}")

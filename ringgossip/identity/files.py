@@ -18,6 +18,7 @@ from cryptography.hazmat.primitives.serialization import (
     load_pem_private_key,
 )
 
+from ringgossip._base.durable import sync_file
 from ringgossip._base.log import log
 from ringgossip.errors import CredentialsError
 
@@ -41,7 +42,7 @@ def write_atomic(path: Path, content: bytes, mode: int) -> None:
                 os.fchmod(descriptor, mode)
             file.write(content)
             file.flush()
-            os.fsync(descriptor)
+            sync_file(descriptor)
         temporary.rename(path)
     except BaseException:
         temporary.unlink(missing_ok=True)
@@ -53,7 +54,7 @@ def sync_folder(folder: Path) -> None:
     """Fsync `folder` so that renames in it are durable. Raises `OSError`."""
     descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        os.fsync(descriptor)
+        sync_file(descriptor)
     finally:
         os.close(descriptor)
 

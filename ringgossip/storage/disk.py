@@ -11,12 +11,14 @@ import os
 import struct
 import sys
 import time
-from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from collections.abc import Generator, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from threading import Lock
 from typing import Final, Generic, NamedTuple, Protocol, TypeVar
 
+from ringgossip._base.durable import sync_data as sync_data
+from ringgossip._base.durable import sync_file
 from ringgossip.errors import ArtifactRefused, StoreError
 from ringgossip.protocol.policy.eligibility import DiskUse
 
@@ -29,8 +31,6 @@ _SYNC_FILE_RANGE_WRITE: Final = 2
 _renameat2 = getattr(ctypes.CDLL(None), "renameat2", None) if sys.platform == "linux" else None
 _AT_FDCWD, _RENAME_NOREPLACE, _RENAME_EXCHANGE = -100, 1, 2
 
-# Flush a file's data to disk, without its timestamps where the system supports that.
-sync_data: Final[Callable[[int], None]] = getattr(os, "fdatasync", os.fsync)
 # Maximum size of one write. For larger writes Linux allocates pages of 1 MiB and more, which a virtual
 # machine often has to request from its host first. Measured: 0.45 CPU seconds per GiB at this size, 0.4 to
 # 1.5 at larger sizes.
@@ -350,7 +350,7 @@ def _copy_into(folder: int, name: str, path: Path) -> None:
         with path.open("rb") as source, os.fdopen(os.open(copy, flags, 0o666, dir_fd=folder), "wb") as target:
             copy_range(source.fileno(), 0, os.fstat(source.fileno()).st_size, target.fileno(), 0)
             set_mtime(target.fileno(), os.fstat(source.fileno()).st_mtime_ns)
-            os.fsync(target.fileno())
+            sync_file(target.fileno())
         os.rename(copy, name, src_dir_fd=folder, dst_dir_fd=folder)
     except OSError:
         with contextlib.suppress(OSError):
@@ -362,11 +362,11 @@ def _copy_into(folder: int, name: str, path: Path) -> None:
 def sync_folder(folder: Path | int) -> None:
     """Fsync `folder` (a path or a descriptor), so that its entries survive a power failure."""
     if isinstance(folder, int):
-        os.fsync(folder)
+        sync_file(folder)
         return
     fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        os.fsync(fd)
+        sync_file(fd)
     finally:
         os.close(fd)
 

@@ -30,6 +30,7 @@ from pathlib import Path
 from threading import Event, RLock
 from typing import Final
 
+from ringgossip._base.durable import sync_file
 from ringgossip.content.chunks import HASH_BYTES, hash_bytes
 from ringgossip.content.folders import (
     MAX_FILES,
@@ -256,7 +257,7 @@ class FolderFiles:
                 begin_to_write(fd)  # Start all first, so one journal commit covers most of them.
         for number in written:
             with self._file(number) as fd:
-                (os.fsync if names else sync_data)(fd)
+                (sync_file if names else sync_data)(fd, drive_cache=False)  # The folders come last.
         for folder in folders:
             sync_folder(folder)
 
@@ -501,7 +502,7 @@ class ArrivingFolder:
         with self._lock:
             if self._early_file is not None:
                 with self._early_file as fd:
-                    return os.fsync(fd)
+                    return sync_file(fd)
             assert self._files is not None
             if self._kept is not None:
                 self._kept.result()

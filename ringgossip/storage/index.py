@@ -17,6 +17,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final, Generic, TypeVar, cast
 
+from ringgossip._base.durable import SQLITE_FULL_SYNC
 from ringgossip.errors import StoreError
 from ringgossip.storage.disk import NoRoom
 from ringgossip.storage.tables import LATER, SCHEMA
@@ -265,6 +266,7 @@ def _prepare(connection: sqlite3.Connection, path: Path, store: bytes) -> bool:
         connection.execute(f"PRAGMA application_id={_APPLICATION}")
     connection.execute("PRAGMA journal_mode=WAL")
     connection.execute("PRAGMA synchronous=FULL")
+    connection.execute(SQLITE_FULL_SYNC)
     connection.execute("PRAGMA temp_store=MEMORY")  # for savepoint journals
     # Each version of a large file frees megabytes of manifest, which Debian's SQLite would zero out.
     connection.execute("PRAGMA secure_delete=OFF")

@@ -21,6 +21,7 @@ from threading import Lock, get_ident
 from typing import Final, NamedTuple
 from weakref import WeakValueDictionary
 
+from ringgossip._base.durable import sync_file
 from ringgossip.content.chunks import HASH_BYTES, hash_stream
 from ringgossip.content.folders import Listing, read_listing
 from ringgossip.content.kinds import inspect_source
@@ -433,7 +434,7 @@ class Publishing:
         temporary, fd = cloned
         path = self.holdings.layout.published / f"{manifest.root.hex()}.{temporary.stem}"
         try:
-            os.fsync(fd)
+            sync_file(fd)
             temporary.rename(path)
             sync_folder(path.parent)
             signature = Signature.of(os.fstat(fd))

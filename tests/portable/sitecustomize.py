@@ -1,4 +1,4 @@
-"""Remove Linux-only features from Python, so that tests exercise the macOS and BSD code paths.
+"""Remove Linux-only features from Python and add F_FULLFSYNC, so that tests take the code paths of macOS.
 
     PYTHONPATH=tests/portable python -m pytest tests/storage
 
@@ -22,6 +22,7 @@ LINUX_ONLY = {
     socket: "SO_PEERCRED TCP_USER_TIMEOUT TCP_KEEPIDLE TCP_NOTSENT_LOWAT",
 }
 FICLONE = 0x40049409
+F_FULLFSYNC = 51
 OURS = str(Path(__file__).parents[2] / "ringgossip")
 
 
@@ -42,6 +43,11 @@ def ioctl(fd: Any, request: int, *arguments: Any, original: Any = fcntl.ioctl) -
     return original(fd, request, *arguments)
 
 
+def control(fd: Any, command: int, *arguments: Any, original: Any = fcntl.fcntl, sync: Any = os.fsync) -> Any:
+    """Emulate `fcntl.fcntl` with the F_FULLFSYNC of macOS."""
+    return sync(fd) or 0 if command == F_FULLFSYNC else original(fd, command, *arguments)
+
+
 class Library(ctypes.CDLL):
     """A C library without `fallocate`."""
 
@@ -60,5 +66,6 @@ for module, names in LINUX_ONLY.items():
             delattr(module, name)
             module.__all__.remove(name)
 fcntl.ioctl = ioctl  # type: ignore[assignment]
+fcntl.F_FULLFSYNC, fcntl.fcntl = F_FULLFSYNC, control  # type: ignore[attr-defined, assignment]
 ctypes.CDLL = Library  # type: ignore[misc]
 sys.addaudithook(hide_proc)

@@ -18,6 +18,7 @@ from typing import Final
 import trio
 
 from ringgossip._base.backoff import Backoff
+from ringgossip._base.durable import sync_file
 from ringgossip.config import ShareFolder
 from ringgossip.config.settings import SshHost
 from ringgossip.content.chunks import hash_bytes
@@ -168,7 +169,7 @@ class Staging:
         staged, target = self.path / item, self.folder / item
         for path in files:  # After a power failure, size and mtime must not vouch for lost data.
             with (self.path / path).open("rb") as file:
-                os.fsync(file.fileno())
+                sync_file(file.fileno())
         target.parent.mkdir(parents=True, exist_ok=True)
         if not (staged.is_dir() and target.is_dir()):
             staged.replace(target)

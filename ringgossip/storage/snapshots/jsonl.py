@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from ringgossip._base.durable import sync_file
 from ringgossip.content.chunks import HASH_BYTES, chunk_count, hash_bytes
 from ringgossip.content.kinds.jsonl import count_games, is_whole_value, why_not_lines
 from ringgossip.content.manifest import Manifest, changed_chunks
@@ -126,7 +127,7 @@ class GrowingSource:
             except _Rewritten:
                 self._appended = False
                 hashes = self._copy(fd, base, b"")
-            os.fsync(fd)
+            sync_file(fd)
         finally:
             os.close(fd)
         for index in {0, count - 1} if count else ():

@@ -26,6 +26,7 @@ from time import time
 from typing import Final
 
 from ringgossip._base.bit_set import BitSet
+from ringgossip._base.durable import sync_file
 from ringgossip.content.chunks import hash_bytes
 from ringgossip.content.manifest import Manifest, changed_chunks
 from ringgossip.errors import StoreError
@@ -207,7 +208,7 @@ class LiveDatabases:
                     view = buffer[: place.size - offset]
                     self.holdings.reader.read(place.root, index, view)
                     write_at(file.fileno(), view, offset)
-                os.fsync(file.fileno())
+                sync_file(file.fileno())
             return _named(temporary, place.root, place.chunk_size)
         except OSError as problem:
             raise trouble(problem, f"{temporary} cannot be written") from None

@@ -27,6 +27,7 @@ from queue import SimpleQueue
 from typing import Any, BinaryIO
 
 from ringgossip._base.backoff import Backoff
+from ringgossip._base.durable import sync_file
 from ringgossip.content.chunks import HASH_BYTES, hash_stream
 from ringgossip.content.kinds.games import GameCounts, count_games, schema_too_new, size_with_wal, uri_of
 from ringgossip.content.manifest import changed_chunks
@@ -353,7 +354,7 @@ def _synced(target: Path) -> Iterator[None]:
         try:
             while not written.wait(SYNC_SECONDS):
                 sync_data(descriptor)
-            os.fsync(descriptor)
+            sync_file(descriptor)
         except OSError as problem:
             failures.append(problem)
 
