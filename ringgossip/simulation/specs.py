@@ -4,11 +4,10 @@ import hashlib
 from dataclasses import dataclass, field, replace
 from random import Random
 
-from ringgossip.config.settings import Streams
+from ringgossip.config.settings import DeliverRule, ShareFolder, Streams
 from ringgossip.content.chunks import HASH_BYTES, chunk_count
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import ArtifactKey, Record
-from ringgossip.filters import Filter
 from ringgossip.protocol.settings import ProtocolSettings, RuleSettings
 from ringgossip.simulation.disk import DiskTimes
 
@@ -45,8 +44,8 @@ class PeerSpec:
     region: str = ""  # Region for latency models; empty: use `provider`.
     # The `streams` block of node.yaml. The congestion control "system" is simulated as CUBIC.
     streams: Streams = field(default_factory=Streams)
-    share: tuple[Filter, ...] = ()  # the files that it publishes when programs save them
-    deliver: tuple[Filter, ...] = ()
+    share: tuple[ShareFolder, ...] = ()  # the files that it publishes when programs save them
+    deliver: tuple[DeliverRule, ...] = ()
 
     def settings(self, common: ProtocolSettings) -> ProtocolSettings:
         """Return the cluster's common settings, combined with this peer's rules and limits."""

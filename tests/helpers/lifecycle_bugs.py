@@ -1,4 +1,4 @@
-"""Bugs in the guard, the ordering and the authorship, each with a seed of the search that exposes it.
+"""Bugs in the lifecycle and in deliveries, each with a seed of the search that exposes it.
 
 The seeds depend on `explore/drawing.py`. After changing it, `python tests/helpers/lifecycle_bugs.py` prints
 new ones.
@@ -13,8 +13,11 @@ import pytest
 
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.cutoffs import Cutoffs
-from ringgossip.protocol.catalog import authorship, retention_rules
+from ringgossip.protocol.bucket.uploads import Uploads
+from ringgossip.protocol.catalog import authorship, delivered, retention_rules
 from ringgossip.protocol.catalog.authorship import Authorship
+from ringgossip.protocol.catalog.choice import Choice
+from ringgossip.protocol.catalog.pointing import Pointing
 from ringgossip.protocol.peer import PeerCore
 from ringgossip.protocol.peer.queries import Queries
 from ringgossip.protocol.replicas import guard
@@ -24,6 +27,7 @@ from ringgossip.protocol.replicas.retention import Retention
 from ringgossip.protocol.replicas.stragglers import Stragglers
 from ringgossip.simulation.explore.search import drawn, fault_of
 from ringgossip.simulation.sweep import run_seed
+from ringgossip.simulation.users import deliveries
 
 
 class Bug(NamedTuple):
@@ -63,7 +67,7 @@ BUGS = {
         lambda original: lambda self, key, expires, root=None: original(self, key, expires),
     ),
     "future_file_time_is_believed": Bug(
-        12,
+        104,
         "nothing_lost: a name expired too early",
         retention_rules,
         "_source_order",
@@ -109,14 +113,14 @@ BUGS = {
         ),
     ),
     "expiry_cancels_every_download": Bug(
-        219,
+        289,
         "slow_served: expiry cancelled every download of a series",
         Stragglers,
         "_may_finish",
         returns(False),
     ),
     "last_checkpoint_is_removed": Bug(
-        12,
+        13,
         "slow_served: a node removed its last member of a series",
         Guard,
         "obstacle",
@@ -144,7 +148,7 @@ BUGS = {
         returns(()),
     ),
     "rename_ends_the_history": Bug(
-        51,
+        6,
         "space_returns: a version that `versions` keeps was removed",
         PeerCore,
         "withdraw",
@@ -156,6 +160,66 @@ BUGS = {
         Cutoffs,
         "ends",
         returns(False),
+    ),
+    "cutoff_is_stored_only_with_its_checkpoint": Bug(
+        104,
+        "latest_counts: the bucket brought back what had ended",
+        Uploads,
+        "_lacking",
+        lambda original: (
+            lambda self, newest: (
+                None
+                if newest.withdrawn and not self._contents.sequence(newest.key)
+                else original(self, newest)
+            )
+        ),
+    ),
+    "inbox_forgets": Bug(
+        51, "folders_right: an inbox got the same content twice", Choice, "_was_taken", returns(False)
+    ),
+    "inbox_remembers_only_the_name": Bug(
+        21,
+        "latest_counts: an inbox lacks new content",
+        Choice,
+        "_was_taken",
+        lambda original: lambda self, record, entry: bool(entry.taken),
+    ),
+    "pointer_does_not_wait": Bug(
+        9, "folders_right: a pointer came before its target", Pointing, "is_there", returns(True)
+    ),
+    "pointer_holds_nothing": Bug(
+        96, "folders_right: the target of a pointer was removed", Pointing, "_is_held", returns(False)
+    ),
+    "flat_path_follows_the_latest_author": Bug(
+        24,
+        "folders_right: a flat path left its living author",
+        Choice,
+        "_first_living",
+        lambda original: lambda self, listed, *more: listed,
+    ),
+    "by_node_gets_only_the_version_that_counts": Bug(
+        30,
+        "folders_right: `by_node` lacks an author's file",
+        Choice,
+        "rivals",
+        lambda original: (
+            lambda self, slot: [
+                one
+                for one in original(self, slot)
+                if not slot.origin or one == self.records(slot._replace(origin=""))[0]
+            ]
+        ),
+    ),
+    "rewritten_log_is_appended_to": Bug(
+        180,
+        "folders_right: a log is not what its author wrote",
+        deliveries,
+        "may_append",
+        lambda original: (
+            lambda entry, record, once: original(
+                entry._replace(epoch=delivered.epoch_of(record)), record, once
+            )
+        ),
     ),
 }
 

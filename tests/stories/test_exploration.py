@@ -39,6 +39,8 @@ def test_fixed_seeds_draw_every_lifecycle_task_and_feature() -> None:
         "down",
         "bucket",
     } <= features
+    rules = [rule for story in stories for peer in story["peers"] for rule in peer.get("deliver", ())]
+    assert {"once", "by_node"} <= {key for rule in rules for key in rule}
 
 
 @pytest.mark.parametrize("name", BUGS)

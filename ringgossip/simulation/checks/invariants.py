@@ -22,7 +22,7 @@ from ringgossip.events import (
     PeerSuspected,
 )
 from ringgossip.identity import Address, PeerId
-from ringgossip.kinds import FIRST_KINDS
+from ringgossip.kinds import FIRST_KINDS, KINDS
 from ringgossip.protocol.bucket.contents import BUCKET_NAME
 from ringgossip.protocol.core import (
     Drop,
@@ -441,8 +441,9 @@ def _stored(nodes: list[Node]) -> list[str]:
     queries = {node: node.core.query for node in nodes if node.core is not None}
     for node, query in queries.items():
         settings, bucket = query.rule_settings().bucket, node.shared.bucket
+        usual = [kind for kind in query.kinds if not KINDS[kind].appends]
         for record in () if settings is None else query.listed():
-            if settings is None or record.kind not in (settings.kinds or query.kinds):
+            if settings is None or record.kind not in (settings.kinds or usual):
                 continue
             version, text = (record.key, record.sequence), f"{record.key.text} {record.sequence}"
             if not (node.disk.holds(*version) or query.wanting_of(node.certificate.peer_id, record, True)):

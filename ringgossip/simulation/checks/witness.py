@@ -19,6 +19,7 @@ from ringgossip.simulation.checks.lifecycle import is_lasting
 from ringgossip.simulation.checks.periodic import refusal_of
 from ringgossip.simulation.kernel import EPOCH
 from ringgossip.simulation.node import Node
+from ringgossip.simulation.oracle.folders import Folder
 from ringgossip.simulation.oracle.ledger import Cause, Machine
 from ringgossip.simulation.oracle.outcome import Outcome
 from ringgossip.simulation.oracle.safety import BUCKET, Oracle
@@ -45,7 +46,10 @@ class Witness:
         self._rights: dict[int, tuple[PeerSpec, list[str], list[str], dict[str, int | None]]] = {}
         checks = world.checks
         checks.removals_are_judged = True
+        for node in world.nodes:
+            self._new_folder(node)
         world.on_wipe.append(lambda node: self.look().wiped(node.name))
+        world.on_wipe.append(self._new_folder)
         world.before_boot.append(self._starts)
         checks.watch_before(Published, self._persisted)
         checks.watch_before(Finalise, self._completes)
@@ -78,6 +82,15 @@ class Witness:
         oracle.observe(now, machines)
         return oracle
 
+    def folder(self, node: Node) -> Folder:
+        """Return the judge of a machine's deliveries."""
+        return self.outcome.folders[node.name]
+
+    def _new_folder(self, node: Node) -> None:
+        self.outcome.folders[node.name] = Folder(
+            self.oracle, node.name, self._world.specs[node.index].deliver
+        )
+
     def _starts(self, node: Node) -> None:
         self._downloads[node.index] = Downloads(self.oracle, node.name)
         self.oracle.collecting.pop(node.name, None)
@@ -100,6 +113,9 @@ class Witness:
         machine.known, machine.collects = disk.records, spec.rules.collects
         machine.files = {path.removeprefix(USER_FOLDER): root for path, root in disk.user_files.items()}
         machine.retention, machine.copies = spec.rules.retention, spec.rules.copies
+        if (bucket := spec.rules.bucket) is not None and bucket.write:
+            kinds = ("games", "models") if bucket.kinds is None else bucket.kinds
+            machine.stores = [kind for kind in kinds if kind in machine.reads]
         if node.core is not None:
             machine.running, machine.unlisted = True, node.core.query.unlisted
         return machine

@@ -21,10 +21,12 @@ SETTINGS: Data = {
 _START = 4.0
 _GAPS = (0.0, 0.03, 0.5, 1.0, 2.0, 2.0, 3.0, 4.0, 4.0, 8.0)  # seconds between two steps; the shortest race
 _QUIET = 16.0  # seconds after the last step, in which a node that is alone begins to publish
+_STORING = 50.0  # seconds without a step, in which the bucket gets everything
 _DEADLINE = 240
 _HOURS = 8 * 3600
 
 MODEL, SERIES, DATABASE = "best.pth", "step-*", "*.db"
+LOG, POINTER = "train.log", "latest"
 
 
 class _Drawing:
@@ -32,15 +34,25 @@ class _Drawing:
 
     def __init__(self, seed: int) -> None:
         self._random = Random(derive(seed, "explore"))
+        # Themes take turns by number, so a new theme leaves the stories of other seeds as they are.
+        self._is_pipeline = seed % 3 == 0
+        self._is_failover = seed % 7 == 6
         self._names = list("abcde"[: self._one((3, 3, 4, 4, 5))])
         self._present = list(self._names)  # nodes that have joined and are not permanently removed
         self._subjects = self._some((MODEL, SERIES, DATABASE), 0.25) or [self._one((MODEL, SERIES, DATABASE))]
+        if self._is_failover:
+            self._subjects = list(dict.fromkeys([SERIES, *self._subjects]))
+        if self._is_pipeline:
+            self._subjects = [one for one in self._subjects if one != DATABASE or self._chance(0.3)]
+            self._subjects += self._some([LOG], 0.5 if self._subjects else 1.0)
         self._kinds = sorted({_kind(subject) for subject in self._subjects})
-        self._authors = self._names[: self._one((1, 1, 2))]
+        self._authors = self._names[: self._one((1, 2, 2) if self._is_pipeline else (1, 1, 2))]
+        self._authors = self._names[:2] if self._is_failover else self._authors
         self._sharing = self._chance(0.5)
+        self._pointer = self._pointer_entry() if self._is_pipeline else {}
         self._is_slow = self._chance(0.2)
-        self._across = self._chance(0.4)
-        self._rules = self._retention() if self._chance(0.75) else []
+        self._across = self._chance(0.4) or self._is_failover
+        self._rules = self._retention() if self._chance(0.75) or self._is_failover else []
         self._peers = [self._peer(name) for name in self._names]
         self._written: list[Data] = []  # `by`, `kind` and `name` of each file so far
         self._step = 0
@@ -70,12 +82,37 @@ class _Drawing:
         for subject in self._subjects:
             terms = self._maybe(0.25, seconds=self._one((15, 40, 3600)))
             terms |= self._maybe(0.8 if subject == MODEL else 0.15, versions=self._one((1, 2, 3)))
-            if self._chance({MODEL: 0.0, SERIES: 0.9, DATABASE: 0.1}[subject]):
+            if self._chance({MODEL: 0.0, SERIES: 0.9, DATABASE: 0.1, LOG: 0.1}[subject]):
                 terms["newest"] = self._one((1, 2))
                 terms |= {"authors": "all"} if self._across and subject == SERIES else {}
             rules += [{"kind": _kind(subject), "match": subject} | terms] if terms else []
         general: Data = {"kind": self._one(self._kinds)} | (self._maybe(0.6, versions=3) or {"seconds": 60})
         return rules + self._some([general], 0.2)
+
+    def _pointer_entry(self) -> Data:
+        """Return the entry of `share:` for a pointer, or nothing."""
+        targets = [one for one in self._subjects if one in (MODEL, SERIES)]
+        if not targets or self._chance(0.35):
+            return {}
+        self._sharing = True
+        return {
+            "kind": self._one([kind for kind in self._kinds if kind != "games"]),
+            "match": POINTER,
+            "after": self._one(targets),
+        }
+
+    def _deliver(self) -> list[Data]:
+        """Return rules for a pipeline. The pointer may have one of its own, or be all that is delivered."""
+        rules = [{"kind": kind} for kind in self._some(self._kinds, 0.85)]
+        rules = (
+            self._some([{"kind": self._pointer["kind"], "match": POINTER}], 0.3) + rules
+            if self._pointer
+            else rules
+        )
+        return [
+            rule | self._maybe(0.3, once=True) | self._maybe(0.35, by_node=rule["kind"] != "games")
+            for rule in rules
+        ]
 
     def _keep(self) -> list[Data]:
         return [{"kind": self._one(self._kinds)} | self._one(({"newest": 1}, {"newest": 1}, {"seconds": 8}))]
@@ -84,10 +121,13 @@ class _Drawing:
         peer: Data = {"name": name, "want": self._kinds if self._chance(0.75) else []}
         if name in self._authors:
             peer |= {"retention": self._rules} if self._rules else {}
-            peer |= {"share": [{"kind": kind} for kind in self._kinds]} if self._sharing else {}
+            shares = [*filter(None, [self._pointer]), *({"kind": kind} for kind in self._kinds)]
+            peer |= {"share": shares} if self._sharing else {}
         else:
             peer |= self._maybe(0.3, deliver=[{"kind": "models"}]) if "models" in self._kinds else {}
             peer |= self._maybe(0.25, collect=True, want=self._kinds) if "games" in self._kinds else {}
+        if self._is_pipeline:
+            peer |= self._maybe(0.3 if name in self._authors else 0.9, deliver=self._deliver())
         return peer
 
     def _features(self) -> None:
@@ -104,9 +144,10 @@ class _Drawing:
             self._one(peers)["reads"] = [self._one(("games", "models"))]
         if self._is_slow:
             peers[-1] |= {"down": self._one(("12 KB/s", "25 KB/s")), "want": self._kinds}
-        if self._chance(0.15):
+        if self._chance(0.15) or self._is_failover:
             bucket = {"url": "file:///bucket", "interval_seconds": 5} | self._maybe(0.6, prune=True)
-            for peer in self._some(peers, 0.5):
+            bucket |= self._maybe(0.7, kinds=self._kinds) if LOG in self._subjects else {}
+            for peer in self._some(peers, 0.8 if self._is_failover else 0.5):
                 peer["bucket"] = bucket
 
     # --- files ------------------------------------------------------------------------------------
@@ -127,9 +168,20 @@ class _Drawing:
         elif subject == DATABASE:
             keys["name"] = self._one(("one.db", "one.db", "two.db"))
             more["games"] = self._one((10, 12, 30))
+        elif subject == LOG:
+            more |= {"chunk_size": "16 KiB", "size": "24 KiB"} | self._maybe(0.8, append=True)
         self._written.append(keys)
         saved = self._sharing and not {"keep_versions", "expires"} & set(extra or ()) and self._chance(0.85)
         self._task("save" if saved else "publish", keys | more | (extra or {}))
+
+    def _point(self) -> None:
+        """Write the pointer on the machine that wrote last. A marker has the same content every time."""
+        keys = {"by": self._written[-1]["by"], "kind": self._pointer["kind"], "name": POINTER}
+        self._written.append(keys)
+        self._task("save", keys | {"size": 100} | self._maybe(0.25, same_as=POINTER))
+
+    def _take(self) -> None:
+        self._task("take", self._file() | {"by": "all"})
 
     def _file(self) -> Data:
         """Return a file that was written; more often a recent one."""
@@ -198,7 +250,7 @@ class _Drawing:
 
     def _wait(self) -> None:
         file = self._file() | {"by": self._one(self._present)}
-        origin = {"origin": self._one(self._authors)} if file["kind"] == "games" else {}
+        origin = {"origin": self._one(self._authors)} if file["kind"] != "models" else {}
         self._task("wait", file | origin | self._maybe(0.3, back=1))
 
     def _drain(self) -> None:
@@ -264,9 +316,33 @@ class _Drawing:
             self._fault("wall_clock", {"peer": self._victim(), "by": self._one((-_HOURS, -20, 20, _HOURS))})
         self._has_skew = True
 
-    def _outage(self) -> None:
+    def _outage(self, seconds: int = 10) -> None:
         if any("bucket" in peer for peer in self._peers):
-            self._fault("bucket_outage", {"seconds": 10})
+            self._fault("bucket_outage", {"seconds": seconds})
+
+    def _fail_over(self) -> None:
+        """Lose a trainer. The other one goes on, perhaps while the bucket is out of reach."""
+        if len(self._authors) > 1 and len(self._present) > 2:
+            self._authors, [lost, *others] = self._authors[:1], self._authors
+            self._write(subjects=[SERIES])
+            self._now += self._one((1, 8, 8))
+            self._authors = others
+            self._present.remove(lost)
+            self._task("terminate", {"peers": lost})
+        if self._chance(0.7):
+            self._outage(self._one((10, 30)))
+        for _ in range(self._one((3, 6))):
+            self._now += self._one((1, 4))
+            self._write(subjects=[SERIES])
+
+    def _cold_start(self) -> None:
+        """Lose all machines at once, so that only the bucket is left."""
+        self._now += _STORING + self._one((0, 30))
+        for name in self._present:
+            # A trainer that comes back would sign its cutoffs again.
+            is_gone = name in self._authors and name != self._present[-1] and self._chance(0.7)
+            self._task("terminate" if is_gone else "replace", {"peers": name})
+        self._now += 5
 
     # --- the story --------------------------------------------------------------------------------
 
@@ -287,10 +363,17 @@ class _Drawing:
         steps: list[Callable[[], None]] = [*self._some((*files, self._change), 0.3), *self._some(faults, 0.2)]
         steps += self._some((self._slow_disk, self._power_cut, self._enroll), 0.15)
         steps += self._some((*games, *commands, self._replace), 0.4)
+        steps += [self._take] * self._one((1, 3)) if self._is_pipeline else []
         self._write()
         for _ in range(self._one((10, 16, 24))):
             self._now += self._one(_GAPS)
             (self._one(steps) if steps and self._chance(0.6) else self._write)()
+            if self._pointer and self._written[-1]["name"] != POINTER and self._chance(0.7):
+                self._now += self._one(_GAPS[:5])
+                self._point()
+        if self._is_failover:
+            self._fail_over()
+            self._cold_start()
         return {
             "peers": self._peers,
             "seeds": "all",
@@ -307,7 +390,7 @@ class _Drawing:
 
 
 def _kind(subject: str) -> str:
-    return "games" if subject == DATABASE else "models"
+    return {DATABASE: "games", LOG: "files"}.get(subject, "models")
 
 
 def draw(seed: int) -> Data:

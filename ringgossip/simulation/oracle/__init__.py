@@ -11,4 +11,5 @@ GUARANTEES = {
     "slow_served": "a slow node still gets checkpoints",
     "reports_true": "what a command reports is true",
     "space_returns": "what expired or was superseded leaves the disks, and `versions` keeps the rest",
+    "folders_right": "inboxes, pointers, `by_node` and logs are delivered as promised",
 }

@@ -43,6 +43,7 @@ class Machine:
     behind: float = 0.0  # seconds by which its wall clock is late
     reads: Collection[str] = ()  # the kinds that it may read
     takes: Collection[str] = ()  # the kinds of which it wants everything
+    stores: Collection[str] = ()  # the kinds that it uploads to the bucket
     keeps: Mapping[str, int | None] = field(default_factory=dict)  # the kinds of `keep:`, with their `newest`
 
     def state(self, record: Record) -> str:

@@ -2,12 +2,15 @@
 
 from collections import Counter
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.kinds import KINDS
+from ringgossip.simulation.oracle.folders import Folder
 from ringgossip.simulation.oracle.ledger import Cause, Machine, is_safe, matching, series_of
 from ringgossip.simulation.oracle.safety import BUCKET, UNCOVERED, Oracle, Violation, label
+
+_STORING_SECONDS = 40.0  # without faults, a node stores in the bucket what it knows within this time
 
 
 @dataclass(slots=True)
@@ -15,7 +18,6 @@ class Shown:
     """What a running node shows its user."""
 
     counting: Mapping[str, Record | None]  # the version that counts for each name of a model
-    delivered: Mapping[str, Record | None] = field(default_factory=dict)  # by name, for all that it delivers
     collected: set[int] | None = None  # the games in its collected database, if it has one
     explains_expiry: bool = False  # `status` says why nothing can expire
     explains_keep: bool = False  # `status` says why `keep:` cannot evict
@@ -28,6 +30,9 @@ class Outcome:
         self._oracle = oracle
         self._ledger = oracle.ledger
         self._ended: dict[ArtifactKey, Record] = {}  # the newest record that some node showed as ended
+        self._storing: dict[tuple[str, Record], float] = {}  # since when an uploading node shows such an end
+        self._stored: dict[ArtifactKey, Record] = {}  # ends that a node has had the time to store
+        self.folders: dict[str, Folder] = {}  # by machine
 
     def _running(self) -> list[Machine]:
         return [machine for machine in self._oracle.machines.values() if machine.running]
@@ -41,12 +46,20 @@ class Outcome:
                 self._ended[key] = last
                 if not last.withdrawn:
                     self._oracle.shown_as_expired(last)
+        now, before, self._storing = self._ledger.now, self._storing, {}
+        for machine in self._running():
+            for key, last in self._ended.items():
+                if key.kind in machine.stores and machine.known.get(key) == last and machine.unlisted(last):
+                    since = self._storing[machine.name, last] = before.get((machine.name, last), now)
+                    if now >= max(since, self._oracle.disturbed_at) + _STORING_SECONDS:
+                        self._stored[key] = last
 
     def violations(self, shown: Mapping[str, Shown]) -> Iterator[Violation]:
         """Yield what is wrong now. `shown` has an entry for each running node."""
         for here in self._running():
             yield from self._counting(here, shown[here.name])
             yield from self._listing(here)
+            yield from self.folders[here.name].violations()
             yield from self._space(here, shown[here.name])
         yield from self._games(shown)
 
@@ -70,12 +83,22 @@ class Outcome:
                     if (winner := oracle.winner(counting, rivals.__contains__)) is not None:
                         detail = f"{label(counting)} on {here.name}, not {label(winner.records[-1])}"
                         yield Violation("latest_counts", fault, detail)
-            if is_due and name in shown.delivered and "models" not in here.keeps:
-                delivered = shown.delivered[name]
-                is_own = counting is not None and counting.origin == here.name
-                if not is_own and (delivered is None or oracle.winner(delivered, available.__contains__)):
-                    fault = "the version that counts is not delivered"
-                    yield Violation("latest_counts", fault, f"{name} on {here.name}")
+            folder = self.folders[here.name]
+            rule, delivered = folder.rule("models", name), folder.last.get(("models", "", name))
+            if (
+                not is_due
+                or rule is None
+                or rule.is_by_node
+                or counting is None
+                or counting.origin == here.name
+            ):
+                continue
+            is_behind = delivered is None or oracle.winner(delivered, available.__contains__)
+            if is_behind and not folder.may_lack(counting):
+                fault = (
+                    "an inbox lacks new content" if rule.once else "the version that counts is not delivered"
+                )
+                yield Violation("latest_counts", fault, f"{name} on {here.name}")
 
     def _listing(self, here: Machine) -> Iterator[Violation]:
         ledger = self._ledger
@@ -88,9 +111,18 @@ class Outcome:
                 continue
             if end is not None and newest.sequence > end.sequence and not self._was_revived(end):
                 yield Violation("latest_counts", "an artifact came back after its end", label(newest))
+            if here.stores and self._is_ended_in_bucket(newest):
+                yield Violation("latest_counts", "the bucket brought back what had ended", label(newest))
             if not newest.life.pinned and self._is_outnumbered(here, newest):
                 detail = f"{here.name} lists {label(newest)}"
                 yield Violation("space_returns", "`newest` leaves too many names", detail)
+
+    def _is_ended_in_bucket(self, record: Record) -> bool:
+        end = self._stored.get(record.key)
+        if end is None or record.sequence > end.sequence or self._was_revived(end):
+            return False
+        # An end by age depends on clocks, and its version may have expired before its upload.
+        return end.withdrawn or not end.expires_at
 
     def _was_revived(self, end: Record) -> bool:
         """Return whether a user published or pinned an artifact, or changed its content, after `end`."""

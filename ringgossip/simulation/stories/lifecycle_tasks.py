@@ -4,9 +4,12 @@ from collections.abc import Callable, Iterator
 from itertools import count
 from random import Random
 
+from ringgossip.content.record import FILE_EPOCH
+from ringgossip.kinds import KINDS
 from ringgossip.simulation.checks.witness import Witness
 from ringgossip.simulation.kernel import EPOCH
 from ringgossip.simulation.oracle.safety import Violation
+from ringgossip.simulation.specs import changed_content
 from ringgossip.simulation.stories import story as tasks
 from ringgossip.simulation.stories.story import Story
 from ringgossip.simulation.users.chores import Chores
@@ -72,6 +75,8 @@ class Users:
                 return lambda: self._save(task, index, 1)
             case tasks.Delete():
                 return lambda: user.files.delete(name)
+            case tasks.Take():
+                return lambda: self.chores[index].take(name)
             case tasks.Rename():
                 return lambda: user.files.rename(name, task.to)
             case tasks.Offload():
@@ -112,8 +117,13 @@ class Users:
         manifest = world.next_content(
             index, task.kind, name, task.size, task.chunk_size, changed, task.same_as
         )
+        metadata = {FILE_EPOCH: manifest.root.hex()[:12]} if KINDS[task.kind].appends else {}
+        if task.append and before is not None:
+            label, size = manifest.root.hex(), before.manifest.size + task.size
+            manifest = changed_content(before.manifest, label, size, 0.0, Random(0))
+            metadata = {key: str(before.metadata[key]) for key in metadata}
         games = sorted(world.games.get(manifest.root, games))  # A copy has the games of its original.
-        file = File(manifest, self._file_time(index, task.age), frozenset(games), task.metadata)
+        file = File(manifest, self._file_time(index, task.age), frozenset(games), task.metadata | metadata)
         files.write((task.kind, name), file)
 
     def _file_time(self, index: int, age: float) -> int:
@@ -134,7 +144,6 @@ class Users:
         kept = dict(old.all) if task.keep_files else {}
         for name in list(old.all):
             old.delete(name)
-        self.chores[index].delivered.clear()
         self.chores[index].collected.clear()
         for leftover in task.leftovers:
             manifest = world.next_content(new, "models", leftover, 4096)

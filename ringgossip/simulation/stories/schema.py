@@ -13,14 +13,14 @@ from dataclasses import fields, replace
 from pathlib import Path
 from typing import Annotated, Any, TypeVar
 
-from pydantic import AfterValidator, Field, PlainValidator, ValidationError
+from pydantic import AfterValidator, Field, PlainValidator, ValidationError, model_validator
 
 from ringgossip.config import model
 from ringgossip.config.bucket import Bucket
 from ringgossip.config.checks import did_you_mean, unquoted
 from ringgossip.config.hosts_file import ClusterRules, is_hosts_file, read_hosts_file
 from ringgossip.config.loading import host_config
-from ringgossip.config.settings import Keep, Streams
+from ringgossip.config.settings import DeliverRule, Keep, ShareFolder, Streams
 from ringgossip.config.yaml_nodes import (
     Document,
     KeyPath,
@@ -91,6 +91,7 @@ from ringgossip.simulation.stories.story import (
     Story,
     SwarmRange,
     Sync,
+    Take,
     Task,
     Terminate,
     Train,
@@ -111,6 +112,25 @@ class FolderBlock(Block):
 
     kind: Kind
     match: Text = "*"
+
+
+class ShareBlock(FolderBlock):
+    """An entry of `share:`."""
+
+    after: Text = ""
+
+    @model_validator(mode="after")
+    def _pointers_are_no_games(self) -> "ShareBlock":
+        if self.after and KINDS[self.kind].has_games:
+            raise ValueError(f"{self.kind} cannot be pointers: leave out `after`, or write `kind: files`")
+        return self
+
+
+class DeliverBlock(FolderBlock):
+    """An entry of `deliver:`."""
+
+    by_node: Switch | None = None
+    once: Switch = False
 
 
 class PeerBlock(Block):
@@ -146,8 +166,8 @@ class PeerBlock(Block):
     keep_newest: Annotated[Whole, Field(ge=0, le=10**6)] | None = None
     keep: Keeps | None = None
     retention: Retention | None = None
-    share: list[FolderBlock] = Field(default_factory=list)
-    deliver: list[FolderBlock] = Field(default_factory=list)
+    share: list[ShareBlock] = Field(default_factory=list)
+    deliver: list[DeliverBlock] = Field(default_factory=list)
     collect: Switch = False
     send_limit: Rate = None
     receive_limit: Rate = None
@@ -207,12 +227,12 @@ class StoryFile(Block):
 BLOCKS: dict[str, type[Block]] = {
     "network": NetworkBlock, "swarm": SwarmRange, "liveness": Liveness, "promises": Promises,
 }  # fmt: skip
-_IN_GROUP: dict[str, type[Block]] = {"stay": Stay, "share": FolderBlock, "deliver": FolderBlock}
+_IN_GROUP: dict[str, type[Block]] = {"stay": Stay, "share": ShareBlock, "deliver": DeliverBlock}
 TASKS: dict[str, type[Block]] = {
     "publish": Publish, "train": Train, "terminate": Terminate, "withdraw": Withdraw, "retire": Retire,
     "enroll": Enroll, "fill": Fill, "change": Change, "day": Day, "sync": Sync, "signal": Signal,
     "save": Save, "delete": Delete, "rename": Rename, "offload": Offload, "pin": Pin, "unpin": Unpin,
-    "wait": Wait, "rollback": Rollback, "gc": Gc, "drain": Drain, "replace": Replace,
+    "wait": Wait, "rollback": Rollback, "gc": Gc, "drain": Drain, "replace": Replace, "take": Take,
 }  # fmt: skip
 _NAMES = ("peers", "by", "targets", "source", "node", "origin", "successor")  # keys of tasks that name peers
 # Keys that are copied unchanged from the file into the `Story`.
@@ -660,10 +680,10 @@ def group_of(said: PeerBlock, common: RuleSettings) -> Group:
 
     keys = ("want", "receive", "state", "strategy", "keep", "retention", "bucket")
     rules = some({key: key for key in keys} | {"collect": "collects"})
-    for key in {"share", "deliver"} & set(given):
-        given[key] = tuple(Filter(entry.kind, entry.match) for entry in given[key])
-    if "deliver" in given:  # A node wants what it delivers.
-        rules["want_filters"] = common.want_filters + given["deliver"]
+    given["share"] = tuple(ShareFolder(folder=Path("/user"), **dict(one)) for one in said.share)
+    given["deliver"] = tuple(DeliverRule(folder=Path("/delivered"), **dict(one)) for one in said.deliver)
+    if said.deliver:  # A node wants what it delivers.
+        rules["want_filters"] = (*common.want_filters, *(Filter(one.kind, one.match) for one in said.deliver))
     if said.keep_newest is not None:
         # node.yaml has no `newest: 0`; a limit of one byte keeps nothing either.
         limit = {"newest": said.keep_newest} if said.keep_newest else {"bytes": 1}

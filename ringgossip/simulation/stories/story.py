@@ -460,6 +460,7 @@ class Save(OnFile):
     games: _Games = 0  # new games in each version of a database
     delete_games: _Games = 0  # The oldest games are deleted first; one always stays.
     begin_again: Switch = False  # The database is deleted, and a new one is made.
+    append: Switch = False  # `size` bytes are added to the file's end.
 
     @model_validator(mode="after")
     def _games_need_a_database(self) -> "Save":
@@ -478,6 +479,10 @@ class Publish(Save):
 
 class Delete(OnFile):
     """Users delete a file."""
+
+
+class Take(OnFile):
+    """Programs move a delivered file away."""
 
 
 class Rename(OnFile):

@@ -1,15 +1,15 @@
 """The driver's periodic work: scan shared folders, deliver, collect, and notice deleted sources."""
 
-from typing import NamedTuple
-
-from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.content.record import Record
 from ringgossip.kinds import KINDS
-from ringgossip.protocol.catalog.choice import Otherwise, Slot
+from ringgossip.protocol.catalog.choice import Slot
 from ringgossip.protocol.peer import PeerCore
 from ringgossip.simulation.checks.witness import Witness
-from ringgossip.simulation.kernel import EPOCH, VERB
+from ringgossip.simulation.kernel import VERB
 from ringgossip.simulation.node import Node
 from ringgossip.simulation.oracle.outcome import Shown
+from ringgossip.simulation.users.deliveries import Deliveries
+from ringgossip.simulation.users.files import Name
 from ringgossip.simulation.users.shared_folder import SharedFolder
 from ringgossip.simulation.users.user import User
 from ringgossip.simulation.world import World
@@ -19,17 +19,6 @@ _INTERVAL = 1.0
 _SOURCE_GRACE = 4.0
 
 
-class _Entry(NamedTuple):
-    """A delivered version, as the core wants it described."""
-
-    key: ArtifactKey
-    sequence: int
-    stamp: int
-    is_link: bool
-    taken: tuple[str, ...] = ()
-    epoch: str = ""
-
-
 class Chores:
     """The periodic work of one machine. Delivered files and collected games survive restarts."""
 
@@ -37,12 +26,21 @@ class Chores:
         self._world = world
         self._node = node
         self._user = user
-        self._witness = witness
-        self.delivered: dict[Slot, Record] = {}
+        self._deliveries = None if witness is None else Deliveries(world, node, user, witness)
         self.collected: set[int] = set()
         self._core: PeerCore | None = None
         self._folder: SharedFolder | None = None
         self._missing: dict[Record, float] = {}  # our versions whose source is gone -> last report
+
+    @property
+    def delivered(self) -> dict[Slot, Record]:
+        """What is in the delivery folder."""
+        return {} if self._deliveries is None else self._deliveries.files
+
+    def take(self, name: Name) -> None:
+        """Move the delivered files of a name away."""
+        if self._deliveries is not None:
+            self._deliveries.take(name)
 
     def start(self) -> None:
         """Begin the chores of a peer that has just started."""
@@ -66,8 +64,8 @@ class Chores:
             return
         if self._folder is not None:
             self._scan(self._folder)
-        if spec.deliver:
-            self._deliver(core)
+        if self._deliveries is not None:
+            self._deliveries.update(core)
         if spec.rules.collects:
             self._collect(core)
         self._release_sources(core)
@@ -81,34 +79,9 @@ class Chores:
     def _scan(self, folder: SharedFolder) -> None:
         """Publish what has changed in the shared folder, and withdraw the old names of renamed files."""
         for found in folder.scan():
-            self._user.publish(found.name, revive=found.revive, preexisting=found.preexisting)
+            self._user.publish_found(found)
         for key in folder.old_names():
             self._user.withdraw((key.kind, key.name), renamed=True)
-
-    def _slots(self, core: PeerCore) -> list[Slot]:
-        rules = self._world.specs[self._node.index].deliver
-        records = (
-            one for one in core.query.records() if any(rule.matches(one.kind, one.name, {}) for rule in rules)
-        )
-        return list(dict.fromkeys(Slot.of(record.key) for record in records))
-
-    def _deliver(self, core: PeerCore) -> None:
-        for slot in self._slots(core):
-            last = self.delivered.get(slot)
-            entry = (
-                None
-                if last is None
-                else _Entry(last.key, last.sequence, last.stamp, KINDS[slot.kind].has_games)
-            )
-            choice = core.query.delivery(slot, entry, self._node.clock())
-            if choice is Otherwise.REMOVE:
-                del self.delivered[slot]
-            elif isinstance(choice, Record) and choice != last:
-                self.delivered[slot] = choice
-                if self._witness is not None and (last is None or last.root != choice.root):
-                    self._witness.look().handed_out(
-                        core.name, choice, EPOCH + self._world.now, delivered=True
-                    )
 
     def _collect(self, core: PeerCore) -> None:
         query = core.query
@@ -134,7 +107,6 @@ class Chores:
         problems = " ".join(core.query.rule_problems(self._node.clock()))
         return Shown(
             {name: core.query.counting(Slot("models", "", name)) for name in names},
-            {slot.name: self.delivered.get(slot) for slot in self._slots(core) if slot.kind == "models"},
             self.collected if spec.rules.collects else None,
             explains_expiry="by age" in problems,
             explains_keep="`keep:`" in problems,

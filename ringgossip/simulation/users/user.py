@@ -8,6 +8,7 @@ from dataclasses import replace
 from functools import partial, update_wrapper
 from typing import Any, NamedTuple
 
+from ringgossip.content.pointers import KEPT_VERSIONS, Target
 from ringgossip.content.record import NO_LIFE, ArtifactKey, Life, Record
 from ringgossip.errors import OperationFailed
 from ringgossip.kinds import KINDS
@@ -79,7 +80,7 @@ class User:
         self._node.awaited[ticket] = answered
         return ticket
 
-    def _request(self, command: str, request: answers.Request, then: _Then = _nothing) -> None:
+    def request(self, command: str, request: answers.Request, then: _Then = _nothing) -> None:
         """Make a request, and call `then` unless it fails."""
         if (core := self._node.core) is not None:
             ticket = self._ticket(
@@ -98,6 +99,7 @@ class User:
         revive: bool = True,
         preexisting: bool = False,
         restores: bool = False,
+        target: Target | None = None,
         then: _Then = _nothing,
     ) -> None:
         """Publish a file as it is now, if it exists."""
@@ -106,7 +108,9 @@ class User:
             return
         store, turn = node.disk.store, (self._world.kernel.boot(node.index), name)
         if turn in self._waiting:
-            again = partial(self.publish, name, versions=versions, lifetime=lifetime, revive=revive)
+            again = partial(
+                self.publish, name, versions=versions, lifetime=lifetime, revive=revive, target=target
+            )
             self._waiting[turn].append(partial(again, preexisting=preexisting, restores=restores, then=then))
             return
         if self._witness is not None:
@@ -129,9 +133,18 @@ class User:
         life = Life(modified_ns=file.modified_ns, versions=versions or 1, lifetime=lifetime)
         life = life._replace(preexisting=preexisting, one_version=versions == 1)
         manifest, facts = file.manifest, {"games_total": len(file.games)} if file.games else {}
-        content = (manifest.size, manifest.chunk_size, manifest.root, {**file.metadata, **facts})
+        metadata = {**file.metadata, **facts, **({} if target is None else target.metadata)}
+        content = (manifest.size, manifest.chunk_size, manifest.root, metadata)
         draft = Draft(ticket, name[0], name[1], *content, revive=revive, life=life, restores=restores)
         self._world.submit(node.index, replace(draft, begun_again=self._is_begun_again(name, file)), manifest)
+
+    def publish_found(self, found: Found, then: _Then = _nothing) -> None:
+        """Publish what a scan of the shared folder has found."""
+        name, preexisting, revive, target = found
+        versions = None if target is None else KEPT_VERSIONS
+        self.publish(
+            name, versions=versions, revive=revive, preexisting=preexisting, target=target, then=then
+        )
 
     def _is_begun_again(self, name: Name, file: File) -> bool:
         """Return whether a database lacks all games of our last version, or that version's are unknown."""
@@ -197,7 +210,7 @@ class User:
     ) -> None:
         """Call `then` with the version that is `back` rows down in `versions`, if there is one."""
         request = answers.VersionsRequest(*name, origin)
-        self._request("versions", request, lambda rows: then(rows[back][0]) if back < len(rows) else None)
+        self.request("versions", request, lambda rows: then(rows[back][0]) if back < len(rows) else None)
 
     def wait(self, name: Name, origin: str | None, back: int, timeout: float) -> None:
         """Wait for the version that counts, or for an older one."""
@@ -212,25 +225,25 @@ class User:
                 witness.look().handed_out(node.name, answer.record, asked_at, delivered=False)
 
         def fetch(record: Record) -> None:
-            self._request("wait", answers.WaitRequest(*name, record.origin, None, record.sequence, timeout))
+            self.request("wait", answers.WaitRequest(*name, record.origin, None, record.sequence, timeout))
 
         if back:
             self._with_version(name, origin, back, fetch)
         else:
-            self._request("wait", answers.WaitRequest(*name, origin, timeout=timeout), arrived)
+            self.request("wait", answers.WaitRequest(*name, origin, timeout=timeout), arrived)
 
     def rollback(self, name: Name, origin: str | None, back: int, timeout: float) -> None:
         """Publish the content of an older version again."""
 
         def published(answer: answers.RolledBack) -> None:
             if not answer.unchanged:
-                self._request("rollback", answers.ArrivalRequest(answer.record, timeout))
+                self.request("rollback", answers.ArrivalRequest(answer.record, timeout))
 
         def roll_back(record: Record) -> None:
             if self._witness is not None:
                 self._witness.rolls_back(self._node, self._key(name))
             request = answers.RollbackRequest(*name, record.sequence, record.origin, timeout)
-            self._request("rollback", request, published)
+            self.request("rollback", request, published)
 
         if self.core is not None:
             self._with_version(name, origin, back, roll_back)
@@ -259,7 +272,7 @@ class User:
         def published(answer: Published | PublishRefused) -> None:
             if isinstance(answer, Published):
                 request = answers.OffloadRequest(answer.record, file.manifest.root, copies, force, timeout)
-                self._request("offload", request, lambda holders: verified(answer.record))
+                self.request("offload", request, lambda holders: verified(answer.record))
 
         before = core.query.record(key)
         life = NO_LIFE if before is None or before.withdrawn else before.life
@@ -280,7 +293,7 @@ class User:
                 witness.look().collected(node.name, [row.record for row in rows if not row.obstacle])
 
         own = frozenset(holding.record for holding in node.disk.holdings.values() if holding.of_user)
-        self._request("gc", answers.GcRequest(False, force, own), collected)
+        self.request("gc", answers.GcRequest(False, force, own), collected)
 
     def drain(self, seconds: float, pending: Sequence[Found] = ()) -> None:
         """Copy what this node holds to other nodes. The drain stays open until `pending` is published."""
@@ -297,4 +310,4 @@ class User:
         ticket = self._ticket("drain", _nothing)
         node.give(VERB, ticket, _with(core.drain, awaits_more=bool(pending)), ticket, seconds)
         for found in pending:
-            self.publish(found.name, revive=found.revive, preexisting=found.preexisting, then=published)
+            self.publish_found(found, published)
