@@ -8,18 +8,20 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from functools import cached_property, partial
-from itertools import count
+from itertools import chain, count
 from pathlib import Path
 
 import trio
 
 from ringgossip._base.frozen import frozen
+from ringgossip._base.log import log
 from ringgossip.collecting.reading import FOLDER
 from ringgossip.content.metadata import fold_name, require_artifact_name
 from ringgossip.content.record import ArtifactKey, Life, Record, Scalar
 from ringgossip.content.sidecars import belongs_to, bundle_key
 from ringgossip.errors import OperationFailed, StoreError, TimedOut, UsageError
 from ringgossip.identity.certificate import BUNDLE_SUFFIX
+from ringgossip.kinds import KINDS
 from ringgossip.net.thread_pools import Workers, one_by_one
 from ringgossip.node.engine import Engine
 from ringgossip.protocol.core import Draft, Effect, Published, PublishRefused
@@ -79,7 +81,10 @@ class Publisher:
         with ExitStack() as held:
             for earlier in held.enter_context(self._queue_for([(each.kind, each.name) for each in batch])):
                 await earlier.wait()
-            jobs = one_by_one([partial(self._begin, each, held) for each in batch])
+            blocked = [await self._withdraw_replaced(each, readers, deadline) for each in batch]
+            jobs = one_by_one(
+                [partial(self._begin, *each, held) for each in zip(batch, blocked, strict=True)]
+            )
             ready = [place for place, job in enumerate(jobs) if not isinstance(job, Exception)]
             read = await readers.call(partial(one_by_one, [jobs[place] for place in ready]), self._discard)
             found = dict(enumerate(jobs)) | dict(zip(ready, read, strict=True))
@@ -156,7 +161,7 @@ class Publisher:
         with ExitStack() as held:
             for earlier in held.enter_context(self._queue_for([(kind, name), (kind, name + BUNDLE_SUFFIX)])):
                 await earlier.wait()
-            if core.query.named(kind, name) and core.query.record(ArtifactKey(kind, core.name, name)) is None:
+            if core.query.named(kind, name) and not self._is_listed(kind, name):
                 held.enter_context(self._names.claim(kind, name))
             answer: RolledBack = await self._engine.request(request)
             if not answer.unchanged:
@@ -181,14 +186,51 @@ class Publisher:
 
     @cached_property
     def _names(self) -> "OwnNames":
-        core, names = self._engine.core, OwnNames()
+        core, names = self._engine.core, OwnNames(self._is_listed)
         for record in core.query.records():
             if record.origin == core.name:
                 names.add(record.kind, record.name)
         return names
 
-    def _begin(self, what: Publication, held: ExitStack) -> Callable[[], Prepared]:
+    def _is_listed(self, kind: str, name: str) -> bool:
+        query, key = self._engine.core.query, ArtifactKey(kind, self._engine.core.name, name)
+        record = query.record(key)
+        return record is not None and not query.unlisted(record) and not query.is_over(key)
+
+    async def _withdraw_replaced(self, what: Publication, readers: Workers, deadline: float) -> str:
+        """Withdraw the names whose source this one has replaced, a file by a folder or the reverse.
+
+        Returns why the publication must wait for that; empty if it need not.
+        """
+        kind, store = what.kind, self._engine.store
+        rivals = [] if self._is_listed(kind, what.name) else list(self._names.rivals(kind, what.name))
+        rivals = [name for name in rivals if not name.endswith(BUNDLE_SUFFIX)]  # These follow their subject.
+
+        def is_replaced(name: str) -> bool:
+            source = store.source_of(kind, name)
+            if source is None or not _is_nested(name, what.name) or not _is_nested(source, str(what.source)):
+                return False
+            return what.source.exists() and not (Path.is_dir if name[-1] == "/" else Path.is_file)(
+                Path(source)
+            )
+
+        try:
+            if not rivals or not await readers.call(lambda: all(map(is_replaced, rivals))):
+                return ""
+            if KINDS[kind].has_games:  # Games are never withdrawn automatically.
+                return f"its name conflicts with the deleted {rivals[0]}: withdraw that, or use another name"
+            for name in rivals:
+                key = ArtifactKey(kind, self._engine.core.name, name)
+                await self.withdraw(key, deadline, renamed=True)
+                log.info("%s is withdrawn: %s has taken its place", key.text, what.source)
+        except (OSError, OperationFailed, TimedOut) as error:
+            return str(error)
+        return ""
+
+    def _begin(self, what: Publication, blocked: str, held: ExitStack) -> Callable[[], Prepared]:
         """Claim the name until `held` closes, and return the blocking work to run in a thread."""
+        if blocked:
+            raise Postponed(f"{what.kind} {what.name} was not published: {blocked}")
         core = self._engine.core
         key = ArtifactKey(what.kind, core.name, require_artifact_name(what.name))
         if f"{what.source}/".startswith(f"{self._engine.store.data}/{FOLDER}/"):
@@ -196,7 +238,7 @@ class Publisher:
                 f"{what.source} is collected from what others publish: "
                 "switch `collect:` on where it is wanted"
             )
-        if core.query.record(key) is None:  # Only a new name can introduce a conflict.
+        if not self._is_listed(key.kind, key.name):  # Only a new or revived name can introduce a conflict.
             held.enter_context(self._names.claim(what.kind, what.name))
         before = core.query.visible(key)
         return partial(self._prepare, what, before is not None and not core.query.is_pulled(before.root))
@@ -277,19 +319,24 @@ class OwnNames:
     not depend on which other records exist.
     """
 
-    def __init__(self) -> None:
-        self._names: dict[tuple[str, str], str] = {}  # (kind, folded name) -> name as published
-        self._folders: dict[tuple[str, str], str] = {}  # (kind, folded folder) -> some name inside it
-        # Like `_names` and `_folders`, but for publications that are still in progress.
-        self._claimed: dict[tuple[str, str], str] = {}
-        self._claimed_in: dict[tuple[str, str], dict[str, None]] = {}
+    def __init__(self, is_listed: Callable[[str, str], bool] = lambda kind, name: True) -> None:
+        self._is_listed = is_listed
+        # (kind, folded path) -> the names, published or claimed, at that path and below it
+        self._at: dict[tuple[str, str], dict[str, None]] = {}
+        self._below: dict[tuple[str, str], dict[str, None]] = {}
+        self._claimed: dict[tuple[str, str], bool] = {}  # publications in progress -> the name is known
+
+    def _groups(self, kind: str, name: str) -> list[dict[str, None]]:
+        folded = fold_name(name).removesuffix("/")
+        above = [self._below.setdefault((kind, folder), {}) for folder in _folders(folded)]
+        return [self._at.setdefault((kind, folded), {}), *above]
 
     def add(self, kind: str, name: str) -> None:
         """Note a name that was published."""
-        folded = fold_name(name).removesuffix("/")
-        self._names.setdefault((kind, folded), name)
-        for folder in _folders(folded):
-            self._folders[kind, folder] = name
+        for group in self._groups(kind, name):
+            group[name] = None
+        if (kind, name) in self._claimed:
+            self._claimed[kind, name] = True
 
     @contextmanager
     def claim(self, kind: str, name: str) -> Iterator[None]:
@@ -299,38 +346,39 @@ class OwnNames:
         """
         other = self.collision(kind, name)
         if other is not None:
-            first, second = sorted((f"{name.strip('/')}/", f"{other.strip('/')}/"), key=len)
-            is_folder = second.startswith(first) and first != second
-            where = "" if second.startswith(first) else " on disks that ignore case"
-            where += ", because a file and a folder cannot share a name" * is_folder
-            raise OperationFailed(f"{kind} {name} conflicts with {other}{where}: use another name")
-        folded = fold_name(name).removesuffix("/")
-        folders = [(kind, folder) for folder in _folders(folded)]
-        self._claimed[kind, folded] = name
-        for folder in folders:
-            self._claimed_in.setdefault(folder, {})[name] = None
+            why = " on disks that ignore case: use another name"
+            if _is_nested(name, other):
+                why = ", because a file and a folder cannot share a name: withdraw that, or use another name"
+            raise OperationFailed(f"{kind} {name} conflicts with {other}{why}")
+        groups = self._groups(kind, name)
+        self._claimed[kind, name] = name in groups[0]
+        for group in groups:
+            group[name] = None
         try:
             yield
         finally:
-            del self._claimed[kind, folded]
-            for folder in folders:
-                del self._claimed_in[folder][name]
-                if not self._claimed_in[folder]:
-                    del self._claimed_in[folder]
+            for group in () if self._claimed.pop((kind, name)) else groups:
+                del group[name]
 
     def collision(self, kind: str, name: str) -> str | None:
         """Return another name that conflicts with `name` on some filesystem, or None."""
-        folded = fold_name(name).removesuffix("/")  # a folder conflicts with a file of the same name
-        alike = self._taken_by(kind, folded)
-        if alike is not None:
-            return None if alike == name else alike
-        for folder in _folders(folded):
-            if (above := self._taken_by(kind, folder)) is not None:
-                return above
-        return self._folders.get((kind, folded)) or next(iter(self._claimed_in.get((kind, folded), ())), None)
+        return next(self.rivals(kind, name), None)
 
-    def _taken_by(self, kind: str, folded: str) -> str | None:
-        return self._names.get((kind, folded)) or self._claimed.get((kind, folded))
+    def rivals(self, kind: str, name: str) -> Iterator[str]:
+        """Yield all conflicting names. One that has ended counts only where case makes the difference."""
+        folded = fold_name(name).removesuffix("/")  # a folder conflicts with a file of the same name
+        groups = [self._at.get((kind, path), ()) for path in (folded, *_folders(folded))]
+        for other in chain(*groups, self._below.get((kind, folded), ())):
+            if other != name and (
+                not _is_nested(name, other) or (kind, other) in self._claimed or self._is_listed(kind, other)
+            ):
+                yield other
+
+
+def _is_nested(one: str, other: str) -> bool:
+    """Return whether two paths are the same, or one is below the other."""
+    first, second = sorted((f"{one.rstrip('/')}/", f"{other.rstrip('/')}/"), key=len)
+    return second.startswith(first)
 
 
 def _folders(folded: str) -> list[str]:

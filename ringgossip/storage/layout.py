@@ -16,7 +16,7 @@ from threading import Lock, RLock
 from typing import IO, Final
 
 from ringgossip._base.processes import close_in_children
-from ringgossip.content.record import ArtifactKey
+from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import StoreError
 from ringgossip.storage.disk import NoRoom, free_bytes, sync_folder, trouble
 from ringgossip.storage.folders import remove_all
@@ -148,6 +148,11 @@ class Layout:
             with self._removing:
                 self._entered -= entered
             self._remove_empty(tuple(folders))
+
+    def displaced_path(self, record: Record) -> Path:
+        """Return where a version is kept once another name needs its path (`displacing.py`)."""
+        name = f"{record.name.removesuffix('/').rpartition('/')[2][:40]}.{record.hash[:8].hex()}"
+        return self.replica_path(record.kind, record.origin, name, kept=record.sequence)
 
     def remove_empty(self, folder: Path) -> None:
         """Delete a folder below `replicas/<kind>` and then its parents, as far as they are empty."""

@@ -49,6 +49,7 @@ from ringgossip.storage.disk import (
     sync_folder,
     trouble,
 )
+from ringgossip.storage.displacing import make_way
 from ringgossip.storage.folders import OlderFolder, look, rename_folder, set_mtimes
 from ringgossip.storage.growing import extend, find_prefix
 from ringgossip.storage.holdings import Holdings
@@ -316,6 +317,10 @@ class Receiving:
 
     def _finalise(self, arrival: Arrival, folders: ReplicaFolders) -> Steps[Path]:
         record, keep_predecessor, as_predecessor = arrival
+        try:
+            make_way(self._holdings, record)
+        except OSError as problem:
+            raise trouble(problem, f"{record.key.text} cannot be made visible") from None
         held = self._same_content(record)
         if held is not None and as_predecessor:
             return self._add_predecessor(record, held)
@@ -506,7 +511,8 @@ class Receiving:
         try:
             if path.is_symlink() or not os.path.lexists(path):
                 remove(link)
-                link.symlink_to(place.path.name)
+                path.parent.mkdir(parents=True, exist_ok=True)  # It is gone if the version was displaced.
+                link.symlink_to(os.path.relpath(place.path, path.parent))
                 link.rename(path)
         except OSError:
             return  # The symlink is optional: the API returns the real path.
@@ -584,7 +590,7 @@ class Receiving:
                 + self._holdings.copies.sidecars(record, place.path)
             )
             with self._holdings.renaming:
-                os.rename(place.path.name, base, src_dir_fd=folder, dst_dir_fd=folder)
+                os.rename(place.path, base, dst_dir_fd=folder)
                 place.path, place.kind, place.pinned = path, PlaceKind.REPLICA, set()
             sync_folder(folder)
         return before

@@ -204,6 +204,8 @@ def _place(holdings: Holdings, row: tables.HoldingRow) -> Place | None:
         # A newer version may have replaced it after it was linked to `<name>@<sequence>`.
         kept = holdings.layout.replica_path(*record.key, kept=record.sequence)
         candidates.append((PlaceKind.KEPT, kept))
+    if kind in (PlaceKind.REPLICA, PlaceKind.KEPT):
+        candidates.append((PlaceKind.KEPT, holdings.layout.displaced_path(record)))
     place: Place | None = None
     for as_kind, path in candidates:
         found = _signature_at(path, listing, follow=kind is PlaceKind.USER)

@@ -69,3 +69,27 @@ async def test_cancelled_waiter_does_not_reorder_publications(tmp_path):
             await trio.sleep(0.3)
             go_on.set()
         assert [(one.sequence, one.size) for one in peer.artifacts()] == [(2, 3)]
+
+
+async def test_withdrawn_name_can_become_a_folder_and_return(tmp_path):
+    async with publishing(tmp_path) as (peer, publish):
+        file, below = model(tmp_path, "log", b"1"), model(tmp_path, "log/0", b"22")
+        await publish(file)
+        for ending, coming in ((file, below), (below, file)):
+            assert "conflicts with" in str((await publish(coming))[0])
+            await peer.withdraw(f"models/alice/{ending.name}")
+            await publish(coming)
+            assert [one.name for one in peer.artifacts()] == [coming.name]
+
+
+@pytest.mark.parametrize("kind", ["files", "games"])
+async def test_source_replaced_by_a_folder_is_withdrawn_unless_it_has_games(tmp_path, kind):
+    async with publishing(tmp_path) as (peer, publish):
+        file, below = tmp_path / "log.jsonl", tmp_path / "log.jsonl/0.jsonl"
+        file.write_text("{}\n")
+        await publish(Publication(kind, file, "log.jsonl", {}))
+        file.unlink()
+        file.mkdir()
+        below.write_text("{}\n")
+        await publish(Publication(kind, below, "log.jsonl/0.jsonl", {}))
+        assert [one.name for one in peer.artifacts()] == ["log.jsonl" + "/0.jsonl" * (kind == "files")]

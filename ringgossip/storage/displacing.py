@@ -1,0 +1,47 @@
+"""Move the replicas of an ended name out of the way of a newer name above or below it.
+
+A withdrawal deletes nothing, but its author may then publish `run/log/0.txt` where `run/log` was a file, or
+the reverse. No author lists both at once, so the older name has ended, even if that news is still to come.
+"""
+
+import contextlib
+from pathlib import PurePosixPath
+
+from ringgossip._base.log import log
+from ringgossip.content.record import Record
+from ringgossip.storage.disk import remove, sync_folder
+from ringgossip.storage.holdings import Holdings
+from ringgossip.storage.places import Place, PlaceKind
+from ringgossip.storage.sqlite_files import remove_sidecars
+
+
+def make_way(holdings: Holdings, record: Record) -> None:
+    """Move the replicas that block this version's path to `Layout.displaced_path`. Raises `OSError`."""
+    name = record.name.removesuffix("/")
+    stems = (name, *map(str, PurePosixPath(name).parents[:-1]))
+    rivals = {stem + end for stem in stems for end in ("", "/")} - {record.name}
+    places = [place for one in rivals for place in holdings.table.versions(record.key._replace(name=one))]
+    path = holdings.layout.replica_path(*record.key)
+    if path.is_dir() and not path.is_symlink():
+        places += [place for place in holdings.table.all_places() if path in place.path.parents]
+    for place in places:
+        held = max(place.records, key=lambda one: one.sequence, default=None)
+        if held and held.stamp < record.stamp and place.kind in (PlaceKind.REPLICA, PlaceKind.KEPT):
+            _move(holdings, held, place)
+
+
+def _move(holdings: Holdings, record: Record, place: Place) -> None:
+    layout = holdings.layout
+    before, after = place.path, layout.displaced_path(record)
+    with holdings.renaming, contextlib.suppress(FileNotFoundError):
+        if before != after:
+            remove_sidecars(holdings.copies.sidecars(record, before))
+            before.rename(after)
+            place.path, place.kind = after, PlaceKind.KEPT
+            holdings.files.reopen(place)
+            sync_folder(after.parent)
+            holdings.copies.recognise(place)
+            log.info("%s is now %s: a newer artifact needs its path", before, after)
+    if record.is_folder and (link := layout.replica_path(*record.key)).is_symlink() and not link.exists():
+        remove(link)
+    layout.remove_empty(layout.replica_path(*record.key).parent)
