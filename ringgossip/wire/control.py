@@ -75,6 +75,9 @@ class Lines:
         return len(self._buffer)
 
 
+_UNKNOWN_ARGUMENT = " is not an argument of this call"  # as every release words it
+
+
 def pack_error(error: RinggossipError) -> dict[str, str]:
     """Encode an error as its message and its nearest base class in `errors`."""
     kind = type(error)
@@ -88,4 +91,9 @@ def unpack_error(packed: Mapping[str, Any]) -> RinggossipError:
     kind = getattr(errors, str(packed.get("kind")), None)
     if not isinstance(kind, type) or not issubclass(kind, RinggossipError):
         kind = OperationFailed
-    return kind(str(packed.get("text", "")))
+    text = str(packed.get("text", ""))
+    if kind is errors.UsageError and text.endswith(_UNKNOWN_ARGUMENT):
+        # Our clients send only declared arguments, so the peer predates this one.
+        name = text.removesuffix(_UNKNOWN_ARGUMENT).strip("'")
+        text = f"the running peer is an older ringgossip, which has no `{name}`: restart it with this version"
+    return kind(text)
