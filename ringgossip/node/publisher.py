@@ -193,9 +193,9 @@ class Publisher:
         return names
 
     def _is_listed(self, kind: str, name: str) -> bool:
-        query, key = self._engine.core.query, ArtifactKey(kind, self._engine.core.name, name)
-        record = query.record(key)
-        return record is not None and not query.unlisted(record) and not query.is_over(key)
+        core = self._engine.core
+        record = core.query.record(ArtifactKey(kind, core.name, name))
+        return record is not None and not core.query.unlisted(record)
 
     async def _withdraw_replaced(self, what: Publication, readers: Workers, deadline: float) -> str:
         """Withdraw the names whose source this one has replaced, a file by a folder or the reverse.

@@ -17,6 +17,7 @@ import sqlite3
 from secrets import token_hex
 
 from ringgossip._base.bit_set import BitSet, full_set
+from ringgossip._base.durable import sync_file
 from ringgossip._base.log import log
 from ringgossip.content.chunks import chunk_count
 from ringgossip.content.manifest import Manifest
@@ -102,7 +103,7 @@ def extend(holdings: Holdings, record: Record, partial: Partial) -> Place | None
         try:
             append(fd, chunks, old.size)
             set_mtime(fd, record.life.modified_ns)
-            os.fsync(fd)
+            sync_file(fd)
             new = Place(PlaceKind.REPLICA, path, Signature.of(os.fstat(fd)), record.root, record.chunk_size)
             if new.size != record.size:
                 raise StoreError(f"{path} was changed by another program")
@@ -139,7 +140,7 @@ def _commit(holdings: Holdings, record: Record, old: Place, new: Place) -> None:
 def _cut_back(fd: int, signature: Signature) -> None:
     os.ftruncate(fd, signature.size)
     set_mtime(fd, signature.mtime)
-    os.fsync(fd)
+    sync_file(fd)
 
 
 def undo_appends(holdings: Holdings) -> None:

@@ -75,7 +75,7 @@ class Lines:
         return len(self._buffer)
 
 
-_UNKNOWN_ARGUMENT = " is not an argument of this call"  # as every release words it
+_UNKNOWN_ARGUMENT = (" is not an argument of this call", " is no argument of this call")  # 0.1.0: the latter
 
 
 def pack_error(error: RinggossipError) -> dict[str, str]:
@@ -94,6 +94,6 @@ def unpack_error(packed: Mapping[str, Any]) -> RinggossipError:
     text = str(packed.get("text", ""))
     if kind is errors.UsageError and text.endswith(_UNKNOWN_ARGUMENT):
         # Our clients send only declared arguments, so the peer predates this one.
-        name = text.removesuffix(_UNKNOWN_ARGUMENT).strip("'")
+        name = text.partition(" ")[0].strip("'")
         text = f"the running peer is an older ringgossip, which has no `{name}`: restart it with this version"
     return kind(text)

@@ -27,7 +27,7 @@ from ringgossip.cli.app import COMMANDS
 from ringgossip.client import Client
 from ringgossip.config import load_config
 from ringgossip.embedded.peer import BackgroundPeer, Peer
-from ringgossip.errors import OperationFailed
+from ringgossip.errors import OperationFailed, UsageError
 from ringgossip.identity.authority import extend_token, order_gossip_key, retire
 from ringgossip.identity.tokens import make_token
 from ringgossip.node.peer import Peer as Implementation
