@@ -495,6 +495,13 @@ class Policy:
         return tuple(kind for node, kinds in self.exclude if node == name for kind in kinds)
 
 
+def check_zone(name: str) -> str:
+    """Return `name` if it is the name of a zone. Raise `ValueError` otherwise."""
+    if not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._:/-]{0,63}", name):
+        raise ValueError("must be up to 64 letters, digits and . _ : / -, such as aws-eu-west-1")
+    return name
+
+
 @section
 class PeerConfig(Policy):
     """The complete configuration of one peer. Construct it directly or with `load_config`.
@@ -508,6 +515,9 @@ class PeerConfig(Policy):
     role: str = key(one_of(ROLES), f"one of {', '.join(ROLES)}", default="selfplay", reload=True)
     ephemeral: bool = key(SWITCH, "may vanish at any time; SIGTERM drains", default=False, reload=True)
     provider: str = key(TEXT, "hosting provider; else the name's prefix before '-'", default="", reload=True)
+    zone: str = key(
+        TEXT.then(check_zone), "where this node is; a zone fetches each chunk once", default="", reload=True
+    )
     storage_group: str | None = key(
         TEXT, "peers with the same value share a disk (NFS)", default=None, reload=True
     )

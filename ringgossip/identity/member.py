@@ -25,6 +25,7 @@ class MemberFacts:
     # Flags for the optional protocol features that the member supports.
     abilities: frozenset[str] = frozenset()
     host: str = ""  # a token node's host name
+    zone: str = ""  # where it is; empty if its node.yaml does not say, or its release has no zones
 
 
 @dataclass(frozen=True, slots=True)

@@ -27,6 +27,7 @@ def facts_of(
         ephemeral=config.ephemeral,
         provider=config.provider,
         storage_group=config.storage_group,
+        zone=config.zone,
         patience=config.patience if embedded else 0.0,
         software=f"ringgossip {ringgossip.__version__}",
         abilities=our_abilities(joined, https, config.streams.per_peer)

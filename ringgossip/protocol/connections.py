@@ -9,7 +9,8 @@ arrives later replaces the old one, because a peer dials only when it has lost i
 
 Holdings, progress and catalog roots are announced over links, so `Overlay` keeps some open even when there is
 nothing to transfer. A small cluster is a full mesh. A large one is a random graph of bounded degree that both
-ends compute alike: a pair keeps a link if its hash is among the smallest for either peer.
+ends compute alike: a pair keeps a link if its hash is among the smallest for either peer. The nodes of one
+zone share chunks among themselves, so they are a full mesh in any cluster, up to the same size.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -319,7 +320,10 @@ class Overlay:
         linked: Callable[[PeerId], bool],
         now: float,
         boot: int = 0,
+        is_inside: Callable[[PeerId], bool] = lambda peer: False,
     ) -> None:
+        """`is_inside` returns whether a member is in our zone."""
+        self._is_inside = is_inside
         self._settings = settings
         self._me = me
         self._rng = rng
@@ -342,8 +346,15 @@ class Overlay:
             alive = [peer for peer in members if peer != self._me]
             few = len(alive) < self._settings.full_mesh
             self._chosen = alive if few else nearest(self._me, alive, self._settings.degree)
+            if not few:
+                zone = nearest(self._me, filter(self._is_inside, alive), self._settings.full_mesh)
+                self._chosen = list(dict.fromkeys([*self._chosen, *zone]))
             self._chosen_of = members
         return self._chosen
+
+    def metadata_changed(self) -> None:
+        """Choose the links again, because a member may have moved to another zone."""
+        self._chosen_of = None
 
     def member_up(self, peer: PeerId, boot: int, now: float) -> None:
         """Schedule a link to a new member, with jitter so that not all peers dial it at once."""

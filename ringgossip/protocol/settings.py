@@ -217,6 +217,8 @@ class DownloadSettings:
     swarm_after: Pause = 1.0  # delay before such a download is announced to neighbours too
     # Initial number of other downloaders that we exchange chunk announcements with; raised if that helps.
     neighbours: Count = 6
+    # How long to wait for a node of our zone before using other sources: several long round trips.
+    zone_wait: Seconds = 2.0
     new_links: Count = 4  # holders dialled at once per download
     look_interval: Seconds = 5.0  # how often to search for more holders
     retry: Seconds = 5.0  # first retry after a local disk failure; doubles

@@ -41,6 +41,7 @@ class PeerSpec:
         tuple[float, float | None], ...
     ] = ()  # (start, end) intervals in which the machine exists; empty: always.
     notice: float | None = None  # Seconds of warning before an interval ends; None: no warning.
+    zone: str = ""
     region: str = ""  # Region for latency models; empty: use `provider`.
     # The `streams` block of node.yaml. The congestion control "system" is simulated as CUBIC.
     streams: Streams = field(default_factory=Streams)

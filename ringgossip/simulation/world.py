@@ -285,6 +285,7 @@ class World:
             ephemeral=spec.ephemeral,
             provider=spec.provider,
             storage_group=spec.storage_group,
+            zone=spec.zone,
             # Compression is modelled only as a smaller size, so runs do not depend on zstd.
             abilities=frozenset()
             if self.nodes[index].dialect.lacks

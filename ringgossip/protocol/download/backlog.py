@@ -2,6 +2,7 @@
 
 - `queue`: a slot. Downloads start by their rank in `rules`, then scarcest first, then by a lottery weighted
   with the drain urgency of their sources.
+- `deferrals`: the copy of a neighbour in our zone. Such a version stays in `queue`, without a turn.
 - `unserved`: a source. A parked version keeps its verified chunks, and is queued again when a source appears.
 - `backoff`: the next attempt after an error of the local disk.
 - `quotas`: room in its origin's quota.
@@ -18,6 +19,7 @@ from ringgossip.protocol.core import (
     Out,
     Tell,
 )
+from ringgossip.protocol.download.deferrals import Deferrals
 from ringgossip.protocol.download.download_queue import DownloadQueue, RetryBackoff
 from ringgossip.protocol.download.supply import Supply
 from ringgossip.protocol.download.unserved import Unserved
@@ -39,6 +41,7 @@ class Backlog:
         queue: DownloadQueue,
         backoff: RetryBackoff,
         quotas: Quotas,
+        deferrals: Deferrals,
     ) -> None:
         self._settings = settings
         self._rules = rules
@@ -46,6 +49,7 @@ class Backlog:
         self.queue = queue
         self.backoff = backoff
         self.quotas = quotas
+        self.deferrals = deferrals
         self.unserved = Unserved()
         self.invalid: dict[bytes, str] = {}  # record hash -> why its content was rejected
 
@@ -64,6 +68,9 @@ class Backlog:
             self.await_source(record, holders, now)
             return
         self.unserved.pop(record.key)
+        if self.deferrals.defers(record, holders, now) and self._supply.needs_peers(record):
+            self.queue.defer(record)
+            return
         # A linked origin that has not confirmed its copy has probably deleted it: those go last.
         likely = not holders or any(self._supply.is_likely(peer, record) for peer in holders)
         scarcity = min(_ENOUGH_HOLDERS, len(holders)) if likely else _ENOUGH_HOLDERS + 1

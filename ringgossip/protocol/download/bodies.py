@@ -94,6 +94,8 @@ class Bodies:
             pull.took(now - begun)
         twice = late or pull.asked.get(index, 0) > 1
         stored = pull.stored(index, whole, now)
+        if pull.stripes is not None:
+            self._scheduler.zones.received[pull.rank] += whole
         pull.bytes_spared += stored * (whole - length)
         if not stored:
             self.chunk_bytes_wasted += length

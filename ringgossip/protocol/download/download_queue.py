@@ -5,7 +5,8 @@ holders, then by weighted lottery: twice the weight gives twice the chance at ev
 starvation, one turn in nine goes to the version that has waited longest, whatever its rank.
 
 There is one heap per kind. A version has one entry however often it is wanted, and is pushed again only if
-its order changes, so repeated requests do not grow the heap.
+its order changes, so repeated requests do not grow the heap. A deferred version (see `deferrals`) counts as
+queued, but gets no turn.
 
 `RetryBackoff` holds the versions that failed on the local disk, each until its next attempt. The number of
 attempts is persisted (the flag `tries`), so after a restart the backoff continues instead of retrying
@@ -42,21 +43,32 @@ class DownloadQueue:
         self._clocks: dict[tuple[str, int, int], float] = {}
         self._turns = dict.fromkeys(self._heaps, 0)
         self._serial = 0
+        self._deferred: dict[ArtifactKey, Record] = {}
 
     def __len__(self) -> int:
-        return sum(map(len, self._entries.values()))
+        return sum(map(len, self._entries.values())) + len(self._deferred)
 
     def __contains__(self, key: ArtifactKey) -> bool:
-        return key in self._entries.get(key.kind, ())
+        return key in self._entries.get(key.kind, ()) or key in self._deferred
 
     def get(self, key: ArtifactKey) -> Record | None:
         """Return the queued version of an artifact."""
         entry = self._entries.get(key.kind, {}).get(key)
-        return None if entry is None else entry[-1]
+        return self._deferred.get(key) if entry is None else entry[-1]
 
     def records(self) -> list[Record]:
         """Return all queued versions."""
-        return [entry[-1] for waiting in self._entries.values() for entry in waiting.values()]
+        entries = (entry for waiting in self._entries.values() for entry in waiting.values())
+        return [*(entry[-1] for entry in entries), *self._deferred.values()]
+
+    def defer(self, record: Record) -> None:
+        """Queue a version without giving it a turn, until it is `put` again."""
+        self.leave(record.key)
+        self._deferred[record.key] = record
+
+    def is_deferred(self, key: ArtifactKey) -> bool:
+        """Return whether an artifact is queued without a turn."""
+        return key in self._deferred
 
     def before(self, key: ArtifactKey) -> list[Record]:
         """Return the versions that will probably be downloaded before this queued artifact."""
@@ -66,6 +78,7 @@ class DownloadQueue:
 
     def put(self, record: Record, rank: int, holders: int, weight: float = 1.0) -> None:
         """Queue a version, replacing any other of its artifact. Order: `rank`, `holders`, `weight`."""
+        self._deferred.pop(record.key, None)
         known = self._entries[record.kind].get(record.key)
         if known is not None and (known[0], known[1], known[4], known[-1]) == (rank, holders, weight, record):
             return
@@ -94,6 +107,7 @@ class DownloadQueue:
     def leave(self, key: ArtifactKey) -> None:
         """Remove an artifact from the queue."""
         self._entries.get(key.kind, {}).pop(key, None)
+        self._deferred.pop(key, None)
 
     def first_rank(self, kind: str) -> int | None:
         """Return the rank of the next entry of a kind, or None if there is none."""

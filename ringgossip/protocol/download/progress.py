@@ -97,6 +97,8 @@ class Progress:
                 return ""
             again = f"it is tried again in {max(0.0, refusal[0] - now):.0f} s"
             return f"It could not be stored here ({refusal[1]}); {again}."
+        if (importer := self._backlog.deferrals.importer_of(key)) is not None:
+            return f"It comes from {self._supply.name_of(importer)}, which fetches it for this zone."
         pulls = [pull for pull in self._slots.by_root.values() if not pull.stall_told]
         before = [*(pull.record for pull in pulls), *self._backlog.queue.before(key)]
         size = record.size + sum(each.size for each in before) - sum(pull.bytes_done() for pull in pulls)

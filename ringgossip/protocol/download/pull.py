@@ -49,6 +49,21 @@ class Referral:
     in_vain: int = 0  # how often we returned to the holder
 
 
+@dataclass(slots=True)
+class Stripes:
+    """Which node of our zone fetches which chunks from other zones (see `zones`)."""
+
+    began: float
+    importers: Sequence[PeerId]
+    dealt: dict[PeerId, int] = field(default_factory=dict)  # active importer -> its set of chunks
+    # The current evaluation period, and the bytes that had been received when it began.
+    since: float = 0.0
+    until: float = 0.0
+    had: int = 0
+    tries: int = 0  # periods in a row in which neighbours held the download up
+    open_until: float = -NEVER  # Any chunk may come from any source until this time.
+
+
 @dataclass(slots=True, eq=False)
 class Pull:
     """The state of one download. `needed` are the chunks that have not been requested yet.
@@ -81,6 +96,7 @@ class Pull:
     reach: int = 0  # how many neighbours get our `Interest`, besides known holders
     expected: Sequence[PeerId] = ()  # other peers expected to download it under the rules, sorted
     referrals: dict[PeerId, Referral] = field(default_factory=dict)  # by the holder that redirected us
+    stripes: Stripes | None = None  # None if this node has no zone
     newer: Record | None = None
     from_bucket: bool = False  # The manifest and the chunks come from the bucket, as if copied locally.
     search_at: float = -NEVER  # when to search for more holders

@@ -27,6 +27,7 @@ from ringgossip.protocol.core import BY_ASKING, LINK, NEVER, Draw, Out, RouteFai
 from ringgossip.protocol.download.chunk_picker import pick
 from ringgossip.protocol.download.pull import ALL, ASKING, MAX_PARTIAL_SOURCES, Phase, Pull
 from ringgossip.protocol.download.sources import Ask, Source
+from ringgossip.protocol.download.zones import Zones
 from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.rate_limits import LATE, TokenBucket
 from ringgossip.protocol.settings import DownloadSettings
@@ -71,6 +72,7 @@ class RequestScheduler:
         self._bucket = TokenBucket(rules.settings.bandwidth.receive_bytes_per_second, now, LATE)
         self._fairness = DownloadFairness()
         self.sources: dict[PeerId, Source] = {}
+        self.zones = Zones(settings, me, rules, self.sources, suspected)
         # Every source with open requests or in a pause after `Busy`. In a large cluster these are few.
         self.engaged: dict[PeerId, Source] = {}
         self._strikes: dict[PeerId, int] = {}  # disconnected peer -> number of wrong chunks it sent
@@ -348,8 +350,9 @@ class RequestScheduler:
     ) -> list[int]:
         """Return the chunks to request from this source: unrequested ones, or else overdue ones."""
         settings = self._settings
-        candidates = pull.needed if holding == ALL else pull.needed & holding
-        if not candidates and (source.outstanding or not pull.asked):
+        usable = holding if pull.stripes is None else holding & self.zones.allowed(pull, source.peer, now)
+        candidates = pull.needed if usable == ALL else pull.needed & usable
+        if not candidates and (source.outstanding or not pull.asked or not usable):
             return []
         chunk_size = pull.record.chunk_size
         window = source.window(chunk_size, settings.window_seconds, settings.largest_window, now)
@@ -374,7 +377,7 @@ class RequestScheduler:
         if candidates:
             indices = pick(pull.availability.rarest(candidates), pull.count, limit, self._rng)
         if not indices and not source.outstanding and (at_work < _FEW_SOURCES or _is_cheap(pull)):
-            indices = self._hedge(source, pull, holding, limit, now)
+            indices = self._hedge(source, pull, usable, limit, now)
         return indices
 
     def _at_work(self, pull: Pull, now: float) -> int:

@@ -69,6 +69,7 @@ class Source:
     busy_since: float = -NEVER  # when the peer first refused with `busy_because`
     spent_until: float = -NEVER  # The peer serves only critical requests until this time.
     slow_until: float = -NEVER
+    late_until: float = -NEVER  # We leave no imports into our zone to the peer until this time.
     withheld: dict[str, float] = field(default_factory=dict)  # kind -> until when we assume it excludes us
     held_until: float = -NEVER  # blocked by its circuit breaker
     suspected: bool = False
@@ -212,8 +213,15 @@ class HolderSearch:
         holders: Callable[[Record], Iterable[PeerId]],
         pullers: Callable[[Record], Iterable[PeerId]],
         sources: Mapping[PeerId, Source],
+        review: Callable[[Pull, float], list[PeerId]] = lambda pull, now: [],
+        is_inside: Callable[[PeerId], bool] = lambda peer: False,
     ) -> None:
-        """`pullers` lists the other peers that are expected to download a record."""
+        """`pullers` lists the other peers that are expected to download a record.
+
+        `review` is `Zones.review`, and `is_inside` returns whether a peer is in our zone.
+        """
+        self._review = review
+        self._is_inside = is_inside
         self._me = me
         self._pullers = pullers
         self._settings = settings
@@ -258,7 +266,7 @@ class HolderSearch:
     def is_welcome(self, pull: Pull, peer: PeerId) -> bool:
         """Return whether to use another complete holder; not if the download has enough holders."""
         known = peer in pull.holders or peer in (pull.told or ())
-        return known or not pull.reach or len(pull.holders) <= pull.reach
+        return known or not pull.reach or len(pull.holders) <= pull.reach or self._is_inside(peer)
 
     def _announce(self, pull: Pull, peers: list[PeerId]) -> Out:
         assert pull.told is not None
@@ -274,7 +282,9 @@ class HolderSearch:
         if pull.told is None:
             pull.told = {}
         # Neighbours will have the chunks soon, and a link used for one chunk costs more than the chunk.
-        return [] if pull.count >= self._settings.swarm_at_once else self._invite(pull, peers)
+        # In a zone they will not: these chunks are ours to import.
+        is_imported = pull.stripes is not None and not self._is_inside(giver)
+        return self._invite(pull, peers) if is_imported or pull.count < self._settings.swarm_at_once else []
 
     def _invite(self, pull: Pull, peers: Iterable[PeerId]) -> Out:
         told = pull.told or {}
@@ -335,6 +345,9 @@ class HolderSearch:
                     pull.set_holder(peer, ALL)
             else:
                 strangers.append(peer)
+        if neighbours := self._review(pull, now):
+            pull.told = pull.told or {}
+            out += self._announce(pull, neighbours)
         for _ in range(min(self._settings.new_links, len(strangers))):
             out.append(NeedLink(strangers.pop(self._rng.getrandbits(16) * len(strangers) >> 16)))
         return out

@@ -83,9 +83,12 @@ class Supply:
 
     def is_served(self, record: Record, holders: list[PeerId], now: float) -> bool:
         """Return whether a download could make progress now."""
-        if self.from_bucket(record) or any(self.may_serve(peer, now, record) for peer in holders):
-            return True
-        return not record.size or self._inventory.complete(record.root) is not None
+        return any(self.may_serve(peer, now, record) for peer in holders) or not self.needs_peers(record)
+
+    def needs_peers(self, record: Record) -> bool:
+        """Return whether a version's content is neither empty, nor here, nor coming from the bucket."""
+        is_here = not record.size or self._inventory.complete(record.root) is not None
+        return not is_here and not self.from_bucket(record)
 
     def may_serve(self, peer: PeerId, now: float, record: Record | None = None) -> bool:
         """Return whether a peer can be sent requests, or is worth dialling. A full queue is no refusal."""

@@ -29,6 +29,7 @@ from ringgossip.protocol.core import (
 )
 from ringgossip.protocol.download.backlog import Backlog
 from ringgossip.protocol.download.bodies import Bodies
+from ringgossip.protocol.download.deferrals import Deferrals
 from ringgossip.protocol.download.download_queue import DownloadQueue, RetryBackoff
 from ringgossip.protocol.download.lifecycle import STALLED, Lifecycle
 from ringgossip.protocol.download.phases import Phases
@@ -92,12 +93,24 @@ class Transfer:
         self.scheduler = scheduler = RequestScheduler(
             settings, me, rules, breakers, suspected, rng, now, slots.by_root
         )
-        self._search = search = HolderSearch(settings, me, rng, holders, rules.pullers, scheduler.sources)
+        self._search = search = HolderSearch(
+            settings,
+            me,
+            rng,
+            holders,
+            rules.pullers,
+            scheduler.sources,
+            scheduler.zones.review,
+            rules.is_inside,
+        )
         self._supply = supply = Supply(
             inventory, rules, breakers, scheduler.sources, bucket, holders, confirmed, alive, name_of
         )
         self.quotas = quotas or Quotas(rules)
-        self.backlog = backlog = Backlog(settings, rules, supply, queue, backoff, self.quotas)
+        self._deferrals = deferrals = Deferrals(
+            settings, rules, scheduler.zones, queue, slots.by_root, holders
+        )
+        self.backlog = backlog = Backlog(settings, rules, supply, queue, backoff, self.quotas, deferrals)
         self.unserved = backlog.unserved
         self._lifecycle = lifecycle = Lifecycle(
             settings, inventory, rules, slots, supply, backlog, scheduler, search, finalising
@@ -250,7 +263,8 @@ class Transfer:
         record = self.backlog.queue.get(key) if parked is None else parked.record
         if record is None or not self._supply.confirmed(peer, record):
             return []
-        if parked is None and self._supply.name_of(peer) != record.origin:
+        is_awaited = self.backlog.queue.is_deferred(key) and self._rules.is_inside(peer)
+        if parked is None and not is_awaited and self._supply.name_of(peer) != record.origin:
             return []  # only the origin's confirmation changes its position in the queue
         self.backlog.enqueue(record, now)
         return self._lifecycle.advance(now) if self._slots.has_room(record.kind) else []
@@ -269,6 +283,8 @@ class Transfer:
                 out += self.scheduler.silent(source, now)
         for record in (*self.backlog.backoff.take(due=now), *self.quotas.take_fitting(now)):
             self.backlog.enqueue(record, now)
+        for record in self._deferrals.take_due(now):
+            self.backlog.enqueue(record, now)
         out += self.backlog.check_sources(now)
         patience = self._settings.look_interval
         for pull in list(self._slots.by_root.values()):
@@ -286,7 +302,9 @@ class Transfer:
 
     def next_wakeup(self) -> float:
         """Return the nearest deadline."""
-        due = min(self.scheduler.ask_at, self.unserved.check_at, self.quotas.check_at)
+        due = min(
+            self.scheduler.ask_at, self.unserved.check_at, self.quotas.check_at, self._deferrals.next_wakeup()
+        )
         if self.backlog.backoff.waiting:
             due = min(due, self.backlog.backoff.next_wakeup())
         if not self._slots.by_root:

@@ -4,12 +4,12 @@ The packed form is a 64-byte Ed25519 signature followed by the msgpack array
 
     [format, name, peer id, boot, nonce, version, addresses, role, ephemeral,
      provider, storage group, disk used, training, patience, software,
-     state, refuses, wants, disk free, abilities, host]
+     state, refuses, wants, disk free, abilities, host, zone]
 
 `refuses` holds refusal codes from `policy/eligibility.py`: one per kind in `FIRST_KINDS` order (empty if the
 kind is accepted), then `kind:code` for each other refused kind. `wants` lists kinds. Metadata in the older
 layout ends before `state`; such a member is ready, refuses nothing and wants its role's default kinds.
-`abilities` and `host` are omitted from the end when empty.
+`abilities`, `host` and `zone` are omitted from the end when empty.
 
 Fields appended by newer releases are ignored here but remain covered by the signature. One member's metadata
 is ordered by (boot, nonce, version).
@@ -182,8 +182,9 @@ def make_card(
     codes = dict(facts.refuses)
     refuses = [codes.pop(kind, "") for kind in FIRST_KINDS]
     refuses += [f"{kind}:{code}" for kind, code in codes.items()]
-    more: list[object] = [sorted(facts.abilities)] if facts.abilities or facts.host else []
-    more += [facts.host] if facts.host else []
+    more = [sorted(facts.abilities), facts.host, facts.zone]
+    while more and not more[-1]:
+        more.pop()
     body = msgpack.packb(
         [_FORMAT, ours.name, ours.peer_id, boot, nonce, version, addresses, facts.role, facts.ephemeral,
          facts.provider, facts.storage_group, disk, facts.training, float(facts.patience), facts.software,
@@ -220,6 +221,7 @@ def read_card(packed: bytes) -> Card:
      patience, software, state, refuses, wants, free) = (fields + older)[1:_FIELDS]  # fmt: skip
     abilities = fields[_FIELDS] if len(fields) > _FIELDS else ()
     host = fields[_FIELDS + 1] if len(fields) > _FIELDS + 1 else ""
+    zone = fields[_FIELDS + 2] if len(fields) > _FIELDS + 2 else ""
     if not (
         _is_text(name) and name
         and type(peer) is bytes and len(peer) == PEER_ID_BYTES
@@ -236,14 +238,14 @@ def read_card(packed: bytes) -> Card:
         and _is_text(state) and _are_words(refuses) and (wants is None or _are_words(wants))
         and (free is None or (type(free) is int and 0 <= free < 2**63))
         and type(abilities) is tuple and all(_is_text(word) for word in abilities)
-        and _is_text(host)
+        and _is_text(host) and _is_text(zone)
     ):  # fmt: skip
         raise PeerMisbehaved("its metadata has an invalid field")
     facts = MemberFacts(
         tuple(_read_address(address) for address in addresses), role, ephemeral, provider, group, disk,
         training, min(patience, MAX_PATIENCE), software, state,
         _read_refusals(refuses), None if wants is None else tuple(kind for kind in KINDS if kind in wants),
-        free, frozenset(abilities), host,
+        free, frozenset(abilities), host, zone,
     )  # fmt: skip
     fingerprint = int.from_bytes(hash_tagged("ringgossip 1 member list", packed)[:8], "big")
     joined, hears = JOINED in facts.abilities, TOKENS in facts.abilities

@@ -173,7 +173,9 @@ class Machines:
             self._not_dialled_until,
             lambda peer, now: breakers.tried(peer, BY_DIALLING, now),
         )
-        self.overlay = Overlay(settings.links, self.me, rng, membership.alive, dialing.linked, now, boot)
+        self.overlay = Overlay(
+            settings.links, self.me, rng, membership.alive, dialing.linked, now, boot, rules.is_inside
+        )
         unsent = self.unsent = Unsent(dialing.linked)
         self.reachability = Reachability(self.me, membership, dialing, rng)
         self.clock = ClusterClock(signer.certificate.grant is None, membership, dialing)
@@ -192,6 +194,8 @@ class Machines:
             rules.refers,
             reader_of=self._reader_on_link,
             accepts_planes=rules.accepts_planes,
+            is_inside=rules.is_inside,
+            is_outside=rules.is_outside,
         )
         self.forwarding = Forwarding(settings.rules.forward, now)
         self.versions = versions = Versions(inventory, serving.is_pulled, restored.store)

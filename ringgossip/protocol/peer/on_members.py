@@ -58,6 +58,7 @@ def down(m: Machines, notice: MemberDown, now: float) -> Out:
 def metadata_changed(m: Machines, notice: CardChanged, now: float) -> Out:
     """Re-evaluate what depends on a member's metadata."""
     m.rules.members_changed(now)
+    m.overlay.metadata_changed()
     m.serving.limits_changed(notice.peer, now)
     return access_changed(m, notice.peer, now)
 
@@ -75,6 +76,7 @@ def facts_changed(m: Machines, before: MemberFacts, now: float) -> Out:
     if m.rules.facts() == before:
         return []
     m.rules.members_changed(now)
+    m.overlay.metadata_changed()
     return m.membership.change_facts(m.rules.facts(), now)
 
 

@@ -59,6 +59,11 @@ class Candidate:
     reader: Reader | None = None  # its read rights and our `exclude:`; None if neither restricts it
     # Refusals from its metadata, kind -> code. None: derive them from the other fields.
     refuses: Mapping[str, str] | None = field(default=None, hash=False)
+    zone: str = ""
+
+    def is_outside(self, zone: str) -> bool:
+        """Return whether it is in another zone. A node without a zone is neither inside nor outside."""
+        return bool(zone and self.zone) and self.zone != zone
 
     @property
     def place(self) -> tuple[str, str | PeerId]:

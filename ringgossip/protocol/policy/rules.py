@@ -160,7 +160,13 @@ class Rules:
             want=settings.want,
             filters=settings.want_filters,
             excluded=settings.excluded(self._name),
+            zone=facts.zone,
         )
+
+    @property
+    def zone(self) -> str:
+        """The name of this node's zone; empty if it has none."""
+        return self._facts.zone
 
     @property
     def storage_group(self) -> str | None:
@@ -259,7 +265,18 @@ class Rules:
             filters=filters_of(facts.abilities),
             reader=self.reader(peer),
             refuses=dict(facts.refuses) | unknown_kinds(facts.abilities) | _unknown(set_, facts.abilities),
+            zone=facts.zone,
         )
+
+    def is_inside(self, peer: PeerId) -> bool:
+        """Return whether a member is in our zone."""
+        member = self._member(peer) if self._facts.zone else None
+        return member is not None and member.facts.zone == self._facts.zone
+
+    def is_outside(self, peer: PeerId) -> bool:
+        """Return whether a member is in another zone; never if it, or this node, has no zone."""
+        member = self._member(peer) if self._facts.zone else None
+        return member is not None and member.facts.zone not in ("", self._facts.zone)
 
     def reader_of(self, certificate: NodeCertificate) -> Reader | None:
         """Return what restricts the reads of a certificate's holder; None if it may read everything."""

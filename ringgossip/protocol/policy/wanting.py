@@ -7,6 +7,7 @@ no coordination, and when a member leaves only its copies move.
 
 Copies are counted per failure domain. A storage group is one domain, and the origin's own domain does not
 count. In a storage group one live member pulls the file, and the others expose it from the shared disk.
+If no holder would be outside the origin's zone, one lasting node outside it is chosen in addition.
 
 Source: Schindelhauer and Schomaker 2005, "Weighted distributed hash tables" (the logarithmic method).
 """
@@ -14,6 +15,7 @@ Source: Schindelhauer and Schomaker 2005, "Weighted distributed hash tables" (th
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from functools import lru_cache
+from itertools import islice
 from math import log
 
 from ringgossip._base.frozen import frozen
@@ -162,6 +164,14 @@ class Census:
             (member, holder_worth(member).value) for member in eligible if member.place not in self._taken
         ]
         steady = [member for member in eligible if not is_spot(member, kind)]
+        # The zones with no taker outside them, and those among them with no lasting node outside either.
+        zones = {member.zone for member in order}
+        takers, lasting = (
+            {one.zone for one in self._takers},
+            {one.zone for one in eligible if not one.ephemeral},
+        )
+        self._exposed = {zone for zone in zones if zone and copies and takers <= {"", zone}}
+        self._confined = {zone for zone in self._exposed if lasting <= {"", zone}}
         self._steady = {member.place for member in steady} if len(steady) < len(eligible) else None
 
     def _takes(self, member: Candidate) -> bool:
@@ -207,8 +217,8 @@ class Census:
 
     def chosen(self, key: bytes, origin: str) -> Sequence[Candidate]:
         """Return the peers chosen to hold the artifact with key hash `key`, best first."""
-        missing = self.missing(origin)
-        if not missing:
+        missing, home = self.missing(origin), self._by_name.get(origin)
+        if not missing and (home is None or home.zone not in self._exposed):
             return ()
         if (key, origin) not in self._chosen:
             if len(self._chosen) >= _MAX_CHOSEN:
@@ -226,12 +236,21 @@ class Census:
         ranked.sort(key=lambda entry: is_spot(entry[2], self.kind))  # persistent nodes first
         found: list[Candidate] = []
         for _, _, member in ranked:
-            if member.place not in used:
+            if len(found) < missing and member.place not in used:
                 used.add(member.place)
                 found.append(member)
-                if len(found) == missing:
-                    break
+        if (
+            home is not None
+            and home.zone in self._exposed
+            and not any(one.is_outside(home.zone) for one in found)
+        ):
+            lasting = (one for _, _, one in ranked if not one.ephemeral and one.place not in used)
+            found += islice((one for one in lasting if one.is_outside(home.zone)), 1)
         return found
+
+    def is_confined(self, zone: str) -> bool:
+        """Return whether no node outside a zone takes this kind, and no lasting one there may hold it."""
+        return zone in self._confined
 
     def holders(self, key: bytes, origin: str) -> list[Candidate]:
         """Return all peers that should pull the artifact: one per shared disk, and never the origin."""
@@ -269,6 +288,8 @@ class Census:
             return self._by_role[me]
         holders = self.holders(key, origin)
         sharing = next((member for member in holders if member.place == own.place), None)
+        if sharing is own and own in self.chosen(key, origin)[self.missing(origin) :]:
+            return Wanted("holder", f"{own.name} was chosen to hold a copy outside the zone of {origin}")
         if sharing is own:
             return Wanted(
                 "holder",

@@ -15,6 +15,7 @@ that it is carried out, so whatever happened since the proposal counts. A propos
 
 - A pledge is for the same content, or for a later version that has all its games. A lasting node needs one
   from a lasting node, unless the bucket has the version.
+- `keep:` leaves the last lasting copy outside the author's zone.
 - After an expiry by count, the newest checkpoint of a series that we hold stays, and so does one that a peer
   is downloading. Sidecars stay with their file.
 
@@ -44,6 +45,7 @@ RELIED_ON: Final = "another node relies on this copy for a few minutes"
 NO_HOLDER: Final = "no other living node holds it"
 TOO_FEW: Final = "too few other nodes hold it"
 ONLY_EPHEMERAL: Final = "all its other holders are ephemeral"
+LAST_OUTSIDE: Final = "no other lasting node outside its author's zone holds it"
 LAST_OF_SERIES: Final = "it is the newest checkpoint of its series on this node"
 WITH_SUBJECT: Final = "the file of these sidecars is still here"
 RENAMED: Final = "its file was renamed, and `versions` keeps the history"
@@ -222,6 +224,8 @@ class Guard:
             return NO_HOLDER
         if cause is Cause.KEEP and not self._placement.enough(record, holders):
             return TOO_FEW
+        if cause is Cause.KEEP and self._placement.is_last_outside(record, holders):
+            return LAST_OUTSIDE
         if cause is Cause.SOURCE_DELETED:
             if not self._placement.is_safe(record):
                 return TOO_FEW

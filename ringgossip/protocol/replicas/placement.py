@@ -16,7 +16,7 @@ from ringgossip.protocol.bucket.contents import BUCKET, Contents
 from ringgossip.protocol.bucket.key_holders import KeyHolders
 from ringgossip.protocol.catalog.rollback import source_of
 from ringgossip.protocol.connections import Dialing, Unsent
-from ringgossip.protocol.core import Draw, Out
+from ringgossip.protocol.core import NEVER, Draw, Out
 from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.policy.eligibility import Candidate, No, may_push
 from ringgossip.protocol.policy.rules import Rules
@@ -231,6 +231,20 @@ class Placement:
         places = [candidate.place for candidate in candidates if candidate and candidate.place not in mine]
         return len(dict.fromkeys(places)) >= max(1, self._rules.settings.copies_of(record.kind))
 
+    def is_last_outside(self, record: Record, holders: Iterable[PeerId]) -> bool:
+        """Return whether ours is the only lasting copy outside the author's zone, given the other holders."""
+        me = self._rules.myself()
+        if not me.zone or me.ephemeral or not self._rules.settings.copies_of(record.kind):
+            return False
+        others = [one for one in map(self._rules.candidate, holders) if one is not None]
+        if (origin := self._origin(record)) is not None:
+            zone = origin.zone
+        else:
+            # The author is long gone, and its zone forgotten. Assume the zone that all other holders are in.
+            zones = {one.zone for one in others if one.zone and not one.ephemeral}
+            zone = zones.pop() if len(zones) == 1 else ""
+        return me.is_outside(zone) and not any(one.is_outside(zone) and not one.ephemeral for one in others)
+
     def is_responsible_for(self, record: Record) -> bool:
         """Return whether this peer is responsible for repairing this version's copy count."""
         newest = self._catalog.get(record.key)
@@ -280,6 +294,36 @@ class Placement:
             out += self._unsent.say(peer, News((record.packed,)))
             out += self._unsent.say(peer, Offer(entry_of(record), _NORMAL, True, 0))
         return out
+
+    def outside_receivers(self, record: Record) -> list[PeerId]:
+        """Return the lasting nodes that could hold the missing copy outside the author's zone.
+
+        Empty if that copy exists, is not wanted, or is another peer's responsibility.
+        """
+        origin = self._origin(record)
+        if origin is None or not origin.zone or not self._rules.settings.copies_of(record.kind):
+            return []
+        alive = self._membership.alive()
+        holders = (peer for peer in self.holders(record) if peer in alive or self._rules.is_remembered(peer))
+        if any(
+            one is not None and one.is_outside(origin.zone) for one in map(self._rules.candidate, holders)
+        ):
+            return []
+        if self._rules.plan(record.kind).interval == NEVER or not self.is_responsible_for(record):
+            return []
+        return [
+            one.peer for one in self.receivers(record) if one.is_outside(origin.zone) and not one.ephemeral
+        ]
+
+    def offer_outside(self, record: Record, insist: bool) -> Out:
+        """Offer a version to one of `outside_receivers`, preferring a chosen holder unless `insist`."""
+        pool, chosen = self.outside_receivers(record), self._rules.pullers(record)
+        if not pool:
+            return []
+        pool = [peer for peer in pool if insist or peer in chosen] or pool
+        peer = pool[self._rng.getrandbits(16) % len(pool)]
+        offer = Offer(entry_of(record), _NORMAL, peer not in chosen, 0)
+        return self._unsent.say(peer, News((record.packed,))) + self._unsent.say(peer, offer)
 
     def _is_spot(self, peer: PeerId, kind: str) -> bool:
         candidate = self._rules.candidate(peer)

@@ -37,6 +37,9 @@ from ringgossip.strategies import Plan
 #
 # This peer repairs another node's artifact only if that node is gone and no live holder has a smaller peer
 # id, so exactly one holder is responsible.
+#
+# The chosen holder outside the author's zone usually downloads a version unasked. If it has not after a whole
+# cycle, perhaps because of its `keep:`, it gets an offer; in later cycles, any lasting node outside does.
 
 _MAX_OFFERS_PER_CYCLE = 200
 _ONLY_HERE = 600.0  # seconds without another copy until our own artifact degrades the health verdict
@@ -112,6 +115,8 @@ class Repair:
         self._drain: _Drain | None = None
         self.is_uploading: Callable[[], bool] = lambda: False  # to the bucket; a drain waits for that too
         self._scan: Iterator[Record] | None = None
+        # Versions with no copy outside their author's zone -> 0 in the first cycle, then 1 + offers made.
+        self._confined: dict[Record, int] = {}
         self._scan_at = now + settings.first_offers
 
     # --- inputs -----------------------------------------------------------------------------------
@@ -195,8 +200,10 @@ class Repair:
                 # Jitter, so that peers that started together do not scan in lockstep.
                 self._scan, self._scan_at = None, now + self._interval() * (0.9 + 0.1 * self._rng.random())
                 again = [] if self._drain is not None else self._offer_again(now)
-                return again + self._alarm(now)
+                return again + self._offer_outside() + self._alarm(now)
             self._recount(record, now)
+            if self._placement.outside_receivers(record):
+                self._confined.setdefault(record, 0)
         self._scan_at = now + self._settings.scan_pause
         return []
 
@@ -225,6 +232,23 @@ class Repair:
                 out += self._placement.offer(item.record, urgent, item.tried, insist=True)
             else:
                 out += self._placement.offer(item.record, max(1, plan.fanout), item.tried, insist=False)
+        return out
+
+    def _offer_outside(self) -> Out:
+        """Offer the versions that have lacked a copy outside their author's zone for a cycle."""
+        confined = self._confined = {
+            record: cycles
+            for record, cycles in self._confined.items()
+            if self._placement.outside_receivers(record)
+        }
+        idle = (record for record, cycles in confined.items() if cycles)
+        idle = (record for record in idle if not self._serving.is_pulled(record.root))
+        out: Out = []
+        # The least offered first, so that versions that are always declined do not hold up the others.
+        for record in sorted(idle, key=confined.__getitem__)[:_MAX_OFFERS_PER_CYCLE]:
+            out += self._placement.offer_outside(record, insist=confined[record] > _OUT_OF_REACH)
+            confined[record] += 1
+        self._confined = {record: max(1, cycles) for record, cycles in confined.items()}
         return out
 
     def _out_of_reach(self, item: _Item, plan: Plan, now: float) -> bool:

@@ -29,7 +29,7 @@ from ringgossip.protocol.core import (
     SendPledges,
 )
 from ringgossip.protocol.policy.rules import Rules
-from ringgossip.protocol.replicas.guard import NO_HOLDER, ONLY_EPHEMERAL, TOO_FEW, Guard
+from ringgossip.protocol.replicas.guard import LAST_OUTSIDE, NO_HOLDER, ONLY_EPHEMERAL, TOO_FEW, Guard
 from ringgossip.protocol.replicas.inventory import Versions
 from ringgossip.protocol.replicas.keep_rules import KeepRules
 from ringgossip.protocol.replicas.placement import Placement
@@ -135,7 +135,8 @@ class Retention:
             if entry_of(record) not in self._leaving:
                 out += self.release(RemoveCopy(record, Cause.KEEP, reason), now)
             at_best = RemoveCopy(record, Cause.KEEP, reason, tuple(self._guard.other_holders(record)))
-            if (obstacle := self._guard.obstacle(at_best, now)) in (NO_HOLDER, TOO_FEW, ONLY_EPHEMERAL):
+            obstacle = self._guard.obstacle(at_best, now)
+            if obstacle in (NO_HOLDER, TOO_FEW, ONLY_EPHEMERAL, LAST_OUTSIDE):
                 self._blocked[record] = obstacle, record in before
         return out
 

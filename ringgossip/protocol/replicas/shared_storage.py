@@ -123,9 +123,19 @@ class SharedStorage:
         return min((peer for peer in mates if self._dialing.linked(peer)), default=None)
 
     def concerned(self, record: Record) -> list[PeerId]:
-        """Return the peers to notify immediately of our copy: its origin, and our storage group."""
+        """Return the peers to notify immediately of our copy: its origin, and our storage group.
+
+        If ours is the first copy in our zone, the neighbours that want the version are waiting for it too.
+        """
         origin = self._membership.peer_named(record.origin)
         mates = [peer for peer in self._dialing.peers() if self.is_in_group(peer)] if self.shares() else []
+        rules = self._rules
+        if (
+            rules.zone
+            and record.signer != rules.me
+            and not any(map(rules.is_inside, self._placement.sources(record)))
+        ):
+            mates += [peer for peer in rules.pullers(record) if rules.is_inside(peer) and peer not in mates]
         return mates if origin is None or origin in mates else [origin, *mates]
 
     def _may_show(self, record: Record) -> bool:

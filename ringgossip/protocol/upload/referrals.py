@@ -7,7 +7,9 @@ requesters form a binary tree; for several chunks each exchanges with a few part
 returns because too little arrived gets the chunk from us. For a small content, it is first redirected once
 more, to the peers that got the chunk directly from us.
 
-Content so small that a redirect costs more than sending it is never redirected.
+Content so small that a redirect costs more than sending it is never redirected. A requester in our
+zone is never redirected to another zone, so it may need the second copy: requesters in other zones are
+redirected after the first.
 """
 
 from collections.abc import Callable, Sequence
@@ -45,8 +47,19 @@ class _Spread:
 class Referrals:
     """Tracks which chunks were recently sent to which peers, and decides on redirects."""
 
-    def __init__(self, understands: Callable[[PeerId], bool], linked: Callable[[PeerId], bool]) -> None:
-        """`understands` returns whether a peer supports redirects."""
+    def __init__(
+        self,
+        understands: Callable[[PeerId], bool],
+        linked: Callable[[PeerId], bool],
+        is_inside: Callable[[PeerId], bool],
+        is_outside: Callable[[PeerId], bool],
+    ) -> None:
+        """`understands` returns whether a peer supports redirects.
+
+        `is_inside` and `is_outside` return whether a peer is in our zone, or in another.
+        """
+        self._is_inside = is_inside
+        self._is_outside = is_outside
         self._understands = understands
         self._linked = linked
         self._spreads: dict[bytes, _Spread] = {}
@@ -78,20 +91,26 @@ class Referrals:
         first, times = wanted.index, wanted.referred
         if times >= (_TIMES if chunks < _FEW_CHUNKS else 1):
             return [], []
-        if not self._is_spent(spread.given.get(first, ())) or not self._understands(peer):
+        if not self._is_spent(spread.given.get(first, ()), peer) or not self._understands(peer):
             return [], []
         # Also redirect the most recently sent chunks: they are the rarest, so the peer would request them
         # next. Skip those that we sent to this peer, which may still be in flight.
         foreign = (at for at, takers in reversed(spread.given.items()) if at != first and peer not in takers)
-        spent = [first, *islice((at for at in foreign if self._is_spent(spread.given[at])), _NAMED - 1)]
-        others = [other for other in spread.pullers if other != peer and self._linked(other)]
+        spent = [first, *islice((at for at in foreign if self._is_spent(spread.given[at], peer)), _NAMED - 1)]
+        others = [other for other in spread.pullers if other != peer and self._is_source_for(peer, other)]
         spread.pullers[peer] = None
         if times or chunks >= _FEW_CHUNKS or peer in spread.given[first]:
             return spent, [other for other in spread.given[first] if other in others][:COPIES]
         if chunks == 1:
-            return spent, [others[(len(others) - COPIES) // COPIES]]
+            return spent, [others[max(0, len(others) - COPIES) // COPIES]]
         return spent, nearest(peer, others, _PARTNERS)
 
-    def _is_spent(self, takers: Sequence[PeerId]) -> bool:
-        """Return whether enough peers that got a chunk from us are still linked."""
-        return len(takers) >= COPIES and sum(map(self._linked, takers)) >= COPIES
+    def _is_spent(self, takers: Sequence[PeerId], peer: PeerId) -> bool:
+        """Return whether enough peers that got a chunk from us are still linked, and one may serve `peer`."""
+        copies = 1 if self._is_outside(peer) else COPIES
+        if len(takers) < copies or sum(map(self._linked, takers)) < copies:
+            return False
+        return any(other != peer and self._is_source_for(peer, other) for other in takers)
+
+    def _is_source_for(self, peer: PeerId, other: PeerId) -> bool:
+        return self._linked(other) and not (self._is_inside(peer) and self._is_outside(other))

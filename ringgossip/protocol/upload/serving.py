@@ -153,12 +153,15 @@ class Serving:
         refers: Callable[[PeerId], bool] = lambda peer: False,
         reader_of: Callable[[PeerId], Reader | None] = lambda peer: None,
         accepts_planes: Callable[[PeerId], bool] = lambda peer: False,
+        is_inside: Callable[[PeerId], bool] = lambda peer: False,
+        is_outside: Callable[[PeerId], bool] = lambda peer: False,
     ) -> None:
         """`rate` limits all sending, in bytes per second.
 
         `refers(peer)` returns whether a peer supports being redirected to other holders.
         `reader_of(peer)` returns what a peer may read; None means everything.
         `accepts_planes(peer)` returns whether a peer decodes byte planes.
+        `is_inside(peer)` and `is_outside(peer)` return whether a peer is in our zone, or in another.
         """
         self._settings = settings
         self._inventory = inventory
@@ -173,7 +176,7 @@ class Serving:
         self._requesters: dict[PeerId, Requester] = {}
         self._waiting: dict[PeerId, Requester] = {}  # includes every requester with a non-empty queue
         self._progress = Progress(settings.progress_interval, inventory.elsewhere)
-        self._referrals = Referrals(refers, self._requesters.__contains__)
+        self._referrals = Referrals(refers, self._requesters.__contains__, is_inside, is_outside)
         # Content to send first during a drain: root -> negative priority, lowest first.
         self._draining: dict[bytes, int] = {}
         self._grant_at = NEVER

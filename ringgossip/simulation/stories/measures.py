@@ -220,6 +220,10 @@ def measure(
     }
     if "L1" in took and "L2" in took:
         found["settle_seconds"] = max(took["L1"], took["L2"])
+    if any(spec.zone for spec in world.specs):
+        zones = ((world.specs[one].zone, world.specs[other].zone) for one, other in history.flows)
+        crossed = zip(zones, history.flows.values(), strict=True)
+        found["bytes_between_zones"] = sum(size for ends, size in crossed if all(ends) and ends[0] != ends[1])
     if useful:
         found["overhead"] = max(0.0, chunk_bytes / useful - 1.0)
     # Copies that never arrived count as infinitely slow, so the median may exist but not the 90th percentile.

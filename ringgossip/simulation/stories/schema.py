@@ -20,7 +20,7 @@ from ringgossip.config.bucket import Bucket
 from ringgossip.config.checks import did_you_mean, unquoted
 from ringgossip.config.hosts_file import ClusterRules, is_hosts_file, read_hosts_file
 from ringgossip.config.loading import host_config
-from ringgossip.config.settings import DeliverRule, Keep, ShareFolder, Streams
+from ringgossip.config.settings import DeliverRule, Keep, ShareFolder, Streams, check_zone
 from ringgossip.config.yaml_nodes import (
     Document,
     KeyPath,
@@ -146,6 +146,7 @@ class PeerBlock(Block):
     ephemeral: Switch = False
     provider: Text = ""
     storage_group: Text | None = None
+    zone: Annotated[Text, AfterValidator(check_zone)] = ""
     accepts: Switch = True
     udp_blocked: Switch = False
     up: Rate = None
@@ -751,6 +752,7 @@ def cluster_groups(path: Path, alive: int | None = None) -> list[Group]:
             ephemeral=config.ephemeral,
             provider=host.provider,
             storage_group=config.storage_group,
+            zone=config.zone,
             accepts=host.reachable,
             up=host.bandwidth,
             down=host.bandwidth,

@@ -147,6 +147,7 @@ MEASURES = {
     "events": "simulator events processed",
     "virtual_seconds": "length of the run in virtual time",
     "chunk_bytes": "bytes of chunks that were received",
+    "bytes_between_zones": "bytes of chunks that went from one zone to another",
     "useful_bytes": "chunk bytes of completed copies, counting each chunk once",
     "overhead": "wasted chunk bytes, as a fraction of useful bytes",
     "datagram_bytes": "bytes of datagrams that were sent",
@@ -353,7 +354,7 @@ def _share(value: Any) -> float:
 # The keys of a peer selector, and their validators.
 _SELECTORS: dict[str, Callable[[Any], Any]] = {
     "role": one_of(ROLES).parse, "provider": text, "region": text, "storage_group": text, "ephemeral": truth,
-    "accepts": truth, "share": _share,
+    "zone": text, "accepts": truth, "share": _share,
 }  # fmt: skip
 
 
