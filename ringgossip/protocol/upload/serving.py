@@ -175,6 +175,8 @@ class Serving:
         self._queue = UploadQueue(settings.starving, weight_of, rng)
         self._requesters: dict[PeerId, Requester] = {}
         self._waiting: dict[PeerId, Requester] = {}  # includes every requester with a non-empty queue
+        self._is_outside = is_outside
+        self._abroad: dict[PeerId, Requester] = {}  # requesters in other zones with granted chunks
         self._progress = Progress(settings.progress_interval, inventory.elsewhere)
         self._referrals = Referrals(refers, self._requesters.__contains__, is_inside, is_outside)
         # Content to send first during a drain: root -> negative priority, lowest first.
@@ -200,6 +202,7 @@ class Serving:
         """Drop all requests and interests of a disconnected peer."""
         requester = self._requesters.pop(peer, None)
         self._waiting.pop(peer, None)
+        self._abroad.pop(peer, None)
         if requester is not None:
             for request, index in requester.granted:
                 self._queue.settled(peer, request, index)
@@ -372,7 +375,9 @@ class Serving:
             if not self._bucket.may_take(now):
                 self._grant_at = min(self._grant_at, self._bucket.ready_at(now))
                 return out
-            found = self._queue.take(ready, now)
+            # A chunk for another zone leaves the uplink mostly idle, and our neighbours depend on us.
+            abroad = (one.rtt for one in self._abroad.values())
+            found = self._queue.take(ready, now, max(abroad, default=0.0) if self._abroad else 0.0)
             if found is None:
                 self._grant_at = min(self._grant_at, self._queue.again_at)
                 return out
@@ -394,6 +399,8 @@ class Serving:
             before, _ = requester.granted.get(place, (0, b""))
             requester.granted[place] = before + wanted.length, wanted.root
             requester.granted_bytes += wanted.length
+            if self._is_outside(requester.peer):
+                self._abroad[requester.peer] = requester
             rate = self._rate_to(requester)
             least = least_gain(rate, metered=self.account.left() is not None)
             accepts_planes = wanted.compressed and self._accepts_planes(requester.peer)
@@ -510,6 +517,8 @@ class Serving:
     def _settle(self, requester: Requester, request: int, index: int) -> None:
         length, _ = requester.granted.pop((request, index), (0, b""))
         requester.granted_bytes -= length
+        if not requester.granted:
+            self._abroad.pop(requester.peer, None)
         self._queue.settled(requester.peer, request, index)
         self._compression.forget((requester.peer, request, index))
 

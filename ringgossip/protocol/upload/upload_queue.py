@@ -123,13 +123,18 @@ class UploadQueue:
         """Reactivate an idle requester. It gets no credit for idle time, which could starve others."""
         requester.given = max(requester.given, self._reached)
 
-    def take(self, ready: Sequence[Requester], now: float) -> tuple[Requester, Wanted] | None:
-        """Return the next requester and its chunk, removed from its queue; None if none may go now."""
+    def take(
+        self, ready: Sequence[Requester], now: float, rtt: float = 0.0
+    ) -> tuple[Requester, Wanted] | None:
+        """Return the next requester and its chunk, removed from its queue; None if none may go now.
+
+        `rtt` is the round-trip time of a long link that the chunks in flight are on.
+        """
         self.again_at = NEVER
         level = min(requester.queue[0].level for requester in ready)
         if (overtaken := self._overtaken(ready, now)) is not None:
             requester, place = overtaken
-        elif self._limit.allows(level, now, max(requester.rtt for requester in ready)):
+        elif self._limit.allows(level, now, max(rtt, *(requester.rtt for requester in ready))):
             first = [requester for requester in ready if requester.queue[0].level == level]
             # In a drain, two half copies save nothing, so serve one peer at a time.
             requester, place = (
