@@ -15,11 +15,23 @@
 Messages are one line and say what to do next.
 """
 
+from typing import Self
+
 
 class RinggossipError(Exception):
     """The base class of all errors that ringgossip raises deliberately."""
 
     exit_code = 1
+    # The parts of the message, for callers that show them apart. Both are empty unless `because` made it.
+    cause = ""
+    remedy = ""
+
+    @classmethod
+    def because(cls, cause: str, remedy: str, joint: str = ": ") -> Self:
+        """Return an error whose message is `cause`, `joint` and `remedy`."""
+        error = cls(f"{cause}{joint}{remedy}")
+        error.cause, error.remedy = cause, remedy
+        return error
 
 
 class UsageError(RinggossipError, ValueError):

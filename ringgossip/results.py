@@ -344,13 +344,17 @@ class BreakerShape(Result):
 
 
 class Health(Result):
-    """The result of a health check. A degraded peer is still healthy. `timestamp` is in Unix seconds."""
+    """The result of a health check. A degraded peer is still healthy. `timestamp` is in Unix seconds.
+
+    `problems` has `code`, `severity`, `text` and `remedy` of each problem, the worst first.
+    """
 
     healthy: bool
     status: str
     message: str
     timestamp: float
     details: dict[str, Any]
+    problems: tuple[dict[str, Any], ...] = ()
 
 
 class SyncResult(Result):

@@ -90,7 +90,7 @@ def test_query_methods_return_the_cli_json_schemas(pair: tuple[Client, Client]) 
     assert (status["node"], status["healthy"]) == ("alice", True)
     assert {"verdict", "sync", "counters"} <= set(status)
     health = alice.health_check()
-    assert set(health) == {"healthy", "status", "message", "timestamp", "details"}
+    assert set(health) == {"healthy", "status", "message", "timestamp", "details", "problems"}
     assert health["message"] == alice.status()["verdict"]
 
 

@@ -93,12 +93,11 @@ def test_messages_on_the_operation_page_exist_in_the_code() -> None:
         for node in ast.walk(ast.parse(path.read_text(encoding="utf-8")))
         if isinstance(node, ast.Constant) and isinstance(node.value, str)
     )
-    for first_column in ("it begins", "line"):
-        table = TEXTS["operation.md"].split(f"| {first_column} |")[1].split("\n\n")[0]
-        told = re.findall(r"^\| `([^`]+)` \|", table, re.MULTILINE)
-        assert len(told) > 10
-        parts = [(message, part) for message in told for part in re.split(r"\.\.\.|[0-9]+|(?<=:) ", message)]
-        assert [(message, part) for message, part in parts if part.strip(" ()") not in said] == []
+    table = TEXTS["operation.md"].split("| line |")[1].split("\n\n")[0]
+    told = re.findall(r"^\| `([^`]+)` \|", table, re.MULTILINE)
+    assert len(told) > 10
+    parts = [(message, part) for message in told for part in re.split(r"\.\.\.|[0-9]+|(?<=:) ", message)]
+    assert [(message, part) for message, part in parts if part.strip(" ():") not in said] == []
 
 
 def test_the_placement_page_explains_every_answer_of_explain() -> None:

@@ -71,6 +71,11 @@ def estimate_text(seconds: float) -> str:
     return f"about {max(1, round(seconds))} s" if seconds < 59.5 else f"about {seconds_text(seconds)}"
 
 
+def count_text(count: int, one: str, many: str = "") -> str:
+    """Format a count with its noun: `1 file`, `2 files`. `many` is the plural unless an `s` makes it."""
+    return f"{count} {one if count == 1 else many or one + 's'}"
+
+
 def nodes_text(names: Sequence[str], most: int = 5) -> str:
     """Format node names for a table cell: `a`, `3 nodes: a, b, c`, `12 nodes`."""
     if len(names) <= 1:

@@ -43,7 +43,7 @@ class Connection:
             raise
         except (FileNotFoundError, ConnectionRefusedError, NotADirectoryError, UnicodeDecodeError):
             self.close()
-            raise PeerNotRunning(_no_peer_message(data)) from None
+            raise _no_peer(data) from None
         except OSError as error:
             self.close()
             raise PeerNotRunning(f"cannot talk to the peer on {data}: {error.strerror or error}") from None
@@ -158,18 +158,23 @@ def _check_listener(connected: socket.socket, address: str, data: str) -> None:
         )
 
 
-def _no_peer_message(data: str) -> str:
+def _no_peer(data: str) -> PeerNotRunning:
     if not os.path.isdir(data):  # noqa: PTH112
-        return f"there is no folder {data}: give the `data:` folder of a running peer"
+        return PeerNotRunning.because(
+            f"there is no folder {data}", "give the `data:` folder of a running peer"
+        )
     process = lock_holder(data)
     if process:
-        return (
-            f"process {process} has {data}, but does not listen there: it is starting or stopping, or "
-            "its control socket was removed; wait a moment, then restart it"
+        return PeerNotRunning.because(
+            f"process {process} has {data}, but does not listen there",
+            "it is starting or stopping, or its control socket was removed; wait a moment, then restart it",
         )
-    why = read_stop_reason(data)
-    ended = f"; the last one stopped: {why}; after fixing that," if why else ":"
-    return f"no peer runs on {data}{ended} start it with `ringgossip peer --config ...`"
+    start = "start it with `ringgossip peer --config ...`"
+    if why := read_stop_reason(data):
+        return PeerNotRunning.because(
+            f"no peer runs on {data}; the last one stopped: {why}", start, "; after fixing that, "
+        )
+    return PeerNotRunning.because(f"no peer runs on {data}", start)
 
 
 def read_stop_reason(data: str) -> str:

@@ -47,6 +47,10 @@ _BY_CODE: Final = {
 }
 
 
+class NoKeys(BucketError):
+    """This node has no keys for the bucket."""
+
+
 def find_keys(environment: Mapping[str, str]) -> dict[str, str]:
     """Return obstore's arguments for the keys in the environment or the credentials file, else raise."""
     names = ("access_key_id", "secret_access_key", "session_token")
@@ -64,7 +68,7 @@ def find_keys(environment: Mapping[str, str]) -> dict[str, str]:
             raise BucketError(f"{path} is not a valid credentials file") from None
         keys = {name: parser.get(profile, f"aws_{name}", fallback="") for name in names}
     if not (keys["access_key_id"] and keys["secret_access_key"]):
-        raise BucketError(NO_KEYS)
+        raise NoKeys(NO_KEYS)
     if not all(value.isascii() and value.isprintable() for value in keys.values()):
         raise BucketError("its keys contain a line break or another invalid character: set them again")
     return {name: value for name, value in keys.items() if value}

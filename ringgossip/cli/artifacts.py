@@ -101,17 +101,30 @@ def _here(entry: "Artifact") -> str:
 def _table(found: "list[Artifact]", filtered: bool = False) -> str:
     if not found:
         return "No artifact matches these filters." if filtered else "Nothing is published yet."
+    from ringgossip.identity.certificate import BUNDLE_SUFFIX
+
+    # A bundle of sidecars is shown with its file. It has a row only if it is in another state than the file.
+    states = {f"{entry.text}{BUNDLE_SUFFIX}": entry.unlisted for entry in found}
+    bundles = {
+        one.text for one in found if "sidecars_of" in one.metadata and states.get(one.text) == one.unlisted
+    }
+
+    def name(entry: "Artifact") -> str:
+        sidecars = " + sidecars" if f"{entry.text}{BUNDLE_SUFFIX}" in bundles else ""
+        return entry.text + sidecars + (f" (now by {entry.newer_by})" if entry.newer_by else "")
+
     return table(
         ("artifact", "version", "size", "here", "holders"),
         [
             (
-                f"{entry.text} (now by {entry.newer_by})" if entry.newer_by else entry.text,
+                name(entry),
                 entry.sequence,
                 bytes_text(entry.size),
                 entry.unlisted or _here(entry),
                 nodes_text(entry.holders) or "none known",
             )
             for entry in sorted(found, key=lambda entry: entry.text)
+            if entry.text not in bundles
         ],
         right=("version", "size"),
         shorten={"holders": count_only},

@@ -18,12 +18,19 @@ from typing import Any
 import click
 import trio
 
-from ringgossip._base.text import bytes_text, names_text, seconds_text
+from ringgossip._base.text import bytes_text, names_text, printable, seconds_text
 from ringgossip.cli.options import beside_options, config_option, data_folder, json_option
 from ringgossip.cli.output import emit
+from ringgossip.cli.status import problems_of
 from ringgossip.config import PeerConfig, load_config
-from ringgossip.config.environment import existing_config, provider_here, public_address, public_datagrams
-from ringgossip.errors import ConfigError, CredentialsError, OperationFailed, UsageError
+from ringgossip.config.environment import (
+    existing_config,
+    provider_here,
+    public_address,
+    public_datagrams,
+    slips,
+)
+from ringgossip.errors import ConfigError, CredentialsError, OperationFailed, RinggossipError, UsageError
 from ringgossip.identity import Address
 from ringgossip.identity.authority import AUTHORITY_KEY, GOSSIP_KEYS, NODE_KEY
 from ringgossip.identity.credentials import Credentials
@@ -34,10 +41,11 @@ from ringgossip.net.routes.direct import DirectRoute
 from ringgossip.net.routes.proxy import ProxyRoute
 from ringgossip.net.sockets import look_up
 from ringgossip.net.tls import Handshaker, Refused
-from ringgossip.node.housekeeping import CERTIFICATE_WARNING, expiry
-from ringgossip.node.membership_problems import TOKEN_WARNING, address_taken
+from ringgossip.node.housekeeping import expiry
+from ringgossip.node.membership_problems import address_taken
 from ringgossip.node.seed_names import addresses_of
 from ringgossip.node.shared_disk import mount_of
+from ringgossip.problems import ERROR, HEALTHY, Problem
 from ringgossip.protocol.core import Dial
 from ringgossip.protocol.policy.eligibility import disk_stops
 from ringgossip.storage.disk import disk_use
@@ -56,6 +64,22 @@ class Finding:
     ok: bool | None
     text: str
     do: str = ""
+    problem: Problem | None = None  # set if the finding is a typed problem, and not only a check of `doctor`
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the finding as one of the `checks` of `--json`."""
+        code, severity = self.problem[:2] if self.problem else (None, ERROR if self.ok is False else None)
+        shown = {"name": self.name, "ok": self.ok, "text": self.text, "do": self.do or None}
+        return shown | {"code": code, "severity": severity}
+
+
+def finding_of(name: str, problem: Problem) -> Finding:
+    """Return a problem as a finding. It fails only if the problem makes a peer degraded or unhealthy."""
+    if problem.degrades:
+        return Finding(
+            name, False, problem.text, problem.remedy or "see `ringgossip help operation`", problem
+        )
+    return Finding(name, True, f"{problem.severity}: {problem.text}", problem.remedy, problem)
 
 
 def well(name: str, text: str) -> Finding:
@@ -66,6 +90,11 @@ def well(name: str, text: str) -> Finding:
 def wrong(name: str, text: str, do: str) -> Finding:
     """Return a failed check with its fix."""
     return Finding(name, False, text, do)
+
+
+def failed(name: str, error: RinggossipError, do: str) -> Finding:
+    """Return an error as a failed check; `do` is the fix unless the error has its own."""
+    return wrong(name, error.cause or str(error), error.remedy or do)
 
 
 def unknown(name: str, text: str) -> Finding:
@@ -85,8 +114,7 @@ _SMALL_FILES = ("vfat", "msdos")
 
 def check_variables(config: PeerConfig, environment: Mapping[str, str]) -> list[Finding]:
     """Report which RINGGOSSIP_* and RINGRIFT_* variables take effect, and which seem misspelt."""
-    said = "environment "
-    typos = [notice.removeprefix(said) for notice in config.notices if notice.startswith(said)]
+    typos = slips(environment)
     found = [wrong("variables", typo, "correct it, or unset it") for typo in typos]
     origins = {key: origin.removeprefix("environment ") for key, origin in config.origins.items()}
     sets: dict[str, list[str]] = {}
@@ -110,8 +138,7 @@ def check_credentials(config: PeerConfig, not_after: int = 0) -> list[Finding]:
     try:
         credentials = Credentials.load(folder, extendable=True)
     except CredentialsError as error:
-        text, _, do = str(error).partition(": ")
-        return [wrong("credentials", text, do or "copy what `ringgossip enroll` wrote")]
+        return [failed("credentials", error, "copy what `ringgossip enroll` wrote")]
     found = []
     theirs = (credentials.cluster, credentials.name)
     if theirs != (config.cluster, config.node):
@@ -142,9 +169,8 @@ def check_credentials(config: PeerConfig, not_after: int = 0) -> list[Finding]:
     left = not_after - time.time()
     if left <= 0 and not known:
         found.append(unknown("credentials", "the token has ended, unless it was extended: the peer will ask"))
-    elif left <= (CERTIFICATE_WARNING if certificate.grant is None else TOKEN_WARNING):
-        text, _, do = expiry(certificate, left, folder).partition("; ")
-        found.append(wrong("credentials", text, do))
+    elif ending := expiry(certificate, left, folder):
+        found.append(finding_of("credentials", ending))
     ends = time.strftime("%Y-%m-%d", time.gmtime(not_after))
     exposed = "; this volume ignores chmod, so all its users can read the secrets" if open_to_others else ""
     return found or [well("credentials", f"{theirs[1]} of {theirs[0]}, valid until {ends}{exposed}")]
@@ -220,15 +246,14 @@ def check_port(config: PeerConfig) -> list[Finding]:
         open_ports(config.listen).close()
     except OperationFailed as error:
         do = "stop the program that uses the port, or change `listen:`"
-        return [wrong("port", str(error).partition(";")[0], do)]
+        return [failed("port", error, do)]
     free = f"{config.listen} is free, for TCP and UDP"
     if config.chunks is None:
         return [well("port", free)]
     try:
         open_tcp(config.chunks, "chunks").close()
     except OperationFailed as error:
-        text, _, do = str(error).rpartition(": ")
-        return [wrong("port", text, do)]
+        return [failed("port", error, "change `chunks:`")]
     return [well("port", f"{free}; so is {config.chunks} for HTTPS")]
 
 
@@ -265,36 +290,31 @@ _ROUTE_LABELS = {
     "link": "requests to it",
     "lane": "its bulk connection",
 }
+_CHECK_OF = {
+    "bucket_failing": "bucket",
+    "not_published": "shared folders",
+}  # problem code -> name of the check
 
 Status = Mapping[str, Any]
 Members = Sequence[Mapping[str, Any]]
 
 
 def check_peer(status: Status) -> list[Finding]:
-    """Report the peer's own health summary, which includes the fix."""
-    verdict = str(status["verdict"])
-    if verdict == (status.get("bucket") or {}).get("problem"):
-        found = [well("peer", "it is running, and degraded by its bucket")]  # `check_bucket` reports that.
-    elif status["status"] == "healthy" and status.get("awaits_seeds"):
+    """Report the peer's own verdict and problems."""
+    found = [finding_of(_CHECK_OF.get(one.code, "peer"), one) for one in problems_of(status)]
+    if status["status"] != HEALTHY:
+        return found
+    if status.get("awaits_seeds"):
         do = "wait a few seconds; then check that a peer runs at `seeds:`, with its port open for TCP and UDP"
-        found = [wrong("peer", "no seed has answered yet", do)]
-    elif status["status"] == "healthy":
-        found = [well("peer", verdict)]
-    else:
-        text, _, do = verdict.rpartition("; ")
-        found = [wrong("peer", text or do, do if text else "see `ringgossip help operation`")]
-    # Show the peer's warnings as notes, not failed checks: only the user knows whether they matter.
-    return [*found, *(well("peer", f"note: {text}") for text in status["warnings"])]
+        return [wrong("peer", "no seed has answered yet", do), *found]
+    return [well("peer", str(status["verdict"])), *found]
 
 
 def check_bucket(status: Status) -> list[Finding]:
-    """Report whether the cluster's bucket works for this node; nothing if no member has one."""
+    """Report how this node uses the cluster's bucket, if that works. `check_peer` reports its problems."""
     bucket = status.get("bucket")
-    if not bucket:
+    if not bucket or bucket["problem"]:
         return []
-    if bucket["problem"]:
-        do = "see `ringgossip help bucket`; the peer keeps retrying, and still replicates with its members"
-        return [wrong("bucket", bucket["problem"].removeprefix("the bucket "), do)]
     if bucket["access"] == "none" and not bucket["readers"]:
         if bucket["url"] is None:
             return [unknown("bucket", "no live member has keys for it")]
@@ -421,7 +441,7 @@ def check_clock(reach: Members | None) -> list[Finding]:
 
 
 def check_replication(status: Status, members: Members) -> list[Finding]:
-    """Report missing artifacts, placement rules that exclude this node, and skipped shared files."""
+    """Report missing artifacts, and placement rules that exclude this node."""
     sync, found = status["sync"], []
     own = next((member for member in members if member["name"] == status["node"]), None)
     refuses = {} if own is None else dict(own["refuses"])
@@ -435,11 +455,6 @@ def check_replication(status: Status, members: Members) -> list[Finding]:
         found.append(well("queue", f"{text}: `ringgossip transfers` shows them"))
     else:
         found.append(well("queue", "nothing that this node wants is missing"))
-    skipped = status.get("shared", {}).get("files", ())
-    if skipped:
-        text = f"{skipped[0]['path']} is not published: {skipped[0]['reason']}"
-        more = f" (and {len(skipped) - 1} more)" if len(skipped) > 1 else ""
-        found.append(wrong("shared folders", text + more, "fix the cause named above"))
     return found
 
 
@@ -486,8 +501,7 @@ def check_seeds(config: PeerConfig) -> list[Finding]:
     for seed in config.advertise:
         answered, name = answers.get(seed, (False, ""))
         if answered and name != config.node:
-            text, _, do = address_taken(seed, name).partition("; ")
-            return [wrong("seeds", text, do)]
+            return [finding_of("seeds", address_taken(seed, name))]
     seeds = [seed for seed in seeds if seed not in config.advertise]
     if not seeds:
         return waits
@@ -548,7 +562,7 @@ def probe_bucket(config: PeerConfig) -> list[Finding]:
     """List the configured bucket with the keys of this environment. Nothing is written."""
     from ringgossip.bucket.backend import BucketError
     from ringgossip.bucket.layout import MEMBERS
-    from ringgossip.bucket.s3 import NO_KEYS
+    from ringgossip.bucket.s3 import NoKeys
     from ringgossip.bucket.worker import open_bucket
 
     settings = config.bucket
@@ -558,9 +572,9 @@ def probe_bucket(config: PeerConfig) -> list[Finding]:
         return [unknown("bucket", "only a running peer asks for the machine's role; start it, and repeat")]
     try:
         open_bucket(settings).list(MEMBERS)
+    except NoKeys as error:
+        return [unknown("bucket", f"{error}; or leave it to members that have keys")]
     except BucketError as error:
-        if str(error) == NO_KEYS:
-            return [unknown("bucket", f"{error}; or leave it to members that have keys")]
         return [wrong("bucket", f"{settings.url}: {error}", "see `ringgossip help bucket`")]
     return [well("bucket", f"{settings.url} can be listed; writing is not tried")]
 
@@ -603,7 +617,8 @@ def doctor_command(config_path: Path | None, as_json: bool, **beside: str | None
         "healthy": healthy,
         "data": None if data is None else str(data),
         "running": report.status is not None,
-        "checks": [{"name": one.name, "ok": one.ok, "text": one.text, "do": one.do or None} for one in found],
+        "checks": [one.to_json() for one in found],
+        "problems": [one.to_json() for one in problems_of(report.status)] if report.status else [],
     }
     emit(shown, as_json, lambda: _text(found))
     return 0 if healthy else 1
@@ -624,8 +639,7 @@ def _configuration(
         do = "correct it; `ringgossip config check` reads it again"
         return None, [wrong("configuration", line, do) for line in str(error).splitlines()]
     except CredentialsError as error:
-        text, _, do = str(error).partition(": ")
-        return None, [wrong("credentials", text, do or "copy what `ringgossip enroll` wrote")]
+        return None, [failed("credentials", error, "copy what `ringgossip enroll` wrote")]
 
 
 def _data(said: str | None, needed: bool = True) -> Path | None:
@@ -649,7 +663,7 @@ class _PeerReport:
     status: dict[str, Any] | None = None
     members: _Rows = field(default_factory=list)
     reach: _Rows | None = None  # None if the peer is too old to have other nodes test its reachability.
-    silence: str = ""
+    silence: OperationFailed | None = None
 
 
 def _ask_peer(data: Path | None) -> _PeerReport:
@@ -665,7 +679,7 @@ def _ask_peer(data: Path | None) -> _PeerReport:
             except UsageError:
                 return _PeerReport(status, members)
     except OperationFailed as error:
-        return _PeerReport(silence=str(error))
+        return _PeerReport(silence=error)
 
 
 def _check_machine(config: PeerConfig, status: Status | None) -> list[Finding]:
@@ -685,16 +699,15 @@ def _check_cluster(config: PeerConfig | None, report: _PeerReport) -> list[Findi
     limits = [] if config is None else check_limits(config)
     status, members, silence = report.status, report.members, report.silence
     if status is None:
-        if not silence:
+        if silence is None:
             return []  # The configuration errors must be fixed first.
         seeds = [] if config is None else [*check_seeds(config), *probe_bucket(config)]
         if config is not None and not config.data.exists():
-            silence = f"none has run on {config.data} yet: start it with `ringgossip peer`"
-        # If the last peer stopped with an error, `client.connection` puts this text between the error and the
-        # advice.
-        marker = "; after fixing that, "
-        text, _, do = silence.rpartition(marker if marker in silence else ": ")
-        return [*seeds, wrong("peer", text, do)]
+            return [
+                *seeds,
+                wrong("peer", f"none has run on {config.data} yet", "start it with `ringgossip peer`"),
+            ]
+        return [*seeds, failed("peer", silence, "see `ringgossip help operation`")]
     return [
         *check_peer(status),
         *check_members(status, members),
@@ -720,7 +733,7 @@ def _text(found: list[Finding]) -> str:
     width = max(len(finding.name) for finding in found)
     lines = []
     for finding in found:
-        lines.append(f"{_MARKS[finding.ok]:2}  {finding.name:{width}}  {finding.text}")
+        lines.append(f"{_MARKS[finding.ok]:2}  {finding.name:{width}}  {printable(finding.text)}")
         if finding.do:
             lines.append(f"{'':{width + 6}}do: {finding.do}")
     wrongs = sum(finding.ok is False for finding in found)

@@ -6,21 +6,21 @@ is alone; 1 if it is unhealthy or not running. The peer may be an older release,
 
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
 from ringgossip._base.text import (
     bytes_text,
+    count_text,
     names_text,
+    printable,
     seconds_text,
 )
 from ringgossip.cli.options import data_option, json_option, local_client
 from ringgossip.cli.output import emit, table
 from ringgossip.cli.transfers import waiting_table
-
-if TYPE_CHECKING:
-    pass
+from ringgossip.problems import ERROR, FATAL, HEALTHY, WARNING, Problem
 
 _MAX_ROWS = 4  # of each table, without --all
 
@@ -61,11 +61,24 @@ def status_command(everything: bool, data: Path | None, as_json: bool) -> int:
     return 0 if status["healthy"] else 1
 
 
+def problems_of(status: Mapping[str, Any]) -> list[Problem]:
+    """Return the problems in a peer's status, the worst first. An older release has only sentences."""
+    if "problems" in status:
+        return [Problem.read(one) for one in status["problems"]]
+    texts = {} if status["status"] == HEALTHY else {status["verdict"]: ERROR if status["healthy"] else FATAL}
+    if bucket := (status.get("bucket") or {}).get("problem"):
+        texts.setdefault(bucket, ERROR)
+    for text in status.get("warnings", ()):
+        texts.setdefault(text, WARNING)
+    for file in status.get("shared", {}).get("files", ())[:1]:
+        texts[f"{file['path']} is not published: {file['reason']}"] = WARNING
+    return [Problem("plain_text", severity, text, "") for text, severity in texts.items()]
+
+
 def _text(status: Mapping[str, Any], everything: bool = False) -> str:
-    warnings = [f"warning: {text}" for text in status.get("warnings", ())]
-    # The verdict names only the worst problem, such as being alone, which the bucket's may have caused.
-    if (problem := (status.get("bucket") or {}).get("problem")) not in (None, status["verdict"]):
-        warnings.insert(0, f"warning: {problem}")
+    # The verdict of a peer that is not healthy is its first problem.
+    others = problems_of(status)[status["status"] != HEALTHY :]
+    warnings = [printable(f"{one.severity}: {one.message}") for one in others]
     summary = [
         f"{label:<11}{', '.join(filter(None, words))}" for label, words in _summary(status) if any(words)
     ]
@@ -105,7 +118,7 @@ def _summary(status: Mapping[str, Any]) -> Iterator[tuple[str, list[str]]]:
         phrase("{} stored here", "sync held", always=True),
         phrase("{} missing", "sync missing"),
         phrase("{} lost", "sync lost"),
-        phrase("{} of ours with too few copies", "sync below_copies"),
+        phrase("{} of ours below their target of copies", "sync below_copies"),
     ]  # fmt: skip
     yield "downloads", [
         phrase("{} running", "sync transfers", always=True),
@@ -136,6 +149,13 @@ def _summary(status: Mapping[str, Any]) -> Iterator[tuple[str, list[str]]]:
         phrase("{} up", "bucket bytes_uploaded"),
         phrase("{} down", "bucket bytes_downloaded"),
     ]  # fmt: skip
+    delivered = status.get("delivered", {})
+    yield "delivered", [
+        count_text(delivered["count"], "path") if delivered.get("count") or delivered.get("rules") else "",
+        phrase("{} blocked", "delivered blocked"),
+        phrase("{} commands waiting", "delivered commands_waiting"),
+        count_text(len(failed), "failed command") if (failed := delivered.get("commands_failed")) else "",
+    ]  # fmt: skip
     yield "collected", [
         phrase("{} games", "collected games", always=values.get("collected enabled", False)),
         phrase("paused: {}", "collected paused"),
@@ -148,7 +168,8 @@ def _tables(status: Mapping[str, Any]) -> Iterator[tuple[Sequence[str], list[Seq
     yield ("shared, but not published", "because"), [(file["path"], file["reason"]) for file in skipped]
     delivered = status.get("delivered", {})
     yield ("not delivered", "because"), [(one["path"], one["reason"]) for one in delivered.get("files", ())]
-    yield ("command of `deliver:`",), [(line,) for line in delivered.get("commands_failed", ())]
+    if "problems" not in status:  # Since 0.4.0 each of these is a problem.
+        yield ("command of `deliver:`",), [(line,) for line in delivered.get("commands_failed", ())]
     yield ("kept version", "size", "stays because"), [
         (entry["artifact"], bytes_text(entry["size"]), entry["reason"])
         for entry in status.get("kept", {}).get("versions", ())

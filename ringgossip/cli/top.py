@@ -3,7 +3,7 @@
 import shutil
 import sys
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -19,6 +19,7 @@ from ringgossip.cli.options import data_option, json_option, local_client
 from ringgossip.cli.output import cut, emit, table
 from ringgossip.cli.transfers import time_left
 from ringgossip.errors import PeerGone
+from ringgossip.problems import ERROR, Problem
 
 if TYPE_CHECKING:
     from rich.console import Group
@@ -90,9 +91,11 @@ def said(seen: Cluster) -> str:
 
 
 def sections(seen: Cluster, lines: int = _ALL) -> list[str]:
-    """Return the tables of problems, transfers and nodes, shortened to about `lines` lines in total."""
-    trouble = table(("node", "what to do"), [(each["node"], each["text"]) for each in seen["trouble"]])
-    found = [trouble] if seen["trouble"] else []
+    """Return the tables of problems, storage, transfers and nodes, shortened to about `lines` lines."""
+    found = []
+    if problems := _problems(seen):
+        found.append(_shortened(problems, lines // 3, seen.get("more_problems", 0)))
+    found += filter(None, [_kinds(seen.get("kinds", ())), _bucket(seen)])
     if seen["transfers"]:
         # Transfers get at most half of the remaining lines; nodes get the rest.
         room = (lines - sum(part.count("\n") + 2 for part in found)) // 2
@@ -108,6 +111,43 @@ def _shortened(text: str, most: int, more: int) -> str:
         more += len(rows) - max(most, 3) + 1
         rows = rows[: max(most, 3) - 1]
     return "\n".join([*rows, *([f"and {more} more"] if more else [])])
+
+
+def _problems(seen: Cluster) -> str:
+    """Return the table of problems. A peer of an older release has only the sentences in `trouble`."""
+    plain = [{"severity": ERROR, "text": each["text"], "nodes": [each["node"]]} for each in seen["trouble"]]
+    rows = [
+        (each.get("about") or names_text(each["nodes"], 2), each["severity"], Problem.read(each).message)
+        for each in seen.get("problems", plain)
+    ]
+    return table(("node", "severity", "what to do"), rows) if rows else ""
+
+
+def _kinds(kinds: Sequence[Mapping[str, Any]]) -> str:
+    """Return the table of what is listed, and for how long."""
+    rows = [
+        (
+            each["kind"],
+            each["count"],
+            bytes_text(each["bytes"]),
+            each["sidecars"] or "",
+            each["versioned"] or "",
+            each["pinned"] or "",
+            each["expiring"] or "",
+            "" if each["next_expiry"] is None else time_left(each["next_expiry"] - time.time()),
+        )
+        for each in kinds
+    ]
+    head = ("kind", "count", "size", "with sidecars", "keep versions", "pinned", "expire", "next in")
+    return table(head, rows, right=head[1:]) if rows else ""
+
+
+def _bucket(seen: Cluster) -> str:
+    if not (bucket := seen.get("bucket")):
+        return ""
+    waiting = max((node["figures"].get("bucket_waiting", 0) for node in seen["nodes"]), default=0)
+    row = (bucket["url"] or "through members", bucket["artifacts"], waiting, names_text(bucket["writers"], 2))
+    return table(("bucket", "artifacts", "to upload", "written by"), [row], right=("artifacts", "to upload"))
 
 
 def _transfers(transfers: Sequence[Mapping[str, Any]]) -> str:
@@ -130,9 +170,23 @@ def _transfers(transfers: Sequence[Mapping[str, Any]]) -> str:
     )
 
 
+def _delivered(figures: Mapping[str, int]) -> str:
+    done, blocked = figures.get("delivered", 0), figures.get("not_delivered", 0)
+    return f"{done} of {done + blocked}" if blocked else str(done or "")
+
+
+_FIGURES: Mapping[str, Callable[[Mapping[str, int]], str]] = {
+    "kept": lambda figures: str(figures.get("kept") or ""),
+    "pins": lambda figures: str(figures.get("pinned") or ""),
+    "delivered": _delivered,
+}
+
+
 def _nodes(nodes: Sequence[Mapping[str, Any]]) -> str:
+    # These columns appear only if a node has something to show in them.
+    used = [name for name, cell in _FIGURES.items() if any(cell(node.get("figures", {})) for node in nodes)]
     return table(
-        ("node", "state", "role", "lacks", "left", "holds", "in", "out", "disk", "version"),
+        ("node", "state", "role", "lacks", "left", "holds", *used, "in", "out", "disk", "version"),
         [
             (
                 node["name"],
@@ -141,6 +195,7 @@ def _nodes(nodes: Sequence[Mapping[str, Any]]) -> str:
                 _lacks(node),
                 time_left(node["seconds_left"]),
                 bytes_text(_sum(node["held"])) if node["reported"] else "",
+                *(_FIGURES[name](node["figures"]) for name in used),
                 _rate(node["receive_bytes_per_second"]),
                 _rate(node["send_bytes_per_second"]),
                 "" if node["disk_used"] is None else f"{node['disk_used']:.0%}",
@@ -148,7 +203,7 @@ def _nodes(nodes: Sequence[Mapping[str, Any]]) -> str:
             )
             for node in sorted(nodes, key=_sort_key)
         ],
-        right=("left", "holds", "in", "out", "disk"),
+        right=("left", "holds", *used, "in", "out", "disk"),
     )
 
 

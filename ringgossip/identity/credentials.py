@@ -114,7 +114,7 @@ class Credentials:
         again = "copy here all files that `ringgossip enroll` wrote for this node on the authority's machine"
         try:
             if not folder.is_dir():
-                raise CredentialsError(f"no credentials in {folder}: {again}")
+                raise CredentialsError.because(f"no credentials in {folder}", again)
         except PermissionError:
             raise not_accessible(folder, folder) from None
         authority = _certificate(AuthorityCertificate.parse, folder / AUTHORITY_CERTIFICATE, again)
@@ -129,15 +129,15 @@ class Credentials:
         if reason is None and certificate.retires:
             reason = "it is a retirement order, not a node certificate"
         if reason is not None:
-            raise CredentialsError(f"{folder / NODE_CERTIFICATE}: {reason}: {again}")
+            raise CredentialsError.because(f"{folder / NODE_CERTIFICATE}: {reason}", again)
         early = wall() < certificate.not_before
         if early or (expired(certificate, wall()) and not (extendable and certificate.grant is not None)):
             state = "is not valid yet (is this machine's clock right?)" if early else "has expired"
-            raise CredentialsError(f"{folder / NODE_CERTIFICATE} {state}: {again}")
+            raise CredentialsError.because(f"{folder / NODE_CERTIFICATE} {state}", again)
         key_path = folder / NODE_KEY
         key = private_key_from_pem(read_file(key_path, secret=True, remedy=again), key_path, again)
         if key.public_key().public_bytes_raw() != certificate.public_key_bytes:
-            raise CredentialsError(f"{key_path} does not belong to the certificate beside it: {again}")
+            raise CredentialsError.because(f"{key_path} does not belong to the certificate beside it", again)
         try:
             if certificate.grant is None:
                 text = read_file(folder / GOSSIP_KEYS, secret=True, remedy=again).decode("ascii")
@@ -145,12 +145,14 @@ class Credentials:
             else:
                 gossip_keys = KeyRing.generate()
         except (UsageError, UnicodeDecodeError):
-            raise CredentialsError(f"{folder / GOSSIP_KEYS} is damaged: {again}") from None
+            raise CredentialsError.because(f"{folder / GOSSIP_KEYS} is damaged", again) from None
         try:
             # Create both contexts now: the files may be gone by the time of the first link.
             client, server = (_context(folder, authority, side) for side in (False, True))
         except (ssl.SSLError, OSError) as error:
-            raise CredentialsError(f"{folder}: TLS refuses these credentials ({error}): {again}") from error
+            raise CredentialsError.because(
+                f"{folder}: TLS refuses these credentials ({error})", again
+            ) from error
         shown = name_key(authority.public_key_bytes)
         return cls(certificate, authority, gossip_keys, shown, key, client, server)
 
@@ -263,7 +265,7 @@ def _certificate(parse: Callable[[bytes], _T], path: Path, remedy: str) -> _T:
     try:
         return parse(first_pem(content))
     except (PeerMisbehaved, ValueError) as error:
-        raise CredentialsError(f"{path} is damaged: {remedy}") from error
+        raise CredentialsError.because(f"{path} is damaged", remedy) from error
 
 
 def trust(context: ssl.SSLContext, authority: AuthorityCertificate) -> None:

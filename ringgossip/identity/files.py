@@ -68,7 +68,7 @@ def not_accessible(path: Path, folder: Path) -> CredentialsError:
     else:
         command = f"sudo chown -R {os.geteuid()} {folder} && chmod -R u+rX {folder}"
         remedy = f"run `{command}`, or run ringgossip as its owner"
-    return CredentialsError(f"{path} is not accessible to this user: {remedy}")
+    return CredentialsError.because(f"{path} is not accessible to this user", remedy)
 
 
 def read_file(path: Path, *, secret: bool, remedy: str) -> bytes:
@@ -82,18 +82,18 @@ def read_file(path: Path, *, secret: bool, remedy: str) -> bytes:
             mode = os.fstat(file.fileno()).st_mode
             content = file.read(MAX_FILE_BYTES + 1)
     except FileNotFoundError:
-        raise CredentialsError(f"{path} is missing: {remedy}") from None
+        raise CredentialsError.because(f"{path} is missing", remedy) from None
     except PermissionError:
         raise not_accessible(path, path.parent) from None
     except OSError as error:
-        raise CredentialsError(f"cannot read {path} ({error.strerror}): {remedy}") from error
+        raise CredentialsError.because(f"cannot read {path} ({error.strerror})", remedy) from error
     if secret and mode & 0o007:
         if not ignores_modes(path.parent):
             problem = f"{path} is a secret, and every user here can read it"
-            raise CredentialsError(f"{problem}: run `chmod 600 {path}`")
+            raise CredentialsError.because(problem, f"run `chmod 600 {path}`")
         _warn_of_open_volume()
     if len(content) > MAX_FILE_BYTES:
-        raise CredentialsError(f"{path} is too large for a credentials file: {remedy}")
+        raise CredentialsError.because(f"{path} is too large for a credentials file", remedy)
     return content
 
 
@@ -146,9 +146,11 @@ def private_key_from_pem(content: bytes, path: Path, remedy: str) -> Ed25519Priv
     try:
         key = load_pem_private_key(content, password=None)
     except TypeError:
-        raise CredentialsError(f"{path} has a password, which a peer cannot ask for: {remedy}") from None
+        raise CredentialsError.because(
+            f"{path} has a password, which a peer cannot ask for", remedy
+        ) from None
     except (ValueError, UnsupportedAlgorithm):
-        raise CredentialsError(f"{path} is damaged: {remedy}") from None
+        raise CredentialsError.because(f"{path} is damaged", remedy) from None
     if not isinstance(key, Ed25519PrivateKey):
-        raise CredentialsError(f"{path} is not an Ed25519 key: {remedy}")
+        raise CredentialsError.because(f"{path} is not an Ed25519 key", remedy)
     return key

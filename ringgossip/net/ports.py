@@ -46,9 +46,9 @@ def open_tcp(listen: Address, key: str) -> socket.socket:
             sock.close()
             raise
     except (OSError, UnicodeError) as error:
-        raise OperationFailed(
-            f"{key}: cannot listen on {listen} ({getattr(error, 'strerror', None) or error}): "
-            f"stop the program that uses it, or choose another `{key}:`"
+        raise OperationFailed.because(
+            f"{key}: cannot listen on {listen} ({getattr(error, 'strerror', None) or error})",
+            f"stop the program that uses it, or choose another `{key}:`",
         ) from error
     return sock
 

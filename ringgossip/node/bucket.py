@@ -14,8 +14,8 @@ from typing import Any, Final
 import trio
 
 from ringgossip._base.text import printable
-from ringgossip.bucket.backend import BucketError, Counted
-from ringgossip.bucket.s3 import NO_KEYS
+from ringgossip.bucket.backend import Backend, BucketError, Counted
+from ringgossip.bucket.s3 import NoKeys
 from ringgossip.bucket.worker import Worker, open_bucket
 from ringgossip.collecting.ledger import GameLedger
 from ringgossip.config import PeerConfig
@@ -24,6 +24,7 @@ from ringgossip.errors import PeerGone, PeerMisbehaved
 from ringgossip.net.thread_pools import Mailbox, Workers
 from ringgossip.node.disk_effects import DiskHost
 from ringgossip.node.faults import Faults
+from ringgossip.problems import Problem, problem
 from ringgossip.protocol.bucket.jobs import Cause, Failed, FetchChunks, Progress, Result
 from ringgossip.protocol.core import NEVER, Signer, UseBucket
 from ringgossip.storage.store import Store
@@ -60,7 +61,17 @@ class BucketDriver:
         self._faults = faults
         self._threads = Workers("bucket", _THREADS, mailbox)
         self._stopped = threading.Event()
-        self._backend = Counted(partial(open_bucket, self._settings), self._pace)
+        self._backend = Counted(self._open, self._pace)
+        self._lacks_keys = False
+
+    def _open(self) -> Backend:
+        try:
+            backend = open_bucket(self._settings)
+        except BucketError as error:
+            self._lacks_keys = isinstance(error, NoKeys)
+            raise
+        self._lacks_keys = False
+        return backend
 
     @cached_property
     def _worker(self) -> Worker:
@@ -161,15 +172,17 @@ class BucketDriver:
 
     # --- status -----------------------------------------------------------------------------------
 
-    def problem(self) -> str:
-        """Return the one line about the bucket that degrades this peer's health; empty if there is none."""
+    def problems(self) -> list[Problem]:
+        """Return what is wrong with the bucket: the first fault, if there are several."""
         settings, view = self._settings, self._host.core.query.bucket(trio.current_time())
-        if settings is None:
-            return ""
         # One node.yaml may serve all nodes, so lacking keys is fine while another member has them.
-        problem = "" if view.problem == NO_KEYS and view.readers else view.problem
-        problem = problem or next(iter(view.faults), "")
-        return printable(f"the bucket {settings.url}: {problem}") if problem else ""
+        why = "" if self._lacks_keys and view.readers else view.problem
+        if settings is None or not (why := why or next(iter(view.faults), "")):
+            return []
+        remedy = (
+            "see `ringgossip help bucket`; the peer keeps retrying, and still replicates with its members"
+        )
+        return [problem("bucket_failing", printable(f"the bucket {settings.url}: {why}"), remedy)]
 
     def to_json(self) -> dict[str, Any] | None:
         """Return the `bucket` section of `status`; None if no member has a bucket."""
@@ -179,7 +192,7 @@ class BucketDriver:
         return {
             "url": None if settings is None else settings.url,
             "access": view.access,
-            "problem": self.problem() or None,
+            "problem": next((one.text for one in self.problems()), None),
             "faults": [printable(line) for line in view.faults],
             "readers": list(view.readers),
             "writers": list(view.writers),

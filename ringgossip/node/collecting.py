@@ -15,6 +15,7 @@ from typing import Any, Final
 
 import trio
 
+from ringgossip import problems
 from ringgossip._base.backoff import Backoff
 from ringgossip._base.log import log
 from ringgossip._base.processes import command
@@ -77,16 +78,17 @@ class Collector:
         crash = {"the collecting process": self._crash} if self._crash else {}
         return {**crash, **self._told.get("troubles", {}), **quarantined, **self._unreadable}
 
-    def problem(self) -> str:
-        """Return why games are not being collected, in one line; empty if they are."""
+    def problems(self) -> list[problems.Problem]:
+        """Return why games are not being collected."""
         if self._told.get("paused"):
-            return str(self._told["paused"])
-        troubles = self._troubles()
-        if not troubles:
-            return ""
-        what, why = next(iter(troubles.items()))
-        more = f"; `ringgossip collected` names {len(troubles) - 1} more" if len(troubles) > 1 else ""
-        return f"collecting fails: {what}: {why}{more}"
+            text, remedy = str(self._told["paused"]), "free space, or lower `collect: {min_free_bytes}`"
+        elif troubles := self._troubles():
+            what, why = next(iter(troubles.items()))
+            more = f" (and {len(troubles) - 1} more)" if len(troubles) > 1 else ""
+            text, remedy = f"collecting fails: {what}: {why}{more}", "`ringgossip collected` names all causes"
+        else:
+            return []
+        return [problems.problem("collecting_fails", text, remedy)]
 
     async def run(self) -> None:
         """Collect until cancelled; return at once if `collect:` is off."""

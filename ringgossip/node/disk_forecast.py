@@ -13,6 +13,7 @@ from ringgossip._base.text import bytes_text, estimate_text
 from ringgossip.config.settings import DiskRules
 from ringgossip.kinds import KINDS
 from ringgossip.node.engine import Engine
+from ringgossip.problems import Problem, problem
 from ringgossip.protocol.policy.eligibility import DiskUse, disk_stops
 
 INTERVAL: Final = 60.0
@@ -59,13 +60,14 @@ class DiskForecast:
 
         return bisect_left(range(disk.free), True, key=stops) / growth
 
-    def warnings(self, rules: DiskRules) -> list[str]:
+    def problems(self, rules: DiskRules) -> list[Problem]:
         """Return a warning if the limit is less than three days away. The health check covers a full disk."""
         left = self.seconds_left(rules)
         if not left or left > HORIZON:
             return []
         rate, when = bytes_text(int(86400 * (self.growth() or 0))), estimate_text(left)
-        return [f"the disk grows by {rate} a day and reaches its limit in {when}; {self._advice()}"]
+        text = f"the disk grows by {rate} a day and reaches its limit in {when}"
+        return [problem("disk_filling", text, self._advice())]
 
     def _advice(self) -> str:
         first, last = self._samples[0], self._samples[-1]

@@ -28,6 +28,7 @@ from ringgossip.net.core_host import CoreHost
 from ringgossip.net.thread_pools import Workers
 from ringgossip.node.engine import Engine
 from ringgossip.node.membership_problems import TOKEN_WARNING
+from ringgossip.problems import Problem, problem
 from ringgossip.protocol.core import Effect, Tell
 from ringgossip.protocol.policy.eligibility import DiskUse
 from ringgossip.storage.store import Store
@@ -127,16 +128,15 @@ class Housekeeping:
     async def _watch_certificate(self) -> None:
         await trio.sleep(_STARTUP_DELAY)
         warned_at, was_over = -math.inf, False
-        warning = CERTIFICATE_WARNING if self._certificate.grant is None else TOKEN_WARNING
         while True:
             # Reread the wall clock each time: the machine may suspend, and clocks get set.
             not_after = self._host.core.query.extended(self._certificate).not_after
             left, now = not_after - time.time(), trio.current_time()
             over = left <= 0
-            if left <= warning and (over != was_over or now >= warned_at + _WARN_INTERVAL):
+            found = expiry(self._certificate, left, self._credentials)
+            if found and (over != was_over or now >= warned_at + _WARN_INTERVAL):
                 warned_at, was_over = now, over
-                reason = expiry(self._certificate, left, self._credentials)
-                self._host.perform([Tell(CertificateExpires(not_after, reason))])
+                self._host.perform([Tell(CertificateExpires(not_after, found.message))])
             await trio.sleep(
                 CERTIFICATE_INTERVAL if over else min(CERTIFICATE_INTERVAL, left + _STARTUP_DELAY)
             )
@@ -158,8 +158,10 @@ async def watch_sources(engine: Engine) -> None:
                     await workers.call(partial(engine.store.give_up_repair, record, keep))
 
 
-def expiry(certificate: NodeCertificate, left: float, folder: Path) -> str:
-    """Return the warning for a certificate that expires in `left` seconds, with the command to renew it."""
+def expiry(certificate: NodeCertificate, left: float, folder: Path) -> Problem | None:
+    """Return the problem of a certificate that expires in `left` seconds; None if that is far off."""
+    if left > (CERTIFICATE_WARNING if certificate.grant is None else TOKEN_WARNING):
+        return None
     state = f"expires in {_days(left)}" if left > 0 else "has expired: other peers now refuse this one"
     remedy = f"run `ringgossip enroll DIR --node {certificate.name} -o {folder}` and restart this peer"
     if certificate.grant is not None:
@@ -167,7 +169,8 @@ def expiry(certificate: NodeCertificate, left: float, folder: Path) -> str:
             f"run `ringgossip extend AUTHORITY {certificate.grant.token} --expires 30d`, or "
             "make a new token with `ringgossip token`, and start this peer again with it"
         )
-    return f"the certificate of {certificate.name} {state}; {remedy}"
+    text = f"the certificate of {certificate.name} {state}"
+    return problem("certificate_expires" if left > 0 else "certificate_expired", text, remedy)
 
 
 def _days(seconds: float) -> str:

@@ -2,13 +2,14 @@
 
 from ringgossip._base.text import utc_text
 from ringgossip.identity import Address
+from ringgossip.problems import Problem, problem
 from ringgossip.protocol.peer import PeerCore
 
 TOKEN_WARNING = 86_400.0  # A token is reported for this many seconds before its end, and after it.
 _CLOCK_SKEW = 60.0  # A node that was lost less than this long before its token's end was probably cut off.
 
 
-def membership_problems(core: PeerCore, wall: float, now: float) -> list[str]:
+def membership_problems(core: PeerCore, wall: float, now: float) -> list[Problem]:
     """Return the current problems, the most urgent first. `wall` is `now` in Unix seconds."""
     usurper = core.query.usurper()
     in_use: dict[str, int] = {}
@@ -23,17 +24,19 @@ def membership_problems(core: PeerCore, wall: float, now: float) -> list[str]:
     ]
 
 
-def token_ends(token: str, end: int, wall: float) -> str:
-    """Return the message for a token in use that ends soon, or has ended. All members word it alike."""
+def token_ends(token: str, end: int, wall: float) -> Problem:
+    """Return the problem of a token in use that ends soon, or has ended. All members word it alike."""
     state = f"ends at {utc_text(end)}, and its nodes will be cut off"
     if wall > end:
         state = f"ended at {utc_text(end)}, and its nodes are cut off"
-    return f"{token} {state}; run `ringgossip extend AUTHORITY {token} --expires 30d`"
+    remedy = f"run `ringgossip extend AUTHORITY {token} --expires 30d`"
+    return problem("token_ends", f"{token} {state}", remedy, about=token)
 
 
-def address_taken(address: Address, name: str) -> str:
-    """Return the message for another member that answers at an address that we advertise."""
-    return (
-        f"{name} answers at {address}, which this node advertises: node.yaml was probably copied from there; "
-        "set `advertise:` to this machine's address, and restart this peer"
+def address_taken(address: Address, name: str) -> Problem:
+    """Return the problem of another member that answers at an address that we advertise."""
+    return problem(
+        "address_taken",
+        f"{name} answers at {address}, which this node advertises: node.yaml was probably copied from there",
+        "set `advertise:` to this machine's address, and restart this peer",
     )

@@ -37,6 +37,7 @@ from ringgossip.node.settings import own_addresses
 from ringgossip.node.sharing.shares import Shares
 from ringgossip.node.termination import watch_termination
 from ringgossip.node.token_start import await_extension
+from ringgossip.problems import Problem, problem
 from ringgossip.protocol.core import Tell
 from ringgossip.storage.store import Store
 
@@ -125,7 +126,7 @@ async def _opened(config: PeerConfig | str | Path, embedded: bool) -> AsyncItera
         pools = ThreadPools(mailbox)
         web = None
         try:
-            warnings: list[str] = []
+            warnings: list[Problem] = []
             if settings.chunks is not None:
                 web = await trio.to_thread.run_sync(
                     _open_https, settings, settings.chunks, credentials, warnings.append
@@ -159,6 +160,7 @@ async def _opened(config: PeerConfig | str | Path, embedded: bool) -> AsyncItera
                     ("delivering", deliveries.run),
                     ("collecting games", collector.run),
                     ("the disk forecast", partial(sample_disk, peer.monitor.forecast, engine)),
+                    ("the status report", peer.monitor.run),
                     ("notices of termination", notices),
                 ):
                     kept = partial(engine.faults.keep_running, what, work)
@@ -189,7 +191,7 @@ async def _opened(config: PeerConfig | str | Path, embedded: bool) -> AsyncItera
 
 
 def _open_https(
-    config: PeerConfig, address: Address, credentials: Credentials, warn: Callable[[str], None]
+    config: PeerConfig, address: Address, credentials: Credentials, warn: Callable[[Problem], None]
 ) -> HttpsPort | None:
     """Open the `chunks:` port, or warn and return None: replication works without it."""
     names = [config.node, socket.gethostname(), *(place.host for place in config.advertise)]
@@ -198,7 +200,11 @@ def _open_https(
     try:
         sock = open_tcp(address, "chunks")
     except OperationFailed as error:
-        warn(f"{error}; this peer runs without its HTTPS port until it is restarted")
+        warn(
+            problem(
+                "https_port_closed", str(error), "this peer runs without its HTTPS port until it is restarted"
+            )
+        )
         return None
     return HttpsPort(sock, address.host, web, credentials)
 

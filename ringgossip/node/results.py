@@ -5,9 +5,9 @@ them, so keys may be added but never renamed.
 """
 
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict
-from itertools import starmap
+from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 from ringgossip.collecting.faults import printable
@@ -15,11 +15,12 @@ from ringgossip.content.record import Record
 from ringgossip.identity.member import Member
 from ringgossip.kinds import KINDS
 from ringgossip.net.tcp import congestion_control
+from ringgossip.problems import NOTE, Problem, verdict
 from ringgossip.protocol.breakers import BreakerView
 from ringgossip.protocol.membership.node_metadata import kinds_of, unknown_kinds
 from ringgossip.protocol.reachability import Heard, datagram_size
 from ringgossip.protocol.replicas.predecessors import Stays
-from ringgossip.protocol.reports import Amount, Arrival, NodeView, troubles
+from ringgossip.protocol.reports import Amount, Arrival, NodeView, problems_of
 from ringgossip.protocol.requests.answers import DrainReport, Short, SyncReport, SyncRequest
 from ringgossip.protocol.views import ArtifactView, Found
 from ringgossip.results import Artifact, BreakerShape, DrainResult, SyncResult
@@ -188,19 +189,38 @@ def overview_to_json(core: "PeerCore", now: float) -> dict[str, Any]:
     arriving = [arrival for node in seen.nodes for arrival in node.arriving]
     arriving.sort(key=lambda arrival: (arrival.seconds_left is None, arrival.seconds_left, arrival.artifact))
     nodes = sorted(seen.nodes, key=lambda node: node.state == "left")
+    problems, listed = problems_of(seen.nodes), core.query.listed_amounts(now)
     return {
         "verdict": seen.verdict,
+        "status": verdict(problems),
         "mood": seen.mood,
         "cluster": core.query.cluster,
         "node": core.name,
-        "trouble": [{"node": node, "text": text} for node, text in troubles(seen.nodes)[:_MAX_PROBLEMS]],
+        "trouble": _trouble_to_json(problems)[:_MAX_PROBLEMS],
+        "problems": [
+            one.to_json() | {"nodes": names} for one, names in islice(problems.items(), _MAX_PROBLEMS)
+        ],
+        "more_problems": max(0, len(problems) - _MAX_PROBLEMS),
         "nodes": [_node_to_json(node) for node in nodes[:_MAX_NODES]],
         "more_nodes": max(0, len(nodes) - _MAX_NODES),
         "transfers": [_arrival_to_json(arrival) for arrival in arriving[:_MAX_TRANSFERS]],
         "more_transfers": max(0, len(arriving) - _MAX_TRANSFERS),
-        "artifacts": _amounts_to_json(starmap(Amount, core.query.listed_amounts(now))),
+        "artifacts": _amounts_to_json(
+            Amount(one.kind, one.count + one.sidecars, one.bytes + one.sidecar_bytes) for one in listed
+        ),
+        "kinds": [asdict(one) for one in listed],
         "last_day": [{"received": came, "sent": left} for came, left in core.query.last_day()],
     }
+
+
+def _trouble_to_json(problems: Mapping[Problem, list[str]]) -> list[dict[str, str]]:
+    """Return the list that 0.3.0 shows: a sentence for each node or token that may need an operator."""
+    return [
+        {"node": name, "text": one.message if one.code != "plain_text" else one.text}
+        for one, names in problems.items()
+        if one.degrades or (one.code == "plain_text" and one.severity != NOTE)
+        for name in ([one.about] if one.about else names)
+    ]
 
 
 def _node_to_json(node: NodeView) -> dict[str, Any]:
@@ -222,6 +242,7 @@ def _node_to_json(node: NodeView) -> dict[str, Any]:
         "send_bytes_per_second": node.sending,
         "received_last_day": node.received_last_day,
         "sent_last_day": node.sent_last_day,
+        "figures": dict(node.figures),
     }
 
 
@@ -241,10 +262,23 @@ def _amounts_to_json(amounts: Iterable[Amount]) -> list[dict[str, Any]]:
     return [asdict(amount) for amount in amounts]
 
 
-def found_to_json(found: Found) -> dict[str, Any]:
+def found_to_json(core: "PeerCore", found: Found) -> dict[str, Any]:
     """Return one page of search results. `count` and `bytes` cover all matches, not only this page."""
-    artifacts = [artifact_of(view, None).as_dict() for view in found.artifacts]
+    artifacts = [
+        artifact_of(view, None).as_dict() | _terms_to_json(core, view.record) for view in found.artifacts
+    ]
     return {"artifacts": artifacts, "count": found.count, "bytes": found.bytes, "more": found.more}
+
+
+def _terms_to_json(core: "PeerCore", record: Record) -> dict[str, Any]:
+    return {
+        "sidecars": core.query.sidecars(record)[0] is not None,
+        "expires_at": record.expires_at or None,
+        "pinned": record.life.pinned,
+        "pinned_here": core.query.is_pinned(record.key),
+        "keep_versions": record.life.versions,
+        "older_versions": sum(one.sequence < record.sequence for one in core.query.held_of(record.key)),
+    }
 
 
 def copies_to_json(below: Sequence[Short]) -> dict[str, Any]:

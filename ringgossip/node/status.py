@@ -1,8 +1,8 @@
-"""What a running peer reports about itself: the JSON of `status`, and the inputs of its health check."""
+"""What a running peer reports about itself: the JSON of `status`, its problems and its health."""
 
 import os
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from typing import Any
@@ -10,7 +10,9 @@ from typing import Any
 import trio
 
 from ringgossip._base.log import log
+from ringgossip._base.text import count_text
 from ringgossip.config import PeerConfig
+from ringgossip.content.sidecars import is_bundle, subject_of
 from ringgossip.events import (
     ArtifactCompleted,
     ArtifactRejected,
@@ -25,6 +27,9 @@ from ringgossip.node.delivery.deliveries import Deliveries
 from ringgossip.node.disk_forecast import DiskForecast
 from ringgossip.node.engine import Engine
 from ringgossip.node.event_listeners import Listener
+from ringgossip.node.gauges import gauges_of
+from ringgossip.node.health import Facts, Watch, health_of, problems_in, summary_of
+from ringgossip.node.housekeeping import expiry
 from ringgossip.node.membership_problems import membership_problems
 from ringgossip.node.results import (
     breaker_to_json,
@@ -39,14 +44,16 @@ from ringgossip.node.results import (
     quotas_to_json,
 )
 from ringgossip.node.sharing.shares import Shares
+from ringgossip.problems import HEALTHY, NOTE, Problem, problem
 from ringgossip.protocol.core import BY_BULK
-from ringgossip.protocol.policy.eligibility import DiskUse
-from ringgossip.protocol.policy.quotas import FullAccount
 from ringgossip.protocol.views import TransferView, UploadView
 from ringgossip.results import (
     BreakerShape,
     Health,
 )
+
+_REPORT_INTERVAL = 5.0
+_REPORT_SHARE = 0.002  # of one core; a peer with very many artifacts reports less often
 
 
 @dataclass(slots=True)
@@ -90,13 +97,14 @@ class Monitor:
         self.deliveries = deliveries
         self.forecast = DiskForecast()
         self._outcomes = _Outcomes()
-        self._warnings: list[str] = []
-        # The health check; `service/host.py` installs it.
-        self.judge: Callable[[], Health] | None = None
+        self._fixed: list[Problem] = []  # found at startup
+        self._watch = Watch(engine)
+        self.tally = self._watch.tally
         engine.events.subscribe(self._count)
 
     def _count(self, event: Event) -> None:
         now = trio.current_time()
+        self.tally.hear(event)
         self._outcomes.note(event, now)
         self._outcomes.missing_seconds(self.missing, now)
 
@@ -110,15 +118,11 @@ class Monitor:
         """This node's name."""
         return self._engine.core.name
 
-    @property
-    def closed(self) -> bool:
-        """Whether the peer was closed or has stopped."""
-        return self._engine.closed
-
     def status(self) -> dict[str, Any]:
         """Return what `ringgossip status --json` prints. Does no I/O."""
         engine, core, now = self._engine, self._engine.core, trio.current_time()
         health = self.health_check()
+        problems = [Problem.read(one) for one in health.problems]
         members = self.recent_members()
         outcomes = self._outcomes
         counters = {
@@ -133,6 +137,7 @@ class Monitor:
             "healthy": health.healthy,
             "verdict": health.message,
             "status": health.status,
+            "problems": health["problems"],
             "node": self.name,
             "cluster": self.config.cluster,
             "role": self.config.role,
@@ -170,7 +175,7 @@ class Monitor:
             "forwarding": forwarding_to_json(core, 0 if self._engine.closed else engine.links.bridges.built),
             "limits": limits_to_json(core, now),
             "quotas": quotas_to_json(core),
-            "checking": dict(zip(("copies", "bytes"), self.checking, strict=True)),
+            "checking": dict(zip(("copies", "bytes"), engine.store.unsure(), strict=True)),
             "memory": {"receiving_bytes": engine.receiving.used, "sending_bytes": engine.sending.used},
             "shared": self.skipped.shape(),
             "delivered": self.deliveries.to_json(),
@@ -184,14 +189,8 @@ class Monitor:
             },
             "pinned": [key.text for key in core.query.pins()],
             "trouble": outcomes.last_trouble,
-            "warnings": [
-                *self._warnings,
-                *self._shares.warnings(),
-                *(text for text in self.membership_problems() if text != health.message),
-                *self.deliveries.warnings(),
-                *core.query.rule_problems(now),
-                *self.forecast.warnings(self.config.disk),
-            ],
+            # The problems as sentences, without the one that is the verdict.
+            "warnings": [one.message for one in problems[health.status != HEALTHY :] if one.severity != NOTE],
             "awaits_seeds": self.other_seeds > 0 and len(core.query.members()) == 1,
             "certificate_ends": self.certificate_ends,
             "faults": {"count": engine.faults.count, "last": engine.faults.last},
@@ -200,29 +199,79 @@ class Monitor:
 
     def health_check(self) -> Health:
         """Return this peer's health. Does no I/O."""
-        if self.judge is not None:
-            return self.judge()
-        status, message = ("stopped", "closed") if self._engine.closed else ("healthy", "all is well")
-        return Health(not self._engine.closed, status, message, time.time(), {})
+        facts, (listed, here) = self._watch.facts(), self.listed_here
+        details = {
+            "members_alive": facts.members_alive,
+            "members_lost": list(facts.members_lost),
+            "artifacts": listed,
+            "missing": facts.missing,
+            "lost": self._engine.core.query.lost(),
+            "recent_successes": facts.succeeded,
+            "recent_failures": facts.failed,
+            "recent_bad": facts.disproven,
+            "disk": None if facts.storage is None else facts.storage[0],
+        }
+        return health_of(self.problems(facts), summary_of(facts, listed, here), details)
 
-    def report_problem(self) -> None:
-        """Update the problem that this peer reports to members that query its status."""
-        health, skipped = self.health_check(), len(self.skipped.files())
-        text = "" if health.status == "healthy" else health.message
-        if skipped and not text:
-            files = "1 shared file is" if skipped == 1 else f"{skipped} shared files are"
-            text = f"{files} not published: run `ringgossip status` on that node for the reasons"
-        self._engine.core.report_problem(text)
+    def problems(self, facts: Facts) -> list[Problem]:
+        """Return the one list that every view shows: the problems of all subsystems."""
+        engine, core, now, wall = self._engine, self._engine.core, trio.current_time(), time.time()
+        found = [
+            *self._fixed,
+            *problems_in(facts),
+            *core.query.problems(now),
+            *membership_problems(core, wall, now),
+            *engine.bucket.problems(),
+            *self._collector.problems(),
+            *self._shares.problems(),
+            *self.deliveries.problems(),
+            *self.forecast.problems(self.config.disk),
+        ]
+        if engine.closed:
+            found.append(problem("stopped", "stopped: it was closed", "start it again"))
+        ours, left = core.query.certificate(core.me), self.certificate_ends - wall
+        assert ours is not None
+        # While its token is valid, a token node shares `token_ends` with all other members.
+        if (ours.grant is None or left <= 0) and (ending := expiry(ours, left, self.config.credentials)):
+            found.append(ending)
+        if spent := self.budget_spent():
+            text = f"{spent}: only critical artifacts are uploaded"
+            found.append(problem("budget_spent", text, "wait, or raise `budget:` and send SIGHUP"))
+        if lost := core.query.lost():
+            text = f"{count_text(lost, 'artifact is', 'artifacts are')} lost"
+            found.append(problem("artifacts_lost", text, "`ringgossip artifacts` names them"))
+        return found
 
-    @property
-    def is_asked(self) -> bool:
-        """Whether another member has recently queried this peer's status."""
-        return self._engine.core.query.is_watched(trio.current_time())
+    def report(self) -> None:
+        """Give the core the problems and figures that other members show for this node."""
+        core, delivered = self._engine.core, self.deliveries.to_json()
+        kept = [record for record in core.query.kept() if not is_bundle(record)]
+        figures = {
+            "delivered": delivered["count"],
+            "not_delivered": delivered["blocked"],
+            "pinned": sum(subject_of(key.name) == key.name for key in core.query.pins()),
+            "kept": len(kept),
+            "kept_bytes": sum(record.size for record in kept),
+            "bucket_waiting": core.query.bucket(trio.current_time()).waiting,
+        }
+        core.report(self.problems(self._watch.facts()), figures)
 
-    def warn(self, text: str) -> None:
-        """Log a warning about a problem that does not stop the peer, and list it in `status`."""
-        self._warnings.append(text)
-        log.warning("%s", text)
+    async def run(self) -> None:
+        """Keep our report current, so that a member's first request gets the truth, and drop stale labels."""
+        while True:
+            began = time.thread_time()
+            self.report()
+            self.tally.forget_all_but({member.name for member in self.recent_members()})
+            await trio.sleep(max(_REPORT_INTERVAL, (time.thread_time() - began) / _REPORT_SHARE))
+
+    def gauges(self) -> Mapping[str, tuple[str, float]]:
+        """Return the gauges of `/metrics`, as name -> (help text, value)."""
+        return gauges_of(self._engine, self.health_check(), len(self.skipped.files()))
+
+    def warn(self, found: Problem) -> None:
+        """Log a problem that lasts until the peer is restarted, and list it."""
+        self._fixed.append(found)
+        log.warning("%s", found.message)
 
     @asynccontextmanager
     async def listen(self, *, opening: bool = False) -> AsyncIterator[Listener]:
@@ -247,11 +296,6 @@ class Monitor:
         return self._engine.counters
 
     @property
-    def checking(self) -> tuple[int, int]:
-        """The number and total bytes of copies in a moved or restored data folder that await verification."""
-        return self._engine.store.unsure()
-
-    @property
     def other_seeds(self) -> int:
         """The number of seeds other than this peer."""
         return self._engine.core.query.seeds()
@@ -260,11 +304,6 @@ class Monitor:
     def missing(self) -> int:
         """The number of wanted artifacts with no complete local copy."""
         return self._engine.core.query.missing()
-
-    @property
-    def lost(self) -> int:
-        """The number of listed artifacts that no live member holds."""
-        return self._engine.core.query.lost()
 
     def recent_members(self) -> list[MemberState]:
         """Return `members`, without ephemeral ones that have been gone for an hour."""
@@ -283,63 +322,19 @@ class Monitor:
         return tuple(map(breaker_to_json, self._engine.core.query.breakers(trio.current_time())))
 
     @property
-    def disk_use(self) -> DiskUse | None:
-        """The usage of the disk that holds `data:`, as last measured."""
-        return self._engine.core.query.disk()
-
-    @property
     def certificate_ends(self) -> int:
         """When our certificate expires, in Unix seconds."""
         ours = self._engine.core.query.certificate(self._engine.core.me)
         assert ours is not None
         return self._engine.core.query.extended(ours).not_after
 
-    @property
-    def is_token_node(self) -> bool:
-        """Whether this node joined with a token."""
-        ours = self._engine.core.query.certificate(self._engine.core.me)
-        return ours is not None and ours.grant is not None
-
-    @property
-    def missing_copies(self) -> list[float]:
-        """The age in seconds of each shortage of copies, except where the cluster is too small for more."""
-        return self._engine.core.query.missing_copies(trio.current_time())
-
     def budget_spent(self) -> str:
         """Return a message that says until when the send budget is exhausted; empty if it is not."""
         return self._engine.core.query.budget_spent_until()
 
-    def membership_problems(self) -> list[str]:
-        """Return the problems with this node's address and with the tokens in use, each with its remedy."""
-        return membership_problems(self._engine.core, time.time(), trio.current_time())
-
-    def collecting_problem(self) -> str:
-        """Return why games are not being collected; empty if they are, or if this peer does not collect."""
-        return self._collector.problem()
-
-    def bucket_problem(self) -> str:
-        """Return what is wrong with the bucket; empty if nothing is."""
-        return self._engine.bucket.problem()
-
     def held_back(self) -> tuple[str, str] | None:
         """Return (artifact, advice) for a download whose holders are all blocked by circuit breakers."""
         return self._engine.core.query.held_back(trio.current_time())
-
-    def full_quotas(self) -> list[FullAccount]:
-        """Return the origins and tokens whose new versions wait because of `quota:`."""
-        return self._engine.core.query.full_quotas()
-
-    def blocked(self) -> str:
-        """Return why the download queue is blocked; empty if it is not."""
-        return self._engine.core.query.blocked()
-
-    def only_here(self) -> tuple[int, str, float] | None:
-        """Summarise our own artifacts that no other node has held for a long time; None if there are none.
-
-        The result is (count, the oldest such artifact, its age in seconds).
-        """
-        found = self._engine.core.query.only_here(trio.current_time())
-        return (len(found), found[0][0].key.text, found[0][1]) if found else None
 
     def flowing(self) -> list[str]:
         """Return the artifacts whose chunks are arriving now."""

@@ -5,6 +5,7 @@ The exceptions are another node's explicit requests and `keep:` evictions, which
 """
 
 from collections.abc import Callable, Iterator
+from enum import Enum, auto
 from itertools import islice
 
 from ringgossip._base.text import names_text, rate_text
@@ -12,6 +13,7 @@ from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import OperationFailed
 from ringgossip.identity import PeerId
+from ringgossip.problems import Problem, problem
 from ringgossip.protocol.breakers import Breakers
 from ringgossip.protocol.bucket.contents import BUCKET_NAME
 from ringgossip.protocol.connections import Dialing
@@ -35,6 +37,14 @@ from ringgossip.results import WaitingView as WaitingView
 # --- one artifact at one node -----------------------------------------------------------------
 
 _GONE = {"left": "left", "dead": "lost"}
+
+
+class Stall(Enum):
+    """Why a download has stalled."""
+
+    NO_HOLDER = auto()
+    BUDGET = auto()  # Every holder has spent its send budget.
+    FAILURE = auto()
 
 
 class Explainer:
@@ -153,22 +163,46 @@ class Explainer:
 
     def held_back(self, now: float) -> tuple[str, str] | None:
         """Return an artifact whose holders are all blocked by circuit breakers, with cause and advice."""
+        found = self._unreachable(now)
+        return found and (found[0], f"{found[1]} Check that its port is open")
+
+    def _unreachable(self, now: float) -> tuple[str, str] | None:
         waiting = [pull.record for pull in self._transfer.pulls()]
         waiting += [parked.record for parked in islice(self._transfer.unserved, 64)]
-        for record in waiting:
-            if sentence := self._held_back(record, now):
-                return record.key.text, f"{sentence} Check that its port is open"
-        return None
+        return next(((one.key.text, why) for one in waiting if (why := self._held_back(one, now))), None)
 
-    def blocked(self) -> str:
-        """Return why the download queue is stalled; empty if it is moving or has no entries."""
-        found = self._transfer.progress.blocked()
-        if found is None:
-            return ""
-        queued, pull = found
-        names = names_text(sorted(map(self._name_of, pull.holders)))
-        why = self._transfer.progress.refusals(pull) or (f"no answer from {names}" if names else NO_HOLDER)
-        return f"{queued} queued behind {len(self._transfer.pulls())} stalled ({pull.record.key.text}: {why})"
+    def problems(self, now: float) -> list[Problem]:
+        """Return a download whose holders are all blocked by circuit breakers, and a stalled queue."""
+        found = []
+        if held := self._unreachable(now):
+            text = f"{held[0]} cannot be received: {held[1].removesuffix('.')}"
+            found.append(problem("holders_unreachable", text, "check that its port is open"))
+        if (blocked := self._transfer.progress.blocked()) is not None:
+            queued, pull = blocked
+            names = names_text(sorted(map(self._name_of, pull.holders)))
+            why = self._transfer.progress.refusals(pull) or (
+                f"no answer from {names}" if names else NO_HOLDER
+            )
+            text = (
+                f"downloads are blocked: {queued} queued behind {len(self._transfer.pulls())} stalled "
+                f"({pull.record.key.text}: {why})"
+            )
+            found.append(problem("downloads_blocked", text, "check the nodes that hold them"))
+        return found
+
+    def stall_cause(self, key: ArtifactKey) -> Stall:
+        """Return why the download of an artifact has stalled."""
+        record = self._catalog.get(key)
+        holders = [] if record is None else list(self._placement.living(self._placement.sources(record)))
+        holders = next(
+            (list(pull.holders) for pull in self._transfer.pulls() if pull.record.key == key), holders
+        )
+        sources = self._transfer.scheduler.sources
+        if not holders:
+            return Stall.NO_HOLDER
+        # A holder gives a reason for being busy only when its budget is spent.
+        is_spent = all(peer in sources and sources[peer].busy_because for peer in holders)
+        return Stall.BUDGET if is_spent else Stall.FAILURE
 
     # --- lookups ----------------------------------------------------------------------------------
 

@@ -1,30 +1,32 @@
 """Members' status reports, and the cluster overview that is built from them."""
 
-import re
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from heapq import nlargest
-from itertools import islice
+from itertools import islice, starmap
+from typing import Generic, TypeVar
 
-from ringgossip._base.text import bytes_text, estimate_text, names_text
+from ringgossip import problems
+from ringgossip._base.text import bytes_text, estimate_text, names_text, printable
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.content.sidecars import is_bundle
 from ringgossip.identity import PeerId
-from ringgossip.identity.certificate import TOKEN_NAMES
 from ringgossip.identity.member import MemberFacts
 from ringgossip.kinds import KINDS
+from ringgossip.problems import ERROR, NOTE, Problem, problem, urgency
 from ringgossip.protocol.connections import Dialing
 from ringgossip.protocol.core import LINK, NEVER, Out, Send
 from ringgossip.protocol.download.pull import Pull
 from ringgossip.protocol.download.transfer import Transfer
 from ringgossip.protocol.membership.membership import Member, Membership
-from ringgossip.protocol.membership.node_metadata import LIFECYCLE, REPORTS
+from ringgossip.protocol.membership.node_metadata import LIFECYCLE, PROBLEMS, REPORTS
 from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.replicas.inventory import Versions
 from ringgossip.protocol.replicas.replica_map import ReplicaMap
 from ringgossip.protocol.upload.serving import Serving
-from ringgossip.wire.messages import Arriving, Message, Report, ReportWanted
+from ringgossip.wire.messages import MAX_PROBLEMS, PROBLEM_BYTES, Arriving, Message, Report, ReportWanted
 
 # --- reports ----------------------------------------------------------------------------------
 # On request, a member reports what it holds, lacks and is transferring. Other nodes cannot derive this,
@@ -40,13 +42,12 @@ _HELPERS = 2  # linked members asked to relay a report, until one is known to ha
 _PASSED_AGAIN = 1.0  # max age in seconds of a cached report that is relayed
 _MAX_ARRIVING = 16
 _MAX_GIVERS = 4
-_MAX_PROBLEM_BYTES = 500  # The warning text in a status report is truncated to this many bytes.
+_MAX_TROUBLE_BYTES = 500
 # Totals are recomputed at no more than this many versions per second, to limit CPU use.
 _COUNTED_EACH_SECOND = 20_000
-# How 0.2.0 and 0.3.0 word the problems that a missing artifact causes.
-_ABOUT_MISSING = re.compile(r"nothing arrived for \d+ s while |\d+ of the last \d+ transfers failed")
 
 Sums = tuple[tuple[str, int, int], ...]  # totals per kind, as (kind, artifact count, bytes)
+_T = TypeVar("_T")
 
 HOURS = 24
 _HOUR = 3600.0
@@ -102,8 +103,8 @@ class Reports:
         self._replica_map = replica_map
         self._traffic = traffic
         self.last_day = LastDay(now)
-        self._trouble = ""
-        self._wanted_at = -NEVER  # when this node was last polled
+        self._problems: tuple[Problem, ...] = ()
+        self._figures: tuple[tuple[str, int], ...] = ()
         self._heard: dict[PeerId, tuple[float, Report]] = {}
         self._asked_at = self._reminded_at = -NEVER
         self._asked: dict[PeerId, bool] = {}  # polled member -> whether over a direct link
@@ -114,10 +115,10 @@ class Reports:
         # Relay requests in progress: member -> (since when, requesters).
         self._asking: dict[PeerId, tuple[float, dict[PeerId, None]]] = {}
         self._helped: dict[PeerId, float] = {}  # requester -> when we last relayed for it
-        self._held = _Total(versions.all_visible)
-        self.listed = _Total(catalog.listed)
+        self._held = _Total(versions.all_visible, _sizes)
+        self.listed = _Total(catalog.listed, _listed)
         self._own: tuple[float, Report] | None = None
-        self._in_vain: dict[PeerId, _Total] = {}  # for members of older releases: see `_wanted_in_vain`
+        self._in_vain: dict[PeerId, _Total[Sums]] = {}  # for members of older releases: see `_wanted_in_vain`
 
     # --- polling ----------------------------------------------------------------------------------
 
@@ -172,8 +173,11 @@ class Reports:
 
     def answers(self, peer: PeerId) -> bool:
         """Return whether a member's release supports status reports."""
+        return self._can(peer, REPORTS)
+
+    def _can(self, peer: PeerId, ability: str) -> bool:
         member = self._membership.member(peer)
-        return member is not None and REPORTS in member.facts.abilities
+        return member is not None and ability in member.facts.abilities
 
     def has_listed(self, origin: str) -> bool:
         """Return whether any artifact of this node is listed."""
@@ -184,14 +188,16 @@ class Reports:
         """Return the recent reports of all members, including our own."""
         self._heard = {peer: entry for peer, entry in self._heard.items() if now < entry[0] + STALE}
         self._in_vain = {peer: total for peer, total in self._in_vain.items() if peer in self._heard}
-        heard = {peer: self._corrected(peer, report, now) for peer, (_, report) in self._heard.items()}
+        heard = {
+            peer: self._corrected(peer, self._typed(peer, report), now)
+            for peer, (_, report) in self._heard.items()
+        }
         return {self._me: self.own(now), **heard}
 
     def receive(self, message: Message, sender: PeerId, now: float) -> Out:
         """Handle a report request or a report."""
         if isinstance(message, ReportWanted):
-            self._wanted_at = now
-            return [Send(sender, self.own(now), LINK), *self._help(sender, message.others, now)]
+            return [self._send(sender, self.own(now)), *self._help(sender, message.others, now)]
         if not isinstance(message, Report):
             return []
         if message.of:
@@ -213,16 +219,35 @@ class Reports:
         self._awaited.pop(peer, None)
 
     # --- older releases ---------------------------------------------------------------------------
+    # Up to 0.3.0 a report has one sentence instead of problems, and no severity: it may be about a full disk
+    # or a stray file. Those releases also drop the problems of a report that they relay.
+    #
     # 0.2.0 knows neither lifetimes nor cutoffs, and wants an expired artifact for ever once its replicas are
     # gone. No operator can fix that, so the overview leaves it out. 0.3.0 needs no correction: it gives up
     # what a cutoff ended as lost, and then no longer reports it.
+
+    def _send(self, peer: PeerId, report: Report) -> Send:
+        return Send(
+            peer, report if self._can(peer, PROBLEMS) else replace(report, problems=(), figures=()), LINK
+        )
+
+    def _typed(self, peer: PeerId, report: Report) -> Report:
+        """Return a report in which a sentence without problems has become a problem."""
+        if report.problems or not report.trouble:
+            return report
+        plain = problem(
+            "plain_text", report.trouble, "`ringgossip status` on that node says how serious it is"
+        )
+        if self._can(peer, PROBLEMS):  # It sets `trouble` only while it is not healthy.
+            plain = plain._replace(severity=ERROR)
+        return replace(report, problems=(plain,))
 
     def _corrected(self, peer: PeerId, report: Report, now: float) -> Report:
         """Return a member's report without the expired artifacts that it lacks."""
         member = self._membership.member(peer)
         if member is None or not report.lacked or LIFECYCLE in member.facts.abilities:
             return report
-        total = self._in_vain.setdefault(peer, _Total(lambda: self._wanted_in_vain(peer)))
+        total = self._in_vain.setdefault(peer, _Total(lambda: self._wanted_in_vain(peer), _sizes))
         expired = {kind: (count, size) for kind, count, size in total.at(now)}
         if not expired:
             return report
@@ -232,8 +257,11 @@ class Reports:
             if count > fewer:
                 lacked.append((kind, count - fewer, max(0, size - smaller)))
         arriving = tuple(one for one in report.arriving if not self._is_over(one[0]))
-        trouble = "" if not lacked and _ABOUT_MISSING.match(report.trouble) else report.trouble
-        return replace(report, lacked=tuple(lacked), arriving=arriving, trouble=trouble)
+        found = report.problems
+        if not lacked:  # Its sentence is probably about the expired artifacts.
+            remedy = "its release still wants artifacts that have expired: upgrade it to end that"
+            found = tuple(Problem(*one)._replace(severity=NOTE, remedy=remedy) for one in found)
+        return replace(report, lacked=tuple(lacked), arriving=arriving, problems=found)
 
     def _wanted_in_vain(self, peer: PeerId) -> Iterator[Record]:
         """Yield the versions that have expired unknown to this member, and that it wants and lacks."""
@@ -278,11 +306,7 @@ class Reports:
         return out
 
     def _passed(self, peer: PeerId, report: Report, requester: PeerId) -> Send:
-        return Send(requester, replace(report, of=_key(peer)), LINK)
-
-    def is_asked(self, now: float) -> bool:
-        """Return whether this node was polled recently."""
-        return now < self._wanted_at + STALE
+        return self._send(requester, replace(report, of=_key(peer)))
 
     # --- our own report ---------------------------------------------------------------------------
 
@@ -292,11 +316,11 @@ class Reports:
             self._own = (now, self._make(now))
         return self._own[1]
 
-    def report_problem(self, text: str) -> None:
-        """Set the warning that our report shows to operators; empty clears it."""
-        text = text.encode()[:_MAX_PROBLEM_BYTES].decode(errors="ignore")
-        if text != self._trouble:
-            self._trouble, self._own = text, None
+    def describe(self, found: Iterable[Problem], figures: Mapping[str, int]) -> None:
+        """Set the problems and figures of our report. Only the worst problems fit."""
+        worst = sorted(found, key=urgency)[:MAX_PROBLEMS]
+        self._problems = tuple(Problem(*map(_cut, one, PROBLEM_BYTES)) for one in worst)
+        self._figures, self._own = tuple(figures.items()), None
 
     def count_traffic(self, now: float) -> None:
         """Add the traffic since the last call to the current hour."""
@@ -314,7 +338,9 @@ class Reports:
             round(sum(rate for _, _, rate in self._serving.uploads(now))),
             sum(received for received, _ in hours),
             sum(sent for _, sent in hours),
-            self._trouble,
+            next((_cut(one.message, _MAX_TROUBLE_BYTES) for one in self._problems if one.degrades), ""),
+            problems=self._problems,
+            figures=self._figures,
         )
 
     def _arriving(self, pull: Pull) -> Arriving:
@@ -330,20 +356,67 @@ def _key(peer: PeerId) -> bytes:
     return peer[:8]
 
 
-class _Total:
-    """Cached totals per kind. The more versions there are, the less often they are recomputed."""
+def _cut(text: str, size: int) -> str:
+    """Truncate `text` to `size` bytes. A path may hold surrogates, which UTF-8 cannot encode."""
+    return printable(text).encode()[:size].decode(errors="ignore")
 
-    def __init__(self, records: Callable[[], Iterable[Record]]) -> None:
+
+class _Total(Generic[_T]):
+    """Cached totals of some records. The more there are, the less often the totals are recomputed."""
+
+    def __init__(
+        self, records: Callable[[], Iterable[Record]], add: Callable[[Sequence[Record]], _T]
+    ) -> None:
         self._records = records
+        self._add = add
         self._good_until = -NEVER
-        self._sums: Sums = ()
+        self._totals = add(())
 
-    def at(self, now: float) -> Sums:
-        """Return (kind, count, bytes) for each kind."""
+    def at(self, now: float) -> _T:
+        """Return the totals."""
         if now >= self._good_until:
-            self._sums = _sums((record.kind, record.size) for record in self._records())
-            self._good_until = now + sum(count for _, count, _ in self._sums) / _COUNTED_EACH_SECOND
-        return self._sums
+            records = list(self._records())
+            self._totals, self._good_until = self._add(records), now + len(records) / _COUNTED_EACH_SECOND
+        return self._totals
+
+
+@dataclass(slots=True)
+class Listed:
+    """The listed artifacts of one kind. Bundles count only in `sidecars` and `sidecar_bytes`."""
+
+    kind: str
+    count: int = 0
+    bytes: int = 0
+    sidecars: int = 0
+    sidecar_bytes: int = 0
+    expiring: int = 0  # how many have a lifetime
+    next_expiry: int | None = None  # Unix seconds
+    pinned: int = 0  # by their authors
+    versioned: int = 0  # how many keep older versions
+
+
+def _listed(records: Sequence[Record]) -> list[Listed]:
+    found = {kind: Listed(kind) for kind in KINDS}
+    for record in records:
+        if (total := found.get(record.kind)) is None:
+            continue
+        if is_bundle(record):
+            total.sidecars += 1
+            total.sidecar_bytes += record.size
+            continue
+        life = record.life
+        total.count += 1
+        total.bytes += record.size
+        total.pinned += life.pinned
+        total.versioned += life.versions > 1
+        if record.expires_at:
+            total.expiring += 1
+            total.next_expiry = min(total.next_expiry or record.expires_at, record.expires_at)
+    return [total for total in found.values() if total.count or total.sidecars]
+
+
+def _sizes(records: Sequence[Record]) -> Sums:
+    return _sums((record.kind, record.size) for record in records)
 
 
 def _sums(sizes: Iterable[tuple[str, int]]) -> Sums:
@@ -400,9 +473,8 @@ class NodeView:
     sending: int = 0  # the node's upload rate in bytes per second
     received_last_day: int = 0
     sent_last_day: int = 0
-    trouble: str = ""
-    # Whether this dead, non-ephemeral node has listed artifacts, which retiring it would unlist.
-    has_listed: bool = False
+    problems: tuple[Problem, ...] = ()
+    figures: Mapping[str, int] = field(default_factory=dict)  # see `Report`; empty for an older release
 
     @property
     def here(self) -> bool:
@@ -455,8 +527,10 @@ def _node(member: Member, report: Report | None, reports: Reports) -> NodeView:
     if report is None or member.state in ("dead", "left"):
         able, asked = reports.answers(member.peer), reports.was_asked(member.peer)
         silence = "old" if not able else "" if asked else "far"
-        listed = member.state == "dead" and not member.facts.ephemeral and reports.has_listed(member.name)
-        return NodeView(member.name, member.state, member.facts, silence=silence, has_listed=listed)
+        # Losing an ephemeral node is expected.
+        is_lost = member.state == "dead" and not member.facts.ephemeral
+        found = (node_lost(reports.has_listed(member.name)),) if is_lost else ()
+        return NodeView(member.name, member.state, member.facts, silence=silence, problems=found)
     arriving = tuple(
         Arrival(text, member.name, givers, done, total, rate, (total - done) / rate if rate else None)
         for text, done, total, rate, givers in report.arriving
@@ -473,26 +547,26 @@ def _node(member: Member, report: Report | None, reports: Reports) -> NodeView:
         report.sending,
         report.received,
         report.sent,
-        report.trouble,
+        tuple(starmap(Problem, report.problems)),
+        dict(report.figures),
     )
 
 
-def troubles(nodes: Sequence[NodeView]) -> list[tuple[str, str]]:
-    """Return (node, advice) for each problem that needs an operator.
+def node_lost(has_listed: bool) -> Problem:
+    """Return the problem of a dead member. `has_listed`: it has artifacts, which retiring it would unlist."""
+    remedy = "start it again, or `ringgossip retire` it if it will never return"
+    if has_listed:
+        remedy = "start it again if you can. What it published stays available from its other holders"
+    return problem("node_lost", "lost", remedy)
 
-    Losing an ephemeral node is expected, and is not listed.
-    """
-    retire = "lost; start it again, or `ringgossip retire` it if it will never return"
-    keep = "lost; start it again if you can. What it published stays available from its other holders"
-    lost = [node for node in nodes if node.state == "dead" and not node.facts.ephemeral]
-    found = [(node.name, node.trouble) for node in nodes if node.here and node.trouble]
-    # Every member reports a token that ends, in the same words: list it once, under the token's name.
-    tokens = {text: text.partition(" ")[0] for _, text in found if text.startswith(TOKEN_NAMES)}
-    return [
-        *((token, text) for text, token in tokens.items()),
-        *((node.name, keep if node.has_listed else retire) for node in lost),
-        *((name, text) for name, text in found if text not in tokens),
-    ]
+
+def problems_of(nodes: Sequence[NodeView]) -> dict[Problem, list[str]]:
+    """Return the cluster's problems, the worst first, each with the nodes that have it."""
+    found: dict[Problem, list[str]] = {}
+    for node in nodes:
+        for one in node.problems:
+            found.setdefault(one, []).append(node.name)
+    return {one: found[one] for one in sorted(found, key=urgency)}
 
 
 # --- the summary ----------------------------------------------------------------------------------
@@ -500,7 +574,7 @@ def troubles(nodes: Sequence[NodeView]) -> list[tuple[str, str]]:
 
 def mood(nodes: Sequence[NodeView]) -> str:
     """Return `trouble` if an operator must act, `moving` if a node lacks data, or else `good`."""
-    if not any(node.here for node in nodes) or troubles(nodes):
+    if not any(node.here for node in nodes) or problems.verdict(problems_of(nodes)) != problems.HEALTHY:
         return "trouble"
     return "moving" if any(node.lacked for node in nodes) else "good"
 

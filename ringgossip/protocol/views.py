@@ -6,6 +6,7 @@ from heapq import nsmallest
 
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import ArtifactKey, Record, Scalar
+from ringgossip.content.sidecars import is_bundle, subject_of
 from ringgossip.identity import PeerId
 from ringgossip.protocol.breakers import Breakers, BreakerView
 from ringgossip.protocol.bucket.contents import BUCKET_NAME
@@ -184,6 +185,7 @@ class Wanted:
     node: str = ""
     lacking: bool = False  # match what `node` lacks instead of what it holds
     after: str = ""
+    files: bool = False  # leave out the bundles of sidecars, except those whose file is not listed
 
 
 @dataclass(frozen=True, slots=True)
@@ -222,7 +224,7 @@ class Search:
         records = list(self._catalog.records(wanted.kind or None))
         for start in range(0, len(records), _STEP):
             listed = [one for one in records[start : start + _STEP] if not self._catalog.unlisted(one)]
-            fitting = [(record.key.text, record) for record in listed]
+            fitting = [(one.key.text, one) for one in listed if not (wanted.files and self._has_file(one))]
             if text:
                 fitting = [(name, record) for name, record in fitting if text in name.casefold()]
             if wanted.node:
@@ -234,6 +236,13 @@ class Search:
             yield
         shown = tuple(self._views.artifact_view(record) for _, record in first[:PAGE])
         return Found(shown, count, size, len(first) > PAGE)
+
+    def _has_file(self, record: Record) -> bool:
+        """Return whether this is the bundle of a listed artifact."""
+        if not is_bundle(record):
+            return False
+        file = self._catalog.get(record.key._replace(name=subject_of(record.name)))
+        return file is not None and not self._catalog.unlisted(file)
 
     def _has(self, node: PeerId | None, record: Record) -> bool:
         if node == self._membership.me:

@@ -16,7 +16,6 @@ from ringgossip.node.peer import Peer
 from ringgossip.service.attachments import Attachments, standalone
 from ringgossip.service.calls import CALLS
 from ringgossip.service.control_socket import control_socket
-from ringgossip.service.health import Watch
 
 
 @asynccontextmanager
@@ -34,12 +33,8 @@ async def open_peer(
     try:
         async with AsyncExitStack() as stack:
             peer = await stack.enter_async_context(open_runtime_peer(config, embedded=embedded))
-            watch = Watch(peer.monitor)
             nursery = await stack.enter_async_context(trio.open_nursery())
             stack.callback(nursery.cancel_scope.cancel)
-            await nursery.start(watch.run)
-            peer.monitor.judge = watch.health
-            nursery.start_soon(watch.report)
             calls = {**CALLS, **(attachments or standalone()).calls}
             await stack.enter_async_context(control_socket(peer, peer.config.data, nursery, calls))
             if peer.config.status is not None:
@@ -49,7 +44,7 @@ async def open_peer(
                 await stack.enter_async_context(
                     serving_pages(
                         peer.config.status,
-                        pages_of(peer, watch),
+                        pages_of(peer),
                         nursery,
                         peer.note_fault,
                         names=peer.config.status_names,

@@ -26,6 +26,7 @@ import trio
 from ringgossip._base.log import log
 from ringgossip.errors import OperationFailed
 from ringgossip.identity import Address
+from ringgossip.problems import Problem, problem
 
 MONITOR_PAGES = ("/health", "/metrics")
 MAX_CONNECTIONS = 32
@@ -158,7 +159,7 @@ async def serving_pages(
     *,
     names: Iterable[str] = (),
     outside: Iterable[str] = (),
-    warn: Callable[[str], None] = lambda text: None,
+    warn: Callable[[Problem], None] = lambda _: None,
 ) -> AsyncIterator[Address]:
     """Serve `pages` by path in `nursery`; yield the bound address, with the actual port.
 
@@ -176,10 +177,8 @@ async def serving_pages(
     bound = [listener.socket.getsockname() for listener in listeners]
     local = all(ipaddress.ip_address(host.partition("%")[0]).is_loopback for host, *_ in bound)
     if not local:
-        warn(
-            f"status: {address} is open to other machines, without a password: if that is not "
-            "wanted, bind it to 127.0.0.1"
-        )
+        text = f"status: {address} is open to other machines, without a password"
+        warn(problem("status_port_open", text, "if that is not wanted, bind it to 127.0.0.1"))
     site = _Site(pages, HostCheck(local, names if local else (*names, *outside)), note_fault or _log, {})
     scopes = [trio.CancelScope() for _ in listeners]
     for listener, scope in zip(listeners, scopes):

@@ -10,6 +10,7 @@ import os
 import re
 import resource
 import sys
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from importlib.resources import files
 from typing import Any
@@ -29,7 +30,7 @@ from ringgossip import __version__
 from ringgossip.events import EVENTS
 from ringgossip.kinds import KINDS
 from ringgossip.node.peer import Peer
-from ringgossip.service.health import BUCKETS, RECEIVED, SENT, Durations, Tally, Watch
+from ringgossip.node.tally import BUCKETS, RECEIVED, SENT, Durations, Tally
 from ringgossip.service.http import Feed, Page, Pages, Query, json_page
 
 # --- metrics ----------------------------------------------------------------------------------
@@ -204,7 +205,7 @@ def process_facts() -> dict[str, Any]:
 # --- the pages --------------------------------------------------------------------------------
 
 
-def pages_of(peer: Peer, watch: Watch) -> Pages:
+def pages_of(peer: Peer) -> Pages:
     """Return the page handlers by path. Each builds its page on request, from memory."""
 
     def counters() -> Mapping[str, int]:
@@ -212,7 +213,10 @@ def pages_of(peer: Peer, watch: Watch) -> Pages:
         counted: Mapping[str, int] = peer.status()["counters"]
         return counted
 
-    prometheus = Metrics(PeerCollector(peer.name, watch.tally, counters, watch.gauges, watch.queue))
+    def queue() -> Mapping[str, int]:
+        return Counter(transfer.artifact.partition("/")[0] for transfer in peer.transfers())
+
+    prometheus = Metrics(PeerCollector(peer.name, peer.monitor.tally, counters, peer.monitor.gauges, queue))
     cluster = ClusterPage(peer)
 
     async def health(query: Query) -> Page:
@@ -270,9 +274,10 @@ class ClusterPage:
         return Feed(self._latest)
 
     async def artifacts(self, query: Query) -> Page:
-        """Return one page of artifacts, selected by `kind`, `text`, `node`, `lacking` and `after`."""
+        """Return a page of artifacts, selected by `kind`, `text`, `node`, `lacking`, `files` and `after`."""
         params = {name: query.get(name, "")[:_MAX_PARAMETER] for name in ("kind", "text", "node", "after")}
-        return json_page(await self._peer.search(**params, lacking=query.get("lacking", "") == "yes"))
+        lacking, files = (query.get(name, "") == "yes" for name in ("lacking", "files"))
+        return json_page(await self._peer.search(**params, lacking=lacking, files=files))
 
     async def _latest(self) -> bytes:
         async with self._made:

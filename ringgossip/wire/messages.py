@@ -489,6 +489,17 @@ Arriving = tuple[
     Annotated[tuple[Annotated[str, Text(128)], ...], Items(4)],
 ]
 
+# A problem: (code, severity, text, remedy, about), each of at most this many bytes. See `problems.py`.
+PROBLEM_BYTES = (32, 16, 500, 300, 128)
+MAX_PROBLEMS = 12
+ReportedProblem = tuple[
+    Annotated[str, Text(PROBLEM_BYTES[0])],
+    Annotated[str, Text(PROBLEM_BYTES[1])],
+    Annotated[str, Text(PROBLEM_BYTES[2])],
+    Annotated[str, Text(PROBLEM_BYTES[3])],
+    Annotated[str, Text(PROBLEM_BYTES[4])],
+]
+
 
 @frozen
 class ReportWanted(Message):
@@ -507,8 +518,9 @@ class Report(Message):
 
     `lacked` is what the node wants but does not have yet, counted in remaining bytes. `arriving` lists its
     largest current downloads. `received` and `sent` are chunk bytes since it started, over at most the last
-    day. `trouble` describes a problem that needs an operator. `of` is the reporting member's key if the
-    report was relayed.
+    day. `trouble` is the worst problem as a sentence. `of` is the reporting member's key if the report was
+    relayed. `problems` (the worst first) and `figures` (counts by name, such as `delivered` and `pinned`) are
+    filled only for members with the ability `problems`.
     """
 
     held: Amounts
@@ -519,6 +531,8 @@ class Report(Message):
     sent: Count
     trouble: Annotated[str, Text(500)]
     of: Annotated[bytes, Bytes(8)] = b""
+    problems: Annotated[tuple[ReportedProblem, ...], Items(MAX_PROBLEMS)] = ()
+    figures: Annotated[tuple[tuple[Annotated[str, Text(32)], Count], ...], Items(32)] = ()
 
 
 # --- reachability checks --------------------------------------------------------------------------

@@ -91,7 +91,8 @@ def test_failing_bucket_disturbs_no_replication_and_leaks_no_key(
         assert receipt.holders == ("writer",)
         until(lambda: writer.client.status()["bucket"]["problem"], "the outage to be reported")
         status = writer.client.status()
-        assert status["status"] == "degraded" and status["verdict"].endswith("(HTTP 503 SlowDown)")
+        assert status["status"] == "degraded" and "503" in status["verdict"]
+        assert status["problems"][0]["code"] == "bucket_failing"
 
         # The second part of a large upload hangs, and the writer is killed.
         proxy.fault = lambda method, path: buckets.HANG if "partNumber=2" in path else None

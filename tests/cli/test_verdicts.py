@@ -29,35 +29,29 @@ def start(tmp_path: Path) -> Iterator[Start]:
         peer.kill()
 
 
-def verdict(client: Client, words: str) -> dict[str, Any]:
-    """Wait until the verdict has these words and return the whole status."""
-    status: dict[str, Any] = {}
-
-    def says_so() -> bool:
-        status.update(client.status())
-        return words in status["verdict"]
-
-    until(says_so)
-    return status
+def degraded_by(client: Client, code: str) -> dict[str, str]:
+    """Wait until the peer's worst problem has this code, and return that problem."""
+    until(lambda: [one["code"] for one in client.status()["problems"][:1]] == [code], code)
+    status = client.status()
+    assert (status["status"], status["healthy"]) == ("degraded", True)
+    assert status["problems"][0]["remedy"] in status["verdict"]
+    return status["problems"][0]
 
 
 def test_unreachable_seeds_are_reported(start: Start) -> None:
     peer = start("alice", seeds=["127.0.0.1:9"], interval_seconds=0.5)
-    status = verdict(peer.client, "alone: the seed does not answer; check that it runs")
-    assert (status["status"], status["healthy"]) == ("degraded", True)
+    assert "seed" in degraded_by(peer.client, "alone")["text"]
 
 
 def test_disk_below_its_floor_is_reported(start: Start) -> None:
     peer = start("alice", disk={"floor_bytes": 2**60})
-    status = verdict(peer.client, "the disk is too full to receive")
-    assert "free space, or change `disk:` in node.yaml" in status["verdict"]
-    assert status["status"] == "degraded"
+    assert "`disk:`" in degraded_by(peer.client, "disk_limit")["remedy"]
 
 
 def test_expiring_certificate_is_reported_with_renewal_advice(start: Start, tmp_path: Path) -> None:
     enroll(tmp_path / "authority", "alice", tmp_path / "alice", validity=8 * 86400)
     peer = start("alice")
-    status = verdict(peer.client, "the certificate of alice expires in 8 days; run `ringgossip enroll DIR")
-    assert status["status"] == "degraded"
+    found = degraded_by(peer.client, "certificate_expires")
+    assert "8 days" in found["text"] and "ringgossip enroll" in found["remedy"]
     [line] = until(lambda: peer.err.read_text().splitlines())
-    assert "the certificate of alice expires in 8 days" in line
+    assert found["text"] in line

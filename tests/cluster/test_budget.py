@@ -34,7 +34,7 @@ def test_send_budget_is_enforced_across_a_restart(cluster: Cluster, tmp_path: Pa
     assert told[-1]["reason"].startswith("giver: byte budget spent until 2")
     spent = giver.client.status()["sync"]["budget"]
     assert spent == told[-1]["reason"].removeprefix("giver: ")
-    assert giver.client.status()["verdict"].startswith(spent)
+    assert giver.client.status()["problems"][0]["code"] == "budget_spent"
     assert spent in taker.client.status()["verdict"]
     for node in (giver, taker):
         assert spent in node.client.explain(artifact.text, "taker")["sentence"]

@@ -84,7 +84,7 @@ def test_page_shows_an_artifact_arrive_and_a_peer_die(
 
     slow.kill()
     says(browser, "verdict", "2 nodes, all hold everything", "slow is lost")
-    says(browser, "trouble", "slow: lost; start it again", "ringgossip retire")
+    says(browser, "trouble", "fatal", "slow", "ringgossip retire")
 
     # Keyboard only: move from the first column header to the second, and sort by it.
     browser.run("document.querySelector('[data-sort=Node]').focus()")
@@ -103,6 +103,40 @@ def test_page_shows_an_artifact_arrive_and_a_peer_die(
         for scheme in ("light", "dark"):
             browser.look(width, scheme)
             assert browser.run("return document.documentElement.scrollWidth") <= width
+    assert browser.complaints() == []
+
+
+def test_page_shows_sidecars_with_their_file_and_a_stray_file_as_a_warning(
+    browser: Browser, cluster: Cluster, tmp_path: Path
+) -> None:
+    address = f"127.0.0.1:{free_port('127.0.0.1')}"
+    for name in ("out/best.bin", "out/best.bin.sha256", "games/notes.txt", "bucket/"):
+        (tmp_path / name.partition("/")[0]).mkdir(exist_ok=True)
+        if not name.endswith("/"):
+            (tmp_path / name).write_text("text")
+    models = {
+        "kind": "models",
+        "folder": str(tmp_path / "out"),
+        "settle_seconds": 0.1,
+        "sidecars": [".sha256"],
+    }
+    node = cluster.node(
+        "alone",
+        status=address,
+        share=[models, {"kind": "games", "folder": str(tmp_path / "games"), "settle_seconds": 0.1}],
+        deliver=[{"kind": "models", "folder": str(tmp_path / "in")}],
+        retention=[{"kind": "models", "versions": 3, "seconds": 86400}],
+        bucket={"url": (tmp_path / "bucket").as_uri()},
+    ).start()
+    until(lambda: len(node.client.artifacts("models")) == 2, "the file and its bundle")
+    open_page(browser, address)
+    assert ".sidecars" not in says(browser, "artifacts", "best.bin", "+ sidecars", "expires in", "keeps 3")
+    says(browser, "storage", (tmp_path / "bucket").as_uri(), "written by alone")
+    says(browser, "nodes", "Delivered")
+    says(browser, "trouble", "warning", "notes.txt")
+    until(lambda: browser.run("return document.getElementById('verdict').className") == "good")
+    node.client.pin("models/alone/best.bin")
+    says(browser, "artifacts", "pinned")
     assert browser.complaints() == []
 
 

@@ -56,7 +56,8 @@ def test_status_names_the_origin_at_its_quota_until_the_quota_is_raised(
     waiting = greedy.client.publish("models", model(tmp_path, "b.pth")).artifact
     [full] = until(lambda: hub.client.status()["quotas"], "the quota to be reached")
     assert (full["name"], full["used"], full["limit"], full["waiting"]) == ("greedy", 100_000, 150_000, 1)
-    assert hub.client.status()["verdict"].startswith("greedy reached its quota: 97.7 KiB of")
+    worst = hub.client.status()["problems"][0]
+    assert worst["code"] == "quota_reached" and "greedy" in worst["text"] and "97.7 KiB" in worst["text"]
     everywhere([hub], modest.client.publish("models", model(tmp_path, "c.pth"), timeout=TIMEOUT).artifact)
     assert not hub.holds(waiting)
 

@@ -122,3 +122,4 @@ def test_0_2_peer_that_wants_what_expired_before_it_joined_raises_no_alarm(clust
     found = until(seen, "every report")
     assert (found["verdict"], found["mood"]) == ("3 nodes, all hold everything", "good")
     assert found["trouble"] == found["transfers"] == []
+    assert [one["severity"] for one in found["problems"] if one["nodes"] == ["old"]] == ["note"]

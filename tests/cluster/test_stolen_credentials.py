@@ -120,7 +120,7 @@ def test_revocation_reaches_peers_that_were_offline(
     secret = here.client.publish("models", model(tmp_path, "secret.pth"), copies=1, timeout=60).artifact
     assert secret.text not in gpu.catalog()
     until(lambda: not gpu.client.status()["healthy"], "the node to know it")
-    assert "the authority retired the name 'gpu'" in gpu.client.status()["verdict"]
+    assert gpu.client.status()["problems"][0]["code"] == "node_retired"
     # After re-enrollment the node is a normal member, and republishes its shared folders.
     gpu.kill()
     enroll(cluster.authority, "gpu", Path(gpu.keys["credentials"]))

@@ -188,9 +188,8 @@ def test_a_wrong_gossip_key_is_refused_counted_and_named(
     assert not status["healthy"]
     # The verdict names the member, or gives its address if names are no longer disclosed.
     who = f"(node-1|{re.escape(nodes[0].address)})"
-    assert re.match(
-        rf"no member accepts our gossip key \({who} said so\): copy gossip.keys", status["verdict"]
-    )
+    worst = status["problems"][0]
+    assert worst["code"] == "gossip_key_refused" and re.search(who, worst["text"])
     assert len(refused(nodes[0], "gossip keys")) <= 4
     # Following the advice fixes the problem.
     wrong.stop()

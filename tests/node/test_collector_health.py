@@ -15,7 +15,6 @@ from ringgossip.errors import ArtifactRefused
 from ringgossip.identity import Address
 from ringgossip.node.opening import open_runtime_peer
 from ringgossip.node.peer import Peer
-from ringgossip.service.health import Watch
 
 pytestmark = pytest.mark.trio
 
@@ -69,7 +68,7 @@ async def test_skipped_game_is_named_and_the_peer_stays_healthy(nodes, tmp_path:
         await has_games(peer, 2)
         [game] = await until_async(lambda: peer.status()["collected"]["skipped"], "the report")
         assert (game["source"], game["game_id"]) == ("alice/a.db", "rowid 1")
-        assert Watch(peer.monitor).health().status == "healthy"
+        assert peer.health_check().status == "healthy"
 
 
 async def test_source_that_kills_the_process_degrades_and_costs_only_itself(
@@ -81,21 +80,20 @@ async def test_source_that_kills_the_process_degrades_and_costs_only_itself(
         await peer.publish("games", make(tmp_path / "a.db", [1]))
         await peer.publish("games", make(tmp_path / "b.db", [2]))
         await has_games(peer, 2)
-        expected = (
-            "collecting fails: alice/a.db: the collecting process ended twice while reading it (signal 9)"
-        )
-        await until_async(lambda: Watch(peer.monitor).health().message == expected, "the cause")
-        assert Watch(peer.monitor).health().status == "degraded"
+        await until_async(lambda: "alice/a.db" in peer.health_check().message, "the cause")
+        assert peer.health_check().problems[0]["code"] == "collecting_fails"
+        assert "signal 9" in peer.health_check().message
+        assert peer.health_check().status == "degraded"
 
 
 async def test_unusable_folder_degrades_until_it_is_fixed(nodes, tmp_path: Path) -> None:
     (tmp_path / "data").mkdir()
     (tmp_path / "data" / "collected").write_text("in the way")
     async with collecting(nodes, tmp_path) as peer:
-        await until_async(lambda: "File exists" in Watch(peer.monitor).health().message, "the cause")
-        assert Watch(peer.monitor).health().status == "degraded"
+        await until_async(lambda: "File exists" in peer.health_check().message, "the cause")
+        assert peer.health_check().status == "degraded"
         (tmp_path / "data" / "collected").unlink()
-        await until_async(lambda: Watch(peer.monitor).health().status == "healthy", "recovery")
+        await until_async(lambda: peer.health_check().status == "healthy", "recovery")
 
 
 @pytest.mark.parametrize("mode", ["delete", "wal"])

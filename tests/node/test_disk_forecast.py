@@ -25,13 +25,13 @@ def forecast(used: Callable[[float], float], kind: str = "models", share: float 
 def test_steady_growth_warns_and_names_the_rule(kind: str, rule: str) -> None:
     found = forecast(lambda hour: 660 + hour * 80 / 24, kind)
     assert found.seconds_left(RULES) == pytest.approx(2 * 86400, rel=0.01)
-    [warning] = found.warnings(RULES)
-    assert f"`retention: [{{kind: {kind}, {rule}}}]`" in warning
+    [warning] = found.problems(RULES)
+    assert f"`retention: [{{kind: {kind}, {rule}}}]`" in warning.message
 
 
 def test_growth_by_other_programs_is_not_blamed_on_artifacts() -> None:
-    [warning] = forecast(lambda hour: 700 + 5 * hour, share=0.1).warnings(RULES)
-    assert "most of the growth is not artifacts" in warning
+    [warning] = forecast(lambda hour: 700 + 5 * hour, share=0.1).problems(RULES)
+    assert "most of the growth is not artifacts" in warning.message
 
 
 @pytest.mark.parametrize(
@@ -44,7 +44,7 @@ def test_growth_by_other_programs_is_not_blamed_on_artifacts() -> None:
     ],
 )
 def test_no_warning(used: Callable[[float], float]) -> None:
-    assert forecast(used).warnings(RULES) == []
+    assert forecast(used).problems(RULES) == []
 
 
 def test_no_estimate_from_one_sample() -> None:

@@ -83,10 +83,12 @@ async def test_token_is_reported_ends_and_comes_back_when_extended(
         first = machine("first", alice.address)
         async with open_peer(first) as spot:
             await until_async(lambda: sees(alice, spot))
-            assert alice.health_check().message.startswith(f"{name} ends at ")
+            [ending] = alice.health_check().problems
+            assert (ending["code"], ending["about"]) == ("token_ends", name)
             top = await alice.cluster()
             assert top["mood"] == "trouble"
-            assert str(top["trouble"]).count("its nodes will be cut off") == 1
+            assert [one["code"] for one in top["problems"]] == ["token_ends"]
+            assert [one["node"] for one in top["trouble"]] == [name]
 
             set_date_ahead(700.0)
             await until_async(lambda: not sees(alice, spot) and not alice.status()["links"])
@@ -100,7 +102,7 @@ async def test_token_is_reported_ends_and_comes_back_when_extended(
             answer = alice.extend(extend_token(authority, name, 30 * DAY).packed)
             assert (answer.token, answer.too_old) == (name, [])
             await until_async(lambda: sees(alice, spot) and sees(spot, alice))
-            await until_async(lambda: spot.certificate_ends == answer.not_after)
+            await until_async(lambda: spot.status()["certificate_ends"] == answer.not_after)
             assert alice.health_check().status == spot.health_check().status == "healthy"
             assert alice.extend(extend_token(authority, name, DAY).packed).not_after == answer.not_after
 

@@ -154,5 +154,5 @@ def test_lasting_node_does_not_evict_on_the_pledges_of_ephemeral_ones_and_says_s
     batch(world)
     world.run(300.0)
     assert "n1" in holders(world, *KEY)
-    [line] = core(world, 1).query.rule_problems(world.now)
+    [line] = [one.text for one in core(world, 1).query.problems(world.now) if one.code == "keep_blocked"]
     assert "ephemeral" in line and KEY.text in line

@@ -3,16 +3,17 @@
 import pytest
 from cores import core, world_of
 
-from ringgossip.identity.member import MemberFacts
 from ringgossip.kinds import KINDS
+from ringgossip.problems import problem
 from ringgossip.protocol.reports import (
     Amount,
     Arrival,
     NodeView,
     Overview,
     mood,
+    node_lost,
     overview,
-    troubles,
+    problems_of,
     verdict,
 )
 from ringgossip.protocol.settings import RuleSettings
@@ -75,7 +76,7 @@ MANY = [whole(f"gpu-{number}") for number in range(37)]
             "moving",
         ),
         (
-            [whole("a"), NodeView("b", "dead"), NodeView("c", "left")],
+            [whole("a"), NodeView("b", "dead", problems=(node_lost(False),)), NodeView("c", "left")],
             "1 node, which holds everything; b is lost",
             "trouble",
         ),
@@ -104,11 +105,33 @@ def test_the_verdict_is_one_sentence(nodes: list[NodeView], said: str, felt: str
     assert mood(nodes) == felt
 
 
-def test_lost_ephemeral_node_is_not_a_problem() -> None:
-    gone = NodeView("spot", "dead", MemberFacts((), ephemeral=True))
-    assert (mood([whole("a"), gone]), troubles([whole("a"), gone])) == ("good", [])
-    ill = NodeView("b", "alive", reported=True, trouble="the disk: full")
-    assert troubles([ill, NodeView("c", "dead")])[1] == ("b", "the disk: full")
+def test_equal_problems_are_listed_once_and_only_errors_are_trouble() -> None:
+    stray, full = problem("not_published", "notes.txt", "move it"), problem("disk_error", "full", "free it")
+    nodes = [NodeView(name, "alive", reported=True, problems=(stray,)) for name in "ab"]
+    assert mood(nodes) == "good"
+    nodes.append(NodeView("c", "alive", reported=True, problems=(full,)))
+    assert (mood(nodes), list(problems_of(nodes).items())) == (
+        "trouble",
+        [(full, ["c"]), (stray, ["a", "b"])],
+    )
+
+
+def test_lost_node_is_a_problem_unless_it_is_ephemeral() -> None:
+    world = world_of(PeerSpec("a"), PeerSpec("b"), PeerSpec("spot", ephemeral=True))
+    world.crash(1)
+    world.crash(2)
+    world.run_until(lambda: sum(node.state == "dead" for node in look(world, 0).nodes) == 2, 120.0)
+    assert [(one.code, names) for one, names in problems_of(look(world, 0).nodes).items()] == [
+        ("node_lost", ["b"])
+    ]
+
+
+def test_target_that_the_cluster_is_too_small_for_is_a_note() -> None:
+    for copies, expected in ((1, []), (3, [("cluster_too_small", "note")])):
+        world = world_of(*(PeerSpec(name, rules=RuleSettings(copies=copies)) for name in "ab"))
+        world.publish(0, "npz", "a.npz", size=1000)
+        world.run(10.0)
+        assert [one[:2] for one in core(world, 0).query.problems(world.now)] == expected
 
 
 def look(world: World, requester: int) -> Overview:

@@ -5,6 +5,7 @@ from cores import core, world_of
 
 from ringgossip.config import RetentionRule
 from ringgossip.kinds import KINDS
+from ringgossip.problems import Problem, problem
 from ringgossip.protocol.reports import HOURS, REPORT_TIMEOUT, STALE, LastDay
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.faults.builtin import Pause
@@ -45,9 +46,8 @@ def test_reports_list_holdings_and_transfers() -> None:
 
 def test_reports_are_sent_only_on_request() -> None:
     world = world_of(*[PeerSpec(f"p{n}") for n in range(3)])
-    assert not any(core(world, n).machines.reports.is_asked(world.now) for n in range(3))
     look(world, 1)
-    assert [core(world, n).machines.reports.is_asked(world.now) for n in range(3)] == [True, False, True]
+    assert [len(core(world, n).machines.reports.known(world.now)) for n in range(3)] == [1, 3, 1]
 
 
 def test_replies_are_awaited_except_from_silent_members() -> None:
@@ -102,15 +102,33 @@ def test_reports_between_nat_peers_are_relayed() -> None:
     assert set(left.machines.reports._helper) == {right.me} and not left.machines.reports.awaited()
 
 
-def test_problem_text_is_reported_and_truncated() -> None:
+FULL = problem("disk_error", "the disk: full", "free space")
+STRAY = problem("not_published", "notes.txt", "move it")
+
+
+def test_problems_are_reported_worst_first_and_truncated() -> None:
     world = world_of(*[PeerSpec(f"p{n}") for n in range(3)])
-    core(world, 1).machines.reports.report_problem("the disk: full")
-    core(world, 2).machines.reports.report_problem("\u00fc" * 1000)
+    core(world, 1).report([STRAY, FULL], {"pinned": 2})
+    core(world, 2).report([STRAY._replace(text="\udcff" + "\u00fc" * 1000)] * 100, {})
     found = look(world)
-    assert found["p1"].trouble == "the disk: full" and found["p2"].trouble == "\u00fc" * 250
-    core(world, 1).machines.reports.report_problem("")
+    assert (found["p1"].problems, found["p1"].figures) == ((FULL, STRAY), (("pinned", 2),))
+    assert (found["p1"].trouble, found["p2"].trouble) == (FULL.message, "")
+    assert [len(text.encode()) for _, _, text, *_ in found["p2"].problems] == [500] * 12
+    core(world, 1).report([], {})
     world.run(2.0)
-    assert look(world)["p1"].trouble == ""
+    assert look(world)["p1"].problems == ()
+
+
+def test_member_without_the_ability_gets_and_gives_only_a_sentence(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = world_of(PeerSpec("p0"), PeerSpec("p1"))
+    core(world, 1).report([FULL], {"pinned": 2})
+    monkeypatch.setattr("ringgossip.protocol.reports.PROBLEMS", "an ability that both lack")
+    report = look(world)["p1"]
+    [(code, severity, text, *_)] = report.problems
+    assert (code, severity, text, report.figures) == ("plain_text", "warning", FULL.message, ())
+    # The same report from a current release has passed through an older relay.
+    monkeypatch.undo()
+    assert core(world, 0).machines.reports.known(world.now)[core(world, 1).me].problems[0][1] == "error"
 
 
 def test_old_member_lacks_only_what_has_not_expired(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -119,18 +137,17 @@ def test_old_member_lacks_only_what_has_not_expired(monkeypatch: pytest.MonkeyPa
     world.publish(0, "models", "m.pth", size=1000)
     world.run(60.0)
     reports, old = core(world, 0).machines.reports, core(world, 1).me
-    alarm = "nothing arrived for 200 s while 1 artifact is missing"
+    monkeypatch.setattr("ringgossip.protocol.reports.PROBLEMS", "an ability that p1 lacks")
 
-    def seen(count: int, size: int, trouble: str = alarm) -> tuple[object, str]:
-        reports.receive(Report((), (("models", count, size),), (), 0, 0, 0, trouble), old, world.now)
+    def seen(count: int, size: int) -> tuple[object, str]:
+        reports.receive(Report((), (("models", count, size),), (), 0, 0, 0, "an alarm"), old, world.now)
         report = reports.known(world.now)[old]
-        return report.lacked, report.trouble
+        return report.lacked, Problem(*report.problems[0]).severity
 
-    assert seen(1, 1000) == ((("models", 1, 1000),), alarm)
+    assert seen(1, 1000) == ((("models", 1, 1000),), "warning")
     monkeypatch.setattr("ringgossip.protocol.reports.LIFECYCLE", "an ability that p1 lacks")
-    assert seen(1, 1000) == ((), "")
-    assert seen(2, 1007) == ((("models", 1, 7),), alarm)
-    assert seen(1, 1000, "the disk: full") == ((), "the disk: full")
+    assert seen(1, 1000) == ((), "note")
+    assert seen(2, 1007) == ((("models", 1, 7),), "warning")
 
 
 def test_stale_report_is_dropped() -> None:

@@ -8,13 +8,11 @@ import trio
 import trio.testing
 
 from ringgossip import events
-from ringgossip.config.settings import Budget
 from ringgossip.events import StrangerRefused
 from ringgossip.identity import Address
-from ringgossip.protocol.core import Spent
-from ringgossip.protocol.download.transfer import NO_HOLDER
-from ringgossip.protocol.upload.budget import spent_until
-from ringgossip.service.health import _MAX_TRANSFERS, BUCKETS, RECEIVED, SENT, Tally, Watch
+from ringgossip.node.health import Watch
+from ringgossip.node.tally import _MAX_TRANSFERS, BUCKETS, RECEIVED, SENT, Tally
+from ringgossip.protocol.explaining import Stall
 
 MODEL = "models/gpu-1/a/b.pth"
 
@@ -64,21 +62,11 @@ def test_a_stall_is_a_failure_until_the_artifact_comes() -> None:
     assert counted.outcomes == {MODEL: True}
 
 
-def test_an_artifact_whose_holders_are_away_is_no_failed_transfer() -> None:
-    counted, _ = tally()
-    counted.hear(events.TransferStalled(MODEL, 1, NO_HOLDER))
-    assert counted.stalled[MODEL].text == NO_HOLDER
-    assert counted.outcomes == {}
-
-
-def test_stall_on_spent_budgets_alone_is_not_a_failure() -> None:
-    counted, _ = tally()
-    spent = f"vast-1: {spent_until(Budget(send_bytes_per_day=1), Spent(3, 1), 3)}"
-    counted.hear(events.TransferStalled(MODEL, 1, f"{spent}; {spent}"))
-    assert counted.stalled[MODEL].text == f"{spent}; {spent}"
-    assert counted.outcomes == {}
-    counted.hear(events.TransferStalled(MODEL, 1, f"{spent}; vast-2: busy"))
-    assert counted.outcomes == {MODEL: False}
+@pytest.mark.parametrize("cause", [Stall.NO_HOLDER, Stall.BUDGET])
+def test_stall_without_holders_or_on_their_budgets_is_no_failure(cause: Stall) -> None:
+    counted = Tally(Clock(), lambda _: cause)
+    counted.hear(events.TransferStalled(MODEL, 1, "why"))
+    assert (counted.stalled[MODEL].text, counted.outcomes) == ("why", {})
 
 
 def test_resumed_transfer_is_not_a_failure() -> None:

@@ -28,6 +28,7 @@ from ringgossip.events import (
 from ringgossip.node.delivery.commands import Commands
 from ringgossip.node.delivery.destination import MAX_LISTED, Destination
 from ringgossip.node.engine import Engine
+from ringgossip.problems import Problem, problem
 from ringgossip.protocol.catalog.choice import Slot
 
 _MAX_WARNINGS: Final = 5
@@ -164,6 +165,7 @@ class Deliveries:
             for path, why in destination.problems.items()
         )
         return {
+            "rules": len(self._engine.config.deliver),
             "count": sum(destination.count for destination in destinations),
             "blocked": sum(len(destination.problems) for destination in destinations),
             "files": list(islice(problems, MAX_LISTED)),
@@ -171,18 +173,20 @@ class Deliveries:
             "commands_failed": self._commands.failures(),
         }
 
-    def warnings(self) -> list[str]:
-        """Return a line for each path that lacks something although nothing has failed."""
-        destinations = self._destinations.values()
-        notes = (f"{one.folder / path} {note}" for one in destinations for path, note in one.notes.items())
-        more = sum(len(one.notes) for one in destinations) - _MAX_WARNINGS
-        return [*islice(notes, _MAX_WARNINGS), *[f"{more} more delivered paths have a warning"] * (more > 0)]
-
-    def problem(self) -> str:
-        """Return the first problem in one line; empty if there is none."""
-        state = self.to_json()
-        if not state["files"]:
-            return next(iter(self._commands.failures()), "")
-        first, others = state["files"][0], state["blocked"] - 1
-        more = f"; `ringgossip status` names {others} more" if others else ""
-        return f"{first['path']} is not delivered: {first['reason']}{more}"
+    def problems(self) -> list[Problem]:
+        """Return the first path that is blocked, the commands that failed, and the first incomplete paths."""
+        state, found = self.to_json(), []
+        for first in state["files"][:1]:
+            more = f" (and {state['blocked'] - 1} more)" if state["blocked"] > 1 else ""
+            text = f"{first['path']}{more} is not delivered: {first['reason']}"
+            found.append(
+                problem("not_delivered", text, "the peer retries; `ringgossip status` on that node names all")
+            )
+        remedy = "correct `run:` or its program; it runs again with the next delivery"
+        found += [problem("command_failed", text, remedy) for text in state["commands_failed"]]
+        notes = (f"{one.folder / path} {note}" for one in self._all() for path, note in one.notes.items())
+        rest = sum(len(one.notes) for one in self._all()) - _MAX_WARNINGS
+        texts = [*islice(notes, _MAX_WARNINGS), *[f"{rest} more delivered paths have a warning"] * (rest > 0)]
+        return found + [
+            problem("delivery_incomplete", text, "see `ringgossip help delivering`") for text in texts
+        ]

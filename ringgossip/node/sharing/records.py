@@ -19,6 +19,7 @@ from ringgossip.errors import OperationFailed, StoreError, TimedOut
 from ringgossip.node.engine import Engine
 from ringgossip.node.publisher import Publisher
 from ringgossip.node.sharing.renames import Look, Renames
+from ringgossip.problems import Problem, problem
 from ringgossip.protocol.catalog.authorship import LEFTOVER_STAMP
 
 _BATCH: Final = 256  # Yield to other trio tasks after processing this many files.
@@ -102,7 +103,7 @@ class ShareRecords:
         if is_leftover or record.stamp == LEFTOVER_STAMP:
             self._leftovers[record.name] = file, record
 
-    def warnings(self) -> list[str]:
+    def problems(self) -> list[Problem]:
         """Return a warning for each outdated file from startup that differs from the current version."""
         lines = []
         for name, (file, record) in list(self._leftovers.items()):
@@ -112,11 +113,11 @@ class ShareRecords:
             elif current is not None and (current.root != record.root or record.stamp != LEFTOVER_STAMP):
                 lines.append(
                     f"{self._share.folder / file} is a leftover: it is older than version {current.sequence} "
-                    f"of {current.key.text}, which still counts; `ringgossip publish` it to make it count"
+                    f"of {current.key.text}, which still counts"
                 )
         if len(lines) > _MAX_WARNINGS:
             lines[_MAX_WARNINGS:] = [f"{self._share.folder} has {len(lines) - _MAX_WARNINGS} more leftovers"]
-        return lines
+        return [problem("leftover_file", line, "`ringgossip publish` it to make it count") for line in lines]
 
     def withdraw_renamed(self, renames: Renames, nursery: trio.Nursery) -> None:
         """Withdraw each old name whose content another node holds under the new name."""

@@ -16,6 +16,7 @@ from ringgossip.node.sharing.sidecars import Sidecars
 from ringgossip.node.sharing.skipped import Skipped
 from ringgossip.node.sharing.unmatched import warn_of_unshared
 from ringgossip.node.sharing.watcher import SharedFolder
+from ringgossip.problems import Problem
 from ringgossip.protocol.core import Tell
 
 _SHARED_TIMEOUT = 3600.0  # Seconds allowed for publishing one file from a shared folder, before a retry.
@@ -36,9 +37,10 @@ class Shares:
         """Return the folders that are being watched."""
         return list(self._folders.values())
 
-    def warnings(self) -> list[str]:
-        """Return the warnings of all entries, for `status`."""
-        return [text for records in self._records.values() for text in records.warnings()]
+    def problems(self) -> list[Problem]:
+        """Return the problems of all entries, for `status`."""
+        leftovers = (one for records in self._records.values() for one in records.problems())
+        return [*self.skipped.problems(), *leftovers]
 
     async def run(self) -> None:
         """Publish the finished files in the shared folders, until cancelled."""

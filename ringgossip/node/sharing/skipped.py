@@ -5,6 +5,7 @@ from itertools import islice
 from typing import Any
 
 from ringgossip._base.log import log
+from ringgossip.problems import Problem, problem
 
 MAX_SKIPPED = 1000  # Most skipped files that are tracked for one `share:` entry.
 MAX_LISTED = 100  # Most skipped files that are listed in `status` and in the log.
@@ -46,6 +47,17 @@ class Skipped:
     def files(self) -> dict[str, str]:
         """Return path -> reason for all currently skipped files."""
         return {path: why for found in self._found.values() for path, why in found.items()}
+
+    def problems(self) -> list[Problem]:
+        """Return one problem that names the first skipped file, and counts the others."""
+        if not (files := self.files()):
+            return []
+        path, why = next(iter(files.items()))
+        more = f" (and {len(files) - 1} more)" if len(files) > 1 else ""
+        remedy = (
+            "correct or move the file, or add it to `exclude:`; `ringgossip status` on that node names all"
+        )
+        return [problem("not_published", f"{path}{more} is not published: {why}", remedy)]
 
     def shape(self) -> dict[str, Any]:
         """Return the `shared` section of `status`: the number of skipped files, and the first few."""

@@ -66,19 +66,25 @@ class ListingVerbs:
         return pick(self._collector.shape(), board_type, num_players, table, by)
 
     async def search(
-        self, kind: str = "", text: str = "", node: str = "", lacking: bool = False, after: str = ""
+        self,
+        kind: str = "",
+        text: str = "",
+        node: str = "",
+        lacking: bool = False,
+        after: str = "",
+        files: bool = False,
     ) -> dict[str, Any]:
         """Return one page of listed artifacts, filtered by `kind` and by `text` in the name.
 
         With `node`, return only what that node holds, or with `lacking` what it does not hold. `after` is the
-        last artifact of the previous page.
+        last artifact of the previous page. `files` leaves out the bundles of sidecars.
         """
-        steps = self._engine.core.query.search(Wanted(kind, text, node, lacking, after))
+        steps = self._engine.core.query.search(Wanted(kind, text, node, lacking, after, files))
         while True:
             try:
                 next(steps)
             except StopIteration as done:
-                return found_to_json(done.value)
+                return found_to_json(self._engine.core, done.value)
             await trio.lowlevel.checkpoint()
 
     def explain(self, artifact: str, node: str) -> Explanation:

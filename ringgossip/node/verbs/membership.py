@@ -46,14 +46,14 @@ class MembershipVerbs:
     async def cluster(self) -> dict[str, Any]:
         """Return the status of the whole cluster: a summary, nodes, transfers, and problems with fixes."""
         core = self._engine.core
-        self._monitor.report_problem()
+        self._monitor.report()
         if not self._engine.closed:
             self._engine.perform(core.look(trio.current_time()))
             with trio.move_on_after(REPORT_TIMEOUT):
                 while core.query.reports_awaited() and not self._engine.closed:
                     await trio.sleep(_REPORTS_POLL)
                     self._engine.perform(core.look(trio.current_time()))
-        return overview_to_json(core, trio.current_time())
+        return overview_to_json(core, trio.current_time()) | {"bucket": self._engine.bucket.to_json()}
 
     async def reachability(self, timeout: float = 8.0) -> list[dict[str, Any]]:
         """Ask up to three members to connect back to this node, and return one report per member."""

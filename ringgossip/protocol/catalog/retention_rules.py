@@ -16,6 +16,7 @@ from ringgossip.config.settings import RetentionRule
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import ArtifactKey, Life, Record, series_id
 from ringgossip.content.sidecars import bundle_life, is_bundle, subject_of
+from ringgossip.problems import Problem, problem
 from ringgossip.protocol.catalog.authorship import REPUBLICATION, Authorship
 from ringgossip.protocol.catalog.series import Series
 from ringgossip.protocol.core import NEVER, Draft, Out
@@ -227,11 +228,15 @@ class RetentionRules:
         records = self._groups(self._listed()).get(rule, [])
         return sum(_source_order(one) > _source_order(record) for one in records) >= self._count(rule)
 
-    def problems(self, now: float) -> list[str]:
-        """Return a line for each rule that cannot act."""
+    def problems(self, now: float) -> list[Problem]:
+        """Return a problem for each rule that cannot act."""
         return [
-            f"`newest: {rule.newest}` cannot expire older {rule.kind} that match {rule.match}: too few of "
-            "the newer ones are safe; they need a copy on one lasting node or on two others"
+            problem(
+                "newest_blocked",
+                f"`newest: {rule.newest}` cannot expire older {rule.kind} that match {rule.match}: "
+                "too few of the newer ones are safe",
+                "they need a copy on one lasting node or on two others",
+            )
             for rule, since in self._stuck.items()
             if now >= since + _STUCK and rule in self._rules.settings.retention
         ]

@@ -55,6 +55,7 @@ from ringgossip.protocol.core import Signer
 # bridges          Relays between two members that cannot reach each other, and uses relays itself.
 # leaf             Uses relays, but does not act as one.
 # reports          Answers requests for a status report.
+# problems         Reads and writes the typed problems and the figures of a status report.
 # lifecycle        Supports expiry and older versions, and the related messages.
 # epochs           Accepts offers of the earlier versions of databases.
 # extend           Accepts the orders that extend tokens.
@@ -72,6 +73,7 @@ COMPRESSION = "compression"
 PLANES = "planes"
 REFERRALS = "referred"  # follows referrals to other holders of a chunk, and reports if they failed
 REPORTS = "reports"
+PROBLEMS = "problems"
 BRIDGES = "bridges"
 LEAF = "leaf"
 FOLDERS = "folders"
@@ -93,7 +95,14 @@ def our_abilities(
     `joined` marks a token node, `https` is its HTTPS port, and `streams` is its limit of bulk connections per
     peer.
     """
-    others = (JOINED if joined else HEARS_KEYS, REFERRALS, EXTENSIONS, NDJSON, f"{_STREAMS}{streams}")
+    others = (
+        JOINED if joined else HEARS_KEYS,
+        REFERRALS,
+        EXTENSIONS,
+        PROBLEMS,
+        NDJSON,
+        f"{_STREAMS}{streams}",
+    )
     words = (TOKENS, SHOWS_ITSELF, REPORTS, KNOCKS, BRIDGES, FOLDERS, JSONL, LIFECYCLE, EPOCHS, *others)
     optional: tuple[str, ...] = (COMPRESSION, PLANES) if can_compress() else ()
     optional += (FILES.name,) if has_files() else ()

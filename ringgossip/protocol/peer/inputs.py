@@ -5,7 +5,7 @@ return None. Nothing here raises because of what another peer sent: a protocol v
 an event.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import ArtifactKey, Life, Record
@@ -19,6 +19,7 @@ from ringgossip.events import (
 from ringgossip.identity import Address, PeerId
 from ringgossip.identity.certificate import NodeCertificate
 from ringgossip.identity.extension import Extension
+from ringgossip.problems import Problem
 from ringgossip.protocol.bucket.jobs import Result
 from ringgossip.protocol.core import (
     BY_BULK,
@@ -210,9 +211,9 @@ class PeerCore:
             for certificate in source:
                 m.catalog.add_certificate(certificate)
 
-    def report_problem(self, text: str) -> None:
-        """Set the warning that our status report shows to operators; empty clears it."""
-        self.machines.reports.report_problem(text)
+    def report(self, problems: Iterable[Problem], figures: Mapping[str, int]) -> None:
+        """Set the problems and figures that our status report shows to operators."""
+        self.machines.reports.describe(problems, figures)
 
     def collector_read(self, records: Iterable[Record]) -> None:
         """Set the versions that the local collector has read; `keep:` evicts no other listed database."""

@@ -10,6 +10,7 @@ from ringgossip.events import (
 )
 from ringgossip.identity import PeerId
 from ringgossip.identity.certificate import TOKEN_NAMES, NodeCertificate
+from ringgossip.problems import Problem, problem
 from ringgossip.protocol.core import (
     LINK,
     LimitHit,
@@ -133,14 +134,23 @@ def _credentials_ended(m: Machines, now: float) -> Out:
 def ours_ended(m: Machines, proof: NodeCertificate) -> Out:
     """Handle the revocation of our own credentials: warn if retired, stop if the name was re-enrolled."""
     if proof.retires:
-        ours = m.signer.certificate
-        # A token node's name is tied to its key, so it needs a new key to rejoin.
-        ends = ours.grant is not None and proof.name == ours.name
-        remedy = "without the folder `credentials` in its data it joins anew" if ends else ours.renewal
-        reason = f"{why_ended(proof)}: nobody links with this peer any more; {remedy}"
-        return [Tell(CertificateExpires(0, reason))]
+        return [Tell(CertificateExpires(0, _retired(m, proof).message))]
     reason = f"{why_ended(proof)}; this node's credentials are out of date"
     return [Tell(NameTakenOver(m.name, proof.generation)), Stop(reason)]
+
+
+def problems(m: Machines) -> list[Problem]:
+    """Return the problem of this node if the authority has retired it."""
+    proof = m.catalog.ended(m.signer.certificate)
+    return [_retired(m, proof)] if proof is not None and proof.retires else []
+
+
+def _retired(m: Machines, proof: NodeCertificate) -> Problem:
+    ours = m.signer.certificate
+    # A token node's name is tied to its key, so it needs a new key to rejoin.
+    ends = ours.grant is not None and proof.name == ours.name
+    remedy = "without the folder `credentials` in its data it joins anew" if ends else ours.renewal
+    return problem("node_retired", f"{why_ended(proof)}: nobody links with this peer any more", remedy)
 
 
 def why_invalid(m: Machines, peer: PeerId) -> str:

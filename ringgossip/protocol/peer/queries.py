@@ -6,11 +6,13 @@ state machine's own method, which has the signature and the documentation; addin
 
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.identity import PeerId
+from ringgossip.problems import Problem
 from ringgossip.protocol.catalog.choice import Slot
 from ringgossip.protocol.catalog.pointing import Pointing
 from ringgossip.protocol.explaining import Waiting
 from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.membership.node_metadata import BRIDGES, LEAF, max_streams
+from ringgossip.protocol.peer import on_certificates
 from ringgossip.protocol.peer.bounds import Bounds
 from ringgossip.protocol.peer.machines import Machines
 from ringgossip.protocol.peer.verbs import offload
@@ -145,7 +147,7 @@ class Queries(MemberQueries):
         self.explain = explainer.explain
         self.why_not_here = explainer.why_not_here
         self.held_back = explainer.held_back
-        self.blocked = explainer.blocked
+        self.stall_cause = explainer.stall_cause
 
         # Transfers.
         self.pulls = m.transfer.pulls
@@ -164,7 +166,6 @@ class Queries(MemberQueries):
 
         # Status reports.
         self.reports_awaited = m.reports.awaited
-        self.is_watched = m.reports.is_asked
         self.listed_amounts = m.reports.listed.at
         self.last_day = m.reports.last_day.hours
 
@@ -211,13 +212,17 @@ class Queries(MemberQueries):
         newest = self.record(key)
         return key.origin == self._m.name and newest is not None and self.unlisted(newest) == "expired"
 
-    def rule_problems(self, now: float) -> list[str]:
-        """Return a line for each rule of `keep:` and `retention:` that cannot act, with the reason."""
+    def problems(self, now: float) -> list[Problem]:
+        """Return the problems that the state machines know of."""
         m = self._m
         return [
+            *on_certificates.problems(m),
+            *m.explainer.problems(now),
+            *m.quotas.problems(),
+            *m.repair.problems(now),
             *m.retention.problems(),
             *m.retention_rules.problems(now),
-            *filter(None, [m.expiry.problem(now)]),
+            *m.expiry.problems(now),
         ]
 
     def below_copies(self, now: float) -> list[Short]:

@@ -11,8 +11,9 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from ringgossip._base.text import bytes_text
+from ringgossip._base.text import bytes_text, count_text, names_text
 from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.problems import Problem, problem
 from ringgossip.protocol.core import NEVER
 from ringgossip.protocol.policy.eligibility import YES, No, Verdict
 from ringgossip.protocol.policy.rules import Rules
@@ -205,6 +206,20 @@ class Quotas:
     def waiting(self) -> list[Record]:
         """Return the versions that wait for room."""
         return [record for waiting in self._waiting.values() for record in waiting.records.values()]
+
+    def problems(self) -> list[Problem]:
+        """Return one problem for the origins and tokens whose new versions wait for room."""
+        if not (full := self.full()):
+            return []
+        account, used, limit, origins, waiting = full[0]
+        who = f"{account.name} ({names_text(origins)})" if account.is_token else account.name
+        others = f", as did {names_text([one.account.name for one in full[1:]])}" if full[1:] else ""
+        text = (
+            f"{who} reached its quota{others}: {bytes_text(used)} of {bytes_text(limit)} are stored, and "
+            f"{count_text(waiting, 'artifact is', 'artifacts are')} waiting"
+        )
+        remedy = f"raise `quota: {{{account.setting}: ...}}`, or remove some of its data"
+        return [problem("quota_reached", text, remedy)]
 
     def full(self) -> list[FullAccount]:
         """Return the accounts for which versions are waiting."""

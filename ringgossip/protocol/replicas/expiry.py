@@ -12,6 +12,7 @@ from typing import Final
 
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.problems import Problem, problem
 from ringgossip.protocol.cluster_clock import MAX_SKEW, ClusterClock
 from ringgossip.protocol.core import NEVER, Cause, Expired, Out, Remember, RemoveCopy
 from ringgossip.protocol.policy.rules import OUR_DISK, Rules
@@ -121,11 +122,12 @@ class Expiry:
         newest = self._catalog.get(key)
         return newest is not None and self._catalog.unlisted(newest) == "expired"
 
-    def problem(self, now: float) -> str:
-        """Return why artifacts that have passed their lifetime do not expire; empty if they do."""
+    def problems(self, now: float) -> list[Problem]:
+        """Return why artifacts that have passed their lifetime do not expire."""
         if self._clock.wall(now) < self._deadlines.next() + _OVERDUE or not (why := self._clock.doubt(now)):
-            return ""
-        return f"artifacts have passed their lifetime, but nothing can expire by age: {why}"
+            return []
+        text = f"artifacts have passed their lifetime, but nothing can expire by age: {why}"
+        return [problem("expiry_blocked", text, "they expire once an enrolled member confirms the clock")]
 
     def wake(self, now: float) -> Out:
         """Expire what is due, and remove replicas."""

@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 
+from ringgossip._base.text import names_text
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.events import (
     CopiesComplete,
@@ -14,6 +15,7 @@ from ringgossip.events import (
 )
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
+from ringgossip.problems import Problem, problem
 from ringgossip.protocol.core import NEVER, DrainAnswered, Draw, Out, Tell
 from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.policy.weights import endangerment
@@ -279,6 +281,21 @@ class Repair:
                 self._alarmed[kind] = most
                 out += self._clear_alarm(kind)
         return out
+
+    def problems(self, now: float) -> list[Problem]:
+        """Return our artifacts that have no other copy, and the targets that the cluster is too small for."""
+        found = []
+        if alone := self.only_here(now):
+            artifact, seconds = alone[0][0].key.text, alone[0][1]
+            what = f"{artifact} and {len(alone) - 1} more have" if alone[1:] else f"{artifact} has"
+            text = f"{what} had no other copy for {seconds / 60:.0f} min although a member could hold one"
+            found.append(problem("no_other_copy", text, f"`ringgossip explain {artifact} NODE` says why"))
+        samples = {item.record.kind: item.record for item in self._items.values()}
+        wanted = self._placement.wanted
+        if kinds := [kind for kind, one in samples.items() if wanted(one) > self._placement.max_copies(kind)]:
+            text = f"the cluster is too small for the target number of copies of {names_text(sorted(kinds))}"
+            found.append(problem("cluster_too_small", text, "add nodes or a bucket, or lower `copies`"))
+        return found
 
     def missing_copies(self, now: float) -> list[float]:
         """Return the age of each shortage of copies, except where the cluster is too small for more."""

@@ -15,6 +15,7 @@ from dataclasses import dataclass, field, replace
 from ringgossip._base.text import names_text
 from ringgossip.content.record import EPOCH, Record
 from ringgossip.identity import PeerId
+from ringgossip.problems import Problem, problem
 from ringgossip.protocol.connections import Dialing
 from ringgossip.protocol.core import (
     LINK,
@@ -140,15 +141,18 @@ class Retention:
                 self._blocked[record] = obstacle, record in before
         return out
 
-    def problems(self) -> list[str]:
-        """Return a line for each obstacle that has kept `keep:` from evicting copies in two scans."""
+    def problems(self) -> list[Problem]:
+        """Return a problem for each obstacle that has kept `keep:` from evicting copies in two scans."""
         blocked: dict[str, list[Record]] = {}
         for record, (obstacle, is_lasting) in self._blocked.items() if self._rules.settings.keep else ():
             if is_lasting or obstacle == ONLY_EPHEMERAL:
                 blocked.setdefault(obstacle, []).append(record)
         return [
-            f"`keep:` cannot evict {names_text([record.key.text for record in records])}: "
-            f"{obstacle}; add a lasting node or a bucket, lower `copies`, or let it expire with `retention:`"
+            problem(
+                "keep_blocked",
+                f"`keep:` cannot evict {names_text([record.key.text for record in records])}: {obstacle}",
+                "add a lasting node or a bucket, lower `copies`, or let it expire with `retention:`",
+            )
             for obstacle, records in blocked.items()
         ]
 

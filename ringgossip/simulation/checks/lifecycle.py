@@ -11,7 +11,7 @@ from ringgossip.content.record import ArtifactKey
 from ringgossip.events import ArtifactCompleted
 from ringgossip.identity.readers import Reader
 from ringgossip.protocol.core import Published
-from ringgossip.protocol.reports import troubles
+from ringgossip.protocol.reports import problems_of
 from ringgossip.simulation.checks.invariants import running
 from ringgossip.simulation.checks.periodic import refusal_of
 from ringgossip.simulation.node import Node
@@ -157,14 +157,12 @@ def health_problems(world: World) -> list[str]:
     for node in running(world):
         core, now = node.core, node.clock()
         assert core is not None
-        missing, held_back = core.query.missing(), core.query.held_back(now)
+        missing = core.query.missing()
+        problems = [*core.query.problems(now), *problems_of(core.query.overview(now).nodes)]
         reasons = [
             *([f"{missing} wanted artifacts are missing"] if missing else []),
-            *([": ".join(held_back)] if held_back else []),
-            *([blocked] if (blocked := core.query.blocked()) else []),
-            *(f"{record.key.text} has no other copy" for record, _ in core.query.only_here(now)),
             *(f"{short.artifact} has too few copies" for short in core.query.below_copies(now)),
-            *(": ".join(one) for one in troubles(core.query.overview(now).nodes)),
+            *(one.message for one in problems if one.degrades),
         ]
         found += [f"healthy: {node.name}: {reason}" for reason in reasons]
     return found

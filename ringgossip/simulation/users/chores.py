@@ -104,10 +104,10 @@ class Chores:
         core, spec = self._node.core, self._world.specs[self._node.index]
         assert core is not None
         names = dict.fromkeys(record.name for record in core.query.records("models"))
-        problems = " ".join(core.query.rule_problems(self._node.clock()))
+        codes = {one.code for one in core.query.problems(self._node.clock())}
         return Shown(
             {name: core.query.counting(Slot("models", "", name)) for name in names},
             self.collected if spec.rules.collects else None,
-            explains_expiry="by age" in problems,
-            explains_keep="`keep:`" in problems,
+            explains_expiry="expiry_blocked" in codes,
+            explains_keep="keep_blocked" in codes,
         )

@@ -1,0 +1,63 @@
+"""The gauges that `/metrics` exports."""
+
+import math
+from collections import Counter
+from collections.abc import Mapping
+
+import trio
+
+from ringgossip.node.engine import Engine
+from ringgossip.problems import HEALTHY
+from ringgossip.protocol.policy.eligibility import DiskUse
+from ringgossip.results import Health
+
+_STATES = ("alive", "suspect", "dead", "left")
+
+
+def gauges_of(engine: Engine, healthy: Health, skipped: int) -> Mapping[str, tuple[str, float]]:
+    """Return the gauges, as name -> (help text, value). `skipped` counts unpublished shared files."""
+    query, now = engine.core.query, trio.current_time()
+    ours = query.certificate(engine.core.me)
+    assert ours is not None
+    states = Counter(member.state for member in query.recent_members(now))
+    ages = query.missing_copies(now)
+    below, oldest = len(ages), max(ages, default=0.0)
+    breakers = Counter(breaker.state for _, breaker in query.breakers(now))
+    return {
+        "artifacts_below_copies": ("Artifacts with too few copies on other nodes", float(below)),
+        "oldest_below_copies_seconds": ("Longest time that an artifact has had too few copies", oldest),
+        **{f"members_{state}": (f"Members that are {state}", float(states[state])) for state in _STATES},
+        "breakers_open": ("Routes to peers whose circuit breaker is open", float(breakers["open"])),
+        "breakers_half_open": ("Routes whose breaker is half open", float(breakers["half_open"])),
+        **_disk_gauges(query.disk()),
+        "certificate_expiry_timestamp_seconds": (
+            "When this node's certificate expires, in Unix time",
+            float(query.extended(ours).not_after),
+        ),
+        "token_node": ("1 if this node joined with a token", float(ours.grant is not None)),
+        "healthy": ("1 unless this peer cannot do its work", float(healthy.healthy)),
+        "degraded": ("1 if this peer needs attention", float(healthy.status != HEALTHY)),
+        "artifacts": ("Artifacts that are listed", float(healthy.details["artifacts"])),
+        "artifacts_missing": ("Artifacts wanted here and not complete", float(query.missing())),
+        "artifacts_lost": (
+            "Listed artifacts that no living member holds",
+            float(healthy.details["lost"]),
+        ),
+        "shared_files_skipped": (
+            "Files of shared folders that are not published",
+            float(skipped),
+        ),
+        "transfer_bytes_per_second": (
+            "Total rate of all downloads in progress",
+            sum(transfer.bytes_per_second for transfer in query.transfers()),
+        ),
+    }
+
+
+def _disk_gauges(use: DiskUse | None) -> Mapping[str, tuple[str, float]]:
+    """Return the free and total bytes of the disk that holds `data:`; NaN until first measured."""
+    free, size = (math.nan, math.nan) if use is None else (float(use.free), float(use.free + use.used))
+    return {
+        "disk_free_bytes": ("Free bytes on the disk of the data folder", free),
+        "disk_size_bytes": ("Size of the disk of the data folder", size),
+    }
