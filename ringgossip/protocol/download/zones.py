@@ -167,7 +167,7 @@ class Zones:
             if self._rules.is_outside(peer):
                 if asks:
                     return  # We are still importing, so waiting has cost nothing.
-                offered |= chunks
+                offered |= ALL if peer in pull.referrals else chunks
             elif self._rules.is_inside(peer) and asks and asks[0].asked_at < (stripes.since + now) / 2:
                 overdue.append(source)
         if not offered & ~pull.have.as_int():
@@ -184,7 +184,13 @@ class Zones:
             self.pass_over(peer, now)
         for source in overdue:
             source.slow_until = now + self._settings.slow
-        stripes.tries += bool(late or overdue)
+        if not (late or overdue or is_stalled):
+            return
+        for referral in pull.referrals.values():
+            if referral.until < NEVER:  # It may have named those very neighbours, so end it now.
+                referral.until, referral.had = now, pull.have.count
+                pull.search_at = now
+        stripes.tries += 1
         if stripes.tries >= TRIES or is_stalled:
             stripes.tries, stripes.open_until = 0, now + self._settings.slow
 
