@@ -32,6 +32,8 @@ MAX_DEPTH: Final = 32
 MAX_PATH_BYTES: Final = 1024
 MAX_PART_BYTES: Final = 255  # per path component, the usual file system limit
 MAX_LISTING_BYTES: Final = 32 * 2**20
+BLOCK_BYTES: Final = 4096  # the usual unit in which file systems allocate
+DISK_BYTES: Final = "disk_bytes"  # the metadata key of a folder whose copy takes much more than its size
 
 _MARK: Final = b"RGfolder"
 TRAILER_BYTES: Final = 8 + len(_MARK)
@@ -101,6 +103,12 @@ class Listing:
 
     def __hash__(self) -> int:
         return hash(self.packed)
+
+    def disk_bytes(self) -> int:
+        """Return the space that a copy takes: whole blocks, and at least one for each entry and folder."""
+        folders = {entry.path[: at.start()] for entry in self.entries for at in re.finditer("/", entry.path)}
+        blocks = sum(max(1, -(-entry.size // BLOCK_BYTES)) for entry in self.entries)
+        return (blocks + len(folders)) * BLOCK_BYTES
 
     def parts(self, offset: int, length: int) -> Iterator[Part]:
         """Map a byte range of the stream to file ranges, in order. Bytes past the end are ignored."""

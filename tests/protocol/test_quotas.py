@@ -152,3 +152,10 @@ def test_downloads_that_are_never_completed_cannot_fill_the_disk() -> None:
         world.withdraw(ONE, "npz", name)
     world.run(20.0)
     assert not partials and not core(world, HUB).machines.quotas._used
+
+
+def test_folder_counts_with_the_blocks_that_its_files_take() -> None:
+    world = cluster(bytes_per_origin=250 * KB)
+    for name, on_disk in (("a/", 200 * KB), ("b/", 200 * KB), ("c/", "much")):
+        publish(world, ONE, name, 10, metadata={"disk_bytes": on_disk})
+    assert held(world) == ["one/a/ 10", "one/c/ 10"]

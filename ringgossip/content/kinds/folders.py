@@ -9,7 +9,7 @@ from collections.abc import Collection, Mapping
 from pathlib import Path, PurePosixPath
 from typing import Final
 
-from ringgossip.content.folders import Listing
+from ringgossip.content.folders import BLOCK_BYTES, DISK_BYTES, Listing
 from ringgossip.content.kinds import Inspection, check_arrival, distcp, inspect_source
 from ringgossip.content.kinds.models import inspect_if_zip
 from ringgossip.content.metadata import Value
@@ -49,6 +49,9 @@ def inspect_folder(kind: str, top: Path, listing: Listing, unchanged: Collection
     if len(warnings) > _MAX_WARNINGS:
         more = len(warnings) - _MAX_WARNINGS
         warnings = [*warnings[:_MAX_WARNINGS], f"{more} more of its files have warnings"]
+    # Quotas decide before the listing arrives. The size is enough if it is within a tenth, or a few blocks.
+    if (on_disk := listing.disk_bytes()) > max(1.1 * listing.size, 8 * BLOCK_BYTES):
+        facts = {**facts, DISK_BYTES: on_disk}
     return Inspection(facts, tuple(warnings))
 
 

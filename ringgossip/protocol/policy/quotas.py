@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from ringgossip._base.text import bytes_text, count_text, names_text
+from ringgossip.content.folders import DISK_BYTES
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.core import NEVER
@@ -59,7 +60,8 @@ class _Waiting:
 
 def charge_of(record: Record) -> int:
     """Return the bytes that a version counts for."""
-    return max(record.size, _MIN_CHARGE)
+    on_disk = record.metadata.get(DISK_BYTES) if record.is_folder else None
+    return max(record.size, _MIN_CHARGE, on_disk if type(on_disk) is int else 0)
 
 
 class Quotas:

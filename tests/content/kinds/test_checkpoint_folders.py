@@ -97,3 +97,12 @@ def test_zip_is_checked_whatever_its_name(tmp_path: Path, kind: str, name: str) 
     os.truncate(path, 500)
     with pytest.raises(ArtifactRefused, match=f"{name} is not a complete zip"):
         inspect(tmp_path, kind)
+
+
+def test_folder_of_small_files_states_the_blocks_that_it_takes(tmp_path: Path) -> None:
+    (tmp_path / "a/b").mkdir(parents=True)
+    for number in range(20):
+        (tmp_path / f"a/b/{number}.json").write_text("{}")
+    assert inspect(tmp_path, "npz").facts == {"disk_bytes": (20 + 2) * 4096}
+    (tmp_path / "large").write_bytes(bytes(2**21))
+    assert inspect(tmp_path, "npz").facts == {}
