@@ -20,6 +20,7 @@ from time import monotonic
 from typing import Final, NamedTuple
 
 from ringgossip._base.bit_set import BitSet, bits_of, full_set, set_of
+from ringgossip._base.durable import sync_file
 from ringgossip.content.chunks import HASH_BYTES, chunk_length, hash_bytes
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record
@@ -424,7 +425,7 @@ class Partial:
     def flush(self) -> None:
         """Fsync the file just before it becomes visible, without updating the index."""
         with self._syncing:
-            self._sync_file(os.fsync, names=True)
+            self._sync_file(sync_file, names=True)
 
     def _sync_file(self, sync: Callable[[int], None], *, names: bool) -> None:
         name = self.record.key.text
