@@ -34,6 +34,7 @@ CODES: Final = {
     "no_other_copy": ERROR,
     "bucket_failing": ERROR,
     "collecting_fails": ERROR,
+    "share_not_permitted": ERROR,
     "not_delivered": ERROR,
     "command_failed": ERROR,
     "nothing_arrives": ERROR,

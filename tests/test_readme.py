@@ -1,6 +1,8 @@
 """Run every command and example of the README and the manual, with folders standing in for machines.
 
-The README creates a cluster of two nodes. Each manual page then runs on it, independently of other pages.
+The README runs unchanged between two network namespaces. The page on enrolling creates a cluster of two nodes
+on loopback; each other page then runs on that, independently of other pages.
+
 HTML comments above a block say how to run it:
 
     <!-- on: gpu-1 -->                      which machine runs it
@@ -10,7 +12,7 @@ HTML comments above a block say how to run it:
     <!-- output -->                         lines that the previous block printed, in this order
     <!-- checked by: FILE ... -->           run elsewhere, by these files
 
-Absolute paths get the machine's folder as a prefix, and addresses become free ports on 127.0.0.1.
+On loopback, absolute paths get the machine's folder as a prefix, and addresses become free ports.
 Stubs of `ssh` and `scp` operate on those folders.
 """
 
@@ -23,6 +25,7 @@ import socket
 import subprocess
 import sys
 from collections.abc import Iterator, Sequence
+from contextlib import closing
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -30,6 +33,7 @@ from typing import Any
 import pytest
 from games import add_games, create_games_db
 from manual import REPOSITORY, TEXTS, table_rows
+from netns import Lan, missing, run
 from waiting import until
 
 from ringgossip.simulation.stories.schema import read_story
@@ -164,7 +168,7 @@ def free_ports(count: int) -> list[int]:
 
 
 class Machines:
-    """The README's machines: a folder each, the same PATH, ports of 127.0.0.1."""
+    """The manual's machines: a folder each, the same PATH, ports of 127.0.0.1."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -220,6 +224,10 @@ class Machines:
             kept["RINGGOSSIP_LISTEN"] = self.listen[machine]
         return kept
 
+    def within(self, machine: str) -> Sequence[str]:
+        """Return the command prefix that runs a program on this machine."""
+        return ()
+
     def write(self, machine: str, path: str, text: str) -> None:
         target = self.here(machine) / self.translate(machine, path)
         target.parent.mkdir(parents=True, exist_ok=True)
@@ -227,7 +235,7 @@ class Machines:
 
     def run(self, machine: str, command: Sequence[str], place: str) -> str:
         done = subprocess.run(
-            command,
+            [*self.within(machine), *command],
             cwd=self.here(machine),
             env=self.environment(machine),
             capture_output=True,
@@ -249,7 +257,7 @@ class Machines:
         said = self.folder / f"{machine}.out"
         with said.open("wb") as out:
             process = subprocess.Popen(
-                ["bash", "-c", f"exec {self.translate(machine, text)}"],
+                [*self.within(machine), "bash", "-c", f"exec {self.translate(machine, text)}"],
                 cwd=self.here(machine),
                 env=self.environment(machine),
                 stdout=out,
@@ -268,6 +276,25 @@ class Machines:
             finally:
                 if process.poll() is None:
                     process.kill()
+
+
+class Namespaces(Machines):
+    """The README's machines: each has its own network and its own /var/lib, so all defaults apply."""
+
+    def __init__(self, folder: Path, lan: Lan) -> None:
+        super().__init__(folder)
+        self._lan = lan
+        for machine in lan.address:
+            (folder / machine / "lib").mkdir(parents=True)
+            run(*lan.within(machine), "ip", "route", "add", "default", "dev", "eth0")
+
+    def within(self, machine: str) -> Sequence[str]:
+        # `ip netns exec` also gives the program its own mounts.
+        script = 'mount --bind "$0" /var/lib && exec "$@"'
+        return (*self._lan.within(machine), "sh", "-c", script, str(self.folder / machine / "lib"))
+
+    def translate(self, machine: str, text: str) -> str:
+        return re.sub(r"(?m)^(scp .* (\w+):)$", lambda found: f"{found[1]}{self.here(found[2])}", text)
 
 
 def make_games(path: Path) -> None:
@@ -308,23 +335,41 @@ def follow(machines: Machines, page: str) -> None:
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machines]:
-    """The machines after running the README."""
+    """The machines after following the page on enrolling."""
     made = Machines(tmp_path_factory.mktemp("machines"))
     try:
-        follow(made, "README.md")
+        follow(made, "enrolling.md")
         yield made
     finally:
         made.end()
 
 
-def test_the_readme_can_be_followed_from_its_first_command_to_its_last(cluster: Machines) -> None:
+@pytest.mark.slow
+@pytest.mark.linux
+def test_the_readme_can_be_followed_between_two_network_namespaces(tmp_path: Path) -> None:
+    if why_not := missing():
+        pytest.skip(why_not)
+    with closing(Lan("A", "B")) as lan:
+        machines = Namespaces(tmp_path, lan)
+        try:
+            follow(machines, "README.md")
+        finally:
+            machines.end()
+    written, delivered = (machines.here(name) / "checkpoints" / "model.pth" for name in "AB")
+    assert delivered.read_bytes() == written.read_bytes()
+    # `start` suggests the README's own command for B.
+    [join] = [block.text for block in PAGES["README.md"] if block.text.startswith("ringgossip join")]
+    assert join in (said := (tmp_path / "A.out").read_text()) and f"{lan.address['A']}:7946" in said
+
+
+def test_enrolling_can_be_followed_from_its_first_command_to_its_last(cluster: Machines) -> None:
     # Check more than exit codes: the published file reached the other machine.
     path = "data/ringgossip/replicas/models/gpu-1/model.pth"
     published = cluster.here("gpu-1") / "model.pth"
     assert (cluster.folder / "gpu-2" / path).read_bytes() == published.read_bytes()
 
 
-@pytest.mark.parametrize("page", [name for name in PAGES if name != "README.md"])
+@pytest.mark.parametrize("page", [name for name in PAGES if name not in ("README.md", "enrolling.md")])
 def test_a_page_of_the_manual_can_be_followed(cluster: Machines, page: str) -> None:
     before = {machine: list(exports) for machine, exports in cluster.exported.items()}
     follow(cluster, page)

@@ -12,45 +12,62 @@ import click
 
 from ringgossip import __version__
 
-# name -> (module, summary), in the order in which a new user needs them.
-COMMANDS = {
-    "init": ("ringgossip.cli.authority", "create a cluster: its authority and gossip key"),
-    "enroll": ("ringgossip.cli.authority", "write the credentials of one node"),
-    "token": ("ringgossip.cli.authority", "print a token with which machines can join"),
-    "extend": ("ringgossip.cli.extend", "move the end of a token, without touching its machines"),
-    "join": ("ringgossip.cli.peer", "join a cluster with a token, and run the peer"),
-    "peer": ("ringgossip.cli.peer", "run this node's peer until SIGTERM"),
-    "publish": ("ringgossip.cli.artifacts", "publish a file, and optionally wait for copies"),
-    "wait": ("ringgossip.cli.artifacts", "wait until a file is here, and print its path"),
-    "artifacts": ("ringgossip.cli.artifacts", "list the artifacts and their holders"),
-    "versions": ("ringgossip.cli.history", "list the available versions of a name"),
-    "rollback": ("ringgossip.cli.history", "publish an older version's content as the next version"),
-    "collected": ("ringgossip.cli.collected", "show the merged databases of all games"),
-    "withdraw": ("ringgossip.cli.artifacts", "unlist an artifact of this node; files stay"),
-    "pin": ("ringgossip.cli.pins", "exempt an artifact from expiry and `keep:`"),
-    "unpin": ("ringgossip.cli.pins", "undo `pin`"),
-    "offload": ("ringgossip.cli.space", "delete a file once other nodes have verified their copies"),
-    "gc": ("ringgossip.cli.space", "show disk usage, and remove unlisted and damaged copies"),
-    "retire": ("ringgossip.cli.authority", "unlist everything a removed node published"),
-    "revoke": ("ringgossip.cli.authority", "revoke a node's credentials, or a token"),
-    "rotate-keys": ("ringgossip.cli.authority", "give all members a new gossip key"),
-    "members": ("ringgossip.cli.members", "list the cluster's nodes and their state"),
-    "sync": ("ringgossip.cli.artifacts", "copy artifacts to nodes now, and report the outcome"),
-    "drain": ("ringgossip.cli.artifacts", "copy under-replicated artifacts to other nodes"),
-    "transfers": ("ringgossip.cli.transfers", "show current downloads and uploads"),
-    "top": ("ringgossip.cli.top", "show the whole cluster, live"),
-    "status": ("ringgossip.cli.status", "show the local peer's health, and a summary"),
-    "doctor": ("ringgossip.cli.doctor", "diagnose this node, and suggest fixes"),
-    "reachability": ("ringgossip.cli.verb", "ask other members to connect to this node"),
-    "explain": ("ringgossip.cli.artifacts", "explain why a node has, lacks or will get an artifact"),
-    "watch": ("ringgossip.cli.watch", "print events as they happen"),
-    "link": ("ringgossip.cli.link", "tunnel to the local peer (run by other peers through ssh)"),
-    "demo": ("ringgossip.cli.demo", "run five peers and a writer on this machine, and check them"),
-    "simulate": ("ringgossip.cli.simulate", "run a simulated cluster, and check its promises"),
-    "export": ("ringgossip.cli.export", "print files for systemd, docker, kubernetes, Prometheus and others"),
-    "config": ("ringgossip.cli.config", "show, check or import a configuration"),
-    "help": ("ringgossip.cli.help", "show a page of the manual, or list its pages"),
+# task -> name -> (module, summary), in the order in which a new user needs them.
+GROUPS = {
+    "Get started": {
+        "start": ("ringgossip.cli.start", "create a cluster, share folders, and run the peer"),
+        "join": ("ringgossip.cli.peer", "join a cluster with a token, and run the peer"),
+        "demo": ("ringgossip.cli.demo", "run five peers and a writer on this machine, and check them"),
+        "help": ("ringgossip.cli.help", "show a page of the manual, or list its pages"),
+    },
+    "Run a node": {
+        "peer": ("ringgossip.cli.peer", "run this node's peer until SIGTERM"),
+        "config": ("ringgossip.cli.config", "show, check or import a configuration"),
+        "export": (
+            "ringgossip.cli.export",
+            "print files for systemd, docker, kubernetes, Prometheus and others",
+        ),
+        "link": ("ringgossip.cli.link", "tunnel to the local peer (run by other peers through ssh)"),
+    },
+    "Publish and fetch": {
+        "publish": ("ringgossip.cli.artifacts", "publish a file, and optionally wait for copies"),
+        "wait": ("ringgossip.cli.artifacts", "wait until a file is here, and print its path"),
+        "artifacts": ("ringgossip.cli.artifacts", "list the artifacts and their holders"),
+        "versions": ("ringgossip.cli.history", "list the available versions of a name"),
+        "rollback": ("ringgossip.cli.history", "publish an older version's content as the next version"),
+        "collected": ("ringgossip.cli.collected", "show the merged databases of all games"),
+        "sync": ("ringgossip.cli.artifacts", "copy artifacts to nodes now, and report the outcome"),
+    },
+    "Free space, or give a machine back": {
+        "withdraw": ("ringgossip.cli.artifacts", "unlist an artifact of this node; files stay"),
+        "pin": ("ringgossip.cli.pins", "exempt an artifact from expiry and `keep:`"),
+        "unpin": ("ringgossip.cli.pins", "undo `pin`"),
+        "offload": ("ringgossip.cli.space", "delete a file once other nodes have verified their copies"),
+        "gc": ("ringgossip.cli.space", "show disk usage, and remove unlisted and damaged copies"),
+        "drain": ("ringgossip.cli.artifacts", "copy under-replicated artifacts to other nodes"),
+    },
+    "See what happens": {
+        "status": ("ringgossip.cli.status", "show the local peer's health, and a summary"),
+        "top": ("ringgossip.cli.top", "show the whole cluster, live"),
+        "members": ("ringgossip.cli.members", "list the cluster's nodes and their state"),
+        "transfers": ("ringgossip.cli.transfers", "show current downloads and uploads"),
+        "watch": ("ringgossip.cli.watch", "print events as they happen"),
+        "explain": ("ringgossip.cli.artifacts", "explain why a node has, lacks or will get an artifact"),
+        "doctor": ("ringgossip.cli.doctor", "diagnose this node, and suggest fixes"),
+        "reachability": ("ringgossip.cli.verb", "ask other members to connect to this node"),
+        "simulate": ("ringgossip.cli.simulate", "run a simulated cluster, and check its promises"),
+    },
+    "Manage members": {
+        "init": ("ringgossip.cli.authority", "create a cluster: its authority and gossip key"),
+        "enroll": ("ringgossip.cli.authority", "write the credentials of one node"),
+        "token": ("ringgossip.cli.authority", "print a token with which machines can join"),
+        "extend": ("ringgossip.cli.extend", "move the end of a token, without touching its machines"),
+        "revoke": ("ringgossip.cli.authority", "revoke a node's credentials, or a token"),
+        "retire": ("ringgossip.cli.authority", "unlist everything a removed node published"),
+        "rotate-keys": ("ringgossip.cli.authority", "give all members a new gossip key"),
+    },
 }
+COMMANDS = {name: row for group in GROUPS.values() for name, row in group.items()}
 
 
 class LazyGroup(click.Group):
@@ -78,8 +95,10 @@ class LazyGroup(click.Group):
         return super().resolve_command(ctx, args)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        with formatter.section("Commands"):
-            formatter.write_dl([(name, sentence) for name, (_, sentence) in COMMANDS.items()])
+        width = max(map(len, COMMANDS))
+        for task, group in GROUPS.items():
+            with formatter.section(task):
+                formatter.write_dl([(name.ljust(width), sentence) for name, (_, sentence) in group.items()])
 
 
 @click.group(
@@ -91,6 +110,13 @@ class LazyGroup(click.Group):
 @click.version_option(__version__, prog_name="ringgossip")
 @click.pass_context
 def app(context: click.Context) -> None:
-    """Replicate games, models and training arrays between peers, with no leader."""
+    """Replicate games, models and training arrays between peers, with no leader.
+
+    Your programs keep using ordinary folders. To get checkpoints from machine A to B, and games back:
+
+    \b
+      A$ ringgossip start --share models=./checkpoints --deliver games=./games
+      B$ ringgossip join @join.token --deliver models=./checkpoints --share games=./games
+    """
     if context.invoked_subcommand is None:
         click.echo(context.get_help())

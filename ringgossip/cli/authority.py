@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from ringgossip._base.locations import AUTHORITY, JOIN_TOKEN
+from ringgossip._base.locations import AUTHORITY, CREDENTIALS
 from ringgossip._base.text import bytes_text, names_text, utc_text
 from ringgossip.cli.options import (
     configured_data,
@@ -36,7 +36,7 @@ def locate(place: Path, data: Path | None, output: Path | None = None) -> tuple[
     if (place / AUTHORITY / AUTHORITY_KEY).is_file() and not (place / AUTHORITY_KEY).is_file():
         place /= AUTHORITY
     home = place.absolute().parent
-    started = place.name == AUTHORITY and (home / JOIN_TOKEN).is_file() and (home / "index.db").is_file()
+    started = place.name == AUTHORITY and (home / CREDENTIALS).is_dir() and (home / "index.db").is_file()
     return place, home if started and data is None and output is None else data
 
 

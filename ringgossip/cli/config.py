@@ -6,8 +6,10 @@ prints the equivalent node.yaml.
 
 from collections.abc import Callable
 from dataclasses import fields, is_dataclass
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
+from urllib.parse import unquote
 
 import click
 
@@ -70,6 +72,7 @@ def check(config_path: Path | None, as_json: bool, **beside: str | None) -> None
     problem = _credentials_problem(config)
     absent = dict.fromkeys(share.folder for share in config.share if not share.folder.is_dir())
     notices = [*config.notices, *(f"share: there is no folder {folder} on this machine" for folder in absent)]
+    notices += _bucket_notices(config)
     for notice in () if as_json else notices:
         note(f"notice: {notice}")
     if problem is not None and not as_json:
@@ -139,6 +142,18 @@ def import_hosts(
             note("no file is published until you uncomment `share:` in the output, or add --folders")
         if examples:
             note(f"{', '.join(examples)}: not in {found.file}; what is printed is an example, change it")
+
+
+def _bucket_notices(config: PeerConfig) -> list[str]:
+    """Return what this machine lacks for its `bucket:`. Makes no request."""
+    if config.bucket is None:
+        return []
+    if config.bucket.url.startswith("file://"):
+        folder = Path(unquote(config.bucket.url.removeprefix("file://")))
+        missing = f"bucket: there is no folder {folder} on this machine: create it, or mount its disk"
+        return [] if folder.is_dir() else [missing]
+    missing = "bucket: its client is not installed on this machine: pip install 'ringgossip[bucket]'"
+    return [] if find_spec("obstore") else [missing]
 
 
 def _credentials_problem(config: PeerConfig) -> str | None:

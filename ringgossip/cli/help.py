@@ -18,6 +18,7 @@ from ringgossip.errors import UsageError
 
 # topic -> summary, in the order in which a new user needs them.
 TOPICS = {
+    "enrolling": "set up a cluster step by step, with named nodes and a node.yaml each",
     "configuration": "every key of node.yaml, and the environment variables",
     "commands": "every command, its exit codes and what --json prints",
     "python": "run a peer in your program, or talk to a running one",
@@ -33,7 +34,7 @@ TOPICS = {
     "placement": "which node gets which artifact, and in which order",
     "bucket": "keep a copy of everything in S3 or on a NAS, and give every machine back",
     "networks": "ports, NAT, firewalls, proxies, long-distance links",
-    "members": "enroll and revoke nodes, join tokens, the threat model",
+    "members": "start a cluster, enroll and revoke nodes, join tokens, the threat model",
     "operation": "health, metrics, troubleshooting, services, the data folder",
     "upgrades": "old and new versions in one cluster",
     "migration": "coming from rsync scripts, the sync daemon or a distributed_hosts.yaml",

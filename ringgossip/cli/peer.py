@@ -7,7 +7,7 @@ import os
 import signal
 import socket
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Mapping
 from datetime import datetime
 from functools import partial
 from pathlib import Path
@@ -16,16 +16,16 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from ringgossip._base.text import printable_lines
-from ringgossip.cli.options import beside_options, config_option, read_input
+from ringgossip.cli.options import KINDS_HELP, beside_options, config_option, read_input
 from ringgossip.cli.output import note, print_json, say
-from ringgossip.errors import RinggossipError, only_error
+from ringgossip.errors import RinggossipError, UsageError, only_error
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
+    from collections.abc import AsyncIterator, Awaitable
 
     import trio
 
-    from ringgossip.config import PeerConfig
+    from ringgossip.config import PeerConfig, ShareFolder
     from ringgossip.node.event_listeners import Listener
     from ringgossip.node.joining import Joining
     from ringgossip.node.peer import Peer
@@ -107,6 +107,66 @@ class ServiceManager:
             pass  # Best effort: the peer does not depend on the notification.
 
 
+# --- the options of `peer`, `join` and `start` ------------------------------------------------
+
+
+def peer_options(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Add `--share`, `--deliver`, `--json`, `--verbose` and `--log`."""
+    folders: dict[str, Any] = {"multiple": True, "metavar": "KIND=DIR"}
+    for option in (
+        log_option,
+        click.option(
+            "--verbose", is_flag=True, help="Log every event, not only membership changes and problems."
+        ),
+        click.option(
+            "--json", "as_json", is_flag=True, help="Print every event as one JSON object on its own line."
+        ),
+        click.option(
+            "--deliver", **folders, help="Put the cluster's files of this kind into DIR; repeatable."
+        ),
+        click.option("--share", **folders, help=f"Publish the files in DIR; repeatable. {KINDS_HELP}"),
+    ):
+        function = option(function)
+    return function
+
+
+def folder_flags(share: Iterable[str], deliver: Iterable[str]) -> dict[str, Any]:
+    """Return the entries that `--share` and `--deliver` add to node.yaml, by key."""
+    from ringgossip.config import DeliverRule, ShareFolder
+
+    def entry(flag: str, rule: Callable[..., object], text: str) -> object:
+        kind, _, folder = text.partition("=")
+        if not folder.strip():
+            raise UsageError(f"{flag} {text!r}: write KIND=DIR, for example {flag} models=./checkpoints")
+        path = Path(os.path.abspath(os.path.expanduser(folder)))  # noqa: PTH100, PTH111 (keeps symlinks)
+        if path.is_file():
+            raise UsageError(f"{flag} {text!r}: that is a file; name its folder")
+        try:
+            return rule(kind=kind, folder=path)
+        except UsageError as error:
+            raise UsageError(f"{flag} {text!r}: {str(error).removeprefix('kind: ')}") from None
+
+    return {
+        "share": tuple(entry("--share", ShareFolder, text) for text in share),
+        "deliver": tuple(entry("--deliver", DeliverRule, text) for text in deliver),
+    }
+
+
+def check_shares(config: "PeerConfig", shares: "Iterable[ShareFolder]") -> None:
+    """Raise `UsageError` if one of `shares` would publish this node's keys."""
+    from ringgossip.node.sharing.selection import Selection
+
+    for share in shares:
+        top, selection = share.folder.resolve(), Selection(share.match, share.exclude)
+        for secret in (config.data.resolve(), config.credentials.resolve()):
+            if secret.is_relative_to(top) and not selection.ignores_any(
+                "/".join(secret.parts[len(top.parts) :])
+            ):
+                raise UsageError(
+                    f"sharing {share.folder} would publish the keys in {secret}: share a subfolder"
+                )
+
+
 # --- peer -------------------------------------------------------------------------------------
 # Prints one line when ready, then logs to standard error. With `--json` every event is one JSON object on
 # standard output, starting with `Ready`. SIGTERM and SIGINT shut down gracefully; a second signal exits
@@ -115,12 +175,16 @@ class ServiceManager:
 
 @click.command("peer")
 @config_option
-@click.option("--json", "as_json", is_flag=True, help="Print every event as one JSON object on its own line.")
-@click.option("--verbose", is_flag=True, help="Log every event, not only membership changes and problems.")
-@log_option
+@peer_options
 @beside_options
 def peer_command(
-    config_path: Path | None, as_json: bool, verbose: bool, log_format: str, **beside: str | None
+    config_path: Path | None,
+    share: tuple[str, ...],
+    deliver: tuple[str, ...],
+    as_json: bool,
+    verbose: bool,
+    log_format: str,
+    **beside: str | None,
 ) -> int:
     """Run this node's peer until SIGTERM or Ctrl-C; SIGHUP reloads the configuration.
 
@@ -132,7 +196,7 @@ def peer_command(
     from ringgossip.node.joining import Joining
 
     joining = Joining(token_in_environment(), config_path, starts=True, **beside)
-    return run(joining, Journal(log_format), as_json, verbose)
+    return run(joining, Journal(log_format), as_json, verbose, folder_flags(share, deliver))
 
 
 def run(
@@ -140,8 +204,13 @@ def run(
     journal: Journal,
     as_json: bool = False,
     verbose: bool = False,
+    flags: Mapping[str, Any] = {},
+    companion: "Callable[..., Awaitable[None]] | None" = None,
 ) -> int:
-    """Run a peer until it is signalled to stop."""
+    """Run a peer until it is signalled to stop. `flags` are passed to `load_config`.
+
+    `companion` is a trio task that gets the peer; the peer is announced as ready once it has started.
+    """
     import trio
 
     from ringgossip.config import load_config
@@ -154,14 +223,19 @@ def run(
         nonlocal started
         # Load the configuration in a forked child only at startup. By the time of a reload this process has
         # threads, which makes forking unsafe.
-        config = joining.load(load_config if started else load_config_apart)
+        config = joining.load(partial(load_config if started else load_config_apart, flags=flags))
+        if not started:
+            check_shares(config, flags.get("share", ()))
+            for share in (one for one in flags.get("share", ()) if not one.folder.exists()):
+                share.folder.mkdir(parents=True, exist_ok=True)
+                journal.tell(f"created the folder {share.folder}")
         started = True
         for notice in config.notices:
             journal.tell(f"notice: {notice}", "warning")
         return config
 
     try:
-        trio.run(_PeerRunner(load_now, joining, journal, as_json, verbose).run)
+        trio.run(_PeerRunner(load_now, joining, journal, as_json, verbose, companion).run)
     except (RinggossipError, BaseExceptionGroup) as group:
         error = only_error(group)
         if not journal.as_json or not isinstance(error, RinggossipError):
@@ -186,6 +260,7 @@ class _PeerRunner:
         journal: Journal,
         as_json: bool,
         verbose: bool,
+        companion: "Callable[..., Awaitable[None]] | None",
     ) -> None:
         import trio
 
@@ -196,6 +271,7 @@ class _PeerRunner:
         self._manager = ServiceManager()
         self._as_json = as_json
         self._verbose = verbose
+        self._companion = companion
         self._hangups: AsyncIterator[int]
         self._stop_requested = trio.Event()
         self._events_written = trio.Event()
@@ -244,12 +320,14 @@ class _PeerRunner:
         tune_for_peer()
         async with open_peer(self._config, embedded=False) as peer, peer.listen(opening=True) as events:
             self._ready = True
-            self._announce(peer)
             async with trio.open_nursery() as nursery:
+                if self._companion is not None:
+                    await nursery.start(self._companion, peer)
+                self._announce(peer)
                 nursery.start_soon(self._write_events, events)
                 nursery.start_soon(self._reload, peer)
                 nursery.start_soon(self._warn_if_alone, peer)
-                await self._await_stop_or_token()
+                await self._await_stop_or_token(peer)
                 stops = self._stop_requested.is_set()
                 if stops:
                     self._manager.tell("STOPPING=1", "STATUS=leaving")
@@ -266,11 +344,11 @@ class _PeerRunner:
         # After a stop request that came just now, reopen too: the peer must still drain.
         return not stops
 
-    async def _await_stop_or_token(self) -> None:
+    async def _await_stop_or_token(self, peer: "Peer") -> None:
         import trio
 
         async def await_token() -> None:
-            self._journal.tell(f"rejoining with the new token {await self._joining.new_token()}")
+            self._journal.tell(f"rejoining with the new token {await self._joining.new_token(peer.orders)}")
             nursery.cancel_scope.cancel()
 
         async with trio.open_nursery() as nursery:
@@ -358,18 +436,23 @@ def _listed(names: list[str]) -> str:
     help="Where replicas and this machine's key are stored. "
     "[default: /var/lib/ringgossip; if not run by root, ~/.local/share/ringgossip]",
 )
-@click.option("--json", "as_json", is_flag=True, help="Print every event as one JSON object on its own line.")
-@click.option("--verbose", is_flag=True, help="Log every event, not only membership changes and problems.")
-@log_option
+@peer_options
 def join_command(
-    token: str, config_path: Path | None, data: str | None, as_json: bool, verbose: bool, log_format: str
+    token: str,
+    config_path: Path | None,
+    data: str | None,
+    share: tuple[str, ...],
+    deliver: tuple[str, ...],
+    as_json: bool,
+    verbose: bool,
+    log_format: str,
 ) -> int:
     """Join a cluster with a token, and run this machine's peer until SIGTERM or Ctrl-C.
 
-    The token comes from `ringgossip token`. Give - to read it from standard input, or @FILE to read it from a
-    file. A peer restarted with the same data folder is the same node.
+    The token comes from `ringgossip start` or `ringgossip token`. Give @FILE to read it from a file, or - to
+    read it from standard input. A peer restarted with the same data folder is the same node.
     """
     from ringgossip.node.joining import Joining
 
     joining = Joining(read_input().decode("ascii", "replace") if token == "-" else token, config_path, data)
-    return run(joining, Journal(log_format), as_json, verbose)
+    return run(joining, Journal(log_format), as_json, verbose, folder_flags(share, deliver))

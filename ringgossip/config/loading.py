@@ -27,6 +27,7 @@ from ringgossip.config.environment import (
 )
 from ringgossip.config.model import IS_MISSING, Invalid, KeyPath, Mistake, block, dotted, leaves
 from ringgossip.config.settings import PeerConfig
+from ringgossip.config.values import unique
 from ringgossip.errors import ConfigError, PeerMisbehaved
 
 if TYPE_CHECKING:
@@ -44,6 +45,7 @@ def load_config(
     data: Path | str | None = None,
     credentials: Path | str | None = None,
     token: Mapping[str, str] | None = None,
+    flags: Mapping[str, Any] | None = None,
 ) -> PeerConfig:
     """Load the configuration from `path`, filling in from `environment` and the defaults.
 
@@ -52,7 +54,8 @@ def load_config(
     `os.environ`.
 
     Precedence, highest first: the keyword arguments, the file, the environment, and `token` (the settings
-    from a join token, formatted like environment variables).
+    from a join token, formatted like environment variables). `flags` are further keys from the command
+    line; its `share` and `deliver` are added to the configured ones.
 
     Raises `ConfigError` with one line per problem. A variable that looks misspelt is reported in `notices`.
     """
@@ -63,11 +66,9 @@ def load_config(
     from_env = from_environment(environment)
     for key, text in (token or {}).items():
         from_env.setdefault(key, FromEnvironment(key, TOKEN_VARIABLE, text))
-    said = {
-        key: str(value)
-        for key, value in (("node", node), ("data", data), ("credentials", credentials))
-        if value
-    }
+    given = {"node": node, "data": data, "credentials": credentials, **(flags or {})}
+    added = {key: given.pop(key) for key in ("share", "deliver") if given.get(key)}
+    said = {key: str(value) for key, value in given.items() if value}
     for key in said:
         from_env.pop(key, None)
     usual: dict[str, str] = {}
@@ -82,6 +83,7 @@ def load_config(
     settings = load(path, document, said, from_env)
     settings = replace(
         settings,
+        **{key: unique((*getattr(settings, key), *entries)) for key, entries in added.items()},  # type: ignore[arg-type]
         origins={**settings.origins, **usual},
         notices=(*settings.notices, *slips(environment)),
     )
@@ -329,13 +331,14 @@ def load_config_apart(
     data: str | None = None,
     credentials: str | None = None,
     token: Mapping[str, str] | None = None,
+    flags: Mapping[str, Any] | None = None,
 ) -> PeerConfig:
     """Like `load_config`, but parse in a short-lived forked child to save memory.
 
     PyYAML and the readers of the files would otherwise stay resident.
     Call this only before the program starts threads, while forking is safe.
     """
-    return begin_loading(path, node=node, data=data, credentials=credentials, token=token)()
+    return begin_loading(path, node=node, data=data, credentials=credentials, token=token, flags=flags)()
 
 
 def begin_loading(
@@ -345,11 +348,12 @@ def begin_loading(
     data: str | None = None,
     credentials: str | None = None,
     token: Mapping[str, str] | None = None,
+    flags: Mapping[str, Any] | None = None,
 ) -> Callable[[], PeerConfig]:
     """Start loading in a forked child. Return a function that waits for the configuration."""
     import pickle
 
-    read = partial(load_config, path, node=node, data=data, credentials=credentials, token=token)
+    read = partial(load_config, path, node=node, data=data, credentials=credentials, token=token, flags=flags)
     collect = _start_child(lambda: pickle.dumps(read()))
 
     def end_loading() -> PeerConfig:

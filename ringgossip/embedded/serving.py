@@ -173,7 +173,7 @@ async def _run_peer(
     load = None if joining is None else partial(joining.load, load_config)
 
     async def await_token(joining: Joining) -> None:
-        log.info("rejoining with the new token %s", await joining.new_token())
+        log.info("rejoining with the new token %s", await joining.new_token(peer.orders))
         nursery.cancel_scope.cancel()
 
     attachments.attach(order["program"])

@@ -216,8 +216,7 @@ def extend_token(folder: Path, token: str, validity: float) -> Extension:
     """
     check_token_validity(validity)
     with _authority(folder) as authority:
-        tokens = [name for name in authority.generations if name.startswith(TOKEN_NAMES)]
-        if token not in tokens:
+        if token not in (tokens := authority.tokens()):
             close = difflib.get_close_matches(token, tokens, n=1, cutoff=0.8)
             hint = (
                 f"did you mean {close[0]!r}?" if close else "give the token itself, or its name (token-...)"
@@ -225,6 +224,12 @@ def extend_token(folder: Path, token: str, validity: float) -> Extension:
             raise CredentialsError(f"{folder} made no token named {token[:64]!r}; {hint}")
         end = int(time.time() + validity)
         return Extension.sign(authority.certificate.cluster, token, end, authority.key.sign)
+
+
+def issued_tokens(folder: Path) -> list[str]:
+    """Return the names of all tokens that the authority has made. Raises `CredentialsError`."""
+    with _authority(folder) as authority:
+        return authority.tokens()
 
 
 def check_token_validity(seconds: float) -> None:
@@ -265,6 +270,10 @@ class _Authority:
     certificate: AuthorityCertificate
     gossip_keys: bytes
     generations: dict[str, int]
+
+    def tokens(self) -> list[str]:
+        """Return the names of the tokens in the ledger."""
+        return [name for name in self.generations if name.startswith(TOKEN_NAMES)]
 
     def next_generation(self, node: str) -> int:
         """Increment the generation of `node`, write the ledger to disk and return the new generation."""

@@ -131,6 +131,11 @@ def allows(rights: Rights, kind: str, name: str) -> bool:
     return False
 
 
+def allows_kind(rights: Rights, kind: str) -> bool:
+    """Return whether `rights` cover any name of this kind."""
+    return rights is None or any(right.partition(":")[0] == kind for right in rights)
+
+
 def _matches(name: str, pattern: str) -> bool:
     first, *others = pattern.split("*")
     if not others:

@@ -9,7 +9,7 @@ import json
 import os
 import re
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -43,6 +43,7 @@ from ringgossip.identity.certificate import (
     Rights,
     pack_rights,
 )
+from ringgossip.identity.extension import claimed_by
 from ringgossip.identity.files import (
     PRIVATE,
     PUBLIC,
@@ -224,6 +225,7 @@ def _prefix_of(names: str) -> str:
 # so its name, as long as the folder exists.
 #
 # The newer of two tokens wins, so a stale token in the environment of an old image does not undo a renewal.
+# Only a token that is revoked or has ended gives way to an older one.
 # The token's non-secret settings are stored too, so the machine needs the token only once.
 
 _TERMS = "token.json"
@@ -237,6 +239,24 @@ class Joined:
     name: str
     seeds: tuple[str, ...]
     ephemeral: bool
+    certificate: NodeCertificate
+
+
+@dataclass(frozen=True, slots=True)
+class Orders:
+    """What a node knows of the authority's orders about tokens. `extensions` are packed and verified."""
+
+    is_revoked: Callable[[str], bool] = lambda _: False
+    extensions: Sequence[bytes] = ()
+
+    def end_of(self, grant: Grant) -> int:
+        """Return the end that is in force for a token, in Unix seconds."""
+        ends = (end for token, end in map(claimed_by, self.extensions) if token == grant.token)
+        return max((grant.not_after, *ends))
+
+    def allow(self, grant: Grant, wall: float) -> bool:
+        """Return whether a token is valid at time `wall`."""
+        return not self.is_revoked(grant.token) and grant.not_before <= wall <= self.end_of(grant)
 
 
 @dataclass(frozen=True, slots=True)
@@ -248,13 +268,18 @@ class _Held:
 
 
 def join(
-    token: Token, folder: Path, wall: float | None = None, *, extendable: bool = False
+    token: Token,
+    folder: Path,
+    wall: float | None = None,
+    *,
+    extendable: bool = False,
+    orders: Callable[[], Orders] = Orders,
 ) -> NodeCertificate:
     """Write credentials for this token to `folder`, unless it has some from the same or a newer token.
 
     `wall` is the time in Unix seconds (default: now). With `extendable`, an expired token is accepted, and
-    the caller finds out whether it was extended. Raises `CredentialsError` with a one-line message that says
-    what is wrong and what to do.
+    the caller finds out whether it was extended. `orders` is called only if the token would change. Raises
+    `CredentialsError` with a one-line message that says what is wrong and what to do.
     """
     wall = time.time() if wall is None else wall
     try:
@@ -263,13 +288,15 @@ def join(
         last = held.certificate
         if last is not None:
             _refuse_foreign(last, token, held.key, folder)
-            if last.grant is not None and last.grant.not_before >= token.grant.not_before:
-                _check_validity(last.grant, wall, extendable)
-                if not (folder / _TERMS).exists():
-                    _write_terms(token, folder)
-                return last
-        # Never replace valid credentials with expired ones.
-        _check_validity(token.grant, wall, extendable and (last is None or wall > last.not_after))
+        if last is None or last.grant is None:
+            _check_validity(token.grant, wall, extendable and last is None)
+        elif last.grant == token.grant or not _replaces(token.grant, last.grant, wall, extendable, orders()):
+            _check_validity(last.grant, wall, extendable)
+            terms = joined_before(folder)
+            # Seeds are not signed, so the same token may come with other ones.
+            if terms is None or (last.grant == token.grant and terms.seeds != token.seeds):
+                _write_terms(token, folder)
+            return last
         # The generation must increase even if the clock was set back.
         generation = max(int(wall), 0 if last is None else last.generation + 1)
         der = _certificate(token, held.key, min(generation, MAX_GENERATION))
@@ -286,14 +313,29 @@ def join(
     return NodeCertificate.parse(der)
 
 
-def joined_before(folder: Path) -> Joined | None:
+def _replaces(new: Grant, old: Grant, wall: float, extendable: bool, orders: Orders) -> bool:
+    """Return whether to change from `old` to `new`. Raises `CredentialsError` for a newer, invalid one."""
+    if new.not_before <= old.not_before:
+        return orders.allow(new, wall) and not orders.allow(old, wall)
+    if orders.is_revoked(new.token):
+        raise CredentialsError(f"{new.token} was revoked: make a new token with `ringgossip token`")
+    if not orders.allow(new, wall):
+        # Other members may know of an extension, but valid credentials are not given up for that chance.
+        _check_validity(new, wall, extendable and not orders.allow(old, wall))
+    return True
+
+
+def joined_before(folder: Path, *, or_enrolled: bool = False) -> Joined | None:
     """Return the token node stored in `folder`, or None if the folder has none or is damaged."""
     with contextlib.suppress(OSError, ValueError, TypeError, KeyError, PeerMisbehaved):
         certificate = NodeCertificate.parse(first_pem((folder / NODE_CERTIFICATE).read_bytes()))
+        if certificate.grant is None:
+            return (
+                Joined(certificate.cluster, certificate.name, (), False, certificate) if or_enrolled else None
+            )
         payload = json.loads((folder / _TERMS).read_bytes())
         seeds = tuple(str(Address.parse(seed)) for seed in payload["seeds"])
-        if certificate.grant is not None:
-            return Joined(certificate.cluster, certificate.name, seeds, bool(payload["ephemeral"]))
+        return Joined(certificate.cluster, certificate.name, seeds, bool(payload["ephemeral"]), certificate)
     return None
 
 

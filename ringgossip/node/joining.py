@@ -3,28 +3,38 @@
 node.yaml and the environment apply as for any other peer. The token supplies defaults for
 the cluster name, the seeds and `ephemeral`. A token node stores its credentials in its
 data folder, and does not need the token again after it has joined. A token that
-comes from a file is replaced when a newer one is written there.
+comes from a file is replaced when a newer, valid one is written there. Nothing else that
+happens to that file affects a node that has joined.
 """
 
 import contextlib
 import os
+import sqlite3
 import time
 from collections.abc import Callable
 from pathlib import Path
 
-from ringgossip._base.locations import default_data
+from ringgossip._base.locations import CREDENTIALS, default_data
 from ringgossip._base.log import log
 from ringgossip.config import DEFAULT_PORT, PeerConfig
 from ringgossip.config.environment import TOKEN_VARIABLE, existing_config, from_environment
-from ringgossip.errors import ConfigError, OperationFailed, RinggossipError, UsageError
+from ringgossip.errors import ConfigError, OperationFailed, PeerMisbehaved, RinggossipError, UsageError
 from ringgossip.identity import Address
 from ringgossip.identity.certificate import NodeCertificate
-from ringgossip.identity.tokens import Token, alone, is_token, join, joined_before, read_token, why_expired
+from ringgossip.identity.tokens import (
+    Joined,
+    Orders,
+    alone,
+    is_token,
+    join,
+    joined_before,
+    read_token,
+    why_expired,
+)
 from ringgossip.net.ports import open_ports
 
 TOKEN_FILE_INTERVAL = 2.0  # seconds between reads of an `@FILE`
 
-_CREDENTIALS = "credentials"  # subfolder of the data folder
 _MAX_TOKEN_BYTES = 1 << 16
 
 
@@ -43,14 +53,14 @@ class Joining:
         """`token` is a token, `@FILE`, or empty to reuse the credentials of an earlier join, if any.
 
         `starts` means that a peer will be started, so a free port is chosen. `beside` is passed to
-        `load_config`. Raises `UsageError` if the token is truncated or malformed.
+        `load_config`. Raises `UsageError` if a token that is not in a file is truncated or malformed.
         """
         if token and not is_token(token) and os.path.isfile(token):  # noqa: PTH113 (never raises)
             raise UsageError(f"{token} is a file, not a token: write @{token} to read the token from it")
-        self._file = Path(token[1:]).absolute() if token.startswith("@") else None
-        self._text = token if self._file is None else _contents(token[1:])
-        self._token: Token | None = read_token(self._text) if token else None
-        self._running: tuple[Path, NodeCertificate] | None = None  # the credentials that the peer uses
+        self._file = Path(os.path.expanduser(token[1:])).absolute() if token.startswith("@") else None  # noqa: PTH111
+        self._token = read_token(token) if token and self._file is None else None
+        self._reported = ""
+        self._running: tuple[Path, Joined] | None = None  # the data folder, and who the peer runs as
         self._path = config_path
         self._data = data
         self._starts = starts
@@ -60,75 +70,92 @@ class Joining:
     def load(self, read: Callable[..., PeerConfig]) -> PeerConfig:
         """Load the configuration with `read`. With a token, first create credentials if they are missing."""
         path = existing_config(self._path)
-        if self._token is None:
-            try:
-                return read(path, data=self._data, **self._beside)
-            except ConfigError:
-                before = None
-                with contextlib.suppress(ConfigError, UsageError):
-                    data = self._data_folder(path, read, {"cluster": "unknown"})
-                    before = joined_before(data / _CREDENTIALS)
-                if before is None:
-                    raise
-            defaults = _token_defaults(before.cluster, before.seeds, before.ephemeral)
-            return self._read(path, read, defaults, data, before.name)
-        token = self._token
-        defaults = _token_defaults(token.authority.cluster, token.seeds, token.ephemeral)
-        data = self._data_folder(path, read, defaults)
-        with alone(data / _CREDENTIALS):
-            certificate = join(token, data / _CREDENTIALS, extendable=True)
-        self._running = self._running or (data / _CREDENTIALS, certificate)
-        return self._read(path, read, defaults, data, certificate.name)
+        if self._token is not None or self._file is not None:
+            self._running = self._running or self._join(self._data_folder(path, read))
+            return self._read(path, read, *self._running)
+        try:
+            return read(path, data=self._data, **self._beside)
+        except ConfigError:
+            before = None
+            with contextlib.suppress(ConfigError, UsageError):
+                data = self._data_folder(path, read)
+                before = joined_before(data / CREDENTIALS, or_enrolled=True)  # enrolled by `start`
+            if before is None:
+                raise
+        return self._read(path, read, data, before)
 
-    async def new_token(self) -> str:
-        """Wait for a newer token in the `@FILE`, write credentials for it, and return its name.
+    def _join(self, data: Path) -> tuple[Path, Joined]:
+        """Join at startup. A node that has joined before needs nothing from its token file."""
+        try:
+            text = "" if self._file is None else _contents(self._file)
+            joined = self._take(text, data, lambda: _stored_orders(data, self._file is None))
+        except RinggossipError as error:
+            if self._file is None or (before := joined_before(data / CREDENTIALS)) is None:
+                raise
+            if not isinstance(error, _PeerRuns):
+                self._report(error)
+            joined = before
+        return data, joined
+
+    def _take(self, text: str, data: Path, orders: Callable[[], Orders]) -> Joined:
+        with alone(data / CREDENTIALS):
+            join(self._token or read_token(text), data / CREDENTIALS, extendable=True, orders=orders)
+            joined = joined_before(data / CREDENTIALS)
+        if joined is None:
+            raise OperationFailed(f"{data / CREDENTIALS} cannot be read: check its disk, and its owner")
+        return joined
+
+    def _report(self, error: RinggossipError) -> None:
+        if str(error) != self._reported:
+            self._reported = str(error)
+            log.warning("the token in %s is not used: %s", self._file, error)
+
+    async def new_token(self, orders: Callable[[], Orders]) -> str:
+        """Wait for a token in the `@FILE` that replaces ours, write credentials for it, and return its name.
 
         The caller must then reopen the peer: a new certificate is a new identity on the wire. Anything else
-        in the file is logged once and ignored.
+        in the file is logged once and ignored. `orders` returns those that the running peer knows.
         """
         import trio
 
         if self._file is None:
             await trio.sleep_forever()
-        reported = ""
         while True:
             await trio.sleep(TOKEN_FILE_INTERVAL)
             try:
-                name = await trio.to_thread.run_sync(self._take_token, abandon_on_cancel=True)
+                name = await trio.to_thread.run_sync(self._take_file, orders(), abandon_on_cancel=True)
             except RinggossipError as error:
-                if reported != (reported := str(error)):
-                    log.warning("the token in %s is not used: %s", self._file, error)
+                self._report(error)
                 continue
             if name is not None:
                 return name
 
-    def _take_token(self) -> str | None:
-        """Join with the token in the file if it has changed; return its name if the credentials are new."""
+    def _take_file(self, orders: Orders) -> str | None:
+        """Join with the token in the file; return its name if our credentials or our seeds have changed."""
         # The token is needed only once, so the file may be deleted, or have been a pipe.
         if self._file is None or not os.path.isfile(self._file):  # noqa: PTH113 (never raises)
             return None
-        text = _contents(str(self._file))
-        if self._running is None or text == self._text or not text.strip():
+        text = _contents(self._file)
+        if self._running is None or not text.strip():
             return None
-        token, (folder, before) = read_token(text), self._running
+        token, (data, before), now = read_token(text), self._running, time.time()
         grant = token.grant
-        if grant != before.grant and time.time() > grant.not_after:
-            raise UsageError(why_expired(grant.token, grant.not_after, time.time()))
-        with alone(folder):
-            certificate = join(token, folder, extendable=True)
-        if certificate.grant != grant:
+        if (grant, token.seeds) == (before.certificate.grant, before.seeds):
+            return None
+        if grant != before.certificate.grant and now > (end := orders.end_of(grant)):
+            raise UsageError(why_expired(grant.token, end, now))
+        joined = self._take(text, data, lambda: orders)
+        if joined.certificate.grant != grant:
             raise UsageError(f"{grant.token} is not newer than the token in use")
-        self._text, self._token, self._running = text, token, (folder, certificate)
-        return None if certificate == before else grant.token
+        self._running = data, joined
+        return None if joined == before else grant.token
 
-    def _data_folder(
-        self, path: Path | None, read: Callable[..., PeerConfig], defaults: dict[str, str]
-    ) -> Path:
+    def _data_folder(self, path: Path | None, read: Callable[..., PeerConfig]) -> Path:
         """Return the data folder, which determines this node's identity. `path` is read only for that.
 
         Raises `UsageError` if `path` configures an enrolled node.
         """
-        defaults = {"data": str(default_data())} | defaults
+        defaults = {"data": str(default_data()), "cluster": "unknown"}
         if path is not None:
             config = read(path, data=self._data, token=defaults | {"node": "unnamed", "credentials": "/"})
             if config.origin("node").startswith(path.name):
@@ -141,20 +168,18 @@ class Joining:
         return Path(self._data or (defaults["data"] if around is None else around.text)).absolute()
 
     def _read(
-        self,
-        path: Path | None,
-        read: Callable[..., PeerConfig],
-        defaults: dict[str, str],
-        data: Path,
-        name: str,
+        self, path: Path | None, read: Callable[..., PeerConfig], data: Path, node: Joined
     ) -> PeerConfig:
-        credentials = data / _CREDENTIALS
-        if self._starts and "listen" not in from_environment(os.environ):
+        credentials = data / CREDENTIALS
+        # The defaults that a token supplies, formatted like environment values.
+        terms = {"cluster": node.cluster, "seeds": ",".join(node.seeds), "ephemeral": "1" * node.ephemeral}
+        defaults = {key: text for key, text in terms.items() if text}
+        if self._starts and node.certificate.grant and "listen" not in from_environment(os.environ):
             # Probe the port under the startup lock, so that the probe cannot occupy the port just when an
             # embedded peer binds it.
             with alone(credentials):
-                defaults = defaults | {"listen": self._free_port()}
-        return read(path, node=name, data=str(data), credentials=str(credentials), token=defaults)
+                defaults["listen"] = self._free_port()
+        return read(path, node=node.name, data=str(data), credentials=str(credentials), token=defaults)
 
     def _free_port(self) -> str:
         """Return the default listen address: the standard port, or port 0 if that one is in use."""
@@ -167,15 +192,35 @@ class Joining:
         return self._listen
 
 
-def _token_defaults(cluster: str, seeds: tuple[str, ...], ephemeral: bool) -> dict[str, str]:
-    """Return the defaults that a token supplies, formatted like environment values."""
-    defaults = {"cluster": cluster, "seeds": ",".join(seeds), "ephemeral": "1" if ephemeral else ""}
-    return {key: text for key, text in defaults.items() if text}
+class _PeerRuns(OperationFailed):
+    """A running peer has the orders, and decides about its token file itself."""
 
 
-def _contents(file: str) -> str:
+def _stored_orders(data: Path, may_be_unknown: bool) -> Orders:
+    """Return the orders in the index of a peer that is not running; none if there is no readable index."""
+    from ringgossip.protocol.token_extensions import stored_orders
+    from ringgossip.storage import tables
+
     try:
-        with Path(file).open("rb") as opened:
+        uri = f"{(data / 'index.db').absolute().as_uri()}?mode=rw"
+        with contextlib.closing(sqlite3.connect(uri, uri=True, timeout=0)) as index:
+            index.execute("PRAGMA locking_mode=EXCLUSIVE")  # as the store does: needs no shared memory
+            ders, flags = tables.certificates(index), tables.flags(index)
+    except sqlite3.Error as error:
+        if getattr(error, "sqlite_errorname", "") == "SQLITE_BUSY" and not may_be_unknown:
+            raise _PeerRuns(f"a peer runs on {data}") from None
+        return Orders()
+    revoked = set()
+    for der in ders:
+        with contextlib.suppress(PeerMisbehaved):
+            if (order := NodeCertificate.parse(der)).retires:
+                revoked.add(order.name)
+    return Orders(revoked.__contains__, stored_orders(flags))
+
+
+def _contents(file: Path) -> str:
+    try:
+        with file.open("rb") as opened:
             return opened.read(_MAX_TOKEN_BYTES).decode("ascii", errors="replace")
     except OSError as error:
         raise UsageError(f"{file} cannot be read ({error.strerror}): it must hold a token") from None

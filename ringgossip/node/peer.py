@@ -11,6 +11,7 @@ import trio
 from ringgossip.api.client import Client
 from ringgossip.config import PeerConfig
 from ringgossip.identity import Address
+from ringgossip.identity.tokens import Orders
 from ringgossip.node.collecting import Collector
 from ringgossip.node.contents import Contents
 from ringgossip.node.delivery.deliveries import Deliveries
@@ -44,6 +45,8 @@ class Peer:
         self.contents = Contents(engine)
 
         self.monitor = monitor = Monitor(engine, shares, deliveries, collector)
+        for found in shares.not_permitted():
+            monitor.warn(found)
         self.status = monitor.status
         self.health_check = monitor.health_check
         self.listen = monitor.listen
@@ -131,6 +134,11 @@ class Peer:
     def listed_here(self) -> tuple[int, int]:
         """The number of listed artifacts, and of those whose newest version is readable locally."""
         return self.monitor.listed_here
+
+    def orders(self) -> Orders:
+        """Return what this peer knows of revoked and extended tokens."""
+        query = self._engine.core.query
+        return Orders(lambda token: bool(query.retired(token)), query.extension_orders())
 
     def blocking(self) -> Client:
         """Return a client for this peer, for other threads. A call from the trio thread would time out."""

@@ -35,10 +35,9 @@ class TokenExtensions:
         self._links = links
         self._supports = supports
         self._orders: dict[str, Extension] = {}
-        for key, flag, _ in flags:
-            if flag == _FLAG:
-                with suppress(ValueError, PeerMisbehaved):  # Other members send a damaged order again.
-                    self._add(bytes.fromhex(key.name))
+        for packed in stored_orders(flags):
+            with suppress(PeerMisbehaved):  # Other members send a damaged order again.
+                self._add(packed)
 
     def order_for(self, certificate: NodeCertificate) -> Extension | None:
         """Return the order that extends the token of this certificate, if there is one."""
@@ -92,6 +91,17 @@ class TokenExtensions:
             if rival is not None:
                 del self._orders[rival.token]
             self._orders[token] = order
+
+
+def stored_orders(flags: Iterable[tuple[ArtifactKey, str, int]]) -> list[bytes]:
+    """Return the well-formed orders among the persisted flags."""
+    found = []
+    for key, flag, _ in flags:
+        if flag == _FLAG:
+            with suppress(ValueError, PeerMisbehaved):
+                claimed_by(packed := bytes.fromhex(key.name))
+                found.append(packed)
+    return found
 
 
 def _key(order: Extension) -> ArtifactKey:

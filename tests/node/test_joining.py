@@ -2,18 +2,26 @@
 
 import json
 import os
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 import pytest
+import trio
 from click.testing import CliRunner
+from waiting import until_async
 
 from ringgossip.cli.app import app
+from ringgossip.cli.peer import folder_flags
 from ringgossip.config import environment, load_config
 from ringgossip.config.environment import token_in_environment
 from ringgossip.errors import ConfigError, UsageError
-from ringgossip.identity.authority import create_cluster
-from ringgossip.identity.tokens import make_token
+from ringgossip.identity.authority import create_cluster, extend_token, retire
+from ringgossip.identity.certificate import Grant
+from ringgossip.identity.credentials import Credentials
+from ringgossip.identity.tokens import Token, make_token
 from ringgossip.node.joining import Joining
+from ringgossip.service.host import open_peer
 
 
 @pytest.fixture(scope="module")
@@ -100,3 +108,73 @@ def test_children_do_not_inherit_the_token(monkeypatch: pytest.MonkeyPatch) -> N
     assert token_in_environment() == "a token"
     assert "RINGGOSSIP_JOIN" not in os.environ
     assert token_in_environment() == "a token", "for the next peer of this process"
+
+
+def test_flags_add_folders_and_override_addresses(token: str, tmp_path: Path) -> None:
+    (tmp_path / "node.yaml").write_text("{data: d, listen: 127.0.0.1:1, share: {kind: npz, folder: n}}")
+    flags = folder_flags(["model=m", "npz=n"], ["games=./g"]) | {"listen": "127.0.0.1:2"}
+    config = Joining(token).load(partial(load_config, flags=flags))
+    assert [(one.kind, one.folder) for one in (*config.share, *config.deliver)] == [
+        ("npz", tmp_path / "n"),
+        ("models", tmp_path / "m"),
+        ("games", tmp_path / "g"),
+    ]
+    assert config.listen.port == 2
+
+
+# --- the token file ---------------------------------------------------------------------------
+
+
+@pytest.fixture
+def tokens(set_date_ahead: Callable[[float], None]) -> dict[str, Token]:
+    """Tokens by name, each newer than the one before. A node has joined with `first`."""
+    create_cluster(Path("ours"), "ringrift")
+    create_cluster(Path("theirs"), "ringrift")
+    made = {}
+    for name, validity in (("first", 1000), ("ended", 1), ("newer", 1000), ("foreign", 1000)):
+        authority = Path("theirs" if name == "foreign" else "ours")
+        made[name] = make_token(authority, validity=validity, seeds=("127.0.0.1:1",))
+        set_date_ahead(5)
+    assert restart(made["first"].text()) == made["first"].grant
+    return made
+
+
+def restart(content: str | None) -> Grant | None:
+    """Load the configuration with this in the token file, and return the token that the node then has."""
+    Path("token").unlink() if content is None else Path("token").write_text(content)
+    config = Joining("@token", None, "here").load(load_config)
+    return Credentials.load(config.credentials).certificate.grant
+
+
+def test_joined_node_restarts_whatever_is_in_its_token_file(tokens: dict[str, Token]) -> None:
+    first = tokens["first"]
+    for content in (None, "", first.text()[:100], tokens["ended"].text(), tokens["foreign"].text()):
+        assert restart(content) == first.grant
+    assert restart(tokens["newer"].text()) == tokens["newer"].grant
+    with pytest.raises(UsageError, match="cannot be read"):
+        Joining("@absent", None, "new").load(load_config)
+
+
+@pytest.mark.trio
+async def test_orders_decide_which_token_is_taken(
+    tokens: dict[str, Token], monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr("ringgossip.node.joining.TOKEN_FILE_INTERVAL", 0.001)
+    first, ended, newer = (tokens[name] for name in ("first", "ended", "newer"))
+    joining = Joining("@token", None, "here")
+    async with open_peer(joining.load(load_config)) as peer:
+        peer.retire(retire(Path("ours"), newer.grant.token)[0])
+        assert restart(newer.text()) == first.grant, "another program leaves the choice to the running peer"
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(joining.new_token, peer.orders)
+            await until_async(lambda: f"{newer.grant.token} was revoked" in caplog.text)
+            nursery.cancel_scope.cancel()
+    assert restart(newer.text()) == first.grant, "the order is known after a restart"
+    async with open_peer(joining.load(load_config)) as peer:
+        peer.extend(extend_token(Path("ours"), ended.grant.token, 1000).packed)
+        Path("token").write_text(ended.text())
+        assert await joining.new_token(peer.orders) == ended.grant.token
+        # An older token replaces one that turns out to be revoked.
+        peer.retire(retire(Path("ours"), ended.grant.token)[0])
+        Path("token").write_text(first.text())
+        assert await joining.new_token(peer.orders) == first.grant.token

@@ -1,11 +1,12 @@
 """All `share:` entries of one peer: starts their watchers, which hand their files to the publisher."""
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
 
 import trio
 
 from ringgossip.config import ShareFolder
+from ringgossip.identity.certificate import allows, allows_kind, rights_text
 from ringgossip.net.thread_pools import Workers
 from ringgossip.node.delivery.deliveries import Deliveries
 from ringgossip.node.engine import Engine
@@ -16,7 +17,7 @@ from ringgossip.node.sharing.sidecars import Sidecars
 from ringgossip.node.sharing.skipped import Skipped
 from ringgossip.node.sharing.unmatched import warn_of_unshared
 from ringgossip.node.sharing.watcher import SharedFolder
-from ringgossip.problems import Problem
+from ringgossip.problems import Problem, problem
 from ringgossip.protocol.core import Tell
 
 _SHARED_TIMEOUT = 3600.0  # Seconds allowed for publishing one file from a shared folder, before a retry.
@@ -41,6 +42,24 @@ class Shares:
         """Return the problems of all entries, for `status`."""
         leftovers = (one for records in self._records.values() for one in records.problems())
         return [*self.skipped.problems(), *leftovers]
+
+    def not_permitted(self) -> Iterator[Problem]:
+        """Yield a problem for each entry of which our certificate lets us publish nothing."""
+        core = self._engine.core
+        ours = core.query.certificate(core.me)
+        assert ours is not None
+        for share in self._engine.config.share:
+            if allows(ours.may, share.kind, share.as_) if share.as_ else allows_kind(ours.may, share.kind):
+                continue
+            needed = f"--may {rights_text((*(ours.may or ()), share.kind))}"
+            yield problem(
+                "share_not_permitted",
+                f"nothing in {share.folder} is published: this node may not publish these {share.kind}",
+                f"enroll it again with {needed}"
+                if ours.grant is None
+                else f"give it a token made with {needed}: by `ringgossip token`, or by `ringgossip start` "
+                "after you delete its join.token",
+            )
 
     async def run(self) -> None:
         """Publish the finished files in the shared folders, until cancelled."""

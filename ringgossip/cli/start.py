@@ -1,0 +1,328 @@
+"""The command `start`: `init`, `enroll`, `token`, `extend` and `peer` in one, with no file to write.
+
+Everything is stored in the data folder: `authority/`, `credentials/` and `join.token`. Each appears whole or
+not at all, and a run creates what an interrupted one left out.
+"""
+
+import ipaddress
+import re
+import secrets
+import shlex
+import shutil
+import socket
+import time
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+import trio
+
+from ringgossip._base.locations import AUTHORITY, CREDENTIALS, JOIN_TOKEN, default_data
+from ringgossip._base.text import utc_text
+from ringgossip.cli.authority import reads_option, write_token
+from ringgossip.cli.options import config_option, read_input
+from ringgossip.cli.output import say
+from ringgossip.cli.peer import Journal, check_shares, folder_flags, peer_options, run
+from ringgossip.config import PeerConfig
+from ringgossip.config.environment import existing_config
+from ringgossip.config.loading import load_config_apart
+from ringgossip.errors import RinggossipError, UsageError
+from ringgossip.identity import Address, check_node_name
+from ringgossip.identity.authority import (
+    AUTHORITY_KEY,
+    DAY,
+    NODE_CERTIFICATE,
+    create_cluster,
+    enroll,
+    extend_token,
+    issued_tokens,
+)
+from ringgossip.identity.certificate import (
+    TOKEN_NAMES,
+    NodeCertificate,
+    Rights,
+    allows_kind,
+    read_rights,
+    rights_text,
+)
+from ringgossip.identity.credentials import Credentials
+from ringgossip.identity.files import sync_folder
+from ringgossip.identity.tokens import DEFAULT_RIGHTS, Token, alone, make_token, read_token
+from ringgossip.kinds import normalise_kind
+from ringgossip.node.joining import Joining
+from ringgossip.node.settings import own_addresses
+
+if TYPE_CHECKING:
+    from ringgossip.node.peer import Peer
+
+_VALIDITY = 30 * DAY  # The other machines stay members for this long while this one is off.
+_CHECK_INTERVAL = 3600.0
+_NO_CREDENTIALS = Path("/")  # stands for `credentials:` until the data folder is known
+
+
+@click.command("start")
+@config_option
+@click.option(
+    "--data",
+    metavar="DIR",
+    help="Where replicas, the authority and join.token are stored. "
+    "[default: /var/lib/ringgossip; if not run by root, ~/.local/share/ringgossip]",
+)
+@click.option("--listen", metavar="HOST:PORT", help="The address to listen on. [default: 0.0.0.0:7946]")
+@click.option(
+    "--advertise",
+    metavar="HOST:PORT,...",
+    help="How other machines reach this one. [default: the address of its default route]",
+)
+@click.option(
+    "--may",
+    multiple=True,
+    metavar="RIGHTS",
+    help="What joining machines may publish: kinds, name patterns, all or none. [default: games,npz]",
+)
+@reads_option
+@peer_options
+def start_command(
+    config_path: Path | None,
+    data: str | None,
+    listen: str | None,
+    advertise: str | None,
+    may: tuple[str, ...],
+    reads: tuple[str, ...],
+    share: tuple[str, ...],
+    deliver: tuple[str, ...],
+    as_json: bool,
+    verbose: bool,
+    log_format: str,
+) -> int:
+    """Create a cluster on this machine, and run its first peer until SIGTERM or Ctrl-C.
+
+    The first run writes join.token into the data folder, and prints what to run on the other machines. Later
+    runs continue the same cluster, and keep that token valid. Flags are not remembered. --may and --reads are
+    the rights of the machines that join, and are fixed in the token.
+    """
+    rights = {
+        name: read_rights(given, f"--{name}") for name, given in (("may", may), ("reads", reads)) if given
+    }
+    addresses = {"listen": listen, "advertise": advertise}
+    flags = folder_flags(share, deliver) | {key: text for key, text in addresses.items() if text is not None}
+    path = existing_config(config_path)
+    defaults = {
+        "cluster": f"cluster-{secrets.token_hex(2)}",
+        "node": _node_name(),
+        "data": str(default_data()),
+        "credentials": str(_NO_CREDENTIALS),
+    }
+    draft = load_config_apart(path, data=data, token=defaults, flags=flags)
+    check_shares(draft, draft.share)
+    ours = _create_what_is_missing(draft, path)
+    journal = Journal(log_format)
+    keeper = _TokenKeeper(draft.data, ours, rights, journal, quiet=as_json)
+    keeper.check_rights()
+    keeper.mirrored = {"--deliver": share, "--share": deliver}
+    joining = Joining("", path, str(draft.data), node=ours.name, credentials=str(draft.data / CREDENTIALS))
+    return run(joining, journal, as_json, verbose, flags | {"cluster": ours.cluster}, keeper.run)
+
+
+def _node_name() -> str:
+    """Return the host name without its domain, if that can name a node."""
+    name = re.sub(r"[^A-Za-z0-9_-]", "-", socket.gethostname().partition(".")[0]).strip("-_")
+    with suppress(UsageError):
+        return check_node_name(name.removeprefix(TOKEN_NAMES))
+    return "first"
+
+
+# --- the cluster ------------------------------------------------------------------------------
+
+
+def _create_what_is_missing(draft: PeerConfig, path: Path | None) -> NodeCertificate:
+    """Create the authority and our credentials unless they exist, and return our certificate."""
+    data = draft.data
+    authority, credentials = data / AUTHORITY, data / CREDENTIALS
+    instead = "run `ringgossip peer` to continue it, or start a new cluster"
+    configured = draft.credentials not in (_NO_CREDENTIALS, credentials)
+    if configured or (path is not None and (path.parent / NODE_CERTIFICATE).exists()):
+        where = draft.credentials if configured else path
+        raise UsageError(f"{where} belongs to an enrolled node: {instead} without this configuration")
+    data.mkdir(parents=True, exist_ok=True)
+    with alone(data):
+        if not _has_files(credentials):
+            if not (authority / AUTHORITY_KEY).exists():
+                if (data / "index.db").exists() or (data / NODE_CERTIFICATE).exists():
+                    raise UsageError(f"{data} belongs to a node of a cluster: {instead} with another --data")
+                _create(authority, lambda folder: create_cluster(folder, draft.cluster))
+            _create(credentials, lambda folder: enroll(authority, draft.node, folder))
+    ours = Credentials.load(credentials, extendable=True).certificate
+    if ours.grant is not None:
+        raise UsageError(
+            f"{data} belongs to {ours.name}, which joined a cluster: {instead} with another --data"
+        )
+    return ours
+
+
+def _has_files(folder: Path) -> bool:
+    return folder.is_dir() and any(folder.iterdir())
+
+
+def _create(folder: Path, fill: Callable[[Path], object]) -> None:
+    """Fill a temporary folder, and rename it to `folder`."""
+    if _has_files(folder):
+        raise UsageError(f"{folder} was not made by `ringgossip start`: move it away, or give another --data")
+    temporary = folder.with_name(f".{folder.name}.new")
+    shutil.rmtree(temporary, ignore_errors=True)
+    fill(temporary)
+    temporary.rename(folder)
+    sync_folder(folder.parent)
+
+
+# --- the token --------------------------------------------------------------------------------
+
+
+class _TokenKeeper:
+    """Writes join.token once the peer's address is known, says how to use it, and keeps it valid."""
+
+    def __init__(
+        self, data: Path, ours: NodeCertificate, rights: Mapping[str, Rights], journal: Journal, quiet: bool
+    ) -> None:
+        """`rights` are those that the user gave. With `quiet`, standard output is reserved for events."""
+        self._data, self._file, self._authority = data, data / JOIN_TOKEN, data / AUTHORITY
+        self._ours, self._rights, self._journal = ours, rights, journal
+        self._say = journal.tell if quiet else say
+        self._token: Token | None = None
+        self._warned = ""
+        self.mirrored: Mapping[str, tuple[str, ...]] = {}  # the flags to suggest for the other machines
+
+    def check_rights(self) -> None:
+        """Raise `UsageError` if the user gave other rights than the token has."""
+        self._read()
+        for name, given in self._rights.items():
+            if self._token is not None and _as_set(given) != _as_set(has := getattr(self._token.grant, name)):
+                raise UsageError(
+                    f"{self._file} has --{name} {rights_text(has)}, and a token's rights cannot change: omit "
+                    f"--{name}, or delete that file, start again, and give every machine the new token"
+                )
+
+    async def run(self, peer: "Peer", task_status: trio.TaskStatus[None]) -> None:
+        """Report as started once the token is written; then extend it for as long as the peer runs."""
+        addresses = peer.config.advertise or own_addresses(peer.address)
+        self._say(f"{peer.name} of {self._ours.cluster} is at {', '.join(map(str, addresses))}.")
+        self._write(tuple(map(str, addresses)))
+        self._extend(peer)
+        if self._token is not None and peer.orders().allow(self._token.grant, time.time()):
+            self._explain(self._token, addresses[0], is_guess=not peer.config.advertise)
+        task_status.started()
+        while True:
+            await trio.sleep(_CHECK_INTERVAL)
+            self._read()
+            self._extend(peer)
+
+    def _read(self) -> None:
+        """Take the token in the file, which the user may have replaced; keep ours if the file is gone."""
+        if not self._file.exists():
+            return
+        try:
+            token = read_token(read_input(self._file).decode("ascii", "replace"))
+        except UsageError:
+            token = None
+        if token is None or token.authority.verify(self._ours) is not None:
+            self._warn(f"{self._file} has no token of this cluster: restore it, or delete it and start again")
+        else:
+            self._token = token
+
+    def _write(self, seeds: tuple[str, ...]) -> None:
+        if self._token is not None and not set(seeds) <= set(self._token.seeds):
+            # Seeds are not signed, so this stays the same token.
+            self._token = replace(self._token, seeds=seeds)
+            write_token(self._file, self._token.text())
+            self._say("This address is new: copy the token again to the machines that cannot find this one.")
+        if self._file.exists():
+            return
+        if not self._has_authority():
+            self._warn(
+                f"there is no {self._file}: make a token with `ringgossip token` where the authority is"
+            )
+            return
+        is_replacement = bool(issued_tokens(self._authority))
+        rights: dict[str, Any] = {"may": DEFAULT_RIGHTS, **self._rights}
+        self._token = make_token(self._authority, validity=_VALIDITY, seeds=seeds, **rights)
+        write_token(self._file, self._token.text())
+        if is_replacement:
+            self._warn(
+                f"{self._file} is a new token. Earlier ones are no longer extended: give this one to every "
+                "machine that has joined"
+            )
+            return
+        self._say(
+            f"The cluster's authority, which admits machines, is on this one: {self._authority}\n"
+            "Back it up. To keep it off this machine, move that folder away; then run `ringgossip extend`\n"
+            "from there at least every 30 days (`ringgossip help members`)."
+        )
+
+    def _explain(self, token: Token, address: Address, is_guess: bool) -> None:
+        may = token.grant.may
+        words = ["ringgossip", "join", f"@{JOIN_TOKEN}"]
+        refused = []
+        for flag, values in self.mirrored.items():
+            for value in values:
+                kind = normalise_kind(value.partition("=")[0])
+                if flag == "--deliver" or allows_kind(may, kind):
+                    words += [flag, value]
+                else:
+                    refused.append(kind)
+        self._say(
+            f"To add a machine, copy the secret {self._file} to it, and run there:\n"
+            f"\n  {shlex.join(words)}\n\n"
+            f"It may publish {rights_text(may)}, and read {rights_text(token.grant.reads)}.\n"
+            "To try this on one machine, use another folder and add --data DIR."
+        )
+        if refused:
+            needed = rights_text(tuple(dict.fromkeys((*(may or ()), *refused))))
+            self._journal.tell(
+                f"joining machines may not publish the {', '.join(refused)} that this one delivers: to allow "
+                f"it, delete {self._file}, and start again with --may {needed}",
+                "warning",
+            )
+        with suppress(ValueError):  # a host name
+            if is_guess and ipaddress.ip_address(address.host).is_loopback:
+                self._say(f"No other machine can reach {address}: for that, give --listen or --advertise.")
+            elif is_guess and not ipaddress.ip_address(address.host).is_global:
+                self._say(
+                    f"If the other machines cannot reach {address}, start again with --advertise HOST:PORT."
+                )
+
+    def _extend(self, peer: "Peer") -> None:
+        """Move the token's end, at most once a day."""
+        if self._token is None:
+            return
+        orders, name = peer.orders(), self._token.grant.token
+        end = orders.end_of(self._token.grant)
+        if orders.is_revoked(name):
+            self._warn(
+                f"{name} in {self._file} was revoked: for a new token, delete that file and start again"
+            )
+        elif not self._has_authority():
+            self._warn(
+                f"{name} ends at {utc_text(end)}, and the authority is not here: extend it in time with "
+                f"`ringgossip extend AUTHORITY {name} --expires 30d`",
+                "info",
+            )
+        elif end < time.time() + _VALIDITY - DAY:
+            try:
+                peer.extend(extend_token(self._authority, name, _VALIDITY).packed)
+            except (RinggossipError, OSError) as error:
+                self._warn(f"{name} ends at {utc_text(end)}, and cannot be extended: {error}")
+
+    def _has_authority(self) -> bool:
+        return (self._authority / AUTHORITY_KEY).is_file()
+
+    def _warn(self, text: str, level: str = "warning") -> None:
+        if text != self._warned:
+            self._warned = text
+            self._journal.tell(text, level)
+
+
+def _as_set(rights: Rights) -> frozenset[str] | None:
+    return None if rights is None else frozenset(rights)

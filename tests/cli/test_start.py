@@ -1,0 +1,173 @@
+"""`ringgossip start`: the first run, later runs, and the mistakes of a new user."""
+
+import json
+import os
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+import trio
+from waiting import TIMEOUT, until, until_async
+
+from ringgossip.cli import main, start
+from ringgossip.cli.peer import Journal
+from ringgossip.client import Client
+from ringgossip.config import PeerConfig, load_config
+from ringgossip.identity.authority import DAY, create_cluster, enroll, retire
+from ringgossip.identity.credentials import Credentials
+from ringgossip.identity.tokens import Token, join, make_token, read_token
+from ringgossip.service.host import open_peer
+
+Captured = pytest.CaptureFixture[str]
+START = ["start", "--data", "a", "--listen", "127.0.0.1:0"]
+
+
+@pytest.fixture(autouse=True)
+def elsewhere(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("RINGGOSSIP_LISTEN", "127.0.0.1:0")
+    monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[2]), prepend=os.pathsep)
+
+
+@pytest.fixture
+def no_peer(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let `start` do everything but run the peer."""
+    monkeypatch.setattr(start, "run", lambda *_: 0)
+    monkeypatch.setattr(start, "load_config_apart", load_config)
+
+
+@contextmanager
+def running(*words: str) -> Iterator[str]:
+    """Run a command until the block ends, and yield what it printed until it was ready."""
+    said = Path(f"{words[0]}.out")
+    with said.open("w") as out:
+        process = subprocess.Popen([sys.executable, "-m", "ringgossip", *words], stdout=out, stderr=out)
+    try:
+        until(lambda: "ready: " in said.read_text() or process.poll() is not None)
+        assert process.poll() is None, said.read_text()
+        yield said.read_text()
+        process.send_signal(signal.SIGINT)
+        assert process.wait(TIMEOUT) == 0, said.read_text()
+    finally:
+        process.kill()
+
+
+def token_of_a() -> Token:
+    return read_token(Path("a/join.token").read_text())
+
+
+@pytest.mark.slow
+def test_first_and_second_run(capsys: Captured) -> None:
+    with running(*START, "--share", "models=new/deep", "--deliver", "games=g", "--reads", "models") as said:
+        assert "ringgossip join @join.token --deliver models=new/deep --share games=g\n" in said
+        assert "a/authority" in said and Path("new/deep").is_dir()
+        assert Path("a/join.token").stat().st_mode & 0o777 == 0o600
+        first = token_of_a()
+        assert first.seeds[0] in said and first.grant.reads == ("models",)
+        # A second node on this machine needs a folder of its own, and has no right to publish models.
+        assert main(["join", "@a/join.token", "--data", "a"]) == 1
+        assert "--data" in capsys.readouterr().err
+        with running("join", "@a/join.token", "--data", "b", "--share", "models=m") as joined:
+            assert "--may games,npz,models" in joined
+            assert "share_not_permitted" in [one["code"] for one in Client("b").status()["problems"]]
+        assert main(["config", "check", "--data", "a"]) == 0
+        capsys.readouterr()
+        for authority in ("a", "a/authority"):
+            assert main(["token", authority, "--json"]) == 0
+            made = json.loads(capsys.readouterr().out)
+            assert made["seeds"] == list(first.seeds)
+            for words in (["extend", authority, "--expires", "60d"], ["revoke", authority]):
+                assert main([*words, made["name"], "--json"]) == 0
+                assert json.loads(capsys.readouterr().out)["handed"]
+    assert main([*START, "--reads", "all"]) == 2
+    assert "--reads models" in capsys.readouterr().err
+    with running(*START, "--advertise", "127.0.0.1:7001", "--may", "npz,games") as said:
+        assert "a/authority" not in said
+        assert (token_of_a().grant, token_of_a().seeds) == (first.grant, ("127.0.0.1:7001",))
+
+
+@pytest.mark.usefixtures("no_peer")
+@pytest.mark.parametrize("step", ["create_cluster", "enroll"])
+def test_interrupted_first_run_is_completed(step: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    real = getattr(start, step)
+
+    def interrupted(*arguments: Path) -> None:
+        real(*arguments)
+        next(Path("a").glob(".*.new/*.key")).unlink()
+        raise KeyboardInterrupt
+
+    with monkeypatch.context() as patch:
+        patch.setattr(start, step, interrupted)
+        assert main(START) == 130
+    assert main(START) == 0
+    ours = Credentials.load(Path("a/credentials")).certificate
+    assert main(START) == 0
+    assert Credentials.load(Path("a/credentials")).certificate == ours
+    assert sorted(path.name for path in Path("a").iterdir()) == ["authority", "credentials"]
+
+
+@pytest.mark.usefixtures("no_peer")
+@pytest.mark.parametrize("owner", ["joined", "enrolled", "beside node.yaml", "index"])
+def test_no_cluster_is_created_for_a_node_of_another(owner: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    create_cluster(Path("theirs"), "ringrift")
+    if owner == "joined":
+        join(make_token(Path("theirs"), seeds=("127.0.0.1:1",)), Path("a/credentials"))
+    elif owner == "enrolled":
+        monkeypatch.setenv("RINGGOSSIP_CREDENTIALS", str(enroll(Path("theirs"), "gpu-1")))
+    elif owner == "beside node.yaml":
+        enroll(Path("theirs"), "gpu-1", Path())
+        Path("node.yaml").write_text("{cluster: ringrift, node: gpu-1}")
+    else:
+        Path("a").mkdir()
+        Path("a/index.db").touch()
+    assert main(START) == 2
+    assert not Path("a/authority").exists()
+
+
+@pytest.mark.usefixtures("no_peer")
+@pytest.mark.parametrize(
+    "words",
+    [
+        "--share models",
+        "--share modles=x",
+        "--share files=.",
+        "--deliver games=a/g",
+        "--may=",
+        "--listen 7946",
+    ],
+)
+def test_mistake_creates_nothing(words: str, capsys: Captured) -> None:
+    assert main([*START, *words.split()]) == 2
+    assert len(capsys.readouterr().err.splitlines()) == 1
+    assert list(Path().iterdir()) == []
+
+
+@pytest.mark.usefixtures("no_peer")
+@pytest.mark.parametrize("state", ["valid", "revoked", "authority moved"])
+@pytest.mark.trio
+async def test_token_is_extended_while_it_is_valid_and_the_authority_is_here(
+    state: str, tmp_path: Path, set_date_ahead: Callable[[float], None], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert main(START) == 0
+    data = tmp_path / "a"
+    ours = Credentials.load(data / "credentials").certificate
+    config = PeerConfig(cluster=ours.cluster, node=ours.name, data=data, credentials=data / "credentials")
+    monkeypatch.setattr(start, "_CHECK_INTERVAL", 0.01)
+    keeper = start._TokenKeeper(data, ours, {}, Journal(), quiet=True)
+    async with open_peer(replace(config, listen="127.0.0.1:0")) as peer, trio.open_nursery() as nursery:
+        await nursery.start(keeper.run, peer)
+        grant = token_of_a().grant
+        if state == "revoked":
+            peer.retire(retire(data / "authority", grant.token)[0])
+        elif state == "authority moved":
+            (data / "authority").rename("laptop")
+        set_date_ahead(2 * DAY)
+        await until_async(lambda: keeper._warned or peer.orders().extensions)
+        assert (peer.orders().end_of(grant) > time.time() + 29 * DAY) == (state == "valid")
+        nursery.cancel_scope.cancel()
