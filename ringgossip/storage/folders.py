@@ -64,7 +64,7 @@ from ringgossip.storage.openers import is_in_use
 
 MAX_OPEN: Final = 16  # open files per folder
 MAX_PINNED: Final = 64  # A folder with more files than this is not kept open as a whole.
-_MAX_FSYNCS: Final = 32  # Above this many files and folders, one syncfs is cheaper than fsyncs.
+MAX_FSYNCS: Final = 32  # Above this many files and folders, one syncfs is cheaper than fsyncs.
 _MAX_READER_CHECKS: Final = 64  # Maximum number of files that `is_read` checks for open readers.
 _READ: Final = os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC | os.O_NOCTTY | os.O_NOFOLLOW
 _WRITE: Final = os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC
@@ -250,7 +250,7 @@ class FolderFiles:
         with self._lock:
             written, self._written = self._written, set()
         folders = {self.top, *_folders(self.top, self.listing)} if names else self._folders_of(written)
-        if len(written) + len(folders) > _MAX_FSYNCS and _sync_all(self.top):
+        if len(written) + len(folders) > MAX_FSYNCS and sync_file_system(self.top):
             return
         for number in written if len(written) > 1 else ():
             with self._file(number) as fd:
@@ -535,7 +535,7 @@ def _folders(top: Path, listing: Listing) -> list[Path]:
     return [top / folder for folder in found]
 
 
-def _sync_all(folder: Path) -> bool:
+def sync_file_system(folder: Path) -> bool:
     """Call syncfs(2) on the file system of `folder`; return False if unavailable. Raises `OSError`."""
     if _syncfs is None:
         return False
@@ -600,7 +600,7 @@ def rename_folder(source: Path, target: Path) -> None:
         copy = target.with_name(f".{source.name}")
         remove_all(copy)
         shutil.copytree(source, copy, symlinks=True)
-        if not _sync_all(copy):
+        if not sync_file_system(copy):
             os.sync()
         copy.rename(target)
         remove_all(source)

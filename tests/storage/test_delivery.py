@@ -20,7 +20,7 @@ from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import FILE_EPOCH
 from ringgossip.content.sidecars import pack, unpack
 from ringgossip.errors import ArtifactRefused, StoreError
-from ringgossip.storage.delivery import contents
+from ringgossip.storage.delivery import contents, rounds
 from ringgossip.storage.delivery import folder as delivery
 from ringgossip.storage.delivery.appending import Chunks
 from ringgossip.storage.delivery.folder import (
@@ -30,8 +30,10 @@ from ringgossip.storage.delivery.folder import (
     Source,
     SourceChanged,
     Unsettled,
+    is_independent,
 )
-from ringgossip.storage.delivery.staging import Staging
+from ringgossip.storage.delivery.staging import LANES, Staging
+from ringgossip.storage.disk import only
 from ringgossip.storage.folders import FolderFiles, list_folder
 
 CHUNK = 65536
@@ -75,7 +77,10 @@ class Site:
         return Order(path, self.source("m", data, kind), bundle, **more)
 
     def deliver(self, data: Files, sidecars: Mapping[str, bytes] | None = None, **more: object) -> bool:
-        return self.files.deliver(self.order(data, sidecars, **more))
+        return self.fulfil(self.order(data, sidecars, **more))
+
+    def fulfil(self, order: Order) -> bool:
+        return only(self.files.deliver_all([order]))
 
     def tree(self) -> dict[str, bytes]:
         files = (path for path in self.folder.rglob("*") if path.is_file())
@@ -98,7 +103,18 @@ def staging(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> 
 
 def killed_at(step: int, work: Callable[[], object]) -> bool:
     """Run `work` in a child process that dies before its nth change to a disk; return whether it died."""
-    changes = {"rename", "replace", "unlink", "rmdir", "mkdir", "link", "symlink", "fsync", "execute"}
+    changes = {
+        "rename",
+        "replace",
+        "unlink",
+        "rmdir",
+        "mkdir",
+        "link",
+        "symlink",
+        "fsync",
+        "execute",
+        "__exit__",
+    }
     steps = count()
 
     def watch(frame: object, event: str, function: object) -> None:
@@ -130,10 +146,10 @@ def test_kill_at_any_step_leaves_a_consistent_folder_that_is_still_ours(tmp_path
     seen = set()
     for step in count():
         site = Site(tmp_path / str(step))
-        site.files.deliver(version(site, b"1")[0])
+        site.fulfil(version(site, b"1")[0])
         site.files.ledger.close()
         second = version(site, b"2")[0]
-        died = killed_at(step, lambda site=site, order=second: (site.start(), site.files.deliver(order)))
+        died = killed_at(step, lambda site=site, order=second: (site.start(), site.fulfil(order)))
         visible = {name: data for name, data in site.tree().items() if not name.startswith(".ringgossip-")}
         assert len(set(visible.values())) == 1, "one version, and no sidecar of another"
         assert len(visible) == 2 or list(visible) == ["m.pth"]
@@ -142,7 +158,7 @@ def test_kill_at_any_step_leaves_a_consistent_folder_that_is_still_ours(tmp_path
         site.start()
         assert site.tree() == visible, "the restart removes temporary files"
         third, expected = version(site, b"3")
-        assert site.files.deliver(third) and site.tree() == expected
+        assert site.fulfil(third) and site.tree() == expected
         site.files.ledger.close()
         if not died:
             break
@@ -167,17 +183,15 @@ def test_touched_or_restored_file_is_still_ours_and_a_modified_one_is_not(site: 
     assert not site.files.remove("m.pth") and site.tree() == {"m.pth": b"own"}
 
 
-@pytest.mark.parametrize("when", ["copy_file", "sync_folder"])
+@pytest.mark.parametrize("when", ["copy_file", "_swap_in"])
 def test_file_that_another_program_writes_during_a_delivery_survives(site: Site, monkeypatch, when: str):
     site.deliver(b"one")
     real = getattr(delivery, when)
     monkeypatch.setattr(
-        delivery, when, lambda *args: (real(*args), (site.folder / "m.pth").write_text("mine"))
+        delivery, when, lambda *args: (real(*args), (site.folder / "m.pth").write_text("mine"))[0]
     )
-    try:
+    with pytest.raises(Unsettled) if when == "copy_file" else nullcontext():
         site.deliver(b"two")
-    except Unsettled:
-        assert when == "copy_file"
     assert site.tree() == {"m.pth": b"mine"} and not site.files.owns("m.pth")
 
 
@@ -210,7 +224,7 @@ def test_file_written_while_its_removal_hashes_it_survives(site: Site, monkeypat
 def test_commit_to_a_delivered_database_during_the_next_copy_survives(site: Site, monkeypatch) -> None:
     log, real = site.folder / "m.pth-wal", delivery.copy_file
     site.deliver(b"one", kind="games")
-    monkeypatch.setattr(delivery, "copy_file", lambda *args: (real(*args), log.write_bytes(b"commit")))
+    monkeypatch.setattr(delivery, "copy_file", lambda *args: (real(*args), log.write_bytes(b"commit"))[0])
     with pytest.raises(Unsettled):
         site.deliver(b"two", kind="games")
     assert site.tree() == {"m.pth": b"one", "m.pth-wal": b"commit"}
@@ -275,10 +289,10 @@ def test_full_disk_and_damaged_source_leave_the_old_version(site: Site, monkeypa
     with monkeypatch.context() as patch, pytest.raises(OSError, match=os.strerror(errno.ENOSPC)):
         patch.setattr(contents, "clone", lambda *_: False)
         patch.setattr(contents, "free_bytes", lambda _: 2)
-        site.files.deliver(order)
+        site.fulfil(order)
     order.source.path.write_bytes(b"bad")
     with pytest.raises(SourceChanged):
-        site.files.deliver(order)
+        site.fulfil(order)
     assert site.tree() == {"m.pth": b"one", "m.pth.sha": b"1"}
 
 
@@ -313,10 +327,10 @@ def test_copy_of_a_database_survives_readers_but_not_writers(site: Site) -> None
 
 def test_link_and_copy_replace_each_other_and_a_dangling_link_is_noticed(site: Site) -> None:
     order = site.order(b"one", link=True)
-    site.files.deliver(order)
+    site.fulfil(order)
     assert (site.folder / "m.pth").readlink() == order.source.path
-    assert site.files.deliver(replace(order, link=False)) and not (site.folder / "m.pth").is_symlink()
-    site.files.deliver(order)
+    assert site.fulfil(replace(order, link=False)) and not (site.folder / "m.pth").is_symlink()
+    site.fulfil(order)
     order.source.path.unlink()
     assert site.files.changed(["m.pth"]) == ["m.pth"] and site.files.remove("m.pth")
 
@@ -342,7 +356,7 @@ def test_folder_that_hands_down_its_group_stages_inside(site: Site) -> None:
     site.folder.mkdir()
     site.folder.chmod(0o2775)
     site.deliver({"a": b"1"})
-    assert site.files._staging.new.parent == site.folder
+    assert site.files._staging.lanes[0].new.parent == site.folder
 
 
 @pytest.mark.parametrize("published", [{}, {"__pycache__/old.pyc": b"x"}])
@@ -362,7 +376,7 @@ def test_inbox_knows_after_a_kill_at_any_step_whether_it_delivered(tmp_path: Pat
         site = Site(tmp_path / str(step))
         site.files.ledger.close()
         order, path = site.order(b"1", once=True), site.folder / "m.pth"
-        died = killed_at(step, lambda site=site, order=order: (site.start(), site.files.deliver(order)))
+        died = killed_at(step, lambda site=site, order=order: (site.start(), site.fulfil(order)))
         was_placed = path.exists()
         path.unlink(missing_ok=True)
         site.start()
@@ -383,10 +397,10 @@ def test_model_takes_its_path_from_another_kind(site: Site, model: str, other: s
         return Order(path, site.source(path, kind.encode(), kind), bundle, replace=True)
 
     loser = order(other, "npz", sidecars)
-    assert site.files.deliver(loser) and site.files.deliver(order(model, "models"))
+    assert site.fulfil(loser) and site.fulfil(order(model, "models"))
     assert list(site.files.ousted) == [loser.source.record.key]
     with pytest.raises(Blocked, match=r"models/.* is delivered under that name"):
-        site.files.deliver(loser)
+        site.fulfil(loser)
     assert site.tree()[model] == b"models"
 
 
@@ -407,9 +421,9 @@ def log(site: Site, data: bytes, epoch: str = "1") -> Order:
     ids=range(6),
 )  # fmt: skip
 def test_log_is_appended_to_only_if_the_next_version_continues_it(site: Site, first, second, epoch, in_place):
-    site.files.deliver(log(site, first))
+    site.fulfil(log(site, first))
     with (site.folder / "log").open("rb") as reader:
-        assert site.files.deliver(log(site, second, epoch))
+        assert site.fulfil(log(site, second, epoch))
         assert reader.read() == (second if in_place else first)
     assert site.tree() == {"log": second} and site.files.owns("log")
 
@@ -417,17 +431,105 @@ def test_log_is_appended_to_only_if_the_next_version_continues_it(site: Site, fi
 @pytest.mark.parametrize("written", [b"", b"mine"])
 def test_interrupted_append_is_resumed_unless_a_program_has_written(site: Site, written: bytes) -> None:
     whole, path = os.urandom(3 * CHUNK), site.folder / "log"
-    site.files.deliver(log(site, whole[:10]))
+    site.fulfil(log(site, whole[:10]))
     damaged = log(site, whole)
     damaged.source.path.write_bytes(whole[:CHUNK] + bytes(2 * CHUNK))
     with pytest.raises(StoreError):
-        site.files.deliver(damaged)
+        site.fulfil(damaged)
     site.files.ledger.close()
     site.start()
     assert path.read_bytes() == whole[:CHUNK] and site.files.owns("log")
     with path.open("ab") as file:
         file.write(written)
     with pytest.raises(Blocked, match="modified") if written else nullcontext():
-        site.files.deliver(log(site, whole + b"more"))
+        site.fulfil(log(site, whole + b"more"))
     assert path.read_bytes() == (whole[:CHUNK] + written if written else whole + b"more")
     assert site.files.owns("log") != bool(written)
+
+
+# --- batches ------------------------------------------------------------------------------------
+
+
+def test_batch_is_synced_then_committed_once_then_placed_then_synced(site: Site, staging: str, monkeypatch):
+    steps: list[str] = []
+
+    def note(owner: object, name: str, step: Callable[..., str]) -> None:
+        real = getattr(owner, name)
+        monkeypatch.setattr(owner, name, lambda *args: (steps.append(step(*args)), real(*args))[1])
+
+    note(rounds, "sync_path", lambda path: "sync folder" if path.is_dir() else "sync copy")
+    note(rounds, "sync_file_system", lambda _: "sync all")
+    note(site.files.ledger, "_write", lambda _, rows, durable: f"commit {len(rows)} {durable}")
+    note(delivery, "_swap_in", lambda *_: "place")
+    orders = [site.order(b"%d" % number, path=f"run/{number}.pth") for number in range(LANES)]
+    assert site.files.deliver_all(orders) == [True] * LANES
+    syncs = ["sync all"] if staging == "in data" and sys.platform == "linux" else ["sync copy"] * LANES
+    # Both the new folder `run` and its parent have a new entry.
+    ending = [*["place"] * LANES, "sync folder", "sync folder", f"commit {LANES} False"]
+    assert steps[-len(syncs) - 1 - len(ending) :] == [*syncs, f"commit {LANES} True", *ending]
+    assert site.tree() == {f"run/{number}.pth": b"%d" % number for number in range(LANES)}
+
+
+def test_failures_in_a_batch_affect_only_their_own_paths(site: Site, monkeypatch) -> None:
+    real = rounds.sync_path
+
+    def sync(path: Path) -> None:
+        if path.is_file() and path.read_bytes() == b"unsynced":
+            raise OSError(errno.EIO, os.strerror(errno.EIO))
+        real(path)
+
+    monkeypatch.setattr(rounds, "sync_path", sync)
+    orders = [site.order(name.encode(), path=name) for name in ("damaged", "unsynced", "blocked", "good")]
+    orders[0].source.path.write_bytes(b"DAMAGED")
+    site.folder.mkdir()
+    (site.folder / "blocked").write_bytes(b"mine")
+    assert list(map(type, site.files.deliver_all(orders))) == [SourceChanged, OSError, Blocked, bool]
+    assert site.tree() == {"blocked": b"mine", "good": b"good"}
+    assert list(site.files.ledger.entries) == ["good"] and site.files._staging.used() == []
+
+
+def test_nothing_of_a_batch_is_placed_if_its_commit_fails(site: Site) -> None:
+    orders = [site.order(b"1", path=name) for name in "ab"]
+    site.files.ledger._database.execute("PRAGMA query_only=ON")
+    assert list(map(type, site.files.deliver_all(orders))) == [StoreError] * 2
+    assert site.tree() == site.files.ledger.entries == {}
+    site.files.ledger._database.execute("PRAGMA query_only=OFF")
+    assert site.files.deliver_all(orders) == [True, True]
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+@pytest.mark.usefixtures("staging")
+def test_batch_that_is_killed_at_any_step_reaches_an_inbox_exactly_once(tmp_path: Path) -> None:
+    for step in count():
+        site = Site(tmp_path / str(step))
+        orders = [site.order(name.encode(), path=name, once=True) for name in "ab"]
+        site.files.ledger.close()
+        died = killed_at(step, lambda site=site, batch=orders: (site.start(), site.files.deliver_all(batch)))
+        taken = [name for name in "ab" if (site.folder / name).exists()]
+        for name in taken:
+            assert (site.folder / name).read_text() == name
+            (site.folder / name).unlink()
+        site.start()
+        assert [name for name in "ab" if site.files.note_taken(name)] == taken
+        assert all(site.files.deliver_all([one for one in orders if one.path not in taken]))
+        assert site.tree() == {name: name.encode() for name in "ab" if name not in taken}
+        site.files.ledger.close()
+        if not died:
+            break
+
+
+@pytest.mark.parametrize("other", ["run", "run/m.pth", "run/m.pth.sha", "run/m.pth/inner"])
+def test_paths_that_may_collide_share_no_batch(other: str) -> None:
+    assert not is_independent("run/m.pth", ["x", other]) and is_independent("run/m.pth", ["x", "run/n.pth"])
+
+
+def test_large_file_is_read_once_and_a_flipped_bit_stops_it(site: Site, monkeypatch) -> None:
+    data, read, real = os.urandom(9 << 20), [], contents.read_at
+    monkeypatch.setattr(contents, "clone", lambda *_: False)
+    monkeypatch.setattr(contents, "read_at", lambda *args: (read.append(real(*args)), read[-1])[1])
+    assert site.deliver(data) and sum(read) == len(data)
+    order = site.order(data[::-1])
+    order.source.path.write_bytes(data[:0:-1] + bytes([data[0] ^ 1]))
+    with pytest.raises(SourceChanged):
+        site.fulfil(order)
+    assert site.tree() == {"m.pth": data}

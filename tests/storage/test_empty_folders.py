@@ -58,7 +58,7 @@ def test_folders_of_a_nested_delivery_go_with_it(tmp_path: Path, is_taken: bool)
     name, out = "run/step-1/net.bin", tmp_path / "out"
     with Store.open(tmp_path / "data") as store:
         files = DeliveryFolder(out, store.data, "node")
-        assert files.deliver(Order(name, Source(*receive(store, b"1", name))))
+        assert files.deliver_all([Order(name, Source(*receive(store, b"1", name)))]) == [True]
         if is_taken:
             (out / name).unlink()
         files.remove(name)

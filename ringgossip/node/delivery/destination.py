@@ -1,12 +1,13 @@
 """Keep one delivery folder in step with the versions that count.
 
 Events mark slots as dirty, and one task handles the dirty slots in order, in the folder's own thread: a file
-server that hangs holds up nothing else. When nothing happens, the only work is a sweep that checks a fixed
-number of delivered paths per interval, and so finds those that another program deleted or modified.
+server that hangs holds up nothing else. Small files go in batches, which share the waits for the disk. When
+nothing happens, the only work is a sweep that checks a fixed number of delivered paths per interval, and so
+finds those that another program deleted or modified.
 """
 
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
@@ -28,6 +29,7 @@ from ringgossip.content.sidecars import belongs_to
 from ringgossip.errors import OperationFailed, RinggossipError
 from ringgossip.events import ArtifactDelivered
 from ringgossip.kinds import KINDS
+from ringgossip.net.thread_pools import one_by_one
 from ringgossip.node.delivery.commands import Commands, Run
 from ringgossip.node.engine import Engine
 from ringgossip.protocol.catalog.choice import Otherwise, Slot
@@ -36,12 +38,21 @@ from ringgossip.protocol.catalog.rollback import is_rollback
 from ringgossip.protocol.core import Tell
 from ringgossip.protocol.requests.answers import VersionsRequest, WaitRequest
 from ringgossip.storage.delivery.appending import Chunks
-from ringgossip.storage.delivery.folder import DeliveryFolder, Order, Source, SourceChanged, Unsettled
+from ringgossip.storage.delivery.folder import (
+    DeliveryFolder,
+    Order,
+    Source,
+    SourceChanged,
+    Unsettled,
+    is_independent,
+)
 from ringgossip.storage.delivery.ledger import Entry
+from ringgossip.storage.delivery.staging import LANES
 from ringgossip.storage.disk import ChunkMissing, trouble
 
 SWEEP_SECONDS = 5.0
 _SWEEP_PATHS: Final = 250
+_SMALL_BYTES: Final = 1 << 20  # A larger file goes alone, or it would delay the others of its batch.
 # How long a new version waits for sidecars: if their record has arrived, and if the last version had some.
 _BUNDLE_SECONDS, _SIDECAR_SECONDS = 30.0, 3.0
 # How long a user's file must be unchanged before `replace:` renames it, so that its writer is done and the
@@ -75,6 +86,26 @@ class _Waiter:
     done: trio.Event = field(default_factory=trio.Event)
 
 
+@dataclass(slots=True, eq=False)
+class _Turn:
+    """One attempt to bring a slot up to date."""
+
+    slot: Slot
+    pending: _Pending | None  # what earlier attempts left
+    before: Entry | None
+    waiters: list[_Waiter]
+    rule: DeliverRule | None = None  # None: the turn ends without pointers, notes or commands
+    record: Record | None = None  # the version to deliver
+    job: Callable[[], Order | None] | None = None  # blocks; None from it: there is nothing to copy
+    error: Exception | None = None
+
+    @property
+    def goes_alone(self) -> bool:
+        """Whether it may not share a batch. A pointer and its target each depend on what the other holds."""
+        record = self.record
+        return record is not None and (record.size > _SMALL_BYTES or target_of(record) is not None)
+
+
 class Destination:
     """The deliveries into one folder, for all rules that name it."""
 
@@ -96,7 +127,7 @@ class Destination:
         self._dirty: dict[Slot, None] = {}
         # For rules with `run:`, the slots that await their first version: its time, and until when to wait.
         self._coming: dict[Slot, tuple[int, float]] = {}
-        self._current: Slot | None = None  # the slot that is being handled
+        self._turns: list[_Turn] = []  # those of the batch in progress
         self._pending: dict[Slot, _Pending] = {}
         self._unswept: list[str] = []
         self._announced: dict[str, object] = {}  # path -> a token for its last queued command
@@ -249,19 +280,7 @@ class Destination:
                 later = (one.due for one in self._pending.values() if one.due > now)
                 retry_at = max(min(later, default=math.inf), now + 0.5)
             if self._dirty:
-                slot = next(iter(self._dirty))
-                del self._dirty[slot]
-                waiters = list(self._waiters.get(slot, ()))
-                self._current = slot
-                await self._attempt(files, slot)
-                self._current = None
-                while files.ousted:
-                    self.mark(files.ousted.popleft())
-                for waiter in waiters:
-                    if self._satisfies(slot, waiter):
-                        waiter.done.set()
-                if slot in self._pending:
-                    retry_at = min(retry_at, self._pending[slot].due)
+                retry_at = min(retry_at, await self._deliver_batch(files))
                 await trio.lowlevel.checkpoint()
             elif self._is_laid_out:
                 self._wake = trio.Event()
@@ -308,15 +327,74 @@ class Destination:
             if not changed.isdisjoint(rivals):
                 self._mark(slot)
 
-    async def _attempt(self, files: DeliveryFolder, slot: Slot) -> None:
-        """Handle one slot, and schedule its retry if that fails."""
-        before = self._pending.pop(slot, _Pending(0.0))
+    async def _deliver_batch(self, files: DeliveryFolder) -> float:
+        """Handle the first dirty slots; return when the first of them is to be tried again."""
+        self._turns = []
+        batch = await self._gather(files)
+        jobs = [turn.job for turn in batch if turn.job is not None]
         try:
-            await self._update(files, slot, before.since)
-        except Unsettled:
+            outcomes = await self._thread.call(partial(_carry_out, files, jobs)) if jobs else []
+        except Exception as error:
+            outcomes = [error] * len(jobs)
+        for turn, outcome in zip(batch, outcomes, strict=True):
+            self._note_outcome(turn, outcome)
+        for turn in batch:
+            await self._end(files, turn)
+        turns, self._turns = self._turns, []
+        while files.ousted:
+            self.mark(files.ousted.popleft())
+        retries = (self._pending.get(turn.slot) for turn in turns)
+        return min((retry.due for retry in retries if retry is not None), default=math.inf)
+
+    async def _gather(self, files: DeliveryFolder) -> list[_Turn]:
+        """Begin the turns of the first dirty slots; return those with a job, and end the others."""
+        batch: dict[str, _Turn] = {}
+        for slot in list(islice(self._dirty, LANES)):
+            if not is_independent(slot.path, batch):
+                continue
+            del self._dirty[slot]
+            waiters = list(self._waiters.get(slot, ()))
+            turn = _Turn(slot, self._pending.pop(slot, None), self._entry(slot), waiters)
+            self._turns.append(turn)
+            try:
+                await self._plan(files, turn)
+            except Exception as error:
+                turn.error = error
+            if turn.job is None:
+                await self._end(files, turn)
+            elif not turn.goes_alone:
+                batch[slot.path] = turn
+            elif not batch:
+                return [turn]
+            else:  # It is planned afresh after this batch, which may change its plan.
+                self._dirty = {slot: None} | self._dirty
+                if turn.pending is not None:
+                    self._pending[slot] = turn.pending
+                break
+        return list(batch.values())
+
+    async def _end(self, files: DeliveryFolder, turn: _Turn) -> None:
+        """Do what follows a delivery, or schedule the slot's retry if the turn has failed."""
+        slot = turn.slot
+        if turn.error is None and turn.rule is not None:
+            try:
+                self._follow_pointers(slot, turn.before)
+                self._note_rivals(slot)
+                await self._queue_commands(files, turn.rule, slot)
+            except Exception as error:
+                turn.error = error
+        if turn.error is None:
+            self._report(slot.path, "")
+        else:
+            await self._note_failure(slot, turn.pending or _Pending(0.0), turn.error)
+        for waiter in turn.waiters:
+            if self._satisfies(slot, waiter):
+                waiter.done.set()
+
+    async def _note_failure(self, slot: Slot, before: _Pending, error: Exception) -> None:
+        if isinstance(error, Unsettled):
             self._pending[slot] = before._replace(due=trio.current_time() + _RETRY.first)
-            return
-        except (OSError, OperationFailed) as error:
+        elif isinstance(error, OSError | OperationFailed):
             if isinstance(error, SourceChanged):
                 await self._engine.copies.verify(error.record, math.inf)  # starts a repair if it is damaged
             why = trouble(error, "it cannot be written") if isinstance(error, OSError) else error
@@ -325,12 +403,9 @@ class Destination:
                 self._report(slot.path, str(why))
             delay = max(_RETRY.delay(before.failures + 1), len(self._pending) / _RETRIES_PER_SECOND)
             self._pending[slot] = _Pending(trio.current_time() + delay, before.failures + 1, before.since)
-            return
-        except Exception as error:  # A bug must not keep the other slots from being delivered.
+        else:  # A bug must not keep the other slots from being delivered.
             self._engine.contain(f"the delivery of {self.folder / slot.path}", error)
             self._report(slot.path, "a bug in ringgossip; the log has the traceback")
-            return
-        self._report(slot.path, "")
 
     def _report(self, path: str, why: str) -> None:
         if not why:
@@ -342,15 +417,16 @@ class Destination:
 
     # --- one slot ---------------------------------------------------------------------------------
 
-    async def _update(self, files: DeliveryFolder, slot: Slot, waiting_since: float) -> None:
+    async def _plan(self, files: DeliveryFolder, turn: _Turn) -> None:
+        """Decide what the slot should hold. A removal happens at once; a delivery becomes the turn's job."""
+        slot, waiting_since = turn.slot, math.inf if turn.pending is None else turn.pending.since
         core, rule, path = self._engine.core, self.rule_for(slot), slot.path
         self._contested.pop(slot, None)
         awaited = self._awaiting.pop(slot, None)
         self.notes.pop(path, None)
         if rule is None or bool(slot.origin) != rule.is_by_node:
             return
-        before = self._entry(slot)
-        if rule.once and before is not None:
+        if rule.once and turn.before is not None:
             await self._thread.call(partial(files.note_taken, path))
         entry = self._entry(slot)
         record = self._choose(slot, rule, entry)
@@ -374,20 +450,24 @@ class Destination:
                 if now < due:
                     self._pending[slot] = _Pending(due, since=since)
                     return
-            job = self._job(files, rule, path, record, bundle)
+            turn.record, turn.job = record, self._job(files, rule, path, record, bundle)
             self._users.pop(path, None)
-            changed = job is not None and await self._thread.call(job)
-            if job is not None and not _is_delivered(record, self._entry(slot)):
-                self._users[path] = record
-            if changed:
-                if warning := core.query.first_read_warning(trio.current_time()):
-                    log.warning("%s is delivered; %s", self.folder / path, warning)
-                event = ArtifactDelivered(record.key.text, record.sequence, str(self.folder / path))
-                self._engine.perform([Tell(event)])
-                self._announced.pop(path, None)
-        self._follow_pointers(slot, before)
-        self._note_rivals(slot)
-        await self._queue_commands(files, rule, slot)
+        turn.rule = rule
+
+    def _note_outcome(self, turn: _Turn, outcome: bool | Exception) -> None:
+        record, path = turn.record, turn.slot.path
+        assert record is not None
+        if isinstance(outcome, Exception):
+            turn.error = outcome
+            return
+        if not _is_delivered(record, self._entry(turn.slot)):
+            self._users[path] = record
+        if outcome:
+            if warning := self._engine.core.query.first_read_warning(trio.current_time()):
+                log.warning("%s is delivered; %s", self.folder / path, warning)
+            event = ArtifactDelivered(record.key.text, record.sequence, str(self.folder / path))
+            self._engine.perform([Tell(event)])
+            self._announced.pop(path, None)
 
     def _choose(self, slot: Slot, rule: DeliverRule, entry: Entry | None) -> Record | Otherwise:
         missing: list[Target] = []
@@ -426,8 +506,8 @@ class Destination:
 
     def _job(
         self, files: DeliveryFolder, rule: DeliverRule, path: str, record: Record, bundle: Record | None
-    ) -> Callable[[], bool] | None:
-        """Return the blocking work that delivers a version; None if the version has no file of its own."""
+    ) -> Callable[[], Order | None] | None:
+        """Return the blocking work that makes a version's order; None if it has no file of its own."""
         core, store, target = self._engine.core, self._engine.store, self.real / path
         source, bundle_path = self._path_of(record), bundle and self._path_of(bundle)
         appends = KINDS[record.kind].appends
@@ -447,21 +527,25 @@ class Destination:
         replaces = rule.replace and not (KINDS[record.kind].live and own and not core.query.unlisted(own))
         links = rule.links and not is_bound and source is not None
 
-        def work() -> bool:
-            origin = Path((published_here and store.source_of(record.kind, record.name)) or "/")
-            if _resolved(origin.parent) / origin.name == target and not files.owns(path):
+        def work() -> Order | None:
+            origin = store.source_of(record.kind, record.name) if published_here else None
+            if (
+                origin
+                and _resolved(Path(origin).parent) / Path(origin).name == target
+                and not files.owns(path)
+            ):
                 # The user's own file is the version that counts.
                 if rule.once:
                     files.leave(path, record)
                 else:
                     files.remove(path)  # only forgets the path
-                return False
+                return None
             # Our own snapshot of a large file may be a delta, which has no path.
             manifest = store.manifest_of(record) if appends else None
             chunks = None if manifest is None else Chunks(manifest, partial(store.read_chunk, record.root))
             if source is None and chunks is None:
                 raise Unsettled
-            order = Order(
+            return Order(
                 path,
                 Source(record, source or store.data, store.listing(record), store.header_of(record), chunks),
                 Source(bundle, bundle_path) if bundle and bundle_path else None,
@@ -474,7 +558,6 @@ class Destination:
                 suffixes=tuple(suffix for share in shares for suffix in share.sidecars),
                 once=rule.once,
             )
-            return files.deliver(order)
 
         return work
 
@@ -580,8 +663,8 @@ class Destination:
             for one, (saved_ns, until) in self._coming.items()
             if saved_ns <= entry.saved_ns and now < until
         )
-        slots = chain(older, self._dirty, [self._current])
-        return any(slot and self._is_unannounced(slot) and self.rule_for(slot) == rule for slot in slots)
+        slots = chain(older, self._dirty, (turn.slot for turn in self._turns))
+        return any(self._is_unannounced(slot) and self.rule_for(slot) == rule for slot in slots)
 
     def _is_unannounced(self, slot: Slot) -> bool:
         # The folder's thread writes an entry some time before its command is queued.
@@ -608,6 +691,13 @@ class Destination:
 
         current, age = partial(self.rule_for, Slot(*entry.key)), _age(path, entry)
         self._commands.add(Run(current, self.folder / path, entry.key, entry.sequence, ended, age, is_early))
+
+
+def _carry_out(files: DeliveryFolder, jobs: Sequence[Callable[[], Order | None]]) -> list[bool | Exception]:
+    """Deliver the orders of these jobs together; return for each whether it changed anything. Blocks."""
+    orders = one_by_one(list(jobs))
+    outcomes = iter(files.deliver_all([one for one in orders if isinstance(one, Order)]))
+    return [next(outcomes) if isinstance(one, Order) else one or False for one in orders]
 
 
 def _age(path: str, entry: Entry) -> tuple[int, int, str]:

@@ -4,7 +4,8 @@ import copy
 import errno
 import os
 import stat
-from contextlib import closing
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
 from io import BytesIO
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -19,14 +20,18 @@ from ringgossip.storage import folders, sqlite_files
 from ringgossip.storage.disk import (
     AnyFile,
     Signature,
+    begin_to_write,
     clone,
     copy_range,
     free_bytes,
     read_at,
     set_mtime,
+    set_room_aside,
+    write_at,
 )
 
 _CHUNK_BYTES: Final = 1 << 20  # for contents that have no record, and for listings that are not hashed
+_WRITE_BEHIND_BYTES: Final = 8 << 20  # A copy starts its writeback after each piece of this size.
 _BYTECODE: Final = "__pycache__"
 _READ: Final = os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC
 
@@ -57,15 +62,17 @@ class Content(NamedTuple):
 
 def signature_at(path: Path) -> Signature | None:
     """Return a signature that changes with any write at or below `path`; None if nothing is there."""
+    found = None
     try:
         found = path.lstat()
         if stat.S_ISDIR(found.st_mode):
             return folders.signature(path, *_without_bytecode(path, _CHUNK_BYTES))
     except FileNotFoundError:
-        return signature_at(path) if os.path.lexists(path) else None
+        # If `path` was there, something below it vanished during the scan.
+        return None if found is None else signature_at(path)
     except ArtifactRefused:
         pass  # No artifact looks like this folder, so its own signature is enough.
-    return Signature.of(found)
+    return None if found is None else Signature.of(found)
 
 
 def _without_bytecode(top: Path, chunk_size: int) -> tuple[Listing, list[Signature]]:
@@ -104,12 +111,17 @@ def _has_files(top: Path, listing: Listing, content: Content) -> bool:
         return listing.size == content.size and _hashes_to(files, content)
 
 
-def _hashes_to(file: AnyFile, content: Content) -> bool:
+def _hashes_to(file: AnyFile, content: Content, copy: int | None = None) -> bool:
+    """Return whether `file` begins with this content, and write what is hashed to `copy`."""
     offset = 0
 
     def read(view: memoryview) -> int:
         nonlocal offset
         count = read_at(file, view, offset)
+        if copy is not None:
+            write_at(copy, view[:count], offset)
+            if (offset + count) // _WRITE_BEHIND_BYTES > offset // _WRITE_BEHIND_BYTES:
+                begin_to_write(copy)
         if content.header and not offset and sqlite_files.is_database(view):
             sqlite_files.undo_mode_switch(view, bytes.fromhex(content.header))
         offset += count
@@ -119,30 +131,58 @@ def _hashes_to(file: AnyFile, content: Content) -> bool:
     return Manifest(content.size, content.chunk_size, hashes).root.hex() == content.root
 
 
-def copy_file(source: Path, target: Path, modified_ns: int, reserve: int, mode: int = 0o666) -> None:
-    """Make a synced, independent copy, as a reflink where possible; leave `reserve` bytes free."""
-    flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
-    with (
-        os.fdopen(os.open(source, _READ), "rb", 0) as old,
-        os.fdopen(os.open(target, flags, mode), "wb", 0) as new,
-    ):
-        found = os.fstat(old.fileno())
-        if not clone(old.fileno(), new.fileno()):
+@contextmanager
+def _copying(
+    source: Path, target: Path, modified_ns: int, reserve: int, mode: int = 0o666
+) -> Iterator[tuple[int, int, int, bool]]:
+    """Create `target` as a reflink if possible; yield both descriptors, the size, and whether it is one.
+
+    Otherwise the caller copies the bytes, which must leave `reserve` bytes free. The copy is not synced.
+    """
+    old = os.open(source, _READ)
+    try:
+        new = os.open(target, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode)
+        try:
+            found, is_clone = os.fstat(old), clone(old, new)
             # Check first: filling the disk only to find that out would break the programs that write to it.
-            if found.st_size + reserve > free_bytes(target.parent):
+            if not is_clone and found.st_size + reserve > free_bytes(target):
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-            copy_range(old.fileno(), 0, found.st_size, new.fileno(), 0)
-        set_mtime(new.fileno(), modified_ns or found.st_mtime_ns)
-        os.fsync(new.fileno())
+            yield old, new, found.st_size, is_clone
+            set_mtime(new, modified_ns or found.st_mtime_ns)
+            if found.st_size >= _CHUNK_BYTES:  # Smaller files are written faster together.
+                begin_to_write(new)
+        finally:
+            os.close(new)
+    finally:
+        os.close(old)
 
 
-def copy_unnamed(source: Path, target: Path, listing: Listing, modified_ns: int, reserve: int) -> None:
-    """Like `copy_file`, for the files of a folder. They have numbers for names, until `name_files`."""
+def copy_file(source: Path, target: Path, content: Content, modified_ns: int, reserve: int) -> bool:
+    """Copy and hash a file in one pass; return whether the copy has this content. The caller syncs it."""
+    with _copying(source, target, modified_ns, reserve) as (old, new, size, is_clone):
+        try:
+            if is_clone:
+                return os.fstat(new).st_size == content.size and _hashes_to(new, content)
+            if size == content.size > _WRITE_BEHIND_BYTES:
+                set_room_aside(new, size)
+            return size == content.size and _hashes_to(old, content, copy=new)
+        except ArtifactRefused:  # It shrank meanwhile.
+            return False
+
+
+def copy_unnamed(source: Path, target: Path, listing: Listing, modified_ns: int, reserve: int) -> list[Path]:
+    """Copy the files of a folder; return the unsynced copies. Their names are numbers until `name_files`."""
     target.mkdir()
+    copies = []
     for entry, unnamed in zip(listing.entries, _unnamed(listing).entries, strict=True):
         if entry.is_file:
+            copies.append(target / unnamed.path)
             mode = 0o777 if entry.executable else 0o666
-            copy_file(source / entry.path, target / unnamed.path, modified_ns, reserve, mode)
+            with _copying(source / entry.path, copies[-1], modified_ns, reserve, mode) as opened:
+                old, new, size, is_clone = opened
+                if not is_clone:
+                    copy_range(old, 0, size, new, 0)
+    return copies
 
 
 def has_unnamed(target: Path, listing: Listing, content: Content) -> bool:
@@ -183,9 +223,8 @@ def name_files(target: Path, listing: Listing, modified_ns: int) -> set[Path]:
 
 
 def write_file(target: Path, data: bytes, modified_ns: int) -> None:
-    """Create a synced file."""
+    """Create a file. The caller syncs it."""
     with target.open("xb") as file:
         file.write(data)
         file.flush()
         set_mtime(file.fileno(), modified_ns)
-        os.fsync(file.fileno())

@@ -3,15 +3,16 @@
 A path is *ours* if the ledger lists it and it still has a content that the ledger names. Only such a path is
 overwritten or deleted. A delivery takes these steps, and may be killed after any of them:
 
-1. Copy the version to the staging path, and hash the copy.
+1. Copy the version to a staging path, hashing it on the way, and sync the copy.
 2. Add the new content to the path's entry, durably. The old and the new content are now both ours.
 3. Remove the old sidecars.
 4. Exchange the copy with the old file. If another program changed that since the last check, undo this.
 5. Reduce the entry to the new content.
 6. Place each new sidecar by steps 1, 2, 4 and 5.
 
-A longer version of the kind `files` is appended instead, after step 2. After a crash `deliver` compares
-what is there with what should be, and does the rest.
+A longer version of the kind `files` is appended instead, after step 2. After a crash a delivery compares
+what is there with what should be, and does the rest. The deliveries of a batch take each step together, and
+share its syncs and its commit (`rounds.py`).
 
 Names come from other nodes. Admission keeps `..` and absolute paths out of them, and no symlink below the
 folder is followed.
@@ -22,7 +23,7 @@ import os
 import stat
 import time
 from collections import deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import count
 from pathlib import Path, PurePosixPath
@@ -50,8 +51,17 @@ from ringgossip.storage.delivery.contents import (
     write_file,
 )
 from ringgossip.storage.delivery.ledger import Entry, Ledger
-from ringgossip.storage.delivery.staging import Staging
-from ringgossip.storage.disk import Signature, exchange, rename_if_free, set_mtime, sync_folder
+from ringgossip.storage.delivery.rounds import Rounds
+from ringgossip.storage.delivery.staging import Lane, Staging
+from ringgossip.storage.disk import (
+    Signature,
+    Steps,
+    exchange,
+    in_step,
+    rename_if_free,
+    set_mtime,
+    sync_folder,
+)
 from ringgossip.storage.folders import list_folder, remove_all
 from ringgossip.storage.store import MIN_FREE_BYTES
 
@@ -116,6 +126,21 @@ class _Foreign:
     verdicts: dict[Content, bool] = field(default_factory=dict)
 
 
+@dataclass(slots=True)
+class _Batch:
+    """What the deliveries of one batch share."""
+
+    rounds: Rounds
+    lanes: list[Lane] | None = None  # the free ones; None until a delivery needs one
+    reserve: int = 0  # bytes that copies must leave free
+    taken: dict[str, Lane] = field(default_factory=dict)  # by the order's path
+
+
+def is_independent(path: str, others: Iterable[str]) -> bool:
+    """Return whether `path` may be in a batch with these: none is above another, or can be its sidecar."""
+    return not any(path.startswith(other) or other.startswith(path) for other in others)
+
+
 class DeliveryFolder:
     """One `folder:` of `deliver:`. Methods block and raise `OSError` or `OperationFailed`; use one thread."""
 
@@ -127,8 +152,9 @@ class DeliveryFolder:
         self.ousted: deque[ArtifactKey] = deque()  # what lost its path to a model; the caller empties it
         self._staging = Staging(folder, ledger, node)
         self._foreign: dict[str, _Foreign] = {}
+        self._is_clean = False  # whether all staging paths are known to be empty between batches
         with contextlib.suppress(OSError):  # The first delivery reports an unusable folder.
-            self._recover(list(self.ledger.entries))
+            self._recover_all()
 
     # --- whose file is it -------------------------------------------------------------------------
 
@@ -205,24 +231,26 @@ class DeliveryFolder:
             remedy = "or the next version replaces it" if order.replace else "or set `replace: true`"
             raise Blocked(f"{what} {why}; move it away, {remedy}")
 
-    def _require_own_parents(self, path: str) -> None:
-        """Raise `Blocked` unless everything between the folder and `path` is a plain folder, or missing."""
+    def _require_own_parents(self, path: str) -> list[str]:
+        """Raise `Blocked` unless all between the folder and `path` are plain folders; return missing ones."""
         if any(part in ("", ".", "..") or part.startswith(".ringgossip") for part in path.split("/")):
             raise Blocked("its name is not allowed")
-        for parent in map(str, reversed(PurePosixPath(path).parents[:-1])):
+        parents = _parents(path)
+        for depth, parent in enumerate(parents):
             try:
                 if parent in self.ledger.entries:
                     raise Blocked(f"{parent} is another artifact")
-                if not stat.S_ISDIR((self.folder / parent).lstat().st_mode):
+                if not stat.S_ISDIR(os.lstat(f"{self.folder}/{parent}").st_mode):
                     raise Blocked(f"{parent} is a file or a symlink; make it a folder")
             except FileNotFoundError:
-                return
+                return parents[depth:]
+        return []
 
     def _claim(self, path: str, kind: str) -> None:
         """Remove what other kinds have at, above or below `path`, if `kind` outranks them."""
-        entries, target = self.ledger.entries, self.folder / path
-        in_the_way = [one for one in (*map(str, PurePosixPath(path).parents), path) if one in entries]
-        if not in_the_way and target.is_dir():
+        entries = self.ledger.entries
+        in_the_way = [one for one in (*reversed(_parents(path)), path) if one in entries]
+        if not in_the_way and (self.folder / path).is_dir():
             in_the_way = [one for one in entries if one.startswith(f"{path}/")]
         for other in in_the_way:
             if (entry := entries.get(other)) is None:
@@ -258,16 +286,40 @@ class DeliveryFolder:
 
     # --- delivering -------------------------------------------------------------------------------
 
-    def deliver(self, order: Order) -> bool:
-        """Make a path and its sidecars hold what `order` says; return whether that changed anything."""
+    def deliver_all(self, orders: Sequence[Order]) -> list[bool | Exception]:
+        """Make each path and its sidecars hold what its order says; return whether that changed anything.
+
+        There may be at most `LANES` orders, for paths that are pairwise `is_independent`. An order that fails
+        has its error returned, and does not affect the others.
+        """
+        batch = _Batch(Rounds(self.ledger))
+        return in_step(self._deliver_or_recover(order, batch) for order in orders)
+
+    def _deliver_or_recover(self, order: Order, batch: _Batch) -> Steps[bool]:
         try:
-            return self._deliver(order)
+            return (yield from self._deliver(order, batch))
         except BaseException:
-            with contextlib.suppress(OSError, StoreError):
-                self._recover([order.path])
+            try:
+                if order.path in batch.taken:
+                    self._recover([order.path], [batch.taken[order.path]])
+            except (OSError, StoreError):
+                self._is_clean = False
             raise
 
-    def _deliver(self, order: Order) -> bool:
+    def _lane(self, order: Order, batch: _Batch) -> Lane:
+        """Return the order's staging paths, which are empty."""
+        if batch.lanes is None:
+            self._recover_all()
+            self._staging.prepare()
+            # A user's folder may be on a file system on which syncfs does nothing, such as FUSE.
+            batch.rounds.file_system = self._data / LEDGERS if self._staging.is_in_data else None
+            batch.reserve = MIN_FREE_BYTES if self.folder.stat().st_dev == self._data.stat().st_dev else 0
+            batch.lanes = self._staging.lanes[::-1]
+        if order.path not in batch.taken:
+            batch.taken[order.path] = batch.lanes.pop()
+        return batch.taken[order.path]
+
+    def _deliver(self, order: Order, batch: _Batch) -> Steps[bool]:
         path, record = order.path, order.source.record
         self._claim(path, record.kind)
         self._require_own_parents(path)
@@ -277,7 +329,7 @@ class DeliveryFolder:
         content = Content.of(record, order.source.header)
         wanted = Content(content.root, target=str(order.source.path)) if order.link else content
         signature = signature_at(self.folder / path)
-        found = self._ours(path, signature)
+        found, is_vacant = self._ours(path, signature), signature is None
         if signature is not None and self._append(order, before, signature, found):
             return True
         if order.once and found is None and self.note_taken(path):
@@ -299,34 +351,43 @@ class DeliveryFolder:
         sidecars = self._read_sidecars(order)
         after = Entry.of(record)._replace(contents=(wanted,), signature=signature, run_due=before.run_due)
         after = after._replace(taken=without_taken(before.taken, content.root + after.target))
+        unsynced: Collection[Path] = ()
         # A marker has the same content in every version.
         if changed := found != wanted or before.target != after.target:
-            old = self._old_sidecars(order, sidecars, is_new)
+            old, lane = self._old_sidecars(order, sidecars, is_new), self._lane(order, batch)
             # A new version of a linked database is at the same path, so the link stays.
             relinks = found is None or not found.target or found.target != wanted.target
-            listing = self._stage(order, wanted) if relinks else None
+            listing, copies = self._stage(order, wanted, lane.new, batch.reserve) if relinks else (None, [])
             contents = (wanted,) if found is None else (found, wanted)
             intent = before._replace(
                 contents=contents, signature=None, run_due=order.run, placing=0, appending=0
             )
             if order.once and relinks:
-                sync_folder(self._staging.new.parent)
-                intent = intent._replace(placing=self._staging.new.lstat().st_ino)
-            self.ledger.put(path, intent, durable=relinks)
-            self._require_unchanged(path, signature)
+                copies.append(lane.new.parent)
+                intent = intent._replace(placing=lane.new.lstat().st_ino)
+            yield from batch.rounds.commit(copies, path, intent, durable=relinks)
+            if old or not relinks:
+                self._require_unchanged(path, signature)
             for sidecar in old:
                 self._vacate(sidecar)
             if relinks:
                 # The files of a folder get their names last, because a program may search hidden folders.
-                unsynced = name_files(self._staging.new, listing, record.life.modified_ns) if listing else ()
-                signature = self._place(path, signature, found is not None, KINDS[record.kind].has_games)
-                with contextlib.suppress(FileNotFoundError):  # A program may have moved it already.
-                    for inner in unsynced:
-                        sync_folder(self.folder / path / inner)
+                inner = name_files(lane.new, listing, record.life.modified_ns) if listing else ()
+                is_live = KINDS[record.kind].has_games
+                signature, above = self._place(lane, path, signature, found is not None, is_live)
+                unsynced = [*above, *(self.folder / path / one for one in inner)]
             after = after._replace(signature=signature, run_due=order.run)
-        self.ledger.put(path, after)
+        yield from self._conclude(order, batch, path, after, unsynced, replaced=not is_vacant)
+        return (yield from self._place_sidecars(order, sidecars, batch)) or changed
+
+    def _conclude(
+        self, order: Order, batch: _Batch, path: str, entry: Entry, unsynced: Collection[Path], replaced: bool
+    ) -> Steps[None]:
+        """Make a placement durable, store the final entry, and delete what was `replaced`."""
+        yield from batch.rounds.commit(unsynced, path, entry, durable=False)
+        if replaced and unsynced:
+            self._lane(order, batch).clear()
         self._foreign.pop(path, None)
-        return self._place_sidecars(order, sidecars) or changed
 
     def _append(self, order: Order, before: Entry, signature: Signature, found: Content | None) -> bool:
         """Extend our file in place to its author's longer version; return False if that is not possible."""
@@ -363,42 +424,50 @@ class DeliveryFolder:
         self._foreign.pop(path, None)
         return True
 
-    def _stage(self, order: Order, wanted: Content) -> Listing | None:
-        """Stage a verified copy or a link; for a folder, return the listing that names its files."""
-        source, record, listing = order.source, order.source.record, None
-        self._staging.prepare()
-        staged = self._staging.new
+    def _stage(
+        self, order: Order, wanted: Content, staged: Path, reserve: int
+    ) -> tuple[Listing | None, list[Path]]:
+        """Stage a verified copy or a link; return the listing that names a folder's files, and the copies."""
+        source, record = order.source, order.source.record
+        modified_ns, listing, copies = record.life.modified_ns, None, [staged]
         if source.chunks is not None and not source.path.is_file():
             with staged.open("xb", buffering=0) as file:
                 append(file.fileno(), source.chunks, 0)
-                set_mtime(file.fileno(), record.life.modified_ns)
-                os.fsync(file.fileno())
-            return None
+                set_mtime(file.fileno(), modified_ns)
+            return None, copies
         if not source.path.exists():
             raise SourceChanged(record, source.path)
         if wanted.target:
             staged.symlink_to(wanted.target)
-            return None
-        reserve = MIN_FREE_BYTES if self.folder.stat().st_dev == self._data.stat().st_dev else 0
+            return None, []
         if record.is_folder:
             listing = source.listing or list_folder(source.path, record.chunk_size)[0]
-            copy_unnamed(source.path, staged, listing, record.life.modified_ns, reserve)
+            copies = copy_unnamed(source.path, staged, listing, modified_ns, reserve)
+            is_intact = has_unnamed(staged, listing, wanted)
         else:
-            copy_file(source.path, staged, record.life.modified_ns, reserve)
-        if not (has_content(staged, wanted) if listing is None else has_unnamed(staged, listing, wanted)):
+            is_intact = copy_file(source.path, staged, wanted, modified_ns, reserve)
+        if not is_intact:
             raise SourceChanged(record, source.path)
-        return listing
+        return listing, copies
 
-    def _require_unchanged(self, path: str, signature: Signature | None) -> None:
-        self._require_own_parents(path)
+    def _require_unchanged(self, path: str, signature: Signature | None) -> list[str]:
+        """Raise unless `path` still has this signature; return its missing parents."""
+        missing = self._require_own_parents(path)
         if signature_at(self.folder / path) != signature:
             raise Unsettled(_RACED)
+        return missing
 
-    def _place(self, path: str, signature: Signature | None, ours: bool, live: bool) -> Signature | None:
-        """Move the staged content to `path`, which was last seen with `signature`; return its new one."""
-        target, staged = self.folder / path, signature_at(self._staging.new)
-        target.parent.mkdir(parents=True, exist_ok=True)
-        self._require_unchanged(path, signature)
+    def _place(
+        self, lane: Lane, path: str, signature: Signature | None, ours: bool, live: bool
+    ) -> tuple[Signature | None, list[Path]]:
+        """Move the staged content to `path`, which was last seen with `signature`.
+
+        Returns its new signature, and the folders to sync. What it replaced is left in the lane.
+        """
+        target, staged = self.folder / path, signature_at(lane.new)
+        if missing := self._require_unchanged(path, signature):
+            target.parent.mkdir(parents=True, exist_ok=True)
+            self._require_unchanged(path, signature)
         journals = sqlite_files.SIDECARS if live else ()
         if signature is not None and not ours:
             _back_up(target, journals, keep_name=True)
@@ -406,49 +475,28 @@ class DeliveryFolder:
             raise Unsettled(_RACED)
         # SQLite would apply the journal of the old file to the new one.
         sqlite_files.remove_sidecars(Path(f"{target}{suffix}") for suffix in journals)
-        if not self._swap_in(target, signature, staged):
+        if not _swap_in(lane, target, signature, staged):
             raise Unsettled(_RACED)
         placed = signature_at(target)
-        sync_folder(target.parent)
-        self._staging.clear()
+        unsynced = [target.parent, *((self.folder / one).parent for one in missing)]
         # The rename changed the ctime. Any other difference is a write by another program, just now.
-        return placed if placed and staged and placed.same_file(staged) else staged
+        return (placed if placed and staged and placed.same_file(staged) else staged), unsynced
 
-    def _swap_in(self, target: Path, old: Signature | None, new: Signature | None) -> bool:
-        """Replace `old` at `target` by the staged `new`; return False if something else was there."""
-        if not os.path.lexists(target):
-            return rename_if_free(self._staging.new, target)
-        # With the arguments in this order, the last inotify event is the arrival at `target`.
-        if exchange(target, self._staging.new):
-            if _is_same(self._staging.new, old):
-                return True
-            if not (exchange(target, self._staging.new) and _is_same(self._staging.new, new)):
-                _rescue(self._staging.new, target)
-            return False
-        if _is_folder(target) or _is_folder(self._staging.new):  # The path is missing for an instant.
-            return self._displace(target, old) and rename_if_free(self._staging.new, target)
-        if not _is_same(target, old):
-            return False
-        self._staging.new.rename(target)
-        return True
+    def _recover_all(self) -> None:
+        if not self._is_clean:
+            self._recover(list(self.ledger.entries), self._staging.used())
+            self._is_clean = True
 
-    def _displace(self, target: Path, expected: Signature | None) -> bool:
-        """Move `target` aside for deletion; if it is not as expected, put it back and return False."""
-        remove_all(self._staging.old)
-        target.rename(self._staging.old)
-        if _is_same(self._staging.old, expected):
-            return True
-        if not rename_if_free(self._staging.old, target):
-            _rescue(self._staging.old, target)
-        return False
-
-    def _recover(self, paths: Iterable[str]) -> None:
-        """Clear the staging paths after a crash or an error. What is still staged was never placed."""
-        staged = self._staging.inodes()
-        for path in paths if staged else ():
-            if (entry := self.ledger.entries.get(path)) is not None and entry.placing in staged:
-                self.ledger.put(path, entry._replace(placing=0), durable=True)
-        self._staging.clear()
+    def _recover(self, paths: Iterable[str], lanes: Sequence[Lane]) -> None:
+        """Clear these lanes after a crash or an error. What is still staged was never placed."""
+        staged = {lane.new.lstat().st_ino for lane in lanes if os.path.lexists(lane.new)}
+        entries = {path: self.ledger.entries.get(path) for path in paths if staged}
+        unplaced = {
+            path: one._replace(placing=0) for path, one in entries.items() if one and one.placing in staged
+        }
+        self.ledger.put_all(unplaced, durable=True)
+        for lane in lanes:
+            lane.clear()
 
     # --- sidecars ---------------------------------------------------------------------------------
 
@@ -487,7 +535,9 @@ class DeliveryFolder:
         if not self._remove(path) and os.path.lexists(self.folder / path):
             _back_up(self.folder / path)
 
-    def _place_sidecars(self, order: Order, sidecars: Mapping[str, bytes] | None) -> bool:
+    def _place_sidecars(
+        self, order: Order, sidecars: Mapping[str, bytes] | None, batch: _Batch
+    ) -> Steps[bool]:
         if order.bundle is None or sidecars is None:
             return False
         changed, subject = False, self.ledger.entries[order.path]
@@ -510,16 +560,17 @@ class DeliveryFolder:
                 if self._has(path, signature, wanted):
                     continue
                 self._require_replaceable(path, signature, order, wanted not in entry.contents)
+            unsynced, replaced = list[Path](), signature is not None
             if found != wanted:
-                changed = True
-                self._staging.prepare()
-                write_file(self._staging.new, data, order.bundle.record.life.modified_ns)
+                changed, lane = True, self._lane(order, batch)
+                write_file(lane.new, data, order.bundle.record.life.modified_ns)
                 self.ledger.put(order.path, subject._replace(run_due=order.run))
                 contents = (wanted,) if found is None else (found, wanted)
-                self.ledger.put(path, entry._replace(contents=contents, signature=None), durable=True)
-                signature = self._place(path, signature, found is not None, live=False)
-            self.ledger.put(path, entry._replace(contents=(wanted,), signature=signature))
-            self._foreign.pop(path, None)
+                intent = entry._replace(contents=contents, signature=None)
+                yield from batch.rounds.commit([lane.new], path, intent, durable=True)
+                signature, unsynced = self._place(lane, path, signature, found is not None, live=False)
+            after = entry._replace(contents=(wanted,), signature=signature)
+            yield from self._conclude(order, batch, path, after, unsynced, replaced)
         return changed
 
     # --- removing ---------------------------------------------------------------------------------
@@ -547,15 +598,16 @@ class DeliveryFolder:
         # This may hash the file, and another program may write meanwhile.
         if (found := self._ours(path, signature)) is not None:
             self._staging.choose()
+        aside = self._staging.lanes[0].old
         if found is not None and (
-            (found.header and _has_commits(target)) or not self._displace(target, signature)
+            (found.header and _has_commits(target)) or not _displace(target, signature, aside)
         ):
             found = None
         if found is not None:
             if found.header:
                 sqlite_files.remove_sidecars(Path(f"{target}{suffix}") for suffix in sqlite_files.SIDECARS)
             sync_folder(target.parent)
-            remove_all(self._staging.old)
+            remove_all(aside)
         self.ledger.forget(path)
         self._foreign.pop(path, None)
         return found is not None
@@ -569,6 +621,42 @@ class DeliveryFolder:
         """Clear `run_due`, unless the path was delivered again while the command for `entry` ran."""
         if self.ledger.entries.get(path) is entry:
             self.ledger.put(path, entry._replace(run_due=False))
+
+
+def _parents(path: str) -> list[str]:
+    """Return the folders between the delivery folder and `path`, from the top."""
+    parts = path.split("/")
+    return ["/".join(parts[:end]) for end in range(1, len(parts))]
+
+
+def _swap_in(lane: Lane, target: Path, old: Signature | None, new: Signature | None) -> bool:
+    """Replace `old` at `target` by the staged `new`; return False if something else was there."""
+    if old is None or not os.path.lexists(target):
+        return rename_if_free(lane.new, target)
+    # With the arguments in this order, the last inotify event is the arrival at `target`.
+    if exchange(target, lane.new):
+        if _is_same(lane.new, old):
+            return True
+        if not (exchange(target, lane.new) and _is_same(lane.new, new)):
+            _rescue(lane.new, target)
+        return False
+    if _is_folder(target) or _is_folder(lane.new):  # The path is missing for an instant.
+        return _displace(target, old, lane.old) and rename_if_free(lane.new, target)
+    if not _is_same(target, old):
+        return False
+    lane.new.rename(target)
+    return True
+
+
+def _displace(target: Path, expected: Signature | None, aside: Path) -> bool:
+    """Move `target` aside for deletion; if it is not as expected, put it back and return False."""
+    remove_all(aside)
+    target.rename(aside)
+    if _is_same(aside, expected):
+        return True
+    if not rename_if_free(aside, target):
+        _rescue(aside, target)
+    return False
 
 
 def _occupied(entry: Entry) -> str:

@@ -6,6 +6,7 @@ It is an SQLite file in the data folder, mirrored in memory. One thread writes i
 
 import json
 import sqlite3
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -114,14 +115,21 @@ class Ledger:
 
     def put(self, path: str, entry: Entry, *, durable: bool = False) -> None:
         """Store an entry. Unless `durable`, it survives a killed process but maybe not a power failure."""
-        if self.entries.get(path) != entry:
-            self._write("REPLACE INTO delivered VALUES (?, ?)", (path, json.dumps(entry)), durable)
+        self.put_all({path: entry}, durable=durable)
+
+    def put_all(self, entries: Mapping[str, Entry], *, durable: bool = False) -> None:
+        """Like `put`, for several entries in one transaction."""
+        changed = {path: entry for path, entry in entries.items() if self.entries.get(path) != entry}
+        if changed:
+            rows = [(path, json.dumps(entry)) for path, entry in changed.items()]
+            self._write("REPLACE INTO delivered VALUES (?, ?)", rows, durable)
+        for path, entry in changed.items():
             self._remember(path, entry)
 
     def forget(self, path: str) -> None:
         """Remove an entry, if there is one."""
         if path in self.entries:
-            self._write("DELETE FROM delivered WHERE path = ?", (path,), False)
+            self._write("DELETE FROM delivered WHERE path = ?", [(path,)], False)
             self._retarget(path, "")
             subject = self.entries.pop(path).subject
             self._sidecars.get(subject, set()).discard(path)
@@ -134,10 +142,12 @@ class Ledger:
         if entry.subject:
             self._sidecars.setdefault(entry.subject, set()).add(path)
 
-    def _write(self, statement: str, values: tuple[str, ...], durable: bool) -> None:
+    def _write(self, statement: str, rows: Sequence[tuple[str, ...]], durable: bool) -> None:
         try:
             self._database.execute(f"PRAGMA synchronous={'FULL' if durable else 'NORMAL'}")
-            self._database.execute(statement, values)
+            with self._database:  # commits, or rolls back after an error
+                self._database.execute("BEGIN")
+                self._database.executemany(statement, rows)
         except sqlite3.Error as error:
             raise StoreError(f"{self._file} cannot be written: {error}") from None
 
