@@ -25,7 +25,7 @@ import time
 from collections import deque
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from itertools import count
+from itertools import count, repeat
 from pathlib import Path, PurePosixPath
 from typing import Final
 
@@ -138,7 +138,8 @@ class _Batch:
 
 def is_independent(path: str, others: Iterable[str]) -> bool:
     """Return whether `path` may be in a batch with these: none is above another, or can be its sidecar."""
-    return not any(path.startswith(other) or other.startswith(path) for other in others)
+    known = tuple(others)
+    return not path.startswith(known) and not any(map(str.startswith, known, repeat(path)))
 
 
 class DeliveryFolder:
