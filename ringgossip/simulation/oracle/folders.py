@@ -43,11 +43,13 @@ class Folder:
     def _violation(self, fault: str, record: Record) -> Violation:
         return Violation(_GUARANTEE, fault, f"{label(record)} on {self._name}")
 
-    def _lacks_target(self, pointer: Record) -> bool:
+    def _lacks_target(self, pointer: Record, *, forgets: bool = False) -> bool:
+        """With `forgets`, a target that was taken from an inbox counts only until it may have ended."""
         target = target_of(pointer)
         if target is None or self.rule(target.kind, target.name) is None:
             return False
         taken = (one for records in self._taken.values() for one in records)
+        taken = (one for one in taken if not (forgets and self._ledger.may_be_ended(one)))
         return target not in map(_content, (*self._present.values(), *taken))
 
     def _is_named(self, record: Record) -> bool:
@@ -67,7 +69,9 @@ class Folder:
         before = self._present.get(path)
         if before is not None and KINDS[record.kind].live and not ledger.may_be_ended(before):
             author = self._oracle.machines.get(before.origin)
-            if before.key != record.key and author is not None and author.running and self._oracle.is_calm:
+            is_living = author is not None and author.running and self._oracle.is_calm
+            # Another author's pointer may stand in for one whose target is missing.
+            if before.key != record.key and is_living and target_of(record) is None:
                 raise self._violation("a flat path left its living author", record)
             if before.key == record.key and record not in ledger.since(before):
                 raise self._violation("a log went back", record)
@@ -97,7 +101,7 @@ class Folder:
         present = self._present.get(path)
         return (
             any(_is_same(one, record) for one in self._taken.get(path, ()))
-            or self._lacks_target(record)
+            or self._lacks_target(record, forgets=True)
             or (present is not None and present.key == record.key and self._is_named(present))
             or record.kind in self._oracle.machines[self._name].keeps
         )
