@@ -59,6 +59,7 @@ CODES: Final = {
     "status_port_open": WARNING,
     "artifacts_lost": NOTE,
     "cluster_too_small": NOTE,
+    "one_zone": NOTE,
 }
 _ORDER: Final = {code: place for place, code in enumerate(CODES)}
 

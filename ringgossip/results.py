@@ -294,6 +294,7 @@ class Member(Result):
             ephemeral=facts.ephemeral,
             provider=facts.provider,
             storage_group=facts.storage_group,
+            zone=facts.zone,
             disk_used=facts.disk_used,
             disk_free=facts.disk_free,
             refuses=dict(facts.refuses),

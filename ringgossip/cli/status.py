@@ -108,6 +108,7 @@ def _summary(status: Mapping[str, Any]) -> Iterator[tuple[str, list[str]]]:
     yield "node", [
         phrase("{}", "node"),
         phrase("role {}", "role"),
+        phrase("zone {}", "zone"),
         phrase("cluster {}", "cluster"),
         phrase("at {}", "address"),
         phrase("up {}", "uptime_seconds"),
@@ -130,6 +131,7 @@ def _summary(status: Mapping[str, Any]) -> Iterator[tuple[str, list[str]]]:
     yield "traffic", [
         phrase("{} received", "counters chunk_bytes_received", always=True),
         phrase("{} sent", "counters chunk_bytes_sent", always=True),
+        phrase("{} to other zones", "bytes_sent_to_other_zones", always=bool(status.get("zone"))),
         phrase("{} relayed today", "forwarding bytes_today"),
         phrase("budget: {}", "sync budget"),
     ]  # fmt: skip

@@ -229,6 +229,7 @@ def _node_to_json(node: NodeView) -> dict[str, Any]:
         "name": node.name,
         "state": node.state,
         "role": facts.role,
+        "zone": facts.zone,
         "status": facts.state,
         "software": facts.software,
         "disk_used": None if facts.disk_used is None else round(facts.disk_used, 3),

@@ -194,6 +194,8 @@ class Monitor:
             "awaits_seeds": self.other_seeds > 0 and len(core.query.members()) == 1,
             "certificate_ends": self.certificate_ends,
             "faults": {"count": engine.faults.count, "last": engine.faults.last},
+            "zone": self.config.zone,
+            "bytes_sent_to_other_zones": counters.get("bytes_sent_to_other_zones", 0),
             "counters": counters,
         }
 
@@ -253,6 +255,7 @@ class Monitor:
             "kept": len(kept),
             "kept_bytes": sum(record.size for record in kept),
             "bucket_waiting": core.query.bucket(trio.current_time()).waiting,
+            "bytes_sent_to_other_zones": self.counters.get("bytes_sent_to_other_zones", 0),
         }
         core.report(self.problems(self._watch.facts()), figures)
 

@@ -51,6 +51,7 @@ _LABELS = ("data_type", "peer", "direction")
 # Counter name -> help text.
 COUNTERS = {
     "bytes_resent": "Chunk bytes resent because a bulk connection broke or fell behind",
+    "bytes_sent_to_other_zones": "Bytes of chunks sent to nodes in other zones",
     "artifacts_completed": "Artifacts that were received whole and became visible",
     "bad_chunks": "Chunks that arrived damaged and were thrown away",
     "bridges_built": "Connections between other nodes that this node relayed",

@@ -591,6 +591,8 @@ class PeerCore:
         """Record that a chunk was sent, and that sending it took `seconds`."""
         m = self.machines
         m.count("chunk_bytes_sent", length)
+        if m.rules.is_outside(peer):
+            m.count("bytes_sent_to_other_zones", length)
         before = m.serving.chunk_bytes_not_sent
         out = m.serving.chunk_sent(peer, request, index, length, now, seconds)
         m.count("chunk_bytes_not_sent", m.serving.chunk_bytes_not_sent - before)

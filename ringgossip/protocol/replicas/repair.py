@@ -119,6 +119,7 @@ class Repair:
         self._scan: Iterator[Record] | None = None
         # Versions with no copy outside their author's zone -> 0 in the first cycle, then 1 + offers made.
         self._confined: dict[Record, int] = {}
+        self._ours: dict[str, Record] = {}  # kind -> one of our own versions
         self._scan_at = now + settings.first_offers
 
     # --- inputs -----------------------------------------------------------------------------------
@@ -164,6 +165,8 @@ class Repair:
     def _recount(self, record: Record, now: float) -> _Item | None:
         """Count the copies of one version; return its item if it has too few."""
         placement, key = self._placement, record.key
+        if record.signer == self._rules.me:
+            self._ours[record.kind] = record
         item = self._items.get(key)
         if not placement.is_responsible_for(record):
             self._items.pop(key, None)
@@ -283,7 +286,7 @@ class Repair:
         return out
 
     def problems(self, now: float) -> list[Problem]:
-        """Return our artifacts that have no other copy, and the targets that the cluster is too small for."""
+        """Return our artifacts that have no other copy, and the targets that the cluster cannot meet."""
         found = []
         if alone := self.only_here(now):
             artifact, seconds = alone[0][0].key.text, alone[0][1]
@@ -295,6 +298,12 @@ class Repair:
         if kinds := [kind for kind, one in samples.items() if wanted(one) > self._placement.max_copies(kind)]:
             text = f"the cluster is too small for the target number of copies of {names_text(sorted(kinds))}"
             found.append(problem("cluster_too_small", text, "add nodes or a bucket, or lower `copies`"))
+        zone, census_of = self._rules.zone, self._rules.census_of
+        if kinds := [kind for kind, one in self._ours.items() if zone and census_of(one).is_confined(zone)]:
+            text = f"no lasting node outside zone {zone} can hold this node's {names_text(sorted(kinds))}"
+            found.append(
+                problem("one_zone", text, "add one in another `zone:` to survive the loss of this zone")
+            )
         return found
 
     def missing_copies(self, now: float) -> list[float]:

@@ -151,7 +151,9 @@ class Retention:
             problem(
                 "keep_blocked",
                 f"`keep:` cannot evict {names_text([record.key.text for record in records])}: {obstacle}",
-                "add a lasting node or a bucket, lower `copies`, or let it expire with `retention:`",
+                "let a lasting node outside that zone `want:` it, or let it expire with `retention:`"
+                if obstacle == LAST_OUTSIDE
+                else "add a lasting node or a bucket, lower `copies`, or let it expire with `retention:`",
             )
             for obstacle, records in blocked.items()
         ]
