@@ -18,7 +18,8 @@ from ringgossip.protocol.upload.stream_count import LOCAL_RTT
 
 # --- the round-trip time ----------------------------------------------------------------------
 
-_FIRST_PROBES, _MAX_PROBES = 3, 8
+# Probing goes on while a proxy is assumed, since a busy CPU can delay many probes in a row just as much.
+_FIRST_PROBES, _MAX_PROBES = 3, 64
 # If the probed RTT exceeds the kernel's by this many seconds, assume a proxy and use the probed RTT.
 _PROXIED = 0.010
 

@@ -23,7 +23,7 @@ T = TypeVar("T")
 A = TypeVar("A")
 Call = Callable[[], None]
 
-# Maximum delay of `post_later` in seconds: half of the 20 ms of work that links are granted ahead.
+# Usual maximum delay of `post_later` in seconds: half of the 20 ms of work that links are granted ahead.
 PAUSE = 0.010
 _BATCH = 64
 
@@ -38,6 +38,7 @@ class Mailbox:
         self._patient = False  # `post_later` was used, so more such calls are likely.
         self._pausing = False
         self._bell = trio.Event()
+        self.pause = PAUSE
         self.contain: Callable[[str, Exception], None] = _raise
 
     def post(self, call: Call) -> None:
@@ -53,7 +54,7 @@ class Mailbox:
         self._bell.set()
 
     def post_later(self, call: Call) -> None:
-        """Like `post`, but during a burst of such calls, delay by up to `PAUSE` to batch them."""
+        """Like `post`, but during a burst of such calls, delay by up to `pause` to batch them."""
         self._patient = True
         self._calls.append(call)
         if not self._ringing and not self._pausing:
@@ -79,7 +80,7 @@ class Mailbox:
             self._ringing = False
             around(self.deliver)
             if self._pausing:
-                with trio.CancelScope(deadline=trio.current_time() + PAUSE):
+                with trio.CancelScope(deadline=trio.current_time() + self.pause):
                     await self._bell.wait()
                 # Order matters: a thread that saw `_pausing` set has posted before this check.
                 self._pausing = False

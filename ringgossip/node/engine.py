@@ -29,7 +29,7 @@ from ringgossip.net.path import BlackHoles
 from ringgossip.net.ports import Ports
 from ringgossip.net.routes import Ranking
 from ringgossip.net.sockets import Resolver
-from ringgossip.net.thread_pools import Call, Mailbox, ThreadPools
+from ringgossip.net.thread_pools import PAUSE, Call, Mailbox, ThreadPools
 from ringgossip.net.tls import HttpsPort
 from ringgossip.node.bucket import BucketDriver
 from ringgossip.node.copy_checks import CopyChecks
@@ -259,6 +259,7 @@ class Engine:
     def _batch(self, deliver: Call) -> None:
         with self.together():
             deliver()
+        self._mailbox.pause = max(PAUSE, self._core.query.lag.pause)
 
     @contextmanager
     def together(self) -> Iterator[None]:

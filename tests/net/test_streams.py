@@ -155,6 +155,10 @@ async def test_probes_find_the_round_trip_time_behind_a_proxy(nodes):
             assert rtt.begin_probe(sent) and not rtt.begin_probe(sent)
             rtt.answered(sent + took)
         assert rtt.seconds == pytest.approx(0.1) and not rtt.local
+        for sent in range(10, 30):  # The cause was no proxy, but a busy CPU.
+            assert rtt.begin_probe(sent)
+            rtt.answered(sent + (0.1 if sent < 29 else 0.001))
+        assert rtt.seconds < 0.01
 
 
 @pytest.mark.parametrize(("setting", "local"), [("bbr", False), ("bbr", True), ("system", False)])

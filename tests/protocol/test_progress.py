@@ -3,6 +3,7 @@
 from artifacts import peer
 
 from ringgossip.protocol.core import NEVER
+from ringgossip.protocol.lag import Lag
 from ringgossip.protocol.upload.serving import Progress
 
 ROOT = b"r" * 32
@@ -11,7 +12,7 @@ A, B = peer(1), peer(2)
 
 def messages(interval, elsewhere):
     """Return the indices announced to each peer when 40 chunks arrive within a second."""
-    progress, heard = Progress(interval, {ROOT: elsewhere}), {A: [], B: []}
+    progress, heard = Progress(interval, Lag(), {ROOT: elsewhere}), {A: [], B: []}
     for one in heard:
         progress.add(ROOT, one)
     for index in range(41):

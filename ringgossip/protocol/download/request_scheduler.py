@@ -28,9 +28,11 @@ from ringgossip.protocol.download.chunk_picker import pick
 from ringgossip.protocol.download.pull import ALL, ASKING, MAX_PARTIAL_SOURCES, Phase, Pull
 from ringgossip.protocol.download.sources import Ask, Source
 from ringgossip.protocol.download.zones import Zones
+from ringgossip.protocol.lag import Lag
 from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.rate_limits import LATE, TokenBucket
 from ringgossip.protocol.settings import DownloadSettings
+from ringgossip.protocol.upload.stream_count import LOCAL_RTT
 from ringgossip.wire.messages import CancelChunks, GetChunks, GetPages
 
 _HANGS = 3.0  # minimum seconds of silence until a source stops counting as active
@@ -59,10 +61,12 @@ class RequestScheduler:
         rng: Draw,
         now: float,
         pulls: Mapping[bytes, Pull],
+        lag: Lag,
     ) -> None:
         """`pulls` maps root to active download; the caller adds and removes entries."""
         self._settings = settings
         self._me = me
+        self._lag = lag
         self._rng = rng
         self._rules = rules
         self._breakers = breakers
@@ -301,6 +305,8 @@ class RequestScheduler:
     def _note_asked(self, source: Source, now: float) -> None:
         """Record a request to this source; for a half-open breaker, it is the single trial."""
         self.engaged[source.peer] = source
+        if source.rtt >= LOCAL_RTT or self._rules.is_outside(source.peer):
+            self._lag.long_link_used(now)
         self._breakers.tried(source.peer, BY_ASKING, now)
         source.held_until = self._breakers.held_until(source.peer, BY_ASKING, now)
 
@@ -355,7 +361,11 @@ class RequestScheduler:
         if not candidates and (source.outstanding or not pull.asked or not usable):
             return []
         chunk_size = pull.record.chunk_size
-        window = source.window(chunk_size, settings.window_seconds, settings.largest_window, now)
+        slack = self._lag.slack
+        window = source.window(chunk_size, settings.window_seconds + slack, settings.largest_window, now)
+        if slack and holding != ALL:
+            # Request a whole batch of announced chunks. The source's rate is low only for lack of new ones.
+            window = max(window, int(settings.largest_window * slack))
         if source.outstanding >= window and self._owed_first(source, pull) >= window:
             return []
         at_work = 0 if holding == ALL or source.outstanding else self._at_work(pull, now)
@@ -449,7 +459,7 @@ class RequestScheduler:
             queued = 2 * pull.delay + pull.usual
             if pull.bytes_twice <= _MAX_DUPLICATES * pull.bytes_received:
                 queued = min(queued, settings.very_late if pull.bytes_twice else settings.second_ask)
-            queued = max(pause, queued)
+            queued = max(pause, queued) + 2 * self._lag.patience
             found = find_late_chunks(pull, self.engaged.values(), now, queued, patience, settings.asked_of)
             self._found_late[pull.root] = found
         # Scan again when the next chunk becomes late. New requests and announcements can move the scan
@@ -467,7 +477,7 @@ class RequestScheduler:
 
     def _pause(self, pull: Pull) -> float:
         """Return the seconds between scans for chunks to hedge."""
-        return min(1.0, max(self._settings.look_again, 0.25 * pull.usual))
+        return min(1.0, max(self._settings.look_again, self._lag.slack, 0.25 * pull.usual))
 
     def schedule_hedge_scan(self, pull: Pull, now: float) -> None:
         """Schedule a hedging scan after the usual pause, because a peer announced more chunks."""
@@ -485,7 +495,7 @@ class RequestScheduler:
         The timeout is relative to other chunks: if all are slow, our own link is the bottleneck and hedging
         would only add load. Source: Dean and Barroso 2013, "The tail at scale".
         """
-        return max(least, 2 * (pull.usual or self._settings.very_late))
+        return max(least, 2 * (pull.usual or self._settings.very_late)) + self._lag.patience
 
     def _send_ask(self, source: Source, pull: Pull, indices: list[int], now: float) -> Out:
         self._request = self._request % (2**32 - 1) + 1

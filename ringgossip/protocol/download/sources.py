@@ -17,6 +17,7 @@ from ringgossip.identity import PeerId
 from ringgossip.protocol.connections import nearest
 from ringgossip.protocol.core import LINK, NEVER, Draw, Effect, NeedLink, Notice, Send
 from ringgossip.protocol.download.pull import ALL, ASKING, Pull, Referral
+from ringgossip.protocol.lag import Lag
 from ringgossip.protocol.rate_limits import TokenBucket
 from ringgossip.protocol.settings import DownloadSettings
 from ringgossip.wire.messages import Interest
@@ -215,6 +216,7 @@ class HolderSearch:
         sources: Mapping[PeerId, Source],
         review: Callable[[Pull, float], list[PeerId]] = lambda pull, now: [],
         is_inside: Callable[[PeerId], bool] = lambda peer: False,
+        lag: Lag | None = None,
     ) -> None:
         """`pullers` lists the other peers that are expected to download a record.
 
@@ -223,6 +225,7 @@ class HolderSearch:
         self._review = review
         self._is_inside = is_inside
         self._me = me
+        self._lag = lag or Lag()
         self._pullers = pullers
         self._settings = settings
         self._rng = rng
@@ -256,12 +259,12 @@ class HolderSearch:
     def _needed_reach(self, pull: Pull, now: float) -> int:
         """Return how many neighbours a download needs: more if it is starved or slow."""
         settings = self._settings
-        if self._is_starved(pull, now) or pull.usual >= settings.second_ask:
+        if self._is_starved(pull, now) or pull.usual >= settings.second_ask + self._lag.patience:
             return max(settings.neighbours, min(2 * pull.reach, len(self._sources)))
         return settings.neighbours
 
     def _is_starved(self, pull: Pull, now: float) -> bool:
-        return now >= pull.last_progress + self._settings.swarm_after
+        return now >= pull.last_progress + self._settings.swarm_after + self._lag.patience
 
     def is_welcome(self, pull: Pull, peer: PeerId) -> bool:
         """Return whether to use another complete holder; not if the download has enough holders."""
@@ -292,7 +295,7 @@ class HolderSearch:
 
     def _wait_for_others(self, pull: Pull, referral: Referral, now: float) -> None:
         linked = pull.partial_holders > 1 or any(peer in self._sources for peer in referral.others)
-        referral.until = now + (_REFERRED if linked else _REFERRED_BLINDLY)
+        referral.until = now + (_REFERRED if linked else _REFERRED_BLINDLY) + self._lag.patience
         referral.had = pull.have.count
         pull.search_at = min(pull.search_at, referral.until)
 

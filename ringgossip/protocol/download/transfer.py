@@ -39,8 +39,8 @@ from ringgossip.protocol.download.replies import Replies
 from ringgossip.protocol.download.request_scheduler import RequestScheduler
 from ringgossip.protocol.download.slots import Slots
 from ringgossip.protocol.download.sources import HolderSearch
-from ringgossip.protocol.download.supply import NO_HOLDER as NO_HOLDER
 from ringgossip.protocol.download.supply import BucketSource, Supply
+from ringgossip.protocol.lag import Lag
 from ringgossip.protocol.policy.quotas import Quotas
 from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.rate_limits import TokenBucket
@@ -76,6 +76,7 @@ class Transfer:
         quotas: Quotas | None = None,
         substitute: Callable[[Record], Record | None] = lambda record: record,
         bucket: BucketSource | None = None,
+        lag: Lag | None = None,
     ) -> None:
         """`holders` lists the peers that may have a complete copy, linked or not, including the origin.
 
@@ -87,11 +88,12 @@ class Transfer:
         self._rules = rules
         self._inventory = inventory
         self._substitute = substitute
+        lag = lag or Lag()
         queue = DownloadQueue(kinds_by_rank(), rng)
         backoff = RetryBackoff(settings.retry, settings.longest_retry, rng, tries or {})
         self._slots = slots = Slots(settings, queue)
         self.scheduler = scheduler = RequestScheduler(
-            settings, me, rules, breakers, suspected, rng, now, slots.by_root
+            settings, me, rules, breakers, suspected, rng, now, slots.by_root, lag
         )
         self._search = search = HolderSearch(
             settings,
@@ -102,6 +104,7 @@ class Transfer:
             scheduler.sources,
             scheduler.zones.review,
             rules.is_inside,
+            lag,
         )
         self._supply = supply = Supply(
             inventory, rules, breakers, scheduler.sources, bucket, holders, confirmed, alive, name_of

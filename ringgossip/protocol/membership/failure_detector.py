@@ -14,11 +14,11 @@ Source: SWIM (Das et al. 2002), sections 3.1, 4.2, 4.3; Lifeguard (Dadgar et al.
 2018), sections IV-A (local health aware probe) and IV-B (local health aware suspicion).
 """
 
-from collections import deque
 from math import log, log10
 
 from ringgossip.identity import Address, PeerId
 from ringgossip.protocol.core import DATAGRAM, LINK, NEVER, Draw, LinkId, NeedLink, Out, Send
+from ringgossip.protocol.lag import Lag
 from ringgossip.protocol.membership.gossip import Broadcaster
 from ringgossip.protocol.membership.member_table import MemberTable, Standing, draw_below
 from ringgossip.protocol.membership.routes import Routes
@@ -31,34 +31,21 @@ _MAX_URGENT = 16
 _URGENT_GAP = 0.1  # minimum seconds between the start of one probe and an urgent one
 
 
-_LAG_SAMPLES = 8
-_NORMAL_LAG = 0.005  # seconds; the normal wait for the GIL on an idle machine
-_LAG_FACTOR, _MAX_LAG_ALLOWANCE = 24, 1.0  # A probe may take this many times our lag longer, up to a second.
-
-
 class LocalHealth:
     """Lifeguard's local health score, from 0 (healthy) to `worst`. Timeouts scale by `score + 1`."""
 
-    __slots__ = ("_lags", "_worst", "score")
+    __slots__ = ("_worst", "lag", "score")
 
     def __init__(self, worst: int = 8) -> None:
         """A `worst` of 0 disables local health."""
         self._worst = worst
         self.score = 0
-        self._lags = deque([0.0] * _LAG_SAMPLES, _LAG_SAMPLES)
+        self.lag = Lag()
 
     def note(self, change: int) -> None:
         """Adjust the score: +1 for a failed probe, missing nack or refutation; -1 for a successful probe."""
         if self.score or change > 0:
             self.score = min(self._worst, max(0, self.score + change))
-
-    def woken(self, late: float) -> None:
-        """Record event loop lag: a timer ran `late` seconds after it was due."""
-        self._lags.append(max(0.0, late - _NORMAL_LAG))
-
-    def lag_allowance(self) -> float:
-        """Return the extra seconds to allow a probe; from the second largest lag, to ignore one outlier."""
-        return min(_MAX_LAG_ALLOWANCE, _LAG_FACTOR * sorted(self._lags)[-2])
 
     def scale(self, seconds: float) -> float:
         """Return `seconds` scaled by the current health score."""
@@ -231,7 +218,7 @@ class Prober:
     def _begin(self, now: float) -> Out:
         settings, health = self._settings, self._health
         # A lagging node reads acks late. The score alone rises only after it has suspected healthy members.
-        slower = 1 + max(health.score, health.lag_allowance() / settings.probe_timeout)
+        slower = 1 + max(health.score, health.lag.allowance / settings.probe_timeout)
         self._started = now
         self._period_ends = now + settings.probe_interval * slower
         key = (self._pop_urgent() if self._urgent else None) or self._member_table.next_target(self._rng)

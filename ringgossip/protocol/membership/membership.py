@@ -36,6 +36,7 @@ from ringgossip.protocol.core import (
     Stop,
     Tell,
 )
+from ringgossip.protocol.lag import Lag
 from ringgossip.protocol.membership.failure_detector import LocalHealth, Prober
 from ringgossip.protocol.membership.gossip import NO_ROOT, PULSE, Broadcaster, Gossiper
 from ringgossip.protocol.membership.local_node import LocalNode
@@ -556,10 +557,15 @@ class Membership:
 
     # --- timers -----------------------------------------------------------------------------------
 
+    @property
+    def lag(self) -> Lag:
+        """How late this node's timers fire."""
+        return self._health.lag
+
     def measure_lag(self, now: float) -> None:
-        """Note how late our timers fire, to give probes more time on a busy node. Call before `wake`."""
+        """Note how late our timers fire. Call before `wake`."""
         if (due := self.next_wakeup()) <= now:
-            self._health.woken(now - due)
+            self._health.lag.woken(due, now)
 
     def wake(self, now: float) -> Out:
         """Run the timers that are due."""

@@ -196,6 +196,7 @@ class Machines:
             accepts_planes=rules.accepts_planes,
             is_inside=rules.is_inside,
             is_outside=rules.is_outside,
+            lag=membership.lag,
         )
         self.forwarding = Forwarding(settings.rules.forward, now)
         self.versions = versions = Versions(inventory, serving.is_pulled, restored.store)
@@ -224,6 +225,7 @@ class Machines:
             self.quotas,
             Substitution(catalog, flags, versions, placement).substitute,
             self.pending_fetches,
+            membership.lag,
         )
 
         # Dissemination and publication of records.

@@ -63,6 +63,7 @@ class Queries(MemberQueries):
         self.cluster = m.catalog.cluster
         self.kinds = m.catalog.kinds
         self.settings = m.settings  # as at the start; `rule_settings` follows reloads
+        self.lag = m.membership.lag
         self.bounds = Bounds(m)
 
         # Members; see also `MemberQueries`.

@@ -68,8 +68,8 @@ class Line:
     _busy: float = 0.0  # The meter's clock: seconds spent sending in the current sample.
     _last: float = 0.0
 
-    def moved(self, length: int, seconds: float, now: float) -> None:
-        """Record that `length` bytes took `seconds`."""
+    def moved(self, length: int, seconds: float, now: float, lagging: bool = False) -> None:
+        """Record that `length` bytes took `seconds`. If `lagging`, a low rate is blamed on the CPU."""
         meter = self.meter
         # After a pause the socket buffer is empty, so the first bytes are accepted instantly.
         if not meter.amount or now - seconds > self._last + _PAUSE:
@@ -77,7 +77,9 @@ class Line:
             meter.restart(0.0)
         self._last = now
         self._busy += seconds
-        meter.add(length, self._busy)
+        before, amount = meter.rate, meter.amount + length
+        if meter.add(length, self._busy) and lagging and amount <= max(before, SLOW_LINE) * self._busy:
+            meter.rate = before
 
 
 def least_gain(rate: float, metered: bool) -> float:

@@ -34,6 +34,7 @@ from ringgossip.protocol.core import (
     SendPages,
     Spent,
 )
+from ringgossip.protocol.lag import Lag
 from ringgossip.protocol.policy.weights import kind_rank
 from ringgossip.protocol.rate_limits import TokenBucket
 from ringgossip.protocol.replicas.inventory import Inventory
@@ -41,6 +42,7 @@ from ringgossip.protocol.settings import UploadSettings
 from ringgossip.protocol.upload.budget import Account
 from ringgossip.protocol.upload.compression import Compression, is_slow, least_gain
 from ringgossip.protocol.upload.referrals import Referrals
+from ringgossip.protocol.upload.stream_count import LOCAL_RTT
 from ringgossip.protocol.upload.upload_queue import CRITICAL, Requester, UploadQueue, Wanted, order_of
 from ringgossip.wire.messages import (
     EXCLUDED_FROM,
@@ -59,7 +61,7 @@ from ringgossip.wire.messages import (
 # Announce our newly verified chunks to peers that are downloading the same content.
 #
 # Announcements go only to peers that sent `Interest` (`download/sources.py` keeps those few) and may lack one
-# of the chunks. They are batched over a short interval.
+# of the chunks. They are batched over a short interval, which grows while the CPU is the bottleneck.
 
 _MAX_INDICES = 1024  # chunks per message
 
@@ -67,9 +69,10 @@ _MAX_INDICES = 1024  # chunks per message
 class Progress:
     """The interested peers of each root, and the chunks not yet announced to them."""
 
-    def __init__(self, interval: float, elsewhere: Mapping[bytes, Mapping[PeerId, int]]) -> None:
+    def __init__(self, interval: float, lag: Lag, elsewhere: Mapping[bytes, Mapping[PeerId, int]]) -> None:
         """`elsewhere` maps each root to the chunks that other peers are known to have."""
         self._interval = interval
+        self._lag = lag
         self._elsewhere = elsewhere
         self._interested: dict[bytes, dict[PeerId, None]] = {}
         self._news: dict[bytes, list[int]] = {}
@@ -103,7 +106,7 @@ class Progress:
         if root in self._interested:
             self._news.setdefault(root, []).append(index)
             if self.due == NEVER:
-                self.due = max(now, self._told_at + self._interval)
+                self.due = max(now, self._told_at + max(self._interval, self._lag.slack))
 
     def forget(self, root: bytes) -> None:
         """Drop a root's pending announcements, because it is now complete or gone."""
@@ -114,6 +117,7 @@ class Progress:
         out: Out = []
         if now < self.due:
             return out
+        self._lag.woken(self.due, now)
         news, self._news, self._told_at, self.due = self._news, {}, now, NEVER
         for root, indices in news.items():
             known = self._elsewhere.get(root, {})
@@ -155,6 +159,7 @@ class Serving:
         accepts_planes: Callable[[PeerId], bool] = lambda peer: False,
         is_inside: Callable[[PeerId], bool] = lambda peer: False,
         is_outside: Callable[[PeerId], bool] = lambda peer: False,
+        lag: Lag | None = None,
     ) -> None:
         """`rate` limits all sending, in bytes per second.
 
@@ -168,6 +173,7 @@ class Serving:
         self._limit_of = limit_of
         self._reader_of = reader_of
         self._accepts_planes = accepts_planes
+        self._lag = lag or Lag()
         self._compression = Compression()
         self.account = Account(budget or Budget(), spent or Spent())
         # A granted chunk is sent at once, so allow only enough burst to make up for late wakeups.
@@ -177,7 +183,7 @@ class Serving:
         self._waiting: dict[PeerId, Requester] = {}  # includes every requester with a non-empty queue
         self._is_outside = is_outside
         self._abroad: dict[PeerId, Requester] = {}  # requesters in other zones with granted chunks
-        self._progress = Progress(settings.progress_interval, inventory.elsewhere)
+        self._progress = Progress(settings.progress_interval, self._lag, inventory.elsewhere)
         self._referrals = Referrals(refers, self._requesters.__contains__, is_inside, is_outside)
         # Content to send first during a drain: root -> negative priority, lowest first.
         self._draining: dict[bytes, int] = {}
@@ -376,12 +382,14 @@ class Serving:
                 self._grant_at = min(self._grant_at, self._bucket.ready_at(now))
                 return out
             # A chunk for another zone leaves the uplink mostly idle, and our neighbours depend on us.
-            abroad = (one.rtt for one in self._abroad.values())
-            found = self._queue.take(ready, now, max(abroad, default=0.0) if self._abroad else 0.0)
+            abroad = max(one.rtt for one in self._abroad.values()) if self._abroad else 0.0
+            found = self._queue.take(ready, now, max(abroad, self._lag.pause))
             if found is None:
                 self._grant_at = min(self._grant_at, self._queue.again_at)
                 return out
             requester, wanted = found
+            if requester.rtt >= LOCAL_RTT:
+                self._lag.long_link_used(now)
             known = self._available(wanted.root, requester.peer)
             if known is None:
                 refusal = NoChunks(wanted.request, wanted.root, (wanted.index,), "no longer here")
@@ -477,7 +485,7 @@ class Serving:
         settings = self._settings
         if len(requester.granted) < settings.ahead_least:
             return True
-        ahead = requester.meter.rate * settings.ahead_seconds
+        ahead = requester.meter.rate * (settings.ahead_seconds + self._lag.slack)
         return requester.granted_bytes < min(settings.ahead_most, ahead)
 
     def chunk_sent(
@@ -490,7 +498,7 @@ class Serving:
         more, saved = self._compression.left((peer, request, index), length)
         self.chunk_bytes_not_sent += saved
         out = self._charge(requester, more, now) if more else []
-        requester.line.moved(length, seconds, now)
+        requester.line.moved(length, seconds, now, self._lag.slack > 0)
         _, root = requester.granted.get((request, index), (0, b""))
         requester.sent[root] = requester.sent.pop(root, 0) + length + saved
         if len(requester.sent) > _LAST_SENT:
