@@ -2,14 +2,17 @@
 
 from dataclasses import replace
 from functools import partial
+from unittest.mock import Mock
 
+import pytest
 from cores import KB, core, world_of
 
 from ringgossip.config import RetentionRule
 from ringgossip.config.settings import Keep
-from ringgossip.content.pointers import KEPT_VERSIONS, Target, target_of
+from ringgossip.content.pointers import KEPT_VERSIONS, Target, taken_mark, target_of
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.protocol.catalog.choice import Otherwise, Slot
+from ringgossip.protocol.catalog.rollback import ROLLBACK_OF
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec, World
 from ringgossip.storage.delivery.contents import Content
@@ -177,3 +180,44 @@ def test_overwritten_target_waits_for_its_own_pointer() -> None:
     assert query.delivery(SLOT, entry, pointers=pointers) is Otherwise.HELD
     point(world, "best", 300 * KB)
     assert query.delivery(SLOT, entry, pointers=pointers).sequence == 3
+
+
+def test_pointer_keeps_an_expired_target_unless_that_is_a_link() -> None:
+    world = cluster(replace(USUAL, retention=(RetentionRule(kind="models", match="best", seconds=100),)))
+    point(world, "best", 100 * KB)
+    query, record = core(world, READER).query, chosen(world)
+    pointers = [query.latest("models", "latest")]
+    world.run(200.0)
+    assert query.delivery(SLOT, delivered(record), pointers=pointers) is Otherwise.HELD
+    assert query.delivery(SLOT, delivered(record, link=True), pointers=pointers) is Otherwise.REMOVE
+
+
+@pytest.mark.parametrize(("author", "metadata"), [(1, {}), (0, {ROLLBACK_OF: "n0@1"})])
+def test_another_author_and_a_rollback_wait_for_no_pointer(author: int, metadata: dict[str, str]) -> None:
+    world = cluster(KEEPING)
+    point(world, "best", 100 * KB)
+    query, entry = core(world, READER).query, delivered(chosen(world))
+    publish(world, author, "other", 200 * KB)
+    world.publish(author, "models", "best", same_as="other", metadata=metadata)
+    world.run(3.0)
+    assert query.delivery(SLOT, entry, pointers=[query.latest("models", "latest")]).size == 200 * KB
+
+
+def test_taken_pointer_does_not_stand_in_for_one_that_waits() -> None:
+    world = cluster(KEEPING)
+    there = [point(world, f"step-{step}", step * 100 * KB) for step in (1, 2)][:1]
+    slot = Slot("models", "", "latest")
+    delivery = partial(core(world, READER).query.delivery, slot, once=True, is_there=there.__contains__)
+    first = delivery(None)
+    assert delivery(Entry.of(first)._replace(taken=(taken_mark(first),))) is Otherwise.LEAVE
+
+
+def test_target_must_be_in_the_pointers_folder_or_else_in_each_that_gets_it() -> None:
+    def folder(gets: bool, has: bool) -> Mock:
+        return Mock(slot_of=lambda key: Slot.of(key) if gets else None, has=lambda slot, root: has)
+
+    world = cluster()
+    is_there = partial(core(world, READER).query.is_target_there, target=point(world, "best", 100 * KB))
+    other, full, empty = folder(False, False), folder(True, True), folder(True, False)
+    assert is_there(other, [other]) and is_there(other, [other, full]) and is_there(full, [full, empty])
+    assert not is_there(other, [other, full, empty]) and not is_there(empty, [full, empty])

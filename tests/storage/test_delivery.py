@@ -533,3 +533,57 @@ def test_large_file_is_read_once_and_a_flipped_bit_stops_it(site: Site, monkeypa
     with pytest.raises(SourceChanged):
         site.fulfil(order)
     assert site.tree() == {"m.pth": data}
+
+
+def test_append_that_begins_inside_a_chunk_writes_the_following_chunks_whole(site: Site) -> None:
+    whole = os.urandom(3 * CHUNK)
+    site.fulfil(log(site, whole[:10]))
+    assert site.fulfil(log(site, whole)) and site.tree() == {"log": whole}
+
+
+def test_interrupted_append_is_not_resumed_after_a_program_changed_earlier_bytes(site: Site) -> None:
+    whole = b"a" * 3 * CHUNK
+    site.fulfil(log(site, whole[:10]))
+    damaged = log(site, whole)
+    damaged.source.path.write_bytes(whole[:CHUNK] + bytes(2 * CHUNK))
+    with pytest.raises(StoreError):
+        site.fulfil(damaged)
+    with (site.folder / "log").open("r+b") as file:
+        file.write(b"mine")
+    with pytest.raises(Blocked, match="modified"):
+        site.fulfil(log(site, whole))
+    assert site.tree() == {"log": b"mine" + whole[4:CHUNK]}
+
+
+def test_hard_link_of_the_user_is_not_appended_to(site: Site) -> None:
+    site.fulfil(log(site, b"a"))
+    os.link(site.folder / "log", site.folder / "backup")
+    assert site.fulfil(log(site, b"ab")) and site.tree() == {"log": b"ab", "backup": b"a"}
+
+
+def test_log_in_an_inbox_is_not_appended_to(site: Site) -> None:
+    site.fulfil(replace(log(site, b"a"), once=True))
+    with (site.folder / "log").open("rb") as reader:
+        assert site.fulfil(replace(log(site, b"ab"), once=True)) and reader.read() == b"a"
+
+
+def test_inbox_remembers_every_content_that_was_taken(site: Site) -> None:
+    orders = [site.order(data, once=True) for data in (b"1", b"2")]
+    for order in orders:
+        site.fulfil(order)
+        (site.folder / "m.pth").unlink()
+        assert site.files.note_taken("m.pth")
+    assert site.files.ledger.entries["m.pth"].taken == tuple(one.source.record.root.hex() for one in orders)
+
+
+def test_staging_moves_inside_when_a_remade_folder_is_on_another_mount(tmp_path: Path, monkeypatch) -> None:
+    def refuse(*_: object) -> None:
+        raise OSError(errno.EXDEV, os.strerror(errno.EXDEV))
+
+    staging = Staging(tmp_path / "out", tmp_path / "ledger.db", "node")
+    staging.prepare()
+    assert staging.is_in_data
+    (tmp_path / "out").rename(tmp_path / "moved")
+    monkeypatch.setattr(Path, "rename", refuse)
+    staging.prepare()
+    assert not staging.is_in_data
