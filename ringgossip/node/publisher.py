@@ -63,6 +63,10 @@ class Publication:
 class Postponed(StoreError):
     """The core cannot sign now, for example with an expired token. The disk is healthy."""
 
+    def __init__(self, message: str, reason: str = "") -> None:
+        super().__init__(message)
+        self.reason = reason  # the message without the artifact's name
+
 
 Outcome = tuple[Published, Prepared] | Exception
 
@@ -230,7 +234,7 @@ class Publisher:
     def _begin(self, what: Publication, blocked: str, held: ExitStack) -> Callable[[], Prepared]:
         """Claim the name until `held` closes, and return the blocking work to run in a thread."""
         if blocked:
-            raise Postponed(f"{what.kind} {what.name} was not published: {blocked}")
+            raise Postponed(f"{what.kind} {what.name} was not published: {blocked}", blocked)
         core = self._engine.core
         key = ArtifactKey(what.kind, core.name, require_artifact_name(what.name))
         if f"{what.source}/".startswith(f"{self._engine.store.data}/{FOLDER}/"):
@@ -295,8 +299,10 @@ class Publisher:
             return TimedOut(f"{prepared.kind} {prepared.name} is prepared, but its record is not on disk yet")
         if isinstance(answer, PublishRefused):
             # `StoreError` marks a local disk problem, not a bad file, so a shared folder retries it.
-            error = (StoreError if answer.by_disk else Postponed) if answer.again else OperationFailed
-            return error(f"{prepared.kind} {prepared.name} was not published: {answer.reason}")
+            text = f"{prepared.kind} {prepared.name} was not published: {answer.reason}"
+            if not answer.again:
+                return OperationFailed(text)
+            return StoreError(text) if answer.by_disk else Postponed(text, answer.reason)
         self._names.add(prepared.kind, prepared.name)
         return answer, prepared
 

@@ -179,9 +179,10 @@ class Deliveries:
         for first in state["files"][:1]:
             more = f" (and {state['blocked'] - 1} more)" if state["blocked"] > 1 else ""
             text = f"{first['path']}{more} is not delivered: {first['reason']}"
-            found.append(
-                problem("not_delivered", text, "the peer retries; `ringgossip status` on that node names all")
+            remedy = "fix that, and the peer retries" + (
+                "; `ringgossip status` on that node names all" if more else ""
             )
+            found.append(problem("not_delivered", text, remedy))
         remedy = "correct `run:` or its program; it runs again with the next delivery"
         found += [problem("command_failed", text, remedy) for text in state["commands_failed"]]
         notes = (f"{one.folder / path} {note}" for one in self._all() for path, note in one.notes.items())

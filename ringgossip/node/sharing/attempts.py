@@ -163,7 +163,7 @@ class Attempts:
             seen.not_before = now + max(_RETRY_SECONDS, now - started)
             reading = 0.0  # most of the attempt was spent waiting, not reading
         except Postponed as error:
-            self.settling.refused[name] = str(error).partition(" was not published: ")[2]
+            self.settling.refused[name] = error.reason
             seen.not_before = trio.current_time() + _RETRY_SECONDS
         except (StoreError, TimedOut) as error:
             self.emit(StorageTrouble(f"{self.share.folder / name} is not published yet: {error}"))

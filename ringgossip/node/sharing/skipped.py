@@ -54,9 +54,8 @@ class Skipped:
             return []
         path, why = next(iter(files.items()))
         more = f" (and {len(files) - 1} more)" if len(files) > 1 else ""
-        remedy = (
-            "correct or move the file, or add it to `exclude:`; `ringgossip status` on that node names all"
-        )
+        remedy = "correct or move the file, or list it in `exclude:` of its share"
+        remedy += "; `ringgossip status` on that node names all" if more else ""
         return [problem("not_published", f"{path}{more} is not published: {why}", remedy)]
 
     def shape(self) -> dict[str, Any]:

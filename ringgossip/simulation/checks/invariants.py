@@ -486,7 +486,7 @@ def _shown(world: Cluster, nodes: list[Node]) -> list[str]:
 def place_problems(world: Cluster) -> list[str]:
     """Check that each artifact is exactly where the rules place it. Only for clusters that do not change."""
     nodes = running(world)
-    found = [line for line in data_problems(world) if "lacks" in line]
+    found = [*_copies(nodes), *_stored(nodes)]
     for node in nodes:
         core = node.core
         assert core is not None

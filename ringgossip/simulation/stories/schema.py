@@ -36,7 +36,7 @@ from ringgossip.filters import Filter
 from ringgossip.identity import check_node_name
 from ringgossip.identity.certificate import read_rights
 from ringgossip.kinds import KINDS
-from ringgossip.protocol.settings import ProtocolSettings, RuleSettings, rules_of
+from ringgossip.protocol.settings import ProtocolSettings, RuleSettings, rules_of, setting_types
 from ringgossip.simulation.disk import DiskTimes
 from ringgossip.simulation.faults.plans import FAULTS
 from ringgossip.simulation.net.links import DIALECTS
@@ -471,7 +471,7 @@ class _Reader:
             for line in str(error).splitlines():
                 name, _, text = line.partition(": ")
                 path = paths.get(name, ("settings",))
-                self._problem(path, text, at_key="is not a setting" in text)
+                self._problem(path, text, at_key=name not in setting_types())
             return {}, settings
 
     def _groups(
