@@ -417,7 +417,8 @@ class _PeerRunner:
             if short["copies"]
         ]
         if few:
-            self._journal.tell(f"leaving with too few copies elsewhere of {_listed(few)}", "warning")
+            severity = "warning" if peer.monitor.lacks_possible_copies() else "info"
+            self._journal.tell(f"leaving with too few copies elsewhere of {_listed(few)}", severity)
 
 
 def _listed(names: list[str]) -> str:

@@ -343,6 +343,10 @@ class Monitor:
         """Return the artifacts whose chunks are arriving now."""
         return self._engine.core.query.flowing()
 
+    def lacks_possible_copies(self) -> bool:
+        """Return whether an artifact lacks a copy that the cluster is large enough for."""
+        return bool(self._engine.core.query.missing_copies(trio.current_time()))
+
     def below_copies(self) -> tuple[int, float]:
         """Return the number of under-replicated artifacts, and the age in seconds of the oldest gap."""
         below = self._engine.core.query.below_copies(trio.current_time())
