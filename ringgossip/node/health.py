@@ -172,7 +172,7 @@ class Watch:
         self._engine = engine
         self.tally = Tally(trio.current_time, self._stall_cause)
         self._received = 0
-        self._moved_at = trio.current_time()
+        self._moved_at = engine.started_at
 
     def facts(self) -> Facts:
         """Return the current facts, without scanning the catalog."""
@@ -183,7 +183,7 @@ class Watch:
         return Facts(
             node=engine.core.name,
             now=trio.current_time(),
-            started=tally.started,
+            started=engine.started_at,
             interval=engine.config.interval_seconds,
             members_alive=sum(member.state == "alive" for member in members),
             members_lost=tuple(member.name for member in members if member.state == "dead"),

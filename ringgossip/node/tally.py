@@ -76,7 +76,6 @@ class Tally:
     ) -> None:
         self._clock = clock
         self._stall_cause = stall_cause
-        self.started = clock()
         self.operations: Counter[Labels] = Counter()
         self.bytes: Counter[Labels] = Counter()
         self.failures: Counter[Labels] = Counter()

@@ -152,7 +152,7 @@ async def test_latest_refused_seed_is_reported_until_it_expires(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     seeds = tuple(Address(f"10.0.0.{number}", 7946) for number in (1, 2, 3))
-    peer: Any = SimpleNamespace(config=SimpleNamespace(seeds=seeds))
+    peer: Any = SimpleNamespace(config=SimpleNamespace(seeds=seeds), started_at=0.0)
     watch = Watch(peer)
     assert watch._seed_refused() is None
     for host, reason in (("10.0.0.3", "first"), ("10.0.0.1", "second"), ("10.0.0.9", "no seed")):
