@@ -10,7 +10,7 @@ from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, get_args, get_origin
-from unittest.mock import Mock
+from unittest.mock import MagicMock
 
 import pytest
 import trio
@@ -50,7 +50,7 @@ def test_every_entry_point_and_the_implementation_have_the_declared_signature(na
         assert parameters(method) == declared and method.__doc__
         assert inspect.iscoroutinefunction(method) == (waits and kind is Peer)
     # The implementation may have further parameters for callers inside the peer.
-    implementation = getattr(Implementation(*[Mock()] * 5), name)
+    implementation = getattr(Implementation(*[MagicMock()] * 5), name)
     assert parameters(implementation)[: len(declared)] == declared
     assert inspect.iscoroutinefunction(implementation) == waits
 
