@@ -106,7 +106,8 @@ class Deferrals:
         if first is not None and first <= rank:
             return True
         ours = (pull for pull in self._pulls.values() if pull.record.size <= SMALL and not pull.stall_told)
-        if any(pull.rank <= rank and pull.started_at <= wait.since + self._seconds for pull in ours):
+        of_that_time = wait.since + self._seconds / 2
+        if any(pull.rank <= rank and pull.started_at <= of_that_time for pull in ours):
             return True
         rate = self._zones.outside_rate(self._holders(record))
         return bool(rate) and now < wait.since + record.size / rate

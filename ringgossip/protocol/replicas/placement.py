@@ -311,6 +311,8 @@ class Placement:
             return []
         if self._rules.plan(record.kind).interval == NEVER or not self.is_responsible_for(record):
             return []
+        if self._rules.census_of(record).is_confined(origin.zone):
+            return []  # Spares a cluster with one zone the search below, for every version in every cycle.
         return [
             one.peer for one in self.receivers(record) if one.is_outside(origin.zone) and not one.ephemeral
         ]

@@ -119,6 +119,7 @@ class Repair:
         self._scan: Iterator[Record] | None = None
         # Versions with no copy outside their author's zone -> 0 in the first cycle, then 1 + offers made.
         self._confined: dict[Record, int] = {}
+        self._confined_before: dict[Record, int] = {}  # the same for the previous cycle
         self._ours: dict[str, Record] = {}  # kind -> one of our own versions
         self._scan_at = now + settings.first_offers
 
@@ -208,7 +209,7 @@ class Repair:
                 return again + self._offer_outside() + self._alarm(now)
             self._recount(record, now)
             if self._placement.outside_receivers(record):
-                self._confined.setdefault(record, 0)
+                self._confined[record] = self._confined_before.get(record, 0)
         self._scan_at = now + self._settings.scan_pause
         return []
 
@@ -241,11 +242,7 @@ class Repair:
 
     def _offer_outside(self) -> Out:
         """Offer the versions that have lacked a copy outside their author's zone for a cycle."""
-        confined = self._confined = {
-            record: cycles
-            for record, cycles in self._confined.items()
-            if self._placement.outside_receivers(record)
-        }
+        confined, self._confined = self._confined, {}
         idle = (record for record, cycles in confined.items() if cycles)
         idle = (record for record in idle if not self._serving.is_pulled(record.root))
         out: Out = []
@@ -253,7 +250,7 @@ class Repair:
         for record in sorted(idle, key=confined.__getitem__)[:_MAX_OFFERS_PER_CYCLE]:
             out += self._placement.offer_outside(record, insist=confined[record] > _OUT_OF_REACH)
             confined[record] += 1
-        self._confined = {record: max(1, cycles) for record, cycles in confined.items()}
+        self._confined_before = {record: max(1, cycles) for record, cycles in confined.items()}
         return out
 
     def _out_of_reach(self, item: _Item, plan: Plan, now: float) -> bool:
