@@ -38,6 +38,7 @@ def test_fixed_seeds_draw_every_lifecycle_task_and_feature() -> None:
         "reads",
         "down",
         "bucket",
+        "zone",
     } <= features
     rules = [rule for story in stories for peer in story["peers"] for rule in peer.get("deliver", ())]
     assert {"once", "by_node"} <= {key for rule in rules for key in rule}

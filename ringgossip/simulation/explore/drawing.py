@@ -37,6 +37,7 @@ class _Drawing:
         # Themes take turns by number, so a new theme leaves the stories of other seeds as they are.
         self._is_pipeline = seed % 3 == 0
         self._is_failover = seed % 7 == 6
+        self._zoning = Random(derive(seed, "zones")) if seed % 5 == 4 else None
         self._names = list("abcde"[: self._one((3, 3, 4, 4, 5))])
         self._present = list(self._names)  # nodes that have joined and are not permanently removed
         self._subjects = self._some((MODEL, SERIES, DATABASE), 0.25) or [self._one((MODEL, SERIES, DATABASE))]
@@ -149,6 +150,16 @@ class _Drawing:
             bucket |= self._maybe(0.7, kinds=self._kinds) if LOG in self._subjects else {}
             for peer in self._some(peers, 0.8 if self._is_failover else 0.5):
                 peer["bucket"] = bucket
+
+    def _add_zones(self, random: Random) -> None:
+        """Put most peers of the finished story into zones, and make some files large enough for stripes."""
+        zones = ("east", "east", "east", "west", "west", "")
+        for peer in self._peers:
+            peer |= {"zone": zone} if (zone := zones[int(random.random() * len(zones))]) else {}
+        if not self._is_slow and random.random() < 0.5:
+            for keys in (keys for task in self._workload for keys in task.values()):
+                if (keys.get("kind"), keys.get("size")) == ("models", "4 KiB"):
+                    keys["size"] = "6 MiB"
 
     # --- files ------------------------------------------------------------------------------------
 
@@ -374,6 +385,8 @@ class _Drawing:
         if self._is_failover:
             self._fail_over()
             self._cold_start()
+        if self._zoning is not None:
+            self._add_zones(self._zoning)
         return {
             "peers": self._peers,
             "seeds": "all",
