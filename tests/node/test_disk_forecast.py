@@ -31,7 +31,7 @@ def test_steady_growth_warns_and_names_the_rule(kind: str, rule: str) -> None:
 
 def test_growth_by_other_programs_is_not_blamed_on_artifacts() -> None:
     [warning] = forecast(lambda hour: 700 + 5 * hour, share=0.1).problems(RULES)
-    assert "most of the growth is not artifacts" in warning.message
+    assert warning.code == "disk_filling" and "gc --dry-run" in warning.remedy
 
 
 @pytest.mark.parametrize(

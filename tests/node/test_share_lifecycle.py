@@ -86,7 +86,8 @@ async def test_leftover_is_reported_and_a_later_change_counts(
         for _ in ("first start", "restart"):
             async with start("bob", alice, {}) as bob:
                 [warning] = await until_async(lambda bob=bob: bob.status()["warnings"])
-                assert f"{shared}/best.pth is a leftover" in warning and "models/alice/best.pth" in warning
+                assert f"{shared}/best.pth" in warning and "models/alice/best.pth" in warning
+                assert bob.status()["problems"][0]["code"] == "leftover_file"
                 assert await content(bob, "best.pth") == b"today"
         async with start("bob", alice, {}) as bob:
             await until_async(lambda: bob.status()["warnings"])

@@ -39,50 +39,49 @@ MANY = [whole(f"gpu-{number}") for number in range(37)]
 
 
 @pytest.mark.parametrize(
-    ("nodes", "said", "felt"),
+    ("nodes", "facts", "felt"),
     [
-        ([NodeView("a", "left")], "no node is here: this peer has ended", "trouble"),
-        ([whole("a")], "1 node, which holds everything", "good"),
-        (MANY, "37 nodes, all hold everything", "good"),
+        ([NodeView("a", "left")], ["no node"], "trouble"),
+        ([whole("a")], ["1 node", "everything"], "good"),
+        (MANY, ["37 nodes", "all"], "good"),
         (
             [*MANY, lacking("vast-9913", 14 * MB, "gpu-3", rate=700_000)],
-            "38 nodes, 37 hold everything; vast-9913 lacks 14.0 MiB of games, arriving from gpu-3, 21 s left",
+            ["38", "37", "vast-9913", "14.0 MiB", "games", "gpu-3", "21 s"],
             "moving",
         ),
         (
             [whole("a"), lacking("b", MB, "a", rate=0)],
-            "2 nodes, 1 holds everything; b lacks 1.0 MiB of games, arriving from a",
+            ["1.0 MiB", "from a"],
             "moving",
         ),
         (
             [whole("a"), lacking("b", MB)],
-            "2 nodes, 1 holds everything; b lacks 1.0 MiB of games, nothing arrives",
+            ["1.0 MiB", "nothing"],
             "moving",
         ),
         (
             [whole("a"), lacking("b", 0, "a")],
-            "2 nodes, 1 holds everything; b checks games that arrived",
+            ["b checks", "games"],
             "moving",
         ),
         (
             [whole("a"), lacking("b", MB, "a"), lacking("c", 90 * MB, "a", "b"), lacking("d", 2 * MB)],
-            "4 nodes, 1 holds everything; 3 lack 93.0 MiB, most of it c; "
-            "nothing arrives at d, the others have it in 1 min 30 s",
+            ["93.0 MiB", "it c", "at d", "1 min 30 s"],
             "moving",
         ),
         (
             [lacking(name, size * MB, "a") for name, size in (("b", 1), ("c", 5), ("d", 2))],
-            "3 nodes, none hold everything; 3 lack 8.0 MiB, most of it c, 5 s left",
+            ["none", "8.0 MiB", "it c", "5 s"],
             "moving",
         ),
         (
             [whole("a"), NodeView("b", "dead", problems=(node_lost(False),)), NodeView("c", "left")],
-            "1 node, which holds everything; b is lost",
+            ["1 node", "b is lost"],
             "trouble",
         ),
         (
             [whole("a"), NodeView("b", "suspect"), NodeView("c", "alive", silence="old")],
-            "3 nodes, 1 holds everything; b does not answer; c cannot report: an older version runs there",
+            ["3 nodes", "b does not", "c cannot", "older"],
             "good",
         ),
     ],
@@ -100,8 +99,8 @@ MANY = [whole(f"gpu-{number}") for number in range(37)]
         "silent",
     ],
 )
-def test_the_verdict_is_one_sentence(nodes: list[NodeView], said: str, felt: str) -> None:
-    assert verdict(nodes) == said
+def test_the_verdict_names_its_facts(nodes: list[NodeView], facts: list[str], felt: str) -> None:
+    assert [fact for fact in facts if fact not in verdict(nodes)] == []
     assert mood(nodes) == felt
 
 

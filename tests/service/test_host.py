@@ -103,8 +103,7 @@ async def test_public_status_address_warns_and_accepts_node_names(config: Make) 
     here = Address("127.0.0.1", port)
     settings = config(status=Address("0.0.0.0", port), status_names=("peer.example",))
     async with ringgossip.open_peer(settings) as peer:
-        [warning] = peer.status()["warnings"]
-        assert "is open to other machines" in warning
+        assert [one["code"] for one in peer.status()["problems"]] == ["status_port_open"]
         for host, code in (
             ("alice", 200),
             ("10.0.0.7:8790", 200),

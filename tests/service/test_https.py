@@ -427,8 +427,8 @@ async def test_taken_port_is_a_warning(config: Make) -> None:
     async with open_peer(config(chunks=ANY)) as peer:
         taken = Address("127.0.0.1", Visitor(peer).port)
         async with open_peer(config("bob", chunks=taken)) as bob:
-            [warning] = bob.status()["warnings"]
-            assert warning.startswith(f"chunks: cannot listen on {taken}") and "without its HTTPS" in warning
+            [warning] = bob.status()["problems"]
+            assert warning["code"] == "https_port_closed" and str(taken) in warning["text"]
             assert bob.status()["https"] is None
 
 
