@@ -112,6 +112,7 @@ def cluster(
     settle: float = 3.0,
     own: Sequence[str] = (),
     prefix: str = "node",
+    seed: int = 0,
 ) -> Iterator[list[RunningPeer]]:
     """Run a cluster of `count` peers and yield them once they all see each other.
 
@@ -121,6 +122,7 @@ def cluster(
     - `last_program`: Python code to run in the last peer's process before the peer starts.
     - `settle`: seconds to wait before yielding.
     - `prefix`: the start of the names. With another one, new nodes join the cluster of this folder.
+    - `seed`: the port of a running peer to join, instead of the first of these.
     """
     command = [sys.executable, "-m", "ringgossip"]
     ca = folder / "authority"
@@ -139,7 +141,7 @@ def cluster(
             config = folder / f"{name}.yaml"
             config.write_text(
                 f"cluster: bench\nnode: {name}\ndata: {folder / name}\ncredentials: {credentials}\n"
-                f"listen: 127.0.0.1:{port}\nseeds: ['127.0.0.1:{ports[0]}']\n"
+                f"listen: 127.0.0.1:{port}\nseeds: ['127.0.0.1:{seed or ports[0]}']\n"
                 f"want: [games, models, npz]\n{extra}"
                 + (only_first if number == 0 else "")
                 + (own[number] if own else "")
@@ -154,7 +156,7 @@ def cluster(
         for number, process in enumerate(processes):
             peers.append(_connect(f"{prefix}-{number}", folder, process, startup_timeout))
         wait_until(
-            lambda: all(_alive(peer) == count for peer in peers),
+            lambda: all(_alive(peer) == count + bool(seed) for peer in peers),
             startup_timeout,
             "the peers to see each other",
         )

@@ -55,6 +55,7 @@ CODES: Final = {
     "newest_blocked": WARNING,
     "expiry_blocked": WARNING,
     "disk_filling": WARNING,
+    "names_running_out": WARNING,
     "https_port_closed": WARNING,
     "status_port_open": WARNING,
     "artifacts_lost": NOTE,

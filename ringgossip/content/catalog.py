@@ -19,6 +19,9 @@ agree. `unlisted` depends only on the records, their certificates and the author
 are replicated with the certificates. The one exception is expiry by age, which depends on `expired_until`,
 advanced by each peer's own clock.
 
+Unlisted records accumulate, so most of them move to the archive (`content/archive.py`). Queries about one
+artifact or name still find them, and the digests still cover them. Only `records` leaves them out.
+
 Credentials are revoked (`ended`) when a newer certificate for the same name is known, or when the authority
 has retired the name or the token that the node joined with. Their holder is no longer a member.
 
@@ -36,8 +39,10 @@ import heapq
 from collections.abc import Iterable, Iterator, Set
 from dataclasses import dataclass
 from enum import Enum, auto
+from itertools import groupby
 from typing import TYPE_CHECKING, Final
 
+from ringgossip.content.archive import Archive, ArchiveStore, End, Entry, Summary, entry_for
 from ringgossip.content.chunks import hash_bytes, hash_tagged
 from ringgossip.content.cutoffs import Cutoffs
 from ringgossip.content.digest import ROOT_WIRE_BYTES, Digest
@@ -122,10 +127,15 @@ class Catalog:
     """One member's copy of the cluster's records and certificates."""
 
     def __init__(
-        self, cluster: str, limits: CatalogLimits | None = None, kinds: Iterable[str] | None = None
+        self,
+        cluster: str,
+        limits: CatalogLimits | None = None,
+        kinds: Iterable[str] | None = None,
+        store: ArchiveStore | None = None,
     ) -> None:
         """Create an empty catalog for `kinds` (None: all registered kinds)."""
         self.cluster = cluster
+        self.archive = Archive(store, self._origin_of)
         self.kinds = tuple(KINDS if kinds is None else kinds)
         self._limits = limits if limits is not None else CatalogLimits()
         sets = (CERTIFICATES, *self.kinds, *JOINED.values(), *map(folders_of, self.kinds))
@@ -146,8 +156,8 @@ class Catalog:
         self._keys_of: dict[str, set[bytes]] = {}  # only for origins that `keys_of` was called with
         self.cutoffs = Cutoffs(self._may_end)
         self.expired_until = 0  # Unix seconds; records that expire by then are unlisted
-        # Only for origins at their limit: a heap of (inverted key hash, kind) of their records.
-        self._full: dict[str, list[tuple[bytes, str]]] = {}
+        # Only for origins at their limit: a heap of the inverted key hashes of their records.
+        self._full: dict[str, list[bytes]] = {}
 
     # --- digests ----------------------------------------------------------------------------------
 
@@ -185,11 +195,15 @@ class Catalog:
         return self._digests[set_]
 
     def by_hash(self, set_: str, key_hash: bytes) -> Record | None:
-        """Return the record that a digest lists under this key."""
+        """Return the record that a digest lists under this key, unless it is archived."""
         return self._records[kind_of(set_)].get(key_hash)
 
     def with_key_hash(self, key_hash: bytes) -> Record | None:
         """Return the newest record of the artifact with this key hash, whatever its kind."""
+        return self.in_memory(key_hash) or self._read(self.archive.find(key_hash))
+
+    def in_memory(self, key_hash: bytes) -> Record | None:
+        """Like `with_key_hash`, but return None for an archived record. For work that spans many keys."""
         found = (records.get(key_hash) for records in self._records.values())
         return next((record for record in found if record is not None), None)
 
@@ -201,26 +215,43 @@ class Catalog:
     # --- queries ----------------------------------------------------------------------------------
 
     def __len__(self) -> int:
-        return sum(map(len, self._records.values()))
+        return sum(self._counts.values())
 
     def get(self, key: ArtifactKey) -> Record | None:
         """Return the newest record of an artifact."""
-        return self._records[key.kind].get(key.hash) if key.kind in self._records else None
+        if key.kind not in self._records:
+            return None
+        key_hash = key.hash
+        return self._records[key.kind].get(key_hash) or self._read(self.archive.find(key_hash))
 
     def proof(self, key: ArtifactKey) -> Record | None:
         """Return the proof of equivocation, if any: a second record with the held record's sequence."""
         return self._proofs.get(key.hash)
 
     def records(self, kind: str | None = None) -> Iterator[Record]:
-        """Yield all records, or those of one kind, in arrival order. Do not call `admit` meanwhile."""
+        """Yield the records that are not archived, in arrival order. Do not call `admit` meanwhile."""
         for one in self.kinds if kind is None else (kind,):
             yield from self._records.get(one, {}).values()
+
+    def with_archived(self, kind: str | None = None, origin: str | None = None) -> Iterator[Record]:
+        """Like `records`, and then read the archived ones. Slow: only for a caller that asks for them."""
+        yield from (record for record in self.records(kind) if origin in (None, record.origin))
+        selected = self.archive.select(lambda one: kind in (None, one.kind) and origin in (None, one.origin))
+        yield from filter(None, map(self._read, selected))
+
+    def names_used(self, origin: str) -> tuple[int, int]:
+        """Return how many names an origin has used, ended ones included, and the limit per origin."""
+        return self._counts.get(origin, 0), self._limits.records_per_origin
 
     def keys_of(self, origin: str) -> Set[bytes]:
         """Return the key hashes of an origin's artifacts. Only the first call scans the catalog."""
         if origin not in self._keys_of:
-            self._keys_of[origin] = {one.key.hash for one in self.records() if one.origin == origin}
+            self._keys_of[origin] = set(self._scan_keys(origin))
         return self._keys_of[origin]
+
+    def _scan_keys(self, origin: str) -> Iterator[bytes]:
+        yield from (one.key.hash for one in self.records() if one.origin == origin)
+        yield from (one.key_hash for one in self.archive.select(lambda group: group.origin == origin))
 
     def retired(self, name: str) -> int:
         """Return the highest retired generation of a name, or 0 if it was never retired."""
@@ -289,14 +320,14 @@ class Catalog:
         """Return whether a name is withdrawn only because its file was renamed."""
         return self.unlisted(record) == "withdrawn" and record.life.renamed
 
-    def _is_retired(self, record: Record) -> bool:
-        signer = self._certificates.get(record.signer)
+    def _is_retired(self, peer_id: PeerId) -> bool:
+        signer = self._certificates.get(peer_id)
         return signer is not None and self._order_against(signer) is not None
 
     def is_over(self, key: ArtifactKey) -> bool:
         """Return whether an artifact is known but unlisted, so that no peer relies on a copy of it."""
-        newest = self.get(key)
-        return newest is not None and bool(self.unlisted(newest))
+        newest = self._records.get(key.kind, {}).get(key.hash)
+        return self.archive.find(key.hash) is not None if newest is None else bool(self.unlisted(newest))
 
     def listed(self, kind: str | None = None) -> Iterator[Record]:
         """Like `records`, but skip unlisted records."""
@@ -304,14 +335,22 @@ class Catalog:
 
     def named(self, kind: str, name: str) -> tuple[Record, ...]:
         """Return the records of all origins that use this name, the latest first."""
+        return self._named(kind, name, self.archive.named(kind, name))
+
+    def rivals(self, kind: str, name: str) -> tuple[Record, ...]:
+        """Like `named`, but leave out the archived records that cannot hide another."""
+        hiding = [] if KINDS[kind].live else self.archive.named(kind, name, only_hiding=True)
+        return self._named(kind, name, hiding)
+
+    def _named(self, kind: str, name: str, archived: Iterable[Summary] = ()) -> tuple[Record, ...]:
         held = self._names[kind].get(name, ())
         records = (held,) if isinstance(held, Record) else held
-        return tuple(sorted(records, key=precedence))
+        return tuple(sorted((*records, *filter(None, map(self._read, archived))), key=precedence))
 
     def contenders(self, kind: str, name: str) -> list[Record]:
         """Return the listed records of this name that may count, the latest first."""
         found = []
-        for record in self.named(kind, name):
+        for record in self.rivals(kind, name) if name in self._names[kind] else ():
             if not self.unlisted(record):
                 found.append(record)
             elif self.hides_older(record):
@@ -321,7 +360,7 @@ class Catalog:
     def latest(self, kind: str, name: str) -> Record | None:
         """Return the record of this name that counts, whether or not a living member holds it."""
         held = self._names[kind].get(name)
-        if isinstance(held, Record):
+        if isinstance(held, Record) and not self.archive.named(kind, name, only_hiding=True):
             return None if self.unlisted(held) else held
         return next(iter(self.contenders(kind, name)), None)
 
@@ -343,7 +382,7 @@ class Catalog:
         """
         if KINDS[kind].live or isinstance(self._names[kind].get(name), Record):
             return None
-        records = [record for record in self.named(kind, name) if not self.unlisted(record)]
+        records = [record for record in self._named(kind, name) if not self.unlisted(record)]
         if len(records) < 2 or records[0].stamp != records[1].stamp:
             return None
         return records[0], records[1]
@@ -356,10 +395,13 @@ class Catalog:
         """
         stamps = (
             one.stamp
-            for one in self.named(kind, name)
-            if self.unlisted(one) in ("", "withdrawn", "expired") and not self._is_retired(one)
+            for one in self._named(kind, name)
+            if self.unlisted(one) in ("", "withdrawn", "expired") and not self._is_retired(one.signer)
         )
-        return min(next(stamps, 0) + 1, MAX_STAMP)
+        archived = (
+            one.stamp for one in self.archive.named(kind, name) if not self._is_retired(one.group.signer)
+        )
+        return min(max([next(stamps, 0), *archived]) + 1, MAX_STAMP)
 
     def sequence_after(self, key: ArtifactKey) -> int:
         """Return the sequence of our next publication: above every one seen, whichever store made it.
@@ -369,9 +411,13 @@ class Catalog:
         """
         held = self.get(key)
         highest = 0 if held is None else held.sequence
-        for other in () if KINDS[key.kind].live else self.named(key.kind, key.name):
-            if other.sequence <= _MAX_SHARED_SEQUENCE and self.unlisted(other) != "not_permitted":
-                highest = max(highest, other.sequence)
+        if not KINDS[key.kind].live:
+            permitted = (
+                one for one in self._named(key.kind, key.name) if self.unlisted(one) != "not_permitted"
+            )
+            others = [one.sequence for one in permitted]
+            others += [one.sequence for one in self.archive.named(key.kind, key.name)]
+            highest = max([highest, *(other for other in others if other <= _MAX_SHARED_SEQUENCE)])
         return min(highest + 1, MAX_SEQUENCE)
 
     def would_follow(self, key: ArtifactKey, stamp: int, generation: int) -> bool:
@@ -384,6 +430,91 @@ class Catalog:
     def room_for(self, key: ArtifactKey) -> bool:
         """Return whether the origin can publish this artifact without exceeding its record limit."""
         return self._counts.get(key.origin, 0) < self._limits.records_per_origin or self.get(key) is not None
+
+    # --- the archive ------------------------------------------------------------------------------
+
+    def archive_entry(self, record: Record) -> Entry | None:
+        """Return what to store in order to archive a record; None if it must stay in memory.
+
+        Cutoffs stay, because they decide about other records. So do the records that only a cutoff ends,
+        because its carrier's next version or retirement lists them again.
+        """
+        key_hash, code = record.key.hash, self.unlisted(record)
+        if code in ("", "not_permitted") or self._records[record.kind].get(key_hash) != record:
+            return None
+        life = record.life
+        if life.cutoff or key_hash in self._proofs or record.sequence == MAX_SEQUENCE:
+            return None
+        if record.withdrawn:
+            end = End.COUNTED_OUT if life.expired else End.WITHDRAWN
+        elif 0 < record.expires_at <= self.expired_until:
+            end = End.AGED
+        elif code == "retired":
+            end = End.RETIRED
+        else:
+            return None
+        return entry_for(record, self.set_of(record), end)
+
+    def move_to_archive(self, record: Record) -> None:
+        """Drop a record from memory after its entry was stored, unless it must stay by now."""
+        if (entry := self.archive_entry(record)) is not None:
+            self._unlink(entry.key_hash, record)
+            self.archive.add([entry])
+
+    def restore_archive(self, entries: Iterable[tuple[bytes, bytes, bytes]]) -> None:
+        """Load the stored entries. Call this after adding the certificates, and before admitting a record."""
+        for _, part in groupby(entries, lambda entry: entry[0][0] >> 4):  # in parts, to limit peak memory
+            for set_, run in self.archive.add(part).items():
+                self._changing(set_).append(run)
+        for group, count in self.archive.counts():
+            self._counts[group.origin] = self._counts.get(group.origin, 0) + count
+        # A crash may have lost the order that retired them.
+        for one in self.archive.select(lambda it: it.end is End.RETIRED and not self._is_retired(it.signer)):
+            self.recall(one.key_hash)
+
+    def set_horizon(self, expired_until: int) -> None:
+        """Set `expired_until`, also to an earlier time: archived records that expire later come back."""
+        self.expired_until = expired_until
+        if expired_until < self.archive.latest_expiry:
+            for one in self.archive.select(lambda group: group.end is End.AGED):
+                if one.expires_at > expired_until:
+                    self.recall(one.key_hash)
+            self.archive.latest_expiry = expired_until
+
+    def recall(self, key_hash: bytes) -> None:
+        """Bring a record back into memory if it is archived."""
+        if (record := self._read(self.archive.find(key_hash))) is not None:
+            self.archive.remove(key_hash)
+            self._link(key_hash, record)
+
+    def has_expired(self, summary: Summary) -> bool:
+        """Return whether an archived record has expired by age or by its author's count."""
+        return summary.group.end is End.COUNTED_OUT or 0 < summary.expires_at <= self.expired_until
+
+    def archived_hash(self, key_hash: bytes) -> bytes | None:
+        """Return the hash of an artifact's record if that is archived."""
+        summary = self.archive.find(key_hash)
+        return None if summary is None else self._digests[summary.group.set].get(key_hash)
+
+    def _read(self, summary: Summary | None) -> Record | None:
+        """Read an archived record. An unreadable one leaves the catalog, so that peers send it again."""
+        if summary is None or (record_hash := self.archived_hash(summary.key_hash)) is None:
+            return None
+        record = self.archive.read(record_hash)
+        if record is not None and record.key.hash == summary.key_hash:
+            return record
+        origin = summary.group.origin
+        self.archive.remove(summary.key_hash)
+        self._changing(summary.group.set).remove(summary.key_hash)
+        self._counts[origin] -= 1
+        self._keys_of.get(origin, set()).discard(summary.key_hash)
+        self._full.pop(origin, None)
+        return None
+
+    def _origin_of(self, signer: PeerId, set_: str) -> str | None:
+        certificate = self._certificates.get(signer)
+        is_known = set_ in self._digests and kind_of(set_) in self._records
+        return certificate.name if certificate is not None and is_known else None
 
     # --- certificates --------------------------------------------------------------------------
 
@@ -443,10 +574,12 @@ class Catalog:
         if problem is not None:
             return Admission(Outcome.REFUSED, problem)
         key_hash = record.key.hash
-        held = self._records[record.kind].get(key_hash)
+        held = self.get(record.key)
         if held is None:
             return self._add(key_hash, record)
         new, old = (record.sequence, *self._precedence(record)), (held.sequence, *self._precedence(held))
+        if new >= old and record.hash != held.hash:
+            self.recall(key_hash)
         if new > old:
             self._proofs.pop(key_hash, None)
             self._replace(key_hash, held, record)
@@ -475,31 +608,37 @@ class Catalog:
         return Admission(Outcome.EQUIVOCATION, previous=held)
 
     def _add(self, key_hash: bytes, record: Record) -> Admission:
-        origin, kind = record.origin, record.kind
+        origin = record.origin
         displaced = None
         count = self._counts.get(origin, 0)
         if count >= self._limits.records_per_origin:
             largest = self._largest_keys(origin)
-            last_key, last_kind = largest[0][0].translate(_INVERT), largest[0][1]
+            last_key = largest[0].translate(_INVERT)
             if key_hash > last_key:
                 reason = f"{origin} has more than {self._limits.records_per_origin} artifacts"
                 return Admission(Outcome.REFUSED, reason, crowded=True)
-            displaced = self._records[last_kind][last_key]
+            self.recall(last_key)
+            if (displaced := self.in_memory(last_key)) is None:  # It was unreadable, which has made room.
+                return self._add(key_hash, record)
             self._remove(last_key, displaced)
-            heapq.heapreplace(largest, (key_hash.translate(_INVERT), kind))
+            heapq.heapreplace(largest, key_hash.translate(_INVERT))
         else:
             self._counts[origin] = count + 1
-        self._records[kind][key_hash] = record
+        self._link(key_hash, record)
         self.cutoffs.replace(None, record)
         if origin in self._keys_of:
             self._keys_of[origin].add(key_hash)
         self._changing(self.set_of(record)).insert(key_hash, record.hash)
+        return Admission(Outcome.NEW, displaced=displaced, crowded=displaced is not None)
+
+    def _link(self, key_hash: bytes, record: Record) -> None:
+        kind = record.kind
+        self._records[kind][key_hash] = record
         held = self._names[kind].get(record.name)
         if held is None:
             self._names[kind][record.name] = record
         else:
             self._names[kind][record.name] = (*(held if isinstance(held, tuple) else (held,)), record)
-        return Admission(Outcome.NEW, displaced=displaced, crowded=displaced is not None)
 
     def _replace(self, key_hash: bytes, held: Record, record: Record) -> None:
         kind, name = record.kind, record.name
@@ -511,33 +650,35 @@ class Catalog:
         self._changing(after).insert(key_hash, record.hash)
         named = self._names[kind][name]
         self._names[kind][name] = (
-            tuple(record if one is held else one for one in named) if isinstance(named, tuple) else record
+            tuple(record if one.origin == held.origin else one for one in named)
+            if isinstance(named, tuple)
+            else record
         )
 
     def _remove(self, key_hash: bytes, record: Record) -> None:
-        kind, name = record.kind, record.name
-        del self._records[kind][key_hash]
+        self._unlink(key_hash, record)
         self.cutoffs.replace(record, None)
         if record.origin in self._keys_of:
             self._keys_of[record.origin].remove(key_hash)
         self._changing(self.set_of(record)).remove(key_hash)
         self._proofs.pop(key_hash, None)
+
+    def _unlink(self, key_hash: bytes, record: Record) -> None:
+        kind, name = record.kind, record.name
+        del self._records[kind][key_hash]
         named = self._names[kind][name]
-        others = tuple(one for one in named if one is not record) if isinstance(named, tuple) else ()
+        others = (
+            tuple(one for one in named if one.origin != record.origin) if isinstance(named, tuple) else ()
+        )
         if not others:
             del self._names[kind][name]
         else:
             self._names[kind][name] = others if len(others) > 1 else others[0]
 
-    def _largest_keys(self, origin: str) -> list[tuple[bytes, str]]:
+    def _largest_keys(self, origin: str) -> list[bytes]:
         """Return a max-heap of the origin's key hashes, built when the origin first reaches its limit."""
         heap = self._full.get(origin)
         if heap is None:
-            heap = self._full[origin] = [
-                (key_hash.translate(_INVERT), kind)
-                for kind, records in self._records.items()
-                for key_hash, record in records.items()
-                if record.origin == origin
-            ]
+            heap = self._full[origin] = [key_hash.translate(_INVERT) for key_hash in self._scan_keys(origin)]
             heapq.heapify(heap)
         return heap

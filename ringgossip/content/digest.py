@@ -1,7 +1,9 @@
 """Merkle digests of sets of (key hash, value hash), and the walk that finds where two differ."""
 
+from bisect import bisect_left
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from itertools import pairwise
 from typing import Any, Final, NamedTuple
 
 from ringgossip.content.chunks import HASH_BYTES, hash_tagged
@@ -34,6 +36,7 @@ _LEAF_CONTEXT: Final = "ringgossip digest leaf"
 _NODE_CONTEXT: Final = "ringgossip digest node"
 _HALF_CONTEXT: Final = "ringgossip digest half node"
 _EMPTY: Final = bytes(HASH_BYTES)
+_NIBBLES: Final = bytes(byte >> 4 for byte in range(256)), bytes(byte & 15 for byte in range(256))
 
 
 class _Leaf:
@@ -112,6 +115,15 @@ class Digest:
             node.hash = None
             node.count += not known
         self._replace(path, key_hash, grown)
+
+    def append(self, entries: bytes | bytearray) -> None:
+        """Add sorted entries in bulk. Their keys share their first four bits, above those of the rest."""
+        top = self._top
+        if type(top) is _Node:
+            top.children[_nibble(bytes(entries[:1]), 0)] = _grow(entries, 1)
+            top.count, top.hash = top.count + len(entries) // ENTRY_BYTES, None
+        else:
+            self._top = _grow(b"".join((*_runs(top), entries)), 0)
 
     def remove(self, key_hash: bytes) -> bool:
         """Remove a key; return whether it was present."""
@@ -240,16 +252,15 @@ def _slice(leaf: _Tree, bits: int, prefix: int) -> bytes:
     ]
 
 
-def _grow(entries: bytes, depth: int) -> _Leaf | _Node:
-    """Build the subtree for these entries, `depth` levels below the root."""
+def _grow(entries: bytes | bytearray | memoryview, depth: int) -> _Leaf | _Node:
+    """Build the subtree for these sorted entries, `depth` levels below the root."""
     count = len(entries) // ENTRY_BYTES
     if count <= LEAF_ENTRIES:
-        return _Leaf(entries)
-    runs: list[list[bytes]] = [[] for _ in range(16)]
-    for at in range(0, len(entries), ENTRY_BYTES):
-        entry = entries[at : at + ENTRY_BYTES]
-        runs[_nibble(entry, depth)].append(entry)
-    return _Node([_grow(b"".join(run), depth + 1) if run else None for run in runs], count)
+        return _Leaf(bytes(entries))
+    view = memoryview(entries)
+    nibbles = bytes(view[depth >> 1 :: ENTRY_BYTES]).translate(_NIBBLES[depth & 1])
+    cuts = [bisect_left(nibbles, nibble) * ENTRY_BYTES for nibble in range(17)]
+    return _Node([_grow(view[at:end], depth + 1) if at < end else None for at, end in pairwise(cuts)], count)
 
 
 def _count(tree: _Tree) -> int:

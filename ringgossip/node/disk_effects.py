@@ -26,6 +26,7 @@ from ringgossip.node.shared_disk import SharedDisk
 from ringgossip.protocol.core import (
     LINK,
     Abandon,
+    ArchiveRecords,
     BeginPartial,
     CheckLocation,
     Drop,
@@ -39,6 +40,7 @@ from ringgossip.protocol.core import (
     Remember,
     Reserve,
     Send,
+    SendArchived,
     SendLocation,
     SendPages,
     SendPledges,
@@ -51,7 +53,7 @@ from ringgossip.protocol.replicas.retention import pledge_answers
 from ringgossip.protocol.upload.compression import answers_to
 from ringgossip.storage.disk import trouble
 from ringgossip.storage.store import ChunkMissing, Store
-from ringgossip.wire.messages import Busy, NoChunks, Page, Placed
+from ringgossip.wire.messages import Busy, NoChunks, Page, Placed, Records
 
 _MAX_PAGE_READS = 16  # pending manifest page requests per peer
 _MAX_BATCH = 256  # Most records, and most certificates, written in one index transaction.
@@ -177,6 +179,27 @@ class DiskEffects:
                 self._write_more()
 
         self._pools.index.submit(lambda: self._store.persist_batch(batch, certificates), written, failed)
+
+    def archive(self, effect: ArchiveRecords) -> None:
+        """Store ended records so that the core can drop them from memory."""
+
+        def failed(error: Exception) -> None:
+            self._trouble(f"{len(effect.entries)} ended records stay in memory: {explain(error)}")
+            self._perform(self._host.core.records_archived(None, _now()))
+
+        self._pools.index.submit(
+            lambda: self._store.archive.write(effect.entries),
+            lambda records: self._perform(self._host.core.records_archived(records, _now())),
+            failed,
+        )
+
+    def send_archived(self, effect: SendArchived) -> None:
+        """Read archived records and send them."""
+        self._pools.readers.submit(
+            lambda: tuple(record.packed for record in self._store.archive.read_all(effect.hashes)),
+            lambda packed: self._perform([Send(effect.peer, Records(packed), LINK)] if packed else []),
+            self._failed,
+        )
 
     def persist_certificate(self, effect: PersistCertificate) -> None:
         """Store a certificate, with no reply to the core. Many arrive when we join; they share one fsync."""

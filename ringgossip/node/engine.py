@@ -48,6 +48,7 @@ from ringgossip.protocol.core import (
     DATAGRAM,
     Abandon,
     Answered,
+    ArchiveRecords,
     BeginPartial,
     ChangeKeys,
     CheckCopy,
@@ -70,6 +71,7 @@ from ringgossip.protocol.core import (
     Remember,
     Reserve,
     Send,
+    SendArchived,
     SendChunk,
     SendLocation,
     SendPages,
@@ -151,7 +153,7 @@ class Engine:
             settings=_within_open_files(settings_of(config)),
             boot=boot,
             nonce=nonce,
-            restored=replace(store.restored, disk=store.disk_use(), keys=kept),
+            restored=replace(store.restored, disk=store.disk_use(), keys=kept, archive=store.archive),
             rng=BufferedRandom(),
             now=trio.current_time(),
         )
@@ -223,7 +225,8 @@ class Engine:
                 self._black_holes,
             )
             nursery.start_soon(self._mailbox.run, self._batch)
-            for record in self._core.query.records():
+            archived = map(self._core.query.record, filter(self._core.query.is_over, self.store.stray_keys()))
+            for record in dict.fromkeys((*self._core.query.records(), *filter(None, archived))):
                 self._disk.adopt(record)
             self.perform(self._core.start(trio.current_time()))
             nursery.start_soon(self._links.listen, self.ports.tcp)
@@ -395,6 +398,8 @@ class Engine:
             SendPages: disk.send_pages,
             VerifyRecords: disk.verify,
             Persist: disk.persist,
+            ArchiveRecords: disk.archive,
+            SendArchived: disk.send_archived,
             PersistCertificate: disk.persist_certificate,
             Reserve: disk.reserve,
             FindPages: disk.find_pages,

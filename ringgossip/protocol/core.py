@@ -23,6 +23,8 @@ results of slow effects come back as inputs of `PeerCore`:
                                  | base_lost(peer, request, root, index, now): its delta base is gone
     VerifyRecords(batch, ...)    records_verified(batch, reasons, now): None for each valid record
     Persist(record)              record_persisted(record, now): on disk | persist_failed(record, reason, now)
+    ArchiveRecords(entries)      records_archived(those stored, or None after a failure, now)
+    SendArchived(peer, hashes)   (the driver reads the records, and sends the Records message itself)
     Reserve(record)              reserved(root, manifest or None, now, manifest of an older version or None)
                                  | reserve_refused(root, reason, now)
     FindPages(root, pages)       pages_found(root, found, now): {page hash: bytes}
@@ -62,6 +64,7 @@ from enum import Enum, auto
 from typing import TYPE_CHECKING, Any, NamedTuple, NewType, Protocol, get_args
 
 from ringgossip._base.frozen import frozen
+from ringgossip.content.archive import ArchiveStore, Entry
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import NO_LIFE, ArtifactKey, Life, Record
 from ringgossip.events import Event
@@ -214,6 +217,21 @@ class Persist:
     """Write a record to the index. Our own records are synced to disk before `record_persisted`."""
 
     record: Record
+
+
+@frozen
+class ArchiveRecords:
+    """Store these ended records with their entries, so that they need not stay in memory."""
+
+    entries: tuple[tuple[Record, Entry], ...]
+
+
+@frozen
+class SendArchived:
+    """Send a peer the archived records with these hashes."""
+
+    peer: PeerId
+    hashes: tuple[bytes, ...]
 
 
 @frozen
@@ -479,6 +497,8 @@ Effect = (
     | PublishRefused
     | Remember
     | PersistSpent
+    | ArchiveRecords
+    | SendArchived
     | ChangeKeys
     | SyncAnswered
     | DrainAnswered
@@ -822,3 +842,4 @@ class Restored:
     )  # the last key rotation order, and the step reached
     disk: DiskUse | None = None  # usage at startup; None if unknown
     unpinned: frozenset[Record] = frozenset()  # older `holdings` that are kept only as history
+    archive: ArchiveStore | None = None  # the ended records that `records` leaves out

@@ -9,6 +9,7 @@ from typing import Generic, TypeVar
 
 from ringgossip import problems
 from ringgossip._base.text import bytes_text, estimate_text, names_text, printable
+from ringgossip.content.archive import End, Summary
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.sidecars import is_bundle
@@ -47,6 +48,7 @@ _MAX_TROUBLE_BYTES = 500
 _COUNTED_EACH_SECOND = 20_000
 
 Sums = tuple[tuple[str, int, int], ...]  # totals per kind, as (kind, artifact count, bytes)
+_R = TypeVar("_R")
 _T = TypeVar("_T")
 
 HOURS = 24
@@ -118,7 +120,9 @@ class Reports:
         self._held = _Total(versions.all_visible, _sizes)
         self.listed = _Total(catalog.listed, _listed)
         self._own: tuple[float, Report] | None = None
-        self._in_vain: dict[PeerId, _Total[Sums]] = {}  # for members of older releases: see `_wanted_in_vain`
+        self._in_vain: dict[
+            PeerId, _Total[Record | Summary, Sums]
+        ] = {}  # for members of older releases: see `_wanted_in_vain`
 
     # --- polling ----------------------------------------------------------------------------------
 
@@ -263,7 +267,7 @@ class Reports:
             found = tuple(Problem(*one)._replace(severity=NOTE, remedy=remedy) for one in found)
         return replace(report, lacked=tuple(lacked), arriving=arriving, problems=found)
 
-    def _wanted_in_vain(self, peer: PeerId) -> Iterator[Record]:
+    def _wanted_in_vain(self, peer: PeerId) -> Iterator[Record | Summary]:
         """Yield the versions that have expired unknown to this member, and that it wants and lacks."""
         for record in self._catalog.records():
             if (
@@ -273,6 +277,11 @@ class Reports:
                 and self._rules.census_of(record).wanting(peer, record.key.hash, record.origin, False)
             ):
                 yield record
+        for one in self._catalog.archive.select(lambda group: group.end is End.AGED):
+            is_held = any(peer in holders for holders in self._replica_map.versions_of(one.key_hash).values())
+            census = self._rules.census(one.group.set)
+            if not is_held and census.wanting(peer, one.key_hash, one.group.origin, False):
+                yield one
 
     def _is_over(self, artifact: str) -> bool:
         parts = artifact.split("/", 2)
@@ -361,12 +370,10 @@ def _cut(text: str, size: int) -> str:
     return printable(text).encode()[:size].decode(errors="ignore")
 
 
-class _Total(Generic[_T]):
+class _Total(Generic[_R, _T]):
     """Cached totals of some records. The more there are, the less often the totals are recomputed."""
 
-    def __init__(
-        self, records: Callable[[], Iterable[Record]], add: Callable[[Sequence[Record]], _T]
-    ) -> None:
+    def __init__(self, records: Callable[[], Iterable[_R]], add: Callable[[Sequence[_R]], _T]) -> None:
         self._records = records
         self._add = add
         self._good_until = -NEVER
@@ -415,7 +422,7 @@ def _listed(records: Sequence[Record]) -> list[Listed]:
     return [total for total in found.values() if total.count or total.sidecars]
 
 
-def _sizes(records: Sequence[Record]) -> Sums:
+def _sizes(records: Sequence[Record | Summary]) -> Sums:
     return _sums((record.kind, record.size) for record in records)
 
 

@@ -82,7 +82,7 @@ class Views:
 
     def artifacts(self, kind: str | None = None, unlisted: bool = False) -> list[ArtifactView]:
         """Return the listed artifacts; with `unlisted`, also withdrawn, retired and expired ones."""
-        records = self._catalog.records(kind) if unlisted else self._catalog.listed(kind)
+        records = self._catalog.with_archived(kind) if unlisted else self._catalog.listed(kind)
         return [self.artifact_view(record) for record in records]
 
     def listed_here(self) -> tuple[int, int]:

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from random import Random
 
+from ringgossip.content.archive import Entry
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.protocol.core import KeyStep, Restored, Spent
@@ -66,6 +67,7 @@ class Disk:
     store: bytes = b""
     games: dict[bytes, frozenset[int]] = field(default_factory=dict)  # of each database, by content
     records: dict[ArtifactKey, Record] = field(default_factory=dict)
+    archived: dict[bytes, tuple[Record, Entry]] = field(default_factory=dict)  # by record hash
     certificates: dict[bytes, None] = field(default_factory=dict)
     spent: Spent = field(default_factory=Spent)
     # The latest signed order for a new gossip key, and the rotation step that this peer has reached.
@@ -112,7 +114,7 @@ class Disk:
         return Restored(
             self.store,
             fresh,
-            tuple(self.records.values()),
+            tuple(record for record in self.records.values() if record.hash not in self.archived),
             tuple(self.certificates),
             tuple(holding.record for holding in held),
             paths,
@@ -120,6 +122,7 @@ class Disk:
             self.spent,
             keys=self.keys,
             unpinned=frozenset(holding.record for holding in held if not holding.pinned),
+            archive=self,
         )
 
     def sync(self) -> None:
@@ -167,7 +170,7 @@ class Disk:
     def wipe(self) -> None:
         """Empty the store; the user's own files stay."""
         self.lost.update(dict.fromkeys(self.holdings))
-        index = (self.records, self.certificates, self.flags)
+        index = (self.records, self.archived, self.certificates, self.flags)
         for table in (*index, self.manifests, self.holdings, self.partials):
             table.clear()
         for more in (self.reserved, self._staged, self._places, self.damaged, self._by_root, self._by_key):
@@ -207,6 +210,8 @@ class Disk:
         key, before = record.key, self.records.get(record.key)
         if before is None or before.sequence <= record.sequence:
             self.records[key] = record
+            if before is not None and before != record:
+                self.archived.pop(before.hash, None)
             self._journal.append(lambda: self._restore_record(key, before))
         if not ours:
             return
@@ -220,6 +225,22 @@ class Disk:
         elif not record.withdrawn and same:
             self._hold(replace(same[-1], record=record, pinned=False, synced=False))
         self.sync()
+
+    def archive(self, record: Record, entry: Entry) -> bool:
+        """Archive a record, unless another has replaced it; return whether it was archived."""
+        if self.records.get(record.key) != record:
+            return False
+        self.archived[record.hash] = record, entry
+        self._journal.append(lambda: self.archived.pop(record.hash, None))
+        return True
+
+    def entries(self) -> list[Entry]:
+        """Return the entries of the archive, in the order of the key hashes."""
+        return sorted(entry for _, entry in self.archived.values())
+
+    def record(self, record_hash: bytes) -> Record | None:
+        """Return an archived record."""
+        return self.archived[record_hash][0] if record_hash in self.archived else None
 
     def _restore_record(self, key: ArtifactKey, before: Record | None) -> None:
         if before is None:

@@ -13,6 +13,7 @@ from ringgossip.protocol.core import (
     LINK,
     Abandon,
     AcceptBody,
+    ArchiveRecords,
     BeginPartial,
     CheckCopy,
     CheckLocation,
@@ -29,6 +30,7 @@ from ringgossip.protocol.core import (
     Remember,
     Reserve,
     Send,
+    SendArchived,
     SendChunk,
     SendLocation,
     SendPages,
@@ -44,7 +46,7 @@ from ringgossip.simulation.kernel import DISK, Kernel
 from ringgossip.simulation.net.links import Body, End, Links
 from ringgossip.simulation.signer import FakeSigner
 from ringgossip.simulation.specs import are_alike
-from ringgossip.wire.messages import NoChunks, Placed
+from ringgossip.wire.messages import NoChunks, Placed, Records
 
 _VERIFY_SECONDS = 0.00015  # The measured time to verify one Ed25519 signature.
 _READY_SECONDS = 0.0005
@@ -138,6 +140,23 @@ class DiskEffects:
             return effects
 
         self.later(disk.times.write + disk.times.sync, answer)
+
+    def _archive(self, effect: ArchiveRecords) -> None:
+        def answer(now: float) -> list[Effect]:
+            if self.disk.trouble is not None:
+                return self._core().records_archived(None, now)
+            stored = [record for record, entry in effect.entries if self.disk.archive(record, entry)]
+            self.sync_soon()
+            return self._core().records_archived(stored, now)
+
+        self.later(self.disk.times.sync, answer)
+
+    def _send_archived(self, effect: SendArchived) -> None:
+        def answer(now: float) -> list[Effect]:
+            packed = tuple(record.packed for record in filter(None, map(self.disk.record, effect.hashes)))
+            return [Send(effect.peer, Records(packed), LINK)] if packed else []
+
+        self.later(self.disk.times.read, answer)
 
     def _persist_certificate(self, effect: PersistCertificate) -> None:
         self.disk.put_certificate(effect.certificate)
@@ -285,6 +304,8 @@ class DiskEffects:
 _PERFORM: dict[type, Callable[[DiskEffects, Any], None]] = {
     VerifyRecords: DiskEffects._verify_records,
     Persist: DiskEffects._persist,
+    ArchiveRecords: DiskEffects._archive,
+    SendArchived: DiskEffects._send_archived,
     PersistCertificate: DiskEffects._persist_certificate,
     Remember: DiskEffects._remember,
     PersistSpent: DiskEffects._persist_spent,

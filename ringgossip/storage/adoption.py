@@ -15,7 +15,7 @@ from ringgossip._base.bit_set import BitSet
 from ringgossip.content.chunks import HASH_BYTES, hash_bytes, hash_stream
 from ringgossip.content.folders import Listing
 from ringgossip.content.manifest import Manifest
-from ringgossip.content.record import Record
+from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import ArtifactRefused, StoreError
 from ringgossip.storage import sqlite_files, tables
 from ringgossip.storage.disk import Signature, read_at
@@ -54,6 +54,15 @@ class Strays:
     def _path(self, record: Record) -> Path:
         kept = record.sequence if record.is_folder else None
         return self._holdings.layout.replica_path(*record.key, kept=kept)
+
+    def keys(self) -> list[ArtifactKey]:
+        """Return the artifact that each unknown path would be a replica of."""
+        found = []
+        for path in list(self._tried):
+            _, *parts = self._holdings.layout.shown(Path(path)).split("/", 3)
+            if len(parts) == 3:
+                found.append(ArtifactKey(parts[0], parts[1], _VERSION.sub("/", parts[2])))
+        return found
 
     def may_have(self, record: Record) -> bool:
         """Return whether `adopt` is worth calling; does no I/O."""

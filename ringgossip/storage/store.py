@@ -27,6 +27,7 @@ from ringgossip.protocol.core import Restored, Spent
 from ringgossip.protocol.policy.eligibility import DiskUse
 from ringgossip.storage import manifests, tables
 from ringgossip.storage.adoption import Strays
+from ringgossip.storage.archive import StoredArchive
 from ringgossip.storage.disk import (
     ChunkChanged,
     ChunkMissing,
@@ -86,6 +87,7 @@ class Store:
         self._index = index
         self._helper = helper
         self._holdings = Holdings(layout, index, on_problem, on_lost)
+        self.archive = StoredArchive(index, on_problem)
         self._space = Space(layout.data, min_free_bytes)
         self._spares = Spares(self._holdings, self._space, in_place=not shared)
         live = LiveDatabases(self._holdings, self._space, helper, changes_from, in_place=not shared)
@@ -549,6 +551,10 @@ class Store:
     def may_adopt(self, record: Record) -> bool:
         """Return whether replicas/ has an unknown file that may be this version; never blocks."""
         return self._strays.may_have(record)
+
+    def stray_keys(self) -> list[ArtifactKey]:
+        """Return the artifacts to which the unknown files in `replicas/` may belong."""
+        return self._strays.keys()
 
     def adopt(self, record: Record) -> Path | None:
         """Hash the unknown file (see `may_adopt`), and adopt it if it is this version; return its path."""

@@ -66,6 +66,17 @@ LATER: Final = (
     # A few games of the database that we last published under each name (`snapshots/samples.py`).
     """CREATE TABLE IF NOT EXISTS samples(
     kind TEXT, name TEXT, root BLOB, sample BLOB, PRIMARY KEY(kind, name))""",
+    # The archived rows of `records` (`archive.py`). The triggers remove an entry whose record is replaced or
+    # deleted. They are part of the file, so they also run under releases that do not know this table.
+    """CREATE TABLE IF NOT EXISTS archive(
+    key BLOB PRIMARY KEY, record BLOB UNIQUE, summary BLOB) WITHOUT ROWID""",
+    """CREATE TRIGGER IF NOT EXISTS archive_replaced AFTER INSERT ON records BEGIN
+    DELETE FROM archive WHERE record IN (SELECT hash FROM records
+        WHERE kind = NEW.kind AND origin = NEW.origin AND name = NEW.name AND sequence <= NEW.sequence);
+    END""",
+    """CREATE TRIGGER IF NOT EXISTS archive_deleted AFTER DELETE ON records BEGIN
+    DELETE FROM archive WHERE record = OLD.hash;
+    END""",
 )
 
 
@@ -165,9 +176,13 @@ def _drop_older(database: sqlite3.Connection, key: ArtifactKey) -> None:
 
 
 def records(database: sqlite3.Connection) -> tuple[Record, ...]:
-    """Return every record. Unreadable ones are skipped; peers will send them again."""
+    """Return the records that are not archived. Unreadable ones are skipped; peers will send them again."""
     found = []
-    for (packed,) in database.execute("SELECT packed FROM records ORDER BY kind, origin, name, sequence"):
+    # The inner query compares two indexes in one order, and reads no archived row.
+    query = """SELECT packed FROM records NOT INDEXED
+               WHERE rowid IN (SELECT rowid FROM records WHERE hash NOT IN (SELECT record FROM archive))
+               ORDER BY kind, origin, name, sequence"""
+    for (packed,) in database.execute(query):
         try:
             found.append(unpack_record(packed))
         except PeerMisbehaved:
@@ -322,8 +337,9 @@ def old_folders(database: sqlite3.Connection) -> dict[str, Listing]:
 
 
 def folder_keys(database: sqlite3.Connection) -> list[ArtifactKey]:
-    """Return every artifact that is a folder."""
-    query = "SELECT DISTINCT kind, origin, name FROM records WHERE name LIKE '%/'"
+    """Return every folder of which we hold a version."""
+    query = """SELECT DISTINCT kind, origin, name FROM holdings CROSS JOIN records ON hash = record
+               WHERE name LIKE '%/'"""
     return [ArtifactKey(*key) for key in database.execute(query)]
 
 
@@ -402,9 +418,15 @@ def set_publication(database: sqlite3.Connection, kind: str, name: str, path: st
 
 def last_published(database: sqlite3.Connection, kind: str, name: str) -> Record | None:
     """Return the newest record of this name that this data folder signed."""
-    query = """SELECT packed FROM records INDEXED BY records_by_key
-               WHERE kind = ? AND name = ? AND store = ? ORDER BY sequence DESC LIMIT 1"""
-    row = database.execute(query, (kind, name, store_id(database))).fetchone()
+    # Skip from origin to origin in the index, instead of passing over every record of the kind.
+    query = """WITH RECURSIVE origins(one) AS (
+                   SELECT min(origin) FROM records WHERE kind = :kind UNION ALL
+                   SELECT (SELECT min(origin) FROM records WHERE kind = :kind AND origin > one)
+                   FROM origins WHERE one IS NOT NULL)
+               SELECT packed FROM origins CROSS JOIN records INDEXED BY records_by_key
+               WHERE kind = :kind AND origin = one AND name = :name AND store = :store
+               ORDER BY sequence DESC LIMIT 1"""
+    row = database.execute(query, {"kind": kind, "name": name, "store": store_id(database)}).fetchone()
     try:
         return None if row is None else unpack_record(row[0])
     except PeerMisbehaved:

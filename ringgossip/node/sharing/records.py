@@ -57,8 +57,8 @@ class ShareRecords:
         for number, (name, source) in enumerate(sources.items()):
             if number % _BATCH == _BATCH - 1:
                 await trio.lowlevel.checkpoint()
-            record = self._record(name)
-            if record is None or self._query.unlisted(record):
+            key = ArtifactKey(share.kind, self._engine.core.name, name)
+            if self._query.is_over(key) or (record := self._query.record(key)) is None:
                 continue
             if name not in found:
                 # If a scanned file still has this ctime, only a symlink to it was deleted. A rename would

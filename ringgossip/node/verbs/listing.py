@@ -45,7 +45,8 @@ class ListingVerbs:
                 None, [find_record(self._engine.core, ArtifactKey(kind, origin, name))]
             )
         else:
-            records = query.records(kind) if unlisted else query.listed(kind)
+            only = origin if isinstance(origin, str) else None
+            records = query.with_archived(kind, only) if unlisted else query.listed(kind)
         found = (local_artifact(self._engine, record) for record in records)
         return [artifact for artifact in found if artifact.matches(filters)]
 

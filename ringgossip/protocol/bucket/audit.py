@@ -130,7 +130,7 @@ class Auditor:
             # Start anywhere, so that a node that restarts often still gets round.
             self._round.rotate(int(self._rng.random() * len(self._round)))
         for _ in range(min(_CANDIDATES, len(self._round)) if self._access.reading.works else 0):
-            record = self._catalog.with_key_hash(self._round.popleft())
+            record = self._catalog.in_memory(self._round.popleft())
             if record is None or self._catalog.unlisted(record) or not self._contents.has_exactly(record):
                 continue
             if self._contents.key_holders.ranked(record, writes=True)[:1] == [self._me]:

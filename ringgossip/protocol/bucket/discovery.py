@@ -125,10 +125,7 @@ class Discovery:
         self._marks = marks
         self._foreign &= {head.entry for head in result.heads}
         for head in result.heads:
-            key_hash, known = head.entry[:32], self._catalog.with_key_hash(head.entry[:32])
-            is_new = known is None or (
-                known.sequence <= version_of(head.entry)[0] and entry_of(known) != head.entry
-            )
+            key_hash, is_new = head.entry[:32], self._is_new(head.entry)
             if is_new and head.entry not in self._foreign:
                 unread.append(key_hash)
             unusable = is_new or self.damaged.get(key_hash) == head.entry
@@ -140,6 +137,15 @@ class Discovery:
             *self._outdated([*outdated, *result.readable]),
             *self.first_read.scanned(unread, now),
         ]
+
+    def _is_new(self, entry: bytes) -> bool:
+        """Return whether a stored version may replace the catalog's. This reads no archived record."""
+        sequence, root = version_of(entry)
+        if (archived := self._catalog.archive.find(entry[:32])) is not None:
+            is_same = archived.sequence == sequence and root.startswith(archived.short_root)
+            return archived.sequence <= sequence and not is_same
+        known = self._catalog.in_memory(entry[:32])
+        return known is None or (known.sequence <= sequence and entry_of(known) != entry)
 
     def _outdated(self, key_hashes: list[bytes]) -> Out:
         """Handle databases that have more kept versions than we know."""

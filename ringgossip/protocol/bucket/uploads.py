@@ -17,6 +17,7 @@ from typing import Final
 
 from ringgossip._base.backoff import Backoff
 from ringgossip.config.bucket import Bucket
+from ringgossip.content.archive import Summary
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.identity import PeerId
@@ -36,7 +37,7 @@ from ringgossip.protocol.policy.persisted_flags import PersistedFlags
 from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.replicas.inventory import Versions, why_shrunk
 from ringgossip.protocol.replicas.placement import Placement
-from ringgossip.protocol.replicas.replica_map import entry_of
+from ringgossip.protocol.replicas.replica_map import entry_of, version_of
 from ringgossip.protocol.timers import Deadlines
 from ringgossip.wire.messages import HURRY, STORE, BucketWanted, EarlierOffer
 
@@ -168,11 +169,16 @@ class Uploads:
             bases = {head.entry[:32]: head.bases for head in heads}
             self._pruned = {one: count for one, count in self._pruned.items() if bases.get(one) == count}
             for head in heads:
-                record = self._catalog.with_key_hash(head.entry[:32])
-                if record is None or record.key.hash in self._pruned:
-                    continue
-                if head.bases > (0 if self._is_expired(record) else bases_to_leave(record)):
-                    self._pruned[record.key.hash], self._to_prune[record.key.hash] = head.bases, None
+                key_hash = head.entry[:32]
+                if key_hash not in self._pruned and self._has_excess(key_hash, head.bases):
+                    self._pruned[key_hash], self._to_prune[key_hash] = head.bases, None
+
+    def _has_excess(self, key_hash: bytes, bases: int) -> bool:
+        """Return whether the bucket has more whole copies of an artifact than pruning leaves."""
+        if (archived := self._catalog.archive.find(key_hash)) is not None:
+            return bases > 0 and not KINDS[archived.kind].live and self._catalog.has_expired(archived)
+        record = self._catalog.in_memory(key_hash)
+        return record is not None and bases > (0 if self._is_expired(record) else bases_to_leave(record))
 
     def done(self, job: Upload | Rebase | Prune, result: Uploaded | Failed | None, now: float) -> Out:
         """Handle the end of a job."""
@@ -430,6 +436,12 @@ class Uploads:
         return self._access.run(job, now)
 
     # --- queries and time -------------------------------------------------------------------------
+
+    def awaits_end(self, newest: Record | Summary) -> bool:
+        """Return whether the bucket has a version of an artifact, but not the withdrawal that follows it."""
+        key_hash = newest.key_hash if isinstance(newest, Summary) else newest.key.hash
+        stored = version_of(self._contents.newest.get(key_hash, b""))[0]
+        return newest.withdrawn and 0 < stored < newest.sequence
 
     def is_uploading(self) -> bool:
         """Return whether we have an upload to finish, which a drain waits for."""

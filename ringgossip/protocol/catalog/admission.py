@@ -24,6 +24,9 @@ _MAX_AWAITING = 4_096  # records waiting for a certificate; at most 4 MB
 _MAX_CHECKING = 20_000  # records being verified by workers
 # Max records from one sender in verification, so that a flood of junk cannot fill the queue.
 _MAX_PER_SENDER = 10_000
+# The part of both limits that ended records may fill. A newcomer that is sent years of them keeps room for a
+# listed one.
+_ENDED_SHARE = 0.5
 _BATCH = 200  # signatures per worker job
 
 
@@ -52,7 +55,11 @@ class Admitted:
 class Admission:
     """The state machine that verifies records before they enter the catalog."""
 
-    def __init__(self, catalog: Catalog, is_awaited: Callable[[Record], bool] = lambda _: False) -> None:
+    def __init__(
+        self,
+        catalog: Catalog,
+        is_awaited: Callable[[Record], bool] = lambda _: False,
+    ) -> None:
         """`is_awaited`: whether to verify a record although the catalog has a later one."""
         self._catalog = catalog
         self._is_awaited = is_awaited
@@ -64,6 +71,7 @@ class Admission:
         self._brought: dict[PeerId, int] = {}  # member -> number of its records in verification
         self._awaiting_count = 0
         self._batch = 0
+        self._models_until: int | None = None  # the last batch of the models that a member sent first
 
     def offer(self, packed: tuple[bytes, ...], sender: PeerId, overtake: bool = False) -> Offered:
         """Queue a peer's records for verification; a malformed record does not affect the others.
@@ -74,6 +82,9 @@ class Admission:
         fresh: dict[bytes, tuple[Record, PeerId]] = {}
         share = _MAX_PER_SENDER - self._brought.get(sender, 0)
         room = min(_MAX_CHECKING - len(self._checked), share)
+        room_for_ended = min(
+            _ENDED_SHARE * _MAX_CHECKING - len(self._checked), share - (1 - _ENDED_SHARE) * _MAX_PER_SENDER
+        )
         left_out = False
         for data in packed:
             try:
@@ -91,6 +102,8 @@ class Admission:
                 self._await(record, hash_ + record.signature, sender)
                 offered.effects.append(NeedCertificate(record.signer, sender))
             elif overtake or hash_ + record.signature not in self._checked:
+                if len(fresh) >= room_for_ended and not overtake and self._is_history(record):
+                    continue  # The next comparison of catalogs finds it again.
                 if len(fresh) < room:
                     fresh[hash_ + record.signature] = (record, sender)
                 else:
@@ -100,7 +113,13 @@ class Admission:
         offered.effects += self._verify(list(fresh.values()))
         return offered
 
+    def _is_history(self, record: Record) -> bool:
+        """Return whether a record has ended, and replaces none that we hold in memory."""
+        return bool(self._catalog.unlisted(record)) and self._catalog.in_memory(record.key.hash) is None
+
     def _is_known(self, record: Record, hash_: bytes) -> bool:
+        if self._catalog.archived_hash(record.key.hash) == hash_:
+            return True
         held = self._catalog.get(record.key)
         if held is None:
             return False
@@ -146,7 +165,10 @@ class Admission:
         """Start verifying the records that were waiting for this certificate."""
         waiting = self._awaiting.pop(certificate.peer_id, {})
         self._awaiting_count -= len(waiting)
-        return self._verify(list(waiting.values()))
+        out = self._verify(list(waiting.values()))
+        if out and self._models_until is not None:
+            self._models_until = self._batch
+        return out
 
     def records_verified(self, batch: int, reasons: tuple[str | None, ...]) -> Admitted:
         """Admit the valid records of a batch that a worker has verified."""
@@ -182,6 +204,16 @@ class Admission:
             return Outcome.REFUSED, str(error), False
         reason = admission.reason if admission.outcome is Outcome.REFUSED else None
         return admission.outcome, reason, admission.crowded
+
+    def models_offered(self) -> None:
+        """Note that a member has sent all its listed models, ahead of the ended records."""
+        if self._models_until is None:
+            self._models_until = self._batch
+
+    def has_models(self) -> bool:
+        """Return whether those models have been verified."""
+        until = self._models_until
+        return until is not None and not self._awaiting and all(batch > until for batch in self._checking)
 
     def waiting(self) -> int:
         """Return how many records wait for a certificate or a worker."""

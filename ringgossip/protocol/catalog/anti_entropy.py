@@ -8,17 +8,23 @@ beyond the root.
 That root excludes the optional sets: kinds that not every release knows, and the records of token nodes. Two
 members that share optional sets exchange those roots when they connect, and periodically afterwards.
 
+A walk finds records in the order of their key hashes, so a newcomer to an old cluster would get the few
+listed ones late, among the many that have ended. A peer that is far behind is therefore sent those first.
+Models lead, and an empty `Records`, which older releases ignore, follows the last of them.
+
 Source: Demers et al. 1987, sections 1.3 and 1.5; Merkle walk as in Dynamo, section 4.7.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
+from itertools import islice
 
 from ringgossip.content.catalog import CERTIFICATES, JOINED, SETS, Catalog
 from ringgossip.content.digest import HASHES, Payload, Step, Walk, answer
+from ringgossip.content.record import Record
 from ringgossip.errors import PeerMisbehaved
 from ringgossip.identity import Address, PeerId
-from ringgossip.protocol.core import LINK, NEVER, Draw, LimitHit, LinkId, NeedLink, Out, Send
+from ringgossip.protocol.core import LINK, NEVER, Draw, LimitHit, LinkId, NeedLink, Out, Send, SendArchived
 from ringgossip.protocol.rate_limits import PeerQuota
 from ringgossip.protocol.settings import AntiEntropySettings
 from ringgossip.wire.messages import (
@@ -33,6 +39,9 @@ from ringgossip.wire.messages import (
 )
 
 _LIMIT = "comparisons of its catalog"
+FIRST_KIND = "models"
+_FAR_BEHIND = 256  # archived records that one step of a walk finds missing
+_SENT_FIRST = 4000  # listed records; as many as may wait for their certificates at the receiver
 
 
 @dataclass(slots=True)
@@ -64,7 +73,7 @@ class AntiEntropy:
         self._shared = shared
         self._catalog = catalog
         self._rng = rng
-        self._linked: dict[PeerId, None] = {}
+        self._linked: dict[PeerId, bool] = {}  # -> whether it was sent the listed records
         # Peers whose catalog root differs from ours: peer -> (time it first differed, its root).
         self._differs: dict[PeerId, tuple[float, bytes]] = {}
         # Linked peers that disagree with us on an optional record set: peer -> time it first differed.
@@ -128,7 +137,7 @@ class AntiEntropy:
 
     def link_opened(self, peer: PeerId, now: float) -> Out:
         """Send our catalog root over the new link."""
-        self._linked[peer] = None
+        self._linked[peer] = False
         return [Send(peer, CatalogRoot(self._catalog.root), LINK), *self.wake(now)]
 
     def link_broken(self, peer: PeerId, now: float) -> Out:
@@ -283,7 +292,8 @@ class AntiEntropy:
             step = answer(self._catalog.digest(message.set), asked)
             self._quota.spend(sender, sum(map(_units, (asked, *step.replies))), now)
         replies = step.replies or [Payload(3, message.salt, 0, 0, b"", b"", b"")]
-        out: Out = [
+        out = self._listed_first(step, sender, now)
+        out += [
             Send(
                 sender,
                 DigestStep(message.walk, message.set, message.step, False, number < len(replies) - 1, *reply),
@@ -314,11 +324,47 @@ class AntiEntropy:
             raise
         if not message.more:
             del walking.open_steps[message.step]
-        out = self._send_steps(walking, step.replies, now)
+        out = self._listed_first(step, sender, now) + self._send_steps(walking, step.replies, now)
         out += self._ask_for(message.set, [key for key, _ in step.theirs], sender)
         if not walking.open_steps:
             out += self._next_set(walking, now)
         return out
+
+    def _listed_first(self, step: Step, peer: PeerId, now: float) -> Out:
+        """Send our listed records to a peer that lacks many archived ones, once per link."""
+        catalog = self._catalog
+        if self._linked.get(peer, True) or len(step.ours) < _FAR_BEHIND:
+            return []
+        if sum(catalog.archive.find(key) is not None for key, _ in step.ours) < _FAR_BEHIND:
+            return []
+        self._linked[peer] = True
+        sets, room, out = {*SETS, *self._shared(peer)}, _SENT_FIRST, Out()
+        for kind in sorted(catalog.kinds, key=lambda kind: kind != FIRST_KIND):
+            packed = (one.packed for one in self._in_play(kind) if catalog.set_of(one) in sets)
+            chosen = list(islice(packed, room))
+            out += self._batches(chosen, peer)
+            if kind == FIRST_KIND and len(chosen) < room:
+                out.append(Send(peer, Records(()), LINK))
+            room -= len(chosen)
+        self._quota.spend(peer, _SENT_FIRST - room, now)
+        return out
+
+    def _in_play(self, kind: str) -> Iterator[Record]:
+        """Yield the listed records, the latest arrivals first, and what can end one of them."""
+        catalog, names = self._catalog, set[str]()
+        for record in reversed(list(catalog.records(kind))):
+            if record.series and catalog.unlisted(record) and record.life.cutoff:
+                yield record
+            elif record.name not in names and not catalog.unlisted(record):
+                names.add(record.name)
+                yield from catalog.rivals(kind, record.name)
+
+    def _batches(self, packed: list[bytes], peer: PeerId) -> Out:
+        size = self._settings.batch
+        return [
+            Send(peer, Records(tuple(packed[start : start + size])), LINK)
+            for start in range(0, len(packed), size)
+        ]
 
     def _ask_for(self, set_: str, keys: list[bytes], peer: PeerId) -> Out:
         return [
@@ -342,11 +388,11 @@ class AntiEntropy:
         if not self._catalog.has_set(message.set):
             return []
         records = [self._catalog.by_hash(message.set, key) for key in keys]
-        packed = [record.packed for record in records if record is not None]
-        size = self._settings.batch
-        return [
-            Send(sender, Records(tuple(packed[start : start + size])), LINK)
-            for start in range(0, len(packed), size)
+        out = self._batches([record.packed for record in records if record is not None], sender)
+        digest, size = self._catalog.digest(message.set), self._settings.batch
+        archived = [*filter(None, (digest.get(key) for key, one in zip(keys, records) if one is None))]
+        return out + [
+            SendArchived(sender, tuple(archived[at : at + size])) for at in range(0, len(archived), size)
         ]
 
     def _send_certificates(self, message: CertificatesWanted, sender: PeerId, now: float) -> Out:

@@ -27,6 +27,7 @@ from ringgossip.content.sidecars import bundle_key, bundle_life, is_bundle
 from ringgossip.errors import UsageError
 from ringgossip.identity.certificate import allows
 from ringgossip.kinds import KINDS
+from ringgossip.problems import Problem, problem
 from ringgossip.protocol.catalog.drafts import draft_of, following, is_leftover, with_epoch
 from ringgossip.protocol.catalog.rollback import is_rollback, rollback_draft, was_rolled_back
 from ringgossip.protocol.core import (
@@ -45,6 +46,8 @@ ALONE = 10.0  # seconds without any other member after which a fresh store may p
 UNHEARD = 60.0  # max seconds after startup that publishing waits for the first catalog exchange
 LEFTOVER_STAMP = 0  # The lowest stamp, so an outdated file from the first scan displaces no version.
 REPUBLICATION = 0  # the ticket of publications that no user is waiting for
+_WARN_AT = 0.8  # of the limit of names per author
+_FEWER_NAMES = "reuse one name (`as:`), publish folders instead of single files, or use a new node name"
 
 
 @dataclass(slots=True)
@@ -137,6 +140,14 @@ class Authorship:
         """Return whether our certificate has the right to this name."""
         return allows(self._signer.certificate.may, kind, name)
 
+    def problems(self) -> list[Problem]:
+        """Return a warning if this node will soon be unable to publish a new name."""
+        used, limit = self._catalog.names_used(self._signer.certificate.name)
+        if used < _WARN_AT * limit:
+            return []
+        text = f"this node has used {used:,} of its {limit:,} artifact names, ended ones included"
+        return [problem("names_running_out", text, _FEWER_NAMES)]
+
     def is_busy(self, key: ArtifactKey) -> bool:
         """Return whether a record of this artifact is being written."""
         return key in self._queues
@@ -196,7 +207,7 @@ class Authorship:
                 out.append(PublishRefused(draft.ticket, reason))
                 continue
             if not self._catalog.room_for(key):
-                reason = f"{key.origin} has reached the maximum number of artifacts per node"
+                reason = f"{key.origin} has reached the maximum number of artifacts per node: {_FEWER_NAMES}"
                 out.append(PublishRefused(draft.ticket, reason))
                 continue
             stamp = self._stamp(key, draft, known)
@@ -232,6 +243,7 @@ class Authorship:
                 out.append(PublishRefused(draft.ticket, str(error)))
                 continue
             queue.writing = (draft.ticket, record)
+            self._catalog.recall(key.hash)  # Writing this record deletes the archived one from the index.
             if self._blind is not None and not (draft.amends or draft.withdrawn or KINDS[key.kind].live):
                 self._blind[key] = None
             if (
@@ -272,7 +284,7 @@ class Authorship:
         """Return the record that a publication of this name would displace, ignoring the origin `but`."""
         catalog = self._catalog
         records = (
-            one for one in (() if KINDS[kind].live else catalog.named(kind, name)) if one.origin != but
+            one for one in (() if KINDS[kind].live else catalog.rivals(kind, name)) if one.origin != but
         )
         return next((one for one in records if not catalog.unlisted(one) or catalog.hides_older(one)), None)
 

@@ -92,9 +92,21 @@ class Choice:
 
     def records(self, slot: Slot) -> list[Record]:
         """Return each author's newest record, listed or not: the latest first, and files before folders."""
-        named = self._catalog.named
-        found = (*named(slot.kind, slot.name), *named(slot.kind, f"{slot.name}/"))
-        return [record for record in found if slot.origin in ("", record.origin)]
+        catalog, names = self._catalog, (slot.name, f"{slot.name}/")
+        if slot.origin:
+            return list(
+                filter(None, (catalog.get(ArtifactKey(slot.kind, slot.origin, name)) for name in names))
+            )
+        return [record for name in names for record in catalog.named(slot.kind, name)]
+
+    def _in_play(self, slot: Slot) -> list[Record]:
+        """Like `records`, but read no archived record that cannot hide another."""
+        if slot.origin:
+            return self.records(slot)
+        return [
+            *self._catalog.rivals(slot.kind, slot.name),
+            *self._catalog.rivals(slot.kind, f"{slot.name}/"),
+        ]
 
     def listed(self, slot: Slot) -> list[Record]:
         """Return those of `records` that may count. A file hides a folder of its name."""
@@ -178,7 +190,7 @@ class Choice:
         # would never be delivered. Another author's will not: it may be a leftover.
         local = latest(self.readable(one) for one in listed if counting is None or one.key == counting.key)
         if local is not None and not slot.origin:
-            hiding = (one for one in self.records(slot) if one.key != local.key and is_older(local, one))
+            hiding = (one for one in self._in_play(slot) if one.key != local.key and is_older(local, one))
             if any(map(self._catalog.hides_older, hiding)):
                 local = None  # Its author has published again, but that version is still on its way.
         if not listed and slot.origin != self._name and (last := self._last_of_series(slot)) is not None:
@@ -200,7 +212,7 @@ class Choice:
 
     def _last_of_series(self, slot: Slot) -> Record | None:
         """Return the expired checkpoint of this name that we keep until we have a newer one."""
-        newest = next(filter(self._catalog.is_counted_out, self.records(slot)), None)
+        newest = next(filter(self._catalog.is_counted_out, self._in_play(slot)), None)
         held = None if newest is None or is_bundle(newest) else self.readable(newest)
         return held if held is not None and self._guard.is_last_of_series(held) else None
 

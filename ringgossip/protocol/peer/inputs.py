@@ -129,6 +129,7 @@ class PeerCore:
         out += [PersistCertificate(m.signer.certificate.der), *m.membership.start(now)]
         m.survivors.members_changed(now)
         for record in m.catalog.records():
+            m.archiving.consider(record, now)
             if not m.inventory.holds(record) and m.rules.wants_now(record, now):
                 out += m.transfer.want(record, now)
         return finish(m, out, now)
@@ -477,6 +478,11 @@ class PeerCore:
         """Handle a persisted record. If it is our own, admit and announce it."""
         m = self.machines
         return finish(m, on_records.persisted(m, record, now), now)
+
+    def records_archived(self, records: Iterable[Record] | None, now: float) -> list[Effect]:
+        """Handle the records of `ArchiveRecords` that were stored; None if the write failed."""
+        self.machines.archiving.stored(records, now)
+        return finish(self.machines, [], now)
 
     def persist_failed(self, record: Record, reason: str, now: float) -> list[Effect]:
         """Handle a record that could not be written to disk."""

@@ -25,6 +25,7 @@ from ringgossip.protocol.bucket.bucket import BucketMachine
 from ringgossip.protocol.bucket.pending_fetches import PendingFetches
 from ringgossip.protocol.catalog.admission import Admission
 from ringgossip.protocol.catalog.anti_entropy import AntiEntropy
+from ringgossip.protocol.catalog.archiving import Archiving
 from ringgossip.protocol.catalog.authorship import Authorship
 from ringgossip.protocol.catalog.choice import Choice
 from ringgossip.protocol.catalog.retention_rules import RetentionRules
@@ -122,7 +123,7 @@ class Machines:
         self.asked_certificates: dict[PeerId, float] = {}
 
         # The catalog, local copies, and per-artifact flags.
-        self.catalog = catalog = Catalog(cluster, kinds=kinds_of(facts.abilities))
+        self.catalog = catalog = Catalog(cluster, kinds=kinds_of(facts.abilities), store=restored.archive)
         self.inventory = inventory = Inventory()
         self.flags = flags = PersistedFlags(restored.flags)
 
@@ -324,6 +325,11 @@ class Machines:
             is_caught_up=lambda: self.anti_entropy.exchanges > 0 or not membership.seeds(),
         )  # fmt: skip
         self.repair.is_uploading = self.bucket.uploads.is_uploading
+        self.archiving = Archiving(
+            catalog,
+            lambda record: bool(versions.reasons(record.key)) or self.bucket.uploads.awaits_end(record),
+            lambda key: authorship.is_busy(key) or self.stragglers.is_finishing(key),
+        )
 
         # Requests from users and other nodes.
         self.tasks = Tasks()
@@ -400,7 +406,7 @@ class Machines:
             self.anti_entropy, authorship, self.requests, self.pushes, self.repair, self.retention,
             self.relaying, shared_storage, self.key_rotation, self.expiry, self.retention_rules,
             self.refusal_summary, self.history, self.survivors, self.bucket, self.remembered,
-            self.predecessors, self.stragglers, self.earlier,
+            self.predecessors, self.stragglers, self.earlier, self.archiving,
         )  # fmt: skip
         of_transfers = (breakers, dialing, serving, transfer, self.survivors, self.bucket)
         self.schedule = Schedule(membership, timed, of_transfers, versions.next_wakeup, self.tasks)
@@ -414,6 +420,7 @@ class Machines:
                 self.catalog.add_certificate(self.signer.read_certificate(der))
             except PeerMisbehaved:
                 self.count("certificates_not_restored")
+        self.catalog.restore_archive(() if restored.archive is None else restored.archive.entries())
         for record in restored.records:
             self.catalog.admit(record)
         self.versions.restore(restored.holdings, restored.unpinned)

@@ -67,9 +67,15 @@ def _addresses(m: Machines, members: tuple[tuple[bytes, bytes], ...], now: float
 
 def changed(m: Machines, notice: BucketChanged, now: float) -> Out:
     """Handle a change of what the bucket has of one artifact."""
+    if (archived := m.catalog.archive.find(notice.key_hash)) is not None:
+        if m.bucket.uploads.awaits_end(archived):
+            m.catalog.recall(notice.key_hash)
+        elif notice.is_new and not notice.before:
+            return []  # The first scan reports every stored artifact.
     newest = m.catalog.with_key_hash(notice.key_hash)
     if newest is None:
         return []
+    m.archiving.consider(newest, now)
     key, out = newest.key, Out()
     own = m.versions.visible(key) if key.origin == m.name else None
     if own is not None and notice.is_new and m.bucket.contents.newest.get(key.hash) == entry_of(own):

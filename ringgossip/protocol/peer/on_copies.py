@@ -125,6 +125,7 @@ def remove(m: Machines, leaving: RemoveCopy, now: float) -> Out:
 def no_longer_held(m: Machines, record: Record, now: float) -> Out:
     """Notify the other state machines and peers that we no longer hold this version."""
     m.retention.gone(record)
+    m.archiving.consider(record, now)
     m.survivors.copy_dropped(entry_of(record), now)
     if m.versions.visible(record.key) is None:
         m.repair.gone(record.key)
@@ -199,7 +200,7 @@ def confirmed(m: Machines, holder: PeerId, entries: list[bytes], now: float) -> 
         out += m.pushes.confirmed(entry[:32], version_of(entry)[0], name, now)
         out += m.requests.held(holder, entry[:32], version_of(entry)[0], now)
     for entry in entries:
-        record = m.catalog.with_key_hash(entry[:32])
+        record = m.catalog.in_memory(entry[:32])
         if record is not None:
             out += m.survivors.copy_found(record.key, now)
             if m.placement.is_spared(m.me, record) and not m.rules.is_asked(record):

@@ -85,6 +85,8 @@ def news_received(m: Machines, news: News, sender: PeerId, source: Source, now: 
 
 def received(m: Machines, message: Records, sender: PeerId, source: Source, now: float) -> Out:
     """Have the records verified that a peer sent us outside of a rumor."""
+    if not message.records:
+        m.admission.models_offered()
     return _offered(m, m.admission.offer(message.records, sender), sender, now)
 
 
@@ -172,7 +174,7 @@ def _author_changed(m: Machines, record: Record, before: Record | None) -> Out:
         return []
     others = [
         one
-        for one in m.catalog.named(record.kind, record.name)
+        for one in m.catalog.rivals(record.kind, record.name)
         if one.origin != record.origin and not m.catalog.unlisted(one)
     ]
     if not others:
@@ -205,6 +207,7 @@ def ended(m: Machines, record: Record, now: float) -> Out:
     """
     key = record.key
     m.expiry.check(record, now)
+    m.archiving.consider(record, now)
     m.shared_storage.forget(key)
     m.rules.forget(key)
     m.repair.gone(key)

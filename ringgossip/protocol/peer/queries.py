@@ -82,7 +82,8 @@ class Queries(MemberQueries):
 
         # The catalog: the newest record of each artifact.
         self.record = m.catalog.get
-        self.records = m.catalog.records
+        self.records = m.catalog.records  # without the archived ones
+        self.with_archived = m.catalog.with_archived
         self.listed = m.catalog.listed
         self.named = m.catalog.named
         self.latest = m.catalog.latest
@@ -224,6 +225,7 @@ class Queries(MemberQueries):
             *m.retention.problems(),
             *m.retention_rules.problems(now),
             *m.expiry.problems(now),
+            *m.authorship.problems(),
         ]
 
     def below_copies(self, now: float) -> list[Short]:

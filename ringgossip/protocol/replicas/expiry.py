@@ -55,7 +55,7 @@ class Expiry:
     def restore(self, flags: Iterable[tuple[ArtifactKey, str, int]]) -> None:
         """Restore the persisted horizon. Call this after the catalog has loaded its records."""
         self._persisted = next((number for _, flag, number in flags if flag == _HORIZON), 0)
-        self._catalog.expired_until = self._persisted
+        self._catalog.set_horizon(self._persisted)
         self._schedule_all()
 
     def _schedule_all(self) -> None:
@@ -97,7 +97,7 @@ class Expiry:
         out: Out = []
         if wall < catalog.expired_until - MAX_SKEW:
             # The clocks were far ahead and have been corrected: what expired too early is listed again.
-            catalog.expired_until = int(wall)
+            catalog.set_horizon(int(wall))
             self._persisted = 0
             out += self._persist(catalog.expired_until)
             self._schedule_all()

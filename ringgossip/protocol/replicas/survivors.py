@@ -155,7 +155,7 @@ class Survivors:
         current = None if newest is None else self._placement.current(newest)
         if newest is not None and current is not None and entry_of(current) == entry:
             self._suspect(newest, now)
-        for record in () if newest is None else self._catalog.named(newest.kind, newest.name):
+        for record in () if newest is None else self._catalog.rivals(newest.kind, newest.name):
             # A rollback that is not complete anywhere depends on the copies of the older version.
             if (
                 record.root == version_of(entry)[1]

@@ -410,8 +410,8 @@ def _missing(alike: list[list[Node]]) -> str:
     few, many = min(alike, key=len)[0], max(reversed(alike), key=len)[0]
     for one, other in ((few, many), (many, few)):
         assert one.core is not None and other.core is not None
-        known = {record.key: record.sequence for record in one.core.query.records()}
-        for record in other.core.query.records():
+        known = {record.key: record.sequence for record in one.core.query.with_archived()}
+        for record in other.core.query.with_archived():
             if known.get(record.key, 0) < record.sequence:
                 return f"{one.name} does not know {record.key.text} {record.sequence}"
     return " | ".join(",".join(node.name for node in group[:5]) for group in alike)

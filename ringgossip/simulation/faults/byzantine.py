@@ -137,7 +137,7 @@ def _records(world: World, node: Node, generator: Random) -> None:
     """Send another origin's record with a forged higher sequence, and claim nonexistent holdings."""
     core = node.core
     assert core is not None
-    known = [record for record in core.query.records() if record.origin != node.name]
+    known = [record for record in core.query.with_archived() if record.origin != node.name]
     if not known:
         return
     true = known[below(generator, len(known))]

@@ -337,7 +337,7 @@ def outcome(world: World, history: History) -> Outcome:
         record.key.text
         for node in there
         if node.core is not None
-        for record in node.core.query.records()
+        for record in node.core.query.with_archived()
         if record.withdrawn or node.core.query.unlisted(record) == "expired"
     }
     for name, record in newest.items():

@@ -103,7 +103,7 @@ class Chores:
         """Return what the running peer shows its user."""
         core, spec = self._node.core, self._world.specs[self._node.index]
         assert core is not None
-        names = dict.fromkeys(record.name for record in core.query.records("models"))
+        names = dict.fromkeys(record.name for record in core.query.with_archived("models"))
         codes = {one.code for one in core.query.problems(self._node.clock())}
         return Shown(
             {name: core.query.counting(Slot("models", "", name)) for name in names},

@@ -83,7 +83,8 @@ class Deliveries:
     def update(self, core: PeerCore) -> None:
         """Bring every path up to date."""
         records = core.query.records() if self._rules else ()
-        for slot in dict.fromkeys(filter(None, (self.slot_of(record.key) for record in records))):
+        slots = filter(None, (self.slot_of(record.key) for record in records))
+        for slot in dict.fromkeys((*slots, *self.files)):  # A delivered file's record may be archived.
             self._update(core, slot)
 
     def _pointers_to(self, record: Record | None) -> list[Record]:

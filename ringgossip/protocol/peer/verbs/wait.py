@@ -10,6 +10,7 @@ from ringgossip.config.settings import PRIORITIES
 from ringgossip.content.order import is_older, latest
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import TimedOut
+from ringgossip.protocol.catalog.anti_entropy import FIRST_KIND
 from ringgossip.protocol.catalog.choice import Slot
 from ringgossip.protocol.core import NEVER, CheckCopy, Out
 from ringgossip.protocol.peer.machines import Machines
@@ -37,6 +38,8 @@ def first_exchange(m: Machines, slot: Slot, deadline: float) -> Task[None]:
         yield Pause([], deadline)
     settled_at = end
     while not m.was_caught_up and m.membership.seeds() and tasks.now < end:
+        if slot.kind == FIRST_KIND and m.admission.has_models():
+            return  # The comparisons go on for as long as ended records arrive.
         settled_at = min(settled_at, tasks.now + _OTHER_ROOTS) if m.anti_entropy.is_settled() else end
         if tasks.now >= settled_at:
             m.was_caught_up = True
