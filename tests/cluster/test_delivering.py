@@ -206,3 +206,21 @@ def test_older_peer_carries_sidecars_to_a_node_that_starts_later(tmp_path: Path,
         assert names(tmp_path / "in") == ["best.pth", "best.pth.sha256"]
     finally:
         assert cluster.close() == []
+
+
+def test_linked_target_becomes_a_copy_once_a_pointer_names_it(tmp_path: Path) -> None:
+    cluster, saved, served = Cluster(tmp_path), tmp_path / "saved", tmp_path / "served"
+    saved.mkdir()
+    entry = {"kind": "models", "folder": str(saved), "settle_seconds": 0.2}
+    a = cluster.node("a", share=[entry | {"match": "*.bin"}, entry | {"match": "latest", "after": "*.bin"}])
+    b = cluster.node("b", deliver=[{"kind": "models", "folder": str(served), "link": True}])
+    try:
+        cluster.meet(a.start(), b.start())
+        save(saved / "net.bin", "weights")
+        until((served / "net.bin").is_symlink, "the link")
+        save(saved / "latest", "net.bin")
+        arrives(served / "latest", "net.bin")
+        assert not (served / "latest").is_symlink()
+        until(lambda: not (served / "net.bin").is_symlink(), "the copy")
+    finally:
+        assert cluster.close() == []
