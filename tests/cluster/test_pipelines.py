@@ -221,3 +221,14 @@ def test_inbox_gets_a_marker_for_each_target_and_a_live_log_is_never_replaced(tm
         assert [(path.name, path.read_text()) for path in ours.iterdir()] == [("train.log", "ours")]
     finally:
         assert cluster.close() == []
+
+
+def test_shared_file_becomes_a_folder_and_a_file_again(nodes: list[Node]) -> None:
+    a, b = nodes
+    for name in ("run/log", "run/log/0.txt", "run/log"):
+        shutil.rmtree(srv(a, "logs/run"), ignore_errors=True)
+        srv(a, f"logs/{name}").parent.mkdir(parents=True)
+        path = save(srv(a, f"logs/{name}"), name)
+        until(lambda name=name: srv(b, f"logs/{name}").is_file(), f"the delivery of {name}")
+        assert text(srv(b, f"logs/{name}")) == path.read_text()
+        assert {one for one in published(a, "files") if one.startswith("run/")} == {name}

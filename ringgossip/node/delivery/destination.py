@@ -6,6 +6,7 @@ nothing happens, the only work is a sweep that checks a fixed number of delivere
 finds those that another program deleted or modified.
 """
 
+import contextlib
 import math
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
@@ -39,6 +40,7 @@ from ringgossip.protocol.core import Tell
 from ringgossip.protocol.requests.answers import VersionsRequest, WaitRequest
 from ringgossip.storage.delivery.appending import Chunks
 from ringgossip.storage.delivery.folder import (
+    Blocked,
     DeliveryFolder,
     Order,
     Source,
@@ -385,11 +387,27 @@ class Destination:
                 turn.error = error
         if turn.error is None:
             self._report(slot.path, "")
+        elif turn.job and isinstance(turn.error, Blocked) and await self._remove_ended(files, slot):
+            self._pending[slot] = _Pending(trio.current_time())
         else:
             await self._note_failure(slot, turn.pending or _Pending(0.0), turn.error)
         for waiter in turn.waiters:
             if self._satisfies(slot, waiter):
                 waiter.done.set()
+
+    async def _remove_ended(self, files: DeliveryFolder, slot: Slot) -> bool:
+        """Remove unlisted artifacts of the slot's kind above or below its path; return whether any were."""
+        removed = False
+        with contextlib.suppress(OSError, OperationFailed):  # The slot is then reported as blocked.
+            for path in await self._thread.call(partial(files.in_the_way, slot.path)):
+                entry = files.ledger.entries.get(path)
+                if entry is None or path == slot.path or entry.key.kind != slot.kind:
+                    continue
+                if self._engine.core.query.is_over(entry.key):
+                    if await self._thread.call(partial(files.remove, path)):
+                        log.info("%s is removed: it has ended, and its path is needed", self.folder / path)
+                    removed = True
+        return removed
 
     async def _note_failure(self, slot: Slot, before: _Pending, error: Exception) -> None:
         if isinstance(error, Unsettled):

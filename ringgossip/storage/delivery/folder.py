@@ -247,14 +247,18 @@ class DeliveryFolder:
                 return parents[depth:]
         return []
 
+    def in_the_way(self, path: str) -> list[str]:
+        """Return the ledger's paths at, above or below `path`."""
+        entries = self.ledger.entries
+        found = [one for one in (*reversed(_parents(path)), path) if one in entries]
+        if not found and (self.folder / path).is_dir():
+            found = [one for one in entries if one.startswith(f"{path}/")]
+        return found
+
     def _claim(self, path: str, kind: str) -> None:
         """Remove what other kinds have at, above or below `path`, if `kind` outranks them."""
-        entries = self.ledger.entries
-        in_the_way = [one for one in (*reversed(_parents(path)), path) if one in entries]
-        if not in_the_way and (self.folder / path).is_dir():
-            in_the_way = [one for one in entries if one.startswith(f"{path}/")]
-        for other in in_the_way:
-            if (entry := entries.get(other)) is None:
+        for other in self.in_the_way(path):
+            if (entry := self.ledger.entries.get(other)) is None:
                 continue
             if outranks(kind, entry.key.kind):
                 self.remove(other)
