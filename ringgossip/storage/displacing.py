@@ -26,7 +26,10 @@ def make_way(holdings: Holdings, record: Record) -> None:
         places += [place for place in holdings.table.all_places() if path in place.path.parents]
     for place in places:
         held = max(place.records, key=lambda one: one.sequence, default=None)
-        if held and held.stamp < record.stamp and place.kind in (PlaceKind.REPLICA, PlaceKind.KEPT):
+        if held is None or place.kind not in (PlaceKind.REPLICA, PlaceKind.KEPT):
+            continue
+        # Stamps order only the versions of one name. Both times are from the same author's clock.
+        if held.life.published_at < record.life.published_at:
             _move(holdings, held, place)
 
 

@@ -7,7 +7,7 @@ import pytest
 from checkpoints import folder_content
 from stores import read_all, receive
 
-from ringgossip.content.record import Record
+from ringgossip.content.record import Life, Record
 from ringgossip.errors import StoreError
 from ringgossip.storage.holdings.copies import Copies
 from ringgossip.storage.store import Store
@@ -15,11 +15,11 @@ from ringgossip.storage.store import Store
 CHUNK = 4096
 
 
-def get(store: Store, name: str, stamp: int, sequence: int = 1) -> Record:
+def get(store: Store, name: str, when: int, sequence: int = 1) -> Record:
     """Receive a file or folder, and check that it can be read under its name."""
     text = name.encode()
     data = folder_content({"inner": text}, CHUNK) if name.endswith("/") else text
-    record, _ = receive(store, data, name, sequence, stamp=stamp, chunk_size=CHUNK)
+    record, _ = receive(store, data, name, sequence, life=Life(published_at=when), chunk_size=CHUNK)
     path = store.data / "replicas/models/alice" / name
     assert (path / "inner" if record.is_folder else path).read_bytes() == text
     return record
