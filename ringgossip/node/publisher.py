@@ -85,10 +85,9 @@ class Publisher:
         with ExitStack() as held:
             for earlier in held.enter_context(self._queue_for([(each.kind, each.name) for each in batch])):
                 await earlier.wait()
-            blocked = [await self._withdraw_replaced(each, readers, deadline) for each in batch]
-            jobs = one_by_one(
-                [partial(self._begin, *each, held) for each in zip(batch, blocked, strict=True)]
-            )
+            cleared = [await self._withdraw_replaced(each, readers, deadline) for each in batch]
+            batch = [what for what, _ in cleared]
+            jobs = one_by_one([partial(self._begin, what, blocked, held) for what, blocked in cleared])
             ready = [place for place, job in enumerate(jobs) if not isinstance(job, Exception)]
             read = await readers.call(partial(one_by_one, [jobs[place] for place in ready]), self._discard)
             found = dict(enumerate(jobs)) | dict(zip(ready, read, strict=True))
@@ -201,10 +200,12 @@ class Publisher:
         record = core.query.record(ArtifactKey(kind, core.name, name))
         return record is not None and not core.query.unlisted(record)
 
-    async def _withdraw_replaced(self, what: Publication, readers: Workers, deadline: float) -> str:
+    async def _withdraw_replaced(
+        self, what: Publication, readers: Workers, deadline: float
+    ) -> tuple[Publication, str]:
         """Withdraw the names whose source this one has replaced, a file by a folder or the reverse.
 
-        Returns why the publication must wait for that; empty if it need not.
+        Returns what to publish then, and why that must wait; empty if it need not.
         """
         kind, store = what.kind, self._engine.store
         rivals = [] if self._is_listed(kind, what.name) else list(self._names.rivals(kind, what.name))
@@ -220,16 +221,16 @@ class Publisher:
 
         try:
             if not rivals or not await readers.call(lambda: all(map(is_replaced, rivals))):
-                return ""
+                return what, ""
             if KINDS[kind].has_games:  # Games are never withdrawn automatically.
-                return f"its name conflicts with the deleted {rivals[0]}: withdraw that, or use another name"
+                return what, f"its name conflicts with the deleted {rivals[0]}: withdraw that"
             for name in rivals:
                 key = ArtifactKey(kind, self._engine.core.name, name)
                 await self.withdraw(key, deadline, renamed=True)
                 log.info("%s is withdrawn: %s has taken its place", key.text, what.source)
         except (OSError, OperationFailed, TimedOut) as error:
-            return str(error)
-        return ""
+            return what, str(error)
+        return replace(what, revive=True), ""  # It may itself have been replaced in this way before.
 
     def _begin(self, what: Publication, blocked: str, held: ExitStack) -> Callable[[], Prepared]:
         """Claim the name until `held` closes, and return the blocking work to run in a thread."""
