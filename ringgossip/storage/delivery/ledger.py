@@ -10,6 +10,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from ringgossip._base.durable import SQLITE_FULL_SYNC
 from ringgossip._base.log import log
 from ringgossip.content.pointers import Target, target_of
 from ringgossip.content.record import ArtifactKey, Record
@@ -85,6 +86,7 @@ class Ledger:
     def _open(self) -> None:
         self._database = sqlite3.connect(self._file, isolation_level=None, check_same_thread=False)
         try:
+            self._database.execute(SQLITE_FULL_SYNC)
             # With exclusive locking, WAL mode needs no shared memory and so works on file servers.
             self._database.executescript(
                 "PRAGMA locking_mode=EXCLUSIVE; PRAGMA journal_mode=WAL;"
