@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 
 Value = str | int | float | bool
 Conditions = tuple[tuple[str, Value], ...]  # metadata that must be equal, as sorted (key, value) pairs
+Globs = str | tuple[str, ...]  # a `match:`: one pattern, or several of which any may fit
 Config = tuple[str | None, int | None]  # a board and a number of players; None: unknown
 
 # The metadata key that lists a database's configs, such as `hex8_2p,square8_4p`.
@@ -28,6 +29,16 @@ _LISTED = re.compile(r"(.*?)(?:_([0-9]{1,9})p)?", re.DOTALL)
 _PLAYERS = re.compile(r"([1-9][0-9]{0,8})p")
 
 
+def globs_of(match: Globs) -> tuple[str, ...]:
+    """Return the patterns of a `match:`."""
+    return (match,) if isinstance(match, str) else match
+
+
+def fits(name: str, match: Globs) -> bool:
+    """Return whether a name fits any pattern of a `match:`. A folder's trailing `/` does not matter."""
+    return any(fnmatchcase(name.removesuffix("/"), glob.removesuffix("/")) for glob in globs_of(match))
+
+
 class Filter(NamedTuple):
     """The artifacts of one kind whose name matches a glob and whose metadata meets all conditions."""
 
@@ -37,11 +48,7 @@ class Filter(NamedTuple):
 
     def matches(self, kind: str, name: str, metadata: Mapping[str, object]) -> bool:
         """Return whether an artifact passes. A folder's name matches with or without its trailing `/`."""
-        return (
-            kind == self.kind
-            and fnmatchcase(name.removesuffix("/"), self.match.removesuffix("/"))
-            and meets(name, metadata, dict(self.conditions))
-        )
+        return kind == self.kind and fits(name, self.match) and meets(name, metadata, dict(self.conditions))
 
     def as_dict(self) -> dict[str, Any]:
         """Return the filter as node.yaml writes it."""

@@ -25,6 +25,7 @@ from ringgossip.config.environment import (
     top_keys,
     variables_of,
 )
+from ringgossip.config.hints import braces, empty_matches
 from ringgossip.config.model import IS_MISSING, Invalid, KeyPath, Mistake, block, dotted, leaves
 from ringgossip.config.settings import PeerConfig
 from ringgossip.config.values import unique
@@ -85,7 +86,7 @@ def load_config(
         settings,
         **{key: unique((*getattr(settings, key), *entries)) for key, entries in added.items()},  # type: ignore[arg-type]
         origins={**settings.origins, **usual},
-        notices=(*settings.notices, *slips(environment)),
+        notices=(*settings.notices, *slips(environment), *braces(settings)),
     )
     return _advertise_mapped_port(_apply_no_proxy(settings, environment), environment)
 
@@ -181,7 +182,9 @@ def _load_node(
     if settings is None or problems:
         raise ConfigError("\n".join([*str(refusal(str(path), problems)).splitlines(), *elsewhere]))
     origins = _origins(path, document, outside, given) | theirs.origins
-    return replace(settings, origins=origins, notices=theirs.notices)
+    return replace(
+        settings, origins=origins, notices=(*theirs.notices, *empty_matches(merged.get("retention")))
+    )
 
 
 def _build(

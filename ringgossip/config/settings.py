@@ -17,6 +17,7 @@ from ringgossip.config.proxy import Proxy
 from ringgossip.config.values import (
     DAY,
     DEFAULT_PORT,
+    GLOBS,
     KIND,
     KIND_LIST,
     METADATA,
@@ -28,6 +29,7 @@ from ringgossip.config.values import (
     SWITCH,
     TEXT,
     address,
+    duration,
     one_of,
     plain,
     seconds,
@@ -37,7 +39,7 @@ from ringgossip.config.values import (
 )
 from ringgossip.config.wants import FILTERS, WANTS, split_wants
 from ringgossip.errors import UsageError
-from ringgossip.filters import Filter
+from ringgossip.filters import Filter, Globs, fits
 from ringgossip.identity import Address, check_cluster_name
 from ringgossip.kinds import KINDS
 from ringgossip.strategies import PLANS, strategy_words
@@ -109,7 +111,7 @@ class ShareFolder:
 
     kind: str = key(KIND, ", ".join(KINDS))
     folder: Path = key(PATH, "where the files appear")
-    match: str = key(TEXT, "glob that a file's path below the folder must match", default="*")
+    match: Globs = key(GLOBS, "globs, one of which a file's path below the folder must match", default="*")
     # The default is an estimate: longer than a writer pauses on a slow disk, yet barely noticeable.
     settle_seconds: float = key(
         seconds(0, DAY), "a file not renamed into place must stay still this long", default=5.0
@@ -166,7 +168,7 @@ class DeliverRule:
 
     kind: str = key(KIND, ", ".join(KINDS))
     folder: Path = key(PATH, "where the files are put; made if missing")
-    match: str = key(TEXT, "glob that an artifact's name must match", default="*")
+    match: Globs = key(GLOBS, "globs, one of which an artifact's name must match", default="*")
     link: bool | None = key(SWITCH, "symlinks to replicas, not copies; none: only for games", default=None)
     replace: bool = key(SWITCH, "rename a file of yours that is in the way to a backup", default=False)
     run: tuple[str, ...] = key(
@@ -190,7 +192,7 @@ class DeliverRule:
 
     def matches(self, kind: str, name: str) -> bool:
         """Return whether this rule applies to an artifact. A folder's trailing `/` does not matter."""
-        return kind == self.kind and fnmatchcase(name.removesuffix("/"), self.match.removesuffix("/"))
+        return kind == self.kind and fits(name, self.match)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "folder", self.folder.absolute())
@@ -316,11 +318,11 @@ class RetentionRule:
     """How long this node's own artifacts stay available in the whole cluster. None: no limit."""
 
     kind: str = key(KIND, ", ".join(KINDS))
-    match: str = key(TEXT, "glob that the artifact's name must match", default="*")
+    match: Globs = key(GLOBS, "globs, one of which the artifact's name must match", default="*")
     versions: int | None = key(whole(1, MAX_VERSIONS, "versions"), "versions that holders keep", default=None)
     newest: int | None = key(whole(1, 10**9, "artifacts"), "matching names that stay", default=None)
     seconds: int | None = key(
-        whole(1, MAX_LIFETIME, "seconds"), "lifetime after the last version", default=None
+        duration(whole(1, MAX_LIFETIME)), "lifetime after the last version", default=None
     )
     authors: str = key(one_of(("own", "all")), "whose names `newest` counts and expires", default="own")
 

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from ringgossip.config.checks import did_you_mean, read_duration, read_size, short, unquoted
-from ringgossip.config.model import Type
+from ringgossip.config.model import Type, list_of
 from ringgossip.identity import Address, check_node_name
 from ringgossip.kinds import KINDS, normalise_kind
 
@@ -44,6 +44,17 @@ def _text(value: Any) -> str:
 TEXT = plain(_text)
 NODE = TEXT.then(check_node_name)
 KIND = TEXT.then(normalise_kind)
+
+
+def _globs(patterns: tuple[str, ...]) -> str | tuple[str, ...]:
+    if not patterns:
+        raise ValueError('is empty: list patterns such as "*.pth", or write "*" for everything')
+    return patterns[0] if len(set(patterns)) == 1 else unique(patterns)
+
+
+_GLOB_LIST = list_of(TEXT, 100, split=False).then(_globs)
+# A `match:`. A single pattern stays a string, also if it is written as a list.
+GLOBS = plain(lambda value: _GLOB_LIST.parse(value) if isinstance(value, list | tuple) else _text(value))
 
 
 def one_of(words: Iterable[str] | Callable[[], Iterable[str]]) -> Type:

@@ -5,9 +5,9 @@ from pathlib import Path
 from typing import Any
 
 from ringgossip.config.model import Type, block, key, list_of, section
-from ringgossip.config.values import KIND, KIND_LIST, METADATA, TEXT, unique, whole
+from ringgossip.config.values import GLOBS, KIND, KIND_LIST, METADATA, TEXT, unique, whole
 from ringgossip.errors import UsageError
-from ringgossip.filters import Filter, Value
+from ringgossip.filters import Filter, Globs, Value, globs_of
 
 
 @section
@@ -15,7 +15,7 @@ class FilterKeys:
     """A filter as node.yaml writes it."""
 
     kind: str = key(KIND, "the kind of the artifacts")
-    match: str = key(TEXT, "glob that the artifact's name must match", default="*")
+    match: Globs = key(GLOBS, "globs, one of which the artifact's name must match", default="*")
     board_type: str | None = key(TEXT, "only artifacts of this board", default=None)
     num_players: int | None = key(whole(1, 10**9 - 1), "only artifacts for this many players", default=None)
     metadata: Mapping[str, Value] = key(
@@ -28,25 +28,27 @@ class FilterKeys:
                 raise UsageError(f"{name} is also in `metadata:`; keep only one")
 
 
-def _filter(value: Any, folder: Path) -> Filter:
+def _filters(value: Any, folder: Path) -> tuple[Filter, ...]:
+    """Read one entry. Node metadata has one pattern per filter, so a list gives several."""
     keys: FilterKeys = block(FilterKeys).read(value.as_dict() if isinstance(value, Filter) else value, folder)
     conditions = {"board_type": keys.board_type, "num_players": keys.num_players, **keys.metadata}
     given = sorted((name, value) for name, value in conditions.items() if value is not None)
-    return Filter(keys.kind, keys.match, tuple(given))
+    return tuple(Filter(keys.kind, glob, tuple(given)) for glob in globs_of(keys.match))
 
 
 def _entry(value: Any, folder: Path) -> tuple[str | Filter, ...]:
     if not isinstance(value, Mapping | Filter):
         kinds: tuple[str, ...] = KIND_LIST.parse([value])
         return kinds
-    found = _filter(value, folder)
-    return (found.kind if found == Filter(found.kind) else found,)
+    return tuple(each.kind if each == Filter(each.kind) else each for each in _filters(value, folder))
 
 
-FILTERS = list_of(Type(_filter, is_yaml=True, section=FilterKeys)).then(unique)
-WANTS = list_of(Type(_entry, is_yaml=True)).then(
-    lambda entries: unique(each for entry in entries for each in entry)
-)
+def _flat(entries: Iterable[Iterable[Any]]) -> tuple[Any, ...]:
+    return unique(each for entry in entries for each in entry)
+
+
+FILTERS = list_of(Type(_filters, is_yaml=True, section=FilterKeys)).then(_flat)
+WANTS = list_of(Type(_entry, is_yaml=True)).then(_flat)
 
 
 def split_wants(entries: Iterable[str | Filter]) -> tuple[tuple[str, ...], tuple[Filter, ...]]:

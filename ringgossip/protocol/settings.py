@@ -20,7 +20,7 @@ from ringgossip.config.checks import did_you_mean, read_size, unquoted
 from ringgossip.config.model import Type, keys_of, section
 from ringgossip.config.settings import PeerConfig, Policy
 from ringgossip.errors import UsageError
-from ringgossip.filters import Filter
+from ringgossip.filters import Filter, globs_of
 from ringgossip.strategies import PLANS
 
 
@@ -320,7 +320,9 @@ def rules_of(config: PeerConfig) -> RuleSettings:
     """Return the replication policy that a configuration defines."""
     policy = {each.attribute: getattr(config, each.attribute) for each in keys_of(Policy)}
     # A node wants what it delivers.
-    policy["want_filters"] += tuple(Filter(rule.kind, rule.match) for rule in config.deliver)
+    policy["want_filters"] += tuple(
+        Filter(rule.kind, glob) for rule in config.deliver for glob in globs_of(rule.match)
+    )
     return RuleSettings(
         **policy,
         min_games=config.min_games_to_sync,

@@ -425,7 +425,7 @@ def test_a_program_can_make_the_settings_without_a_file() -> None:
         ({"patience": 61.0}, "patience"),
         ({"want": ("gams",)}, "'gams' is not a kind"),
         ({"copies": -1}, "copies: must be greater than or equal to 0, not -1"),
-        ({"drain_seconds": "8s"}, "drain_seconds: must be a number, not '8s'"),
+        ({"drain_seconds": "8 moons"}, "drain_seconds: must be a number of seconds"),
         ({"parallel": None}, "parallel: must be a whole number, not None"),
         ({"keep": [{"kind": "npz", "newest": 0}]}, r"keep\[0\].newest: must be greater"),
     ],

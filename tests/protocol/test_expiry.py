@@ -296,3 +296,10 @@ def test_expired_artifacts_leave_no_deadline():
         assert (
             peer.machines.expiry.next_wakeup() == peer.machines.retention_rules.next_wakeup() == float("inf")
         )
+
+
+def test_newest_counts_the_names_of_all_listed_patterns_together():
+    world = cluster(RetentionRule(kind="models", match=["*-1", "*-3", "*-4"], newest=2))
+    checkpoints(world, [1, 2, 3, 4])
+    world.run(60.0)
+    assert held(world, 1) == ["checkpoint-2", "checkpoint-3", "checkpoint-4"]

@@ -11,7 +11,6 @@ import math
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from fnmatch import fnmatchcase
 from functools import partial
 from itertools import chain, islice
 from pathlib import Path
@@ -29,6 +28,7 @@ from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.sidecars import belongs_to
 from ringgossip.errors import OperationFailed, RinggossipError
 from ringgossip.events import ArtifactDelivered
+from ringgossip.filters import fits
 from ringgossip.kinds import KINDS
 from ringgossip.net.thread_pools import one_by_one
 from ringgossip.node.delivery.commands import Commands, Run
@@ -534,7 +534,7 @@ class Destination:
         shares = [
             share
             for top, share in self._shares
-            if target.is_relative_to(top) and fnmatchcase(str(target.relative_to(top)), share.match)
+            if target.is_relative_to(top) and fits(str(target.relative_to(top)), share.match)
         ]
         settle = [share.settle_seconds + _PUBLISH_SECONDS for share in shares]
         own = core.query.record(ArtifactKey(record.kind, core.name, record.name)) if settle else None

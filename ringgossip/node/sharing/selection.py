@@ -9,6 +9,8 @@ from collections.abc import Iterable
 from fnmatch import translate
 from typing import Final
 
+from ringgossip.filters import Globs, globs_of
+
 RESERVED: Final = ".ringgossip"  # the prefix of our own staging folders, temporary files and backups
 # Names that programs give to what they have not finished writing, each with the text by which a `match:`
 # pattern asks for them.
@@ -26,10 +28,11 @@ TEMPORARY: Final = {
 class Selection:
     """The patterns of one `share:` entry. Paths are relative to its folder, without a trailing slash."""
 
-    def __init__(self, match: str, exclude: Iterable[str] = ()) -> None:
-        temporary = [pattern for pattern, mark in TEMPORARY.items() if mark not in match]
+    def __init__(self, match: Globs, exclude: Iterable[str] = ()) -> None:
+        globs = globs_of(match)
+        temporary = [name for name, mark in TEMPORARY.items() if not any(mark in glob for glob in globs)]
         patterns = [f"{RESERVED}*", *temporary, *(pattern.removesuffix("/") for pattern in exclude)]
-        self._match = re.compile(translate(match)).match
+        self._match = re.compile("|".join(map(translate, globs))).match
         self._by_name = re.compile("|".join(translate(one) for one in patterns if "/" not in one)).match
         self._by_path = [re.compile(translate(one.removeprefix("/"))).match for one in patterns if "/" in one]
 

@@ -5,13 +5,13 @@ A typo in a pattern would otherwise be noticed only after the machine is gone.
 
 from collections.abc import Callable, Iterable
 from dataclasses import replace
-from fnmatch import fnmatchcase
 from pathlib import Path
 
 import trio
 
 from ringgossip._base.log import log
 from ringgossip.config import ShareFolder
+from ringgossip.filters import fits
 from ringgossip.net.thread_pools import Workers
 from ringgossip.node.sharing.renames import Look
 from ringgossip.node.sharing.scanning import scan_folder
@@ -47,7 +47,7 @@ class Unshared:
                 or last.endswith((".writing", *sidecars))
                 or self._is_delivered(top / name)
             )
-            if not marks and not any(fnmatchcase(name, share.match) for share in self._shares):
+            if not marks and not any(fits(name, share.match) for share in self._shares):
                 found[name] = look
                 if len(found) >= _MAX_UNSHARED:
                     break

@@ -9,13 +9,13 @@ that a version already has change only with its next version.
 """
 
 from dataclasses import replace
-from fnmatch import fnmatchcase
 from typing import Final
 
 from ringgossip.config.settings import RetentionRule
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import ArtifactKey, Life, Record, series_id
 from ringgossip.content.sidecars import bundle_life, is_bundle, subject_of
+from ringgossip.filters import fits, globs_of
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.catalog.authorship import REPUBLICATION, Authorship
 from ringgossip.protocol.catalog.series import Series
@@ -62,9 +62,7 @@ class RetentionRules:
             return []  # Sidecars get their terms from their file, and expire with it.
         name = name.removesuffix("/")
         return [
-            rule
-            for rule in self._rules.settings.retention
-            if rule.kind == kind and fnmatchcase(name, rule.match.removesuffix("/"))
+            rule for rule in self._rules.settings.retention if rule.kind == kind and fits(name, rule.match)
         ]
 
     def _counting(self, kind: str, name: str) -> RetentionRule | None:
@@ -233,8 +231,8 @@ class RetentionRules:
         return [
             problem(
                 "newest_blocked",
-                f"`newest: {rule.newest}` cannot expire older {rule.kind} that match {rule.match}: "
-                "too few of the newer ones are safe",
+                f"`newest: {rule.newest}` cannot expire older {rule.kind} that match "
+                f"{' or '.join(globs_of(rule.match))}: too few of the newer ones are safe",
                 "they need a copy on one lasting node or on two others",
             )
             for rule, since in self._stuck.items()
@@ -243,7 +241,8 @@ class RetentionRules:
 
 
 def _series_of(rule: RetentionRule) -> int:
-    return series_id(rule.kind, rule.match.removesuffix("/"))
+    """Return the id of a rule's series. Authors may list the same patterns in any order."""
+    return series_id(rule.kind, "\n".join(sorted(glob.removesuffix("/") for glob in globs_of(rule.match))))
 
 
 def _source_order(record: Record) -> tuple[int, int, int, int, str]:

@@ -4,11 +4,11 @@ The checks track expiry themselves, from the authors' `retention:` rules and the
 consult any catalog, so they also catch a peer that expires something too early.
 """
 
-from fnmatch import fnmatchcase
 from statistics import fmean
 
 from ringgossip.content.record import ArtifactKey
 from ringgossip.events import ArtifactCompleted
+from ringgossip.filters import fits
 from ringgossip.identity.readers import Reader
 from ringgossip.protocol.core import Published
 from ringgossip.protocol.reports import problems_of
@@ -85,12 +85,12 @@ class LifecycleChecks:
             return True
         age = self._world.now - self._published.get((key, sequence), 0.0)
         for rule in self._world.specs[author.index].rules.retention:
-            if rule.kind != key.kind or not fnmatchcase(key.name, rule.match):
+            if rule.kind != key.kind or not fits(key.name, rule.match):
                 continue
             if rule.seconds is not None and age >= rule.seconds - _ROUNDING:
                 return True
             if rule.newest is not None:
-                matching = [other for other in names if fnmatchcase(other.name, rule.match)]
+                matching = [other for other in names if fits(other.name, rule.match)]
                 if sum(map(self._was_safe, matching[matching.index(key) + 1 :])) >= rule.newest:
                     return True
         return False

@@ -7,10 +7,10 @@ conclude it, and permits a deletion. `surely_*` is true if all nodes must eventu
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
-from fnmatch import fnmatchcase
 
 from ringgossip.config.settings import RetentionRule
 from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.filters import fits
 from ringgossip.kinds import KINDS
 
 _ROUNDING = 3.0  # seconds by which timestamps may differ although all clocks are right
@@ -84,7 +84,7 @@ class Version:
 
 def matching(rules: Iterable[RetentionRule], key: ArtifactKey) -> list[RetentionRule]:
     """Return the rules that apply to a name."""
-    return [rule for rule in rules if rule.kind == key.kind and fnmatchcase(key.name, rule.match)]
+    return [rule for rule in rules if rule.kind == key.kind and fits(key.name, rule.match)]
 
 
 def series_of(rules: Iterable[RetentionRule], key: ArtifactKey) -> RetentionRule | None:

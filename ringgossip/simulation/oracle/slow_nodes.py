@@ -2,6 +2,7 @@
 
 from ringgossip.config.settings import RetentionRule
 from ringgossip.content.record import Record
+from ringgossip.filters import Globs
 from ringgossip.simulation.oracle.ledger import Machine, matching
 from ringgossip.simulation.oracle.safety import Oracle, Violation, label
 
@@ -15,7 +16,7 @@ class Downloads:
         self._oracle = oracle
         self._name = name
         self._under_way: dict[Record, float] = {}  # -> when its last chunk began to arrive
-        self._owed: dict[str, tuple[float, set[Record]]] = {}  # series -> since when, and one of which
+        self._owed: dict[Globs, tuple[float, set[Record]]] = {}  # series -> since when, and one of which
 
     def note(self, record: Record, last_chunk_at: float = 0.0) -> None:
         """Note that a download has begun, or progresses."""

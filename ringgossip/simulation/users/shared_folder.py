@@ -10,6 +10,7 @@ from typing import NamedTuple
 from ringgossip.config.settings import ShareFolder
 from ringgossip.content.pointers import Target, newest_until, target_of
 from ringgossip.content.record import ArtifactKey
+from ringgossip.filters import fits
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.peer import PeerCore
 from ringgossip.simulation.users.files import File, Files, Name
@@ -52,9 +53,7 @@ class SharedFolder:
                 self._done[name] = source
 
     def _share(self, name: Name) -> ShareFolder | None:
-        return next(
-            (one for one in self._shares if one.kind == name[0] and fnmatchcase(name[1], one.match)), None
-        )
+        return next((one for one in self._shares if one.kind == name[0] and fits(name[1], one.match)), None)
 
     def _found(self) -> dict[Name, File]:
         return {name: file for name, file in self._files.all.items() if self._share(name) is not None}
