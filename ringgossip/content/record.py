@@ -171,6 +171,11 @@ def _life(fields: tuple[Any, ...]) -> Life:
     return life if 1 <= life.versions <= MAX_VERSIONS else NO_LIFE
 
 
+@lru_cache(maxsize=256)  # Receiving and delivering one version asks for it six times.
+def _life_of(body: bytes) -> Life:
+    return _life(msgpack.unpackb(body, use_list=False, strict_map_key=False))
+
+
 @frozen
 class Record:
     """A signed description of one version of an artifact. Create with `make_record` or `unpack_record`."""
@@ -213,8 +218,8 @@ class Record:
 
     @property
     def life(self) -> Life:
-        """The timestamps and retention settings. Decoded on each access, like `metadata`."""
-        return _life(msgpack.unpackb(self.body, use_list=False, strict_map_key=False))
+        """The timestamps and retention settings. Decoded on access; recent results are cached."""
+        return _life_of(self.body)
 
     @property
     def is_folder(self) -> bool:

@@ -26,8 +26,10 @@ _FICLONE: Final = 0x40049409
 # Errors from `copy_file_range` across file systems, or where it is not supported.
 _COPY_UNSUPPORTED: Final = (errno.EXDEV, errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP, errno.EPERM)
 _fallocate = getattr(ctypes.CDLL(None, use_errno=True), "fallocate", None)  # Linux only
-_sync_file_range = getattr(ctypes.CDLL(None), "sync_file_range", None) if sys.platform == "linux" else None
-_SYNC_FILE_RANGE_WRITE: Final = 2
+_sync_file_range = (
+    getattr(ctypes.CDLL(None, use_errno=True), "sync_file_range", None) if sys.platform == "linux" else None
+)
+_SYNC_FILE_RANGE_WAIT_BEFORE, _SYNC_FILE_RANGE_WRITE = 1, 2
 _renameat2 = getattr(ctypes.CDLL(None), "renameat2", None) if sys.platform == "linux" else None
 _AT_FDCWD, _RENAME_NOREPLACE, _RENAME_EXCHANGE = -100, 1, 2
 
@@ -253,6 +255,18 @@ def begin_to_write(fd: int) -> None:
     """Start writeback of a file without waiting for it, where sync_file_range(2) is available."""
     if _sync_file_range is not None:
         _sync_file_range(fd, ctypes.c_int64(0), ctypes.c_int64(0), ctypes.c_uint(_SYNC_FILE_RANGE_WRITE))
+
+
+def await_writeback(fd: int) -> bool:
+    """Wait for a file's writeback and raise its error, if any; return False where that is not supported."""
+    flags = ctypes.c_uint(_SYNC_FILE_RANGE_WAIT_BEFORE)
+    if _sync_file_range is None:
+        return False
+    if not _sync_file_range(fd, ctypes.c_int64(0), ctypes.c_int64(0), flags):
+        return True
+    if (problem := ctypes.get_errno()) in (errno.ENOSYS, errno.EPERM, errno.EINVAL, errno.ESPIPE):
+        return False
+    raise OSError(problem, os.strerror(problem))
 
 
 def exchange(one: Path, other: Path) -> bool:

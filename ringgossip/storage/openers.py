@@ -67,7 +67,12 @@ def why_readers_are_unknown(folder: Path) -> str:
 
 def has_leases(fd: int) -> bool:
     """Return whether a lease on this file accounts for every open descriptor."""
-    return hasattr(fcntl, "F_SETLEASE") and _file_system(fd) in _LOCAL
+    return hasattr(fcntl, "F_SETLEASE") and is_local(fd)
+
+
+def is_local(fd: int) -> bool:
+    """Return whether this file is known to be on a local file system of Linux."""
+    return _file_system(fd) in _LOCAL
 
 
 def refuses_lease(fd: int, kind: int) -> bool:

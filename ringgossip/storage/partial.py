@@ -20,7 +20,6 @@ from time import monotonic
 from typing import Final, NamedTuple
 
 from ringgossip._base.bit_set import BitSet, bits_of, full_set, set_of
-from ringgossip._base.durable import sync_file
 from ringgossip.content.chunks import HASH_BYTES, chunk_length, hash_bytes
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record
@@ -416,16 +415,16 @@ class Partial:
         if wait:
             committed.result()
 
-    def begin_flush(self) -> None:
+    def begin_flush(self, begin: Callable[[int], None] = begin_to_write) -> None:
         """Start writeback, so that `flush` has less to wait for."""
         with self._handle as fd:
             if isinstance(fd, int):
-                begin_to_write(fd)
+                begin(fd)
 
-    def flush(self) -> None:
+    def flush(self, sync: Callable[[int], None]) -> None:
         """Fsync the file just before it becomes visible, without updating the index."""
         with self._syncing:
-            self._sync_file(sync_file, names=True)
+            self._sync_file(sync, names=True)
 
     def _sync_file(self, sync: Callable[[int], None], *, names: bool) -> None:
         name = self.record.key.text

@@ -51,6 +51,7 @@ from ringgossip.storage.disk import (
 )
 from ringgossip.storage.displacing import make_way
 from ringgossip.storage.folders import OlderFolder, look, rename_folder, set_mtimes
+from ringgossip.storage.group_sync import GroupSync
 from ringgossip.storage.growing import extend, find_prefix
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.holdings.copies import PREVIOUS_SECONDS
@@ -312,10 +313,12 @@ class Receiving:
 
         Returns for each its path, `ArtifactRefused` if the content is invalid, or `StoreError`.
         """
+        arrivals = list(versions)
+        group = GroupSync(self._layout.partial, len(arrivals))
         with ReplicaFolders(self._layout) as folders:
-            return in_step(self._finalise(arrival, folders) for arrival in versions)
+            return in_step(self._finalise(arrival, folders, group) for arrival in arrivals)
 
-    def _finalise(self, arrival: Arrival, folders: ReplicaFolders) -> Steps[Path]:
+    def _finalise(self, arrival: Arrival, folders: ReplicaFolders, group: GroupSync) -> Steps[Path]:
         record, keep_predecessor, as_predecessor = arrival
         try:
             make_way(self._holdings, record)
@@ -341,9 +344,9 @@ class Receiving:
         with self._holdings.reader.touching(older) if older else contextlib.nullcontext():
             partial.seal()
         partial.verify()
-        partial.begin_flush()
+        partial.begin_flush(group.begin)
         yield
-        partial.flush()
+        partial.flush(group.sync)
         yield
         if record.is_jsonl:
             reason = jsonl.check_arrival(partial.path)

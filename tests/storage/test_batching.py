@@ -1,12 +1,13 @@
 """Finalising files in a batch: they share fsyncs, but one rejected file does not fail the others."""
 
 import errno
+from functools import partial
 
 import pytest
 from stores import content, fill, manifest_of, publish, read_all, receive, record_of
 
 from ringgossip.errors import ArtifactRefused, StoreError
-from ringgossip.storage import layout, manifest_cache
+from ringgossip.storage import group_sync, layout, manifest_cache
 from ringgossip.storage.disk import NoRoom
 from ringgossip.storage.store import Store
 
@@ -40,6 +41,29 @@ def test_failed_directory_sync_fails_the_whole_batch(tmp_path, monkeypatch):
         receive(store, b"first")
         monkeypatch.setattr(layout, "sync_folder", fail)
         assert [type(result) for result in store.finalise_all(filled(store, "abc"))] == [StoreError] * 3
+
+
+@pytest.mark.linux
+@pytest.mark.parametrize(
+    ("failing", "failures"), [(None, 0), ("sync_file_system", 40), ("await_writeback", 1)]
+)
+def test_many_files_share_one_sync_and_no_write_error_is_missed(tmp_path, monkeypatch, failing, failures):
+    calls = []
+
+    def call(name, real, argument):
+        calls.append(name)
+        if name == failing and calls.count(name) == 1:  # The kernel reports the error only once.
+            raise OSError(errno.EIO, "Input/output error")
+        return real(argument)
+
+    monkeypatch.setattr(group_sync, "is_local", lambda _: True)
+    for name in ("sync_file_system", "await_writeback", "sync_file"):
+        monkeypatch.setattr(group_sync, name, partial(call, name, getattr(group_sync, name)))
+    with Store.open(tmp_path / "data") as store:
+        results = store.finalise_all(filled(store, [f"{number}.bin" for number in range(40)]))
+    assert sum(isinstance(result, StoreError) for result in results) == failures
+    assert len(list((tmp_path / "data/replicas").rglob("*.bin"))) == 40 - failures
+    assert (calls.count("sync_file_system"), calls.count("sync_file")) == (1, 0)
 
 
 @pytest.mark.parametrize("names", [("run", "run/a.bin"), ("run/a.bin", "run")])
