@@ -35,9 +35,12 @@ async def test_small_files_go_together_but_large_ones_pointers_and_rivals_for_a_
         credentials=nodes.alice,
         listen=Address("127.0.0.1", 0),
         share=(rule, replace(rule, match="latest", after="step.bin")),
+        deliver=(DeliverRule(kind="models", folder=out),),
     )
-    async with open_runtime_peer(config, embedded=False) as peer:
-        await until_async(lambda: len(peer.artifacts("models")) == len(files))
+    async with open_runtime_peer(config, embedded=False):
+        await until_async(lambda: all((out / name).exists() for name in files))
+    for number in range(10):
+        (out / f"{number}.bin").unlink()
 
     batches, deliver_all = list[set[str]](), DeliveryFolder.deliver_all
 
@@ -46,9 +49,9 @@ async def test_small_files_go_together_but_large_ones_pointers_and_rivals_for_a_
         return deliver_all(folder, orders)
 
     monkeypatch.setattr(DeliveryFolder, "deliver_all", note)
-    # After a restart all slots are dirty at once.
-    config = replace(config, deliver=(DeliverRule(kind="models", folder=out),))
-    async with open_runtime_peer(config, embedded=False) as peer:
+    # After a restart all slots are checked at once, and the pointer's target is already there.
+    async with open_runtime_peer(config, embedded=False):
+        await until_async(lambda: set().union(*batches) == set(files))
         await until_async(lambda: all((out / name).exists() for name in files))
     assert {path.name: path.read_bytes() for path in out.iterdir()} == files
     assert max(map(len, batches)) >= 4

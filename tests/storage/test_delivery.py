@@ -11,6 +11,7 @@ from contextlib import closing, nullcontext
 from dataclasses import replace
 from itertools import count
 from pathlib import Path
+from stat import S_ISDIR
 
 import pytest
 from artifacts import Origin
@@ -20,7 +21,8 @@ from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import FILE_EPOCH
 from ringgossip.content.sidecars import pack, unpack
 from ringgossip.errors import ArtifactRefused, StoreError
-from ringgossip.storage.delivery import contents, rounds
+from ringgossip.storage import group_sync
+from ringgossip.storage.delivery import contents
 from ringgossip.storage.delivery import folder as delivery
 from ringgossip.storage.delivery.appending import Chunks
 from ringgossip.storage.delivery.folder import (
@@ -450,20 +452,22 @@ def test_interrupted_append_is_resumed_unless_a_program_has_written(site: Site, 
 # --- batches ------------------------------------------------------------------------------------
 
 
-def test_batch_is_synced_then_committed_once_then_placed_then_synced(site: Site, staging: str, monkeypatch):
+@pytest.mark.parametrize("is_local", [pytest.param(True, marks=pytest.mark.linux), False])
+def test_batch_is_synced_then_committed_once_then_placed_then_synced(site: Site, is_local: bool, monkeypatch):
     steps: list[str] = []
 
     def note(owner: object, name: str, step: Callable[..., str]) -> None:
         real = getattr(owner, name)
         monkeypatch.setattr(owner, name, lambda *args: (steps.append(step(*args)), real(*args))[1])
 
-    note(rounds, "sync_path", lambda path: "sync folder" if path.is_dir() else "sync copy")
-    note(rounds, "sync_file_system", lambda _: "sync all")
+    monkeypatch.setattr(group_sync, "is_local", lambda _: is_local)
+    note(group_sync, "sync_file", lambda fd: "sync folder" if S_ISDIR(os.fstat(fd).st_mode) else "sync copy")
+    note(group_sync, "sync_file_system", lambda _: "sync all")
     note(site.files.ledger, "_write", lambda _, rows, durable: f"commit {len(rows)} {durable}")
     note(delivery, "_swap_in", lambda *_: "place")
     orders = [site.order(b"%d" % number, path=f"run/{number}.pth") for number in range(LANES)]
     assert site.files.deliver_all(orders) == [True] * LANES
-    syncs = ["sync all"] if staging == "in data" and sys.platform == "linux" else ["sync copy"] * LANES
+    syncs = ["sync all"] if is_local else ["sync copy"] * LANES
     # Both the new folder `run` and its parent have a new entry.
     ending = [*["place"] * LANES, "sync folder", "sync folder", f"commit {LANES} False"]
     assert steps[-len(syncs) - 1 - len(ending) :] == [*syncs, f"commit {LANES} True", *ending]
@@ -471,14 +475,11 @@ def test_batch_is_synced_then_committed_once_then_placed_then_synced(site: Site,
 
 
 def test_failures_in_a_batch_affect_only_their_own_paths(site: Site, monkeypatch) -> None:
-    real = rounds.sync_path
-
-    def sync(path: Path) -> None:
-        if path.is_file() and path.read_bytes() == b"unsynced":
+    def sync(fd: int) -> None:
+        if os.fstat(fd).st_size == len("unsynced"):
             raise OSError(errno.EIO, os.strerror(errno.EIO))
-        real(path)
 
-    monkeypatch.setattr(rounds, "sync_path", sync)
+    monkeypatch.setattr(group_sync, "sync_file", sync)
     orders = [site.order(name.encode(), path=name) for name in ("damaged", "unsynced", "blocked", "good")]
     orders[0].source.path.write_bytes(b"DAMAGED")
     site.folder.mkdir()
@@ -582,8 +583,8 @@ def test_staging_moves_inside_when_a_remade_folder_is_on_another_mount(tmp_path:
 
     staging = Staging(tmp_path / "out", tmp_path / "ledger.db", "node")
     staging.prepare()
-    assert staging.is_in_data
+    assert staging.lanes[0].new.parent == tmp_path
     (tmp_path / "out").rename(tmp_path / "moved")
     monkeypatch.setattr(Path, "rename", refuse)
     staging.prepare()
-    assert not staging.is_in_data
+    assert staging.lanes[0].new.parent == tmp_path / "out"

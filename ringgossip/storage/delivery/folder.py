@@ -297,7 +297,7 @@ class DeliveryFolder:
         There may be at most `LANES` orders, for paths that are pairwise `is_independent`. An order that fails
         has its error returned, and does not affect the others.
         """
-        batch = _Batch(Rounds(self.ledger))
+        batch = _Batch(Rounds(self.folder, self.ledger))
         return in_step(self._deliver_or_recover(order, batch) for order in orders)
 
     def _deliver_or_recover(self, order: Order, batch: _Batch) -> Steps[bool]:
@@ -316,8 +316,6 @@ class DeliveryFolder:
         if batch.lanes is None:
             self._recover_all()
             self._staging.prepare()
-            # A user's folder may be on a file system on which syncfs does nothing, such as FUSE.
-            batch.rounds.file_system = self._data / LEDGERS if self._staging.is_in_data else None
             batch.reserve = MIN_FREE_BYTES if self.folder.stat().st_dev == self._data.stat().st_dev else 0
             batch.lanes = self._staging.lanes[::-1]
         if order.path not in batch.taken:

@@ -13,8 +13,8 @@ from pathlib import Path
 
 from ringgossip.errors import StoreError
 from ringgossip.storage.delivery.ledger import Entry, Ledger
-from ringgossip.storage.disk import Steps, begin_to_write
-from ringgossip.storage.folders import MAX_FSYNCS, sync_file_system
+from ringgossip.storage.disk import Steps
+from ringgossip.storage.group_sync import GroupSync
 
 
 @dataclass(slots=True)
@@ -29,9 +29,8 @@ class _Member:
 class Rounds:
     """The rounds of one batch. Not thread-safe."""
 
-    def __init__(self, ledger: Ledger) -> None:
-        # Set to a folder whose file system holds all paths, if one syncfs may stand for their fsyncs.
-        self.file_system: Path | None = None
+    def __init__(self, folder: Path, ledger: Ledger) -> None:
+        self._folder = folder
         self._ledger = ledger
         self._members: list[_Member] = []
 
@@ -64,27 +63,18 @@ class Rounds:
 
     def _sync(self, paths: set[Path]) -> dict[Path, OSError]:
         """Sync each path once, because a second sync would hide the failure of the first; return failures."""
-        try:
-            if len(paths) > MAX_FSYNCS and self.file_system and sync_file_system(self.file_system):
-                return {}
-        except OSError as error:
-            return dict.fromkeys(paths, error)
-        for path in paths if len(paths) > 1 else ():
-            with contextlib.suppress(OSError):  # Start all first, so one journal commit covers most of them.
-                _with_descriptor(path, begin_to_write)
-        failures = {}
+        group, failures = GroupSync(self._folder, len(paths)), {}
+        for path in paths if len(paths) > 1 and not group.is_shared else ():
+            with contextlib.suppress(OSError):
+                _with_descriptor(path, group.begin)
         for path in paths:
             try:
-                sync_path(path)
+                _with_descriptor(path, group.sync)
+            except FileNotFoundError:
+                continue  # A program has already moved it away.
             except OSError as error:
                 failures[path] = error
         return failures
-
-
-def sync_path(path: Path) -> None:
-    """Fsync a file or folder, unless a program has already moved it away."""
-    with contextlib.suppress(FileNotFoundError):
-        _with_descriptor(path, os.fsync)
 
 
 def _with_descriptor(path: Path, call: Callable[[int], None]) -> None:

@@ -44,11 +44,6 @@ class Staging:
         self._probed: tuple[int, int, int] | None = None  # the folder's device, inode and mode at that time
         self.lanes = self._inside
 
-    @property
-    def is_in_data(self) -> bool:
-        """Whether deliveries are prepared in the data folder."""
-        return self.lanes is self._outside
-
     def prepare(self) -> None:
         """Create the delivery folder, and choose the staging paths for it."""
         self._folder.mkdir(parents=True, exist_ok=True)
