@@ -29,6 +29,7 @@ from itertools import count, repeat
 from pathlib import Path, PurePosixPath
 from typing import Final
 
+from ringgossip._base.durable import sync_file
 from ringgossip._base.log import log
 from ringgossip.content.chunks import hash_bytes
 from ringgossip.content.folders import Listing
@@ -418,7 +419,7 @@ class DeliveryFolder:
                 raise Unsettled(_RACED)
             append(fd, chunks, signature.size)
             set_mtime(fd, record.life.modified_ns)
-            os.fsync(fd)
+            sync_file(fd)
             written = Signature.of(os.fstat(fd))
         finally:
             os.close(fd)
