@@ -99,9 +99,10 @@ def test_copies_are_checked_once_per_interval(
     tmp_path: Path, variables: Mapping[str, str], ephemeral: bool, cycle: float
 ) -> None:
     rules = rules_of(configured(tmp_path, "copies: 1\n", **variables))
-    world = World([PeerSpec("alone", ephemeral=ephemeral, rules=rules)], seed=1)
+    world = World([PeerSpec("alone", ephemeral=ephemeral, rules=rules), PeerSpec("gone")], seed=1)
     world.start()
     world.run(1.0)
+    world.crash(1)
     world.publish(0, "npz", "x.npz", size=1000)
     world.run(3.2 * cycle + 10.0)
     (told,) = [at for at, event in world.nodes[0].told if isinstance(event, CopiesMissing)]

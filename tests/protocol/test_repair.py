@@ -80,6 +80,14 @@ def test_no_alarm_when_cluster_is_too_small_for_the_copy_target() -> None:
     assert core(world, 0).machines.repair.missing_copies(world.nodes[0].clock()) == []
 
 
+def test_cluster_of_one_node_has_a_note_and_no_alarm() -> None:
+    world = world_of(*quiet(1, copies=3))
+    world.publish(0, "games", "games.db", size=300 * KB)
+    world.run(900.0)
+    assert not told(world, 0, CopiesMissing)
+    assert [one.code for one in core(world, 0).query.problems(world.now)] == ["cluster_too_small"]
+
+
 def test_departed_ephemeral_node_is_not_expected_to_hold_a_copy() -> None:
     world = world_of(*quiet(2, copies=2), PeerSpec("spot", ephemeral=True))
     world.crash(2)

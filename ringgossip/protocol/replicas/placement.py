@@ -207,6 +207,10 @@ class Placement:
             places[BUCKET] = None
         return min(self.wanted(record), len(places))
 
+    def knows_others(self) -> bool:
+        """Return whether any other member is known, alive or not."""
+        return len(self._membership.members()) > 1
+
     def max_copies(self, kind: str) -> int:
         """Return how many other failure domains could hold a copy if all lasting members were alive."""
         me, places = self._rules.myself(), dict[object, None]()

@@ -308,8 +308,10 @@ class Repair:
         return [now - item.since for kind in KINDS for item in self._short(kind, self._expected(kind))]
 
     def _expected(self, kind: str) -> int:
-        """Return the most copies to expect: as many as the cluster can hold, but always at least one."""
-        return max(1, self._placement.max_copies(kind)) if self._items else 0
+        """Return the most copies to expect: what the cluster can hold; at least one, unless we are alone."""
+        return (
+            max(int(self._placement.knows_others()), self._placement.max_copies(kind)) if self._items else 0
+        )
 
     def _short(self, kind: str, most: int) -> list[_Item]:
         """Return the under-replicated items of a kind that have fewer than `most` copies."""
