@@ -266,6 +266,8 @@ class Refusers:
     """Stub for everything `Repair` depends on, with peers that could hold the record but refuse."""
 
     def __init__(self, record: Record, count: int) -> None:
+        self.me = None  # It has signed none of the records.
+        self.outside_receivers = lambda record: ()
         self.record = record
         self.peers = [peer(number) for number in range(2, 2 + count)]
         self.asked: list[PeerId] = []
