@@ -129,9 +129,7 @@ def test_flat_file_stays_with_its_first_author_and_status_names_the_other(nodes:
     arrives(srv(b, "logs/config.yaml"), "of a")
     b.client.publish("files", save(b.folder / "config.yaml", "of b"), copies=1)
     for node in nodes:
-        until(
-            lambda node=node: "leaves out the file of b" in str(node.client.status()["warnings"]), "a warning"
-        )
+        until(lambda node=node: "config.yaml" in incomplete(node), "a warning")
         assert text(srv(node, "logs/config.yaml")) == "of a"
 
 
@@ -175,7 +173,7 @@ def test_pointer_follows_its_target_which_outlives_its_expiry(tmp_path: Path) ->
         for node in (b, c):  # Files of the user's are in the way of the second checkpoint.
             save(srv(node, "step2/mine"), "mine")
         checkpoint("step2")
-        until(lambda: "waits until its target step2" in str(b.client.status()["warnings"]), "the warning")
+        until(lambda: "step2" in incomplete(b), "the warning")
         assert text(srv(b, "latest")) == "step1"
         c.start()
         arrives(srv(c, "latest"), "step1")  # a version that was superseded before this node joined
