@@ -51,6 +51,13 @@ def published(node: Node, kind: str = "models") -> set[str]:
     return {one.name for one in node.client.artifacts(kind, origin=node.name)}
 
 
+def incomplete(node) -> str:
+    """Return the texts of a node's warnings about deliveries."""
+    return str(
+        [one["text"] for one in node.client.status()["problems"] if one["code"] == "delivery_incomplete"]
+    )
+
+
 def test_wait_returns_the_delivered_path_and_needs_a_rule(nodes: list[Node]) -> None:
     a, b = nodes
     publish(a, "w.pth", "one")

@@ -268,6 +268,7 @@ class Refusers:
     def __init__(self, record: Record, count: int) -> None:
         self.me = None  # It has signed none of the records.
         self.outside_receivers = lambda record: ()
+        self.knows_others = lambda: True
         self.record = record
         self.peers = [peer(number) for number in range(2, 2 + count)]
         self.asked: list[PeerId] = []
