@@ -198,7 +198,7 @@ class _PeerRuns(OperationFailed):
 
 def _stored_orders(data: Path, may_be_unknown: bool) -> Orders:
     """Return the orders in the index of a peer that is not running; none if there is no readable index."""
-    from ringgossip.protocol.token_extensions import stored_orders
+    from ringgossip.protocol.flag_rows import extension_orders
     from ringgossip.storage import tables
 
     try:
@@ -215,7 +215,7 @@ def _stored_orders(data: Path, may_be_unknown: bool) -> Orders:
         with contextlib.suppress(PeerMisbehaved):
             if (order := NodeCertificate.parse(der)).retires:
                 revoked.add(order.name)
-    return Orders(revoked.__contains__, stored_orders(flags))
+    return Orders(revoked.__contains__, extension_orders(flags))
 
 
 def _contents(file: Path) -> str:

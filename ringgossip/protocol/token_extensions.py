@@ -7,17 +7,15 @@ offline catch up. Only members with the ability `EXTENSIONS` are sent any. Order
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 
-from ringgossip.content.record import ArtifactKey
 from ringgossip.errors import PeerMisbehaved
 from ringgossip.events import TokenExtended
 from ringgossip.identity import PeerId
 from ringgossip.identity.certificate import NodeCertificate
 from ringgossip.identity.extension import Extension, claimed_by, extended
-from ringgossip.protocol.core import LINK, Out, Remember, Send, Signer, Tell
+from ringgossip.protocol import flag_rows
+from ringgossip.protocol.core import LINK, Out, Send, Signer, Tell
 from ringgossip.protocol.membership.member_states import LENIENT
 from ringgossip.wire.messages import MAX_EXTENSIONS, Extensions
-
-_FLAG = "extension"
 
 
 class TokenExtensions:
@@ -26,7 +24,7 @@ class TokenExtensions:
     def __init__(
         self,
         signer: Signer,
-        flags: Iterable[tuple[ArtifactKey, str, int]],
+        flags: flag_rows.FlagRows,
         links: Callable[[], Sequence[PeerId]],
         supports: Callable[[PeerId], bool],
     ) -> None:
@@ -35,7 +33,7 @@ class TokenExtensions:
         self._links = links
         self._supports = supports
         self._orders: dict[str, Extension] = {}
-        for packed in stored_orders(flags):
+        for packed in flag_rows.extension_orders(flags):
             with suppress(PeerMisbehaved):  # Other members send a damaged order again.
                 self._add(packed)
 
@@ -64,9 +62,11 @@ class TokenExtensions:
         new = [order for token, order in self._orders.items() if before.get(token) is not order]
         if not new:
             return [], problem
-        out: Out = [Remember(_key(order), _FLAG, 1) for order in new]
+        out: Out = [flag_rows.store_extension_order(order.packed, True) for order in new]
         out += [
-            Remember(_key(old), _FLAG, 0) for old in before.values() if self._orders.get(old.token) is not old
+            flag_rows.store_extension_order(old.packed, False)
+            for old in before.values()
+            if self._orders.get(old.token) is not old
         ]
         out += [Tell(TokenExtended(order.token, order.not_after)) for order in new]
         message = Extensions(tuple(order.packed for order in new))
@@ -91,18 +91,3 @@ class TokenExtensions:
             if rival is not None:
                 del self._orders[rival.token]
             self._orders[token] = order
-
-
-def stored_orders(flags: Iterable[tuple[ArtifactKey, str, int]]) -> list[bytes]:
-    """Return the well-formed orders among the persisted flags."""
-    found = []
-    for key, flag, _ in flags:
-        if flag == _FLAG:
-            with suppress(ValueError, PeerMisbehaved):
-                claimed_by(packed := bytes.fromhex(key.name))
-                found.append(packed)
-    return found
-
-
-def _key(order: Extension) -> ArtifactKey:
-    return ArtifactKey("", "", order.packed.hex())

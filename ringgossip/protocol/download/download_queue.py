@@ -22,8 +22,8 @@ from math import log
 
 from ringgossip._base.backoff import Backoff
 from ringgossip.content.record import ArtifactKey, Record
-from ringgossip.protocol.core import NEVER, Draw, Effect, Notice, Remember
-from ringgossip.protocol.policy.persisted_flags import TRIES
+from ringgossip.protocol import flag_rows
+from ringgossip.protocol.core import NEVER, Draw, Effect, Notice
 
 # (rank, known holders, race end time, serial, weight, record); the smallest goes first.
 Entry = tuple[int, int, float, int, float, Record]
@@ -176,7 +176,7 @@ class RetryBackoff:
         key = record.key
         tries = self._tries[key] = self._tries.get(key, 0) + 1
         self.waiting[key] = (now + self._backoff.delay(tries, self._rng), record, reason)
-        return [Remember(key, TRIES, tries)]
+        return [flag_rows.store_failed_tries(key, tries)]
 
     def park_again(self, record: Record, now: float) -> bool:
         """Resume a backoff from before the restart, with jitter; return whether there was one."""
@@ -197,7 +197,11 @@ class RetryBackoff:
     def over(self, key: ArtifactKey) -> Out:
         """Clear an artifact's backoff, because it is complete or was rejected permanently."""
         self.waiting.pop(key, None)
-        return [Remember(key, TRIES, 0)] if self._tries.pop(key, 0) + self._before.pop(key, 0) else []
+        return (
+            [flag_rows.store_failed_tries(key, 0)]
+            if self._tries.pop(key, 0) + self._before.pop(key, 0)
+            else []
+        )
 
     def take(self, due: float = NEVER, fitting: int | None = None) -> list[Record]:
         """Remove and return the versions that are due by `due` and no larger than `fitting` bytes."""

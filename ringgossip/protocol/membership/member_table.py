@@ -19,11 +19,11 @@ from struct import Struct
 from typing import Final
 
 from ringgossip.content.catalog import Catalog
-from ringgossip.content.record import ArtifactKey
 from ringgossip.identity import PeerId
 from ringgossip.identity.certificate import NodeCertificate, expired
 from ringgossip.identity.member import Member
-from ringgossip.protocol.core import Draw, Out, Remember
+from ringgossip.protocol import flag_rows
+from ringgossip.protocol.core import Draw, Out
 from ringgossip.protocol.membership.node_metadata import Card
 
 # --- the table --------------------------------------------------------------------------------
@@ -319,17 +319,16 @@ class Rollout:
         ability: str,
         catalog: Catalog,
         members: Callable[[], Iterable[Member]],
-        flags: Iterable[tuple[ArtifactKey, str, int]],
+        flags: flag_rows.FlagRows,
         extended: Callable[[NodeCertificate], NodeCertificate],
     ) -> None:
         """`flags` are the persisted flags from earlier calls of `look`. `extended` applies extensions."""
         self._extended = extended
         self.complete = False
         self._ability = ability
-        self._flag = f"can {ability}"
         self._catalog = catalog
         self._members = members
-        self._able = {PeerId(bytes.fromhex(key.origin)): None for key, flag, _ in flags if flag == self._flag}
+        self._able = dict.fromkeys(flag_rows.members_with(flags, ability))
 
     def look(self, wall: float) -> Out:
         """Update `complete` from the current members; `wall` is in Unix seconds."""
@@ -364,4 +363,4 @@ class Rollout:
             self._able[peer] = None
         else:
             del self._able[peer]
-        return [Remember(ArtifactKey("", peer.hex(), ""), self._flag, int(able))]
+        return [flag_rows.store_ability(peer, self._ability, able)]

@@ -9,16 +9,14 @@ Rented machines change hands, so a stranger may answer at a remembered address. 
 the refusal does not affect this node's health.
 """
 
-from collections.abc import Callable, Iterable
-from contextlib import suppress
+from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from ringgossip._base.backoff import Backoff
-from ringgossip.content.record import ArtifactKey
-from ringgossip.errors import UsageError
 from ringgossip.identity import Address, PeerId
+from ringgossip.protocol import flag_rows
 from ringgossip.protocol.connections import distance
-from ringgossip.protocol.core import NEVER, Dial, Out, Remember
+from ringgossip.protocol.core import NEVER, Dial, Out
 from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.membership.node_metadata import JOINED
 
@@ -30,8 +28,6 @@ HEAD_START = 1.0  # seconds in which only the seeds are dialled
 # further handshakes would only slow that down.
 HEAD_START_IN_COMPANY = 15.0
 
-_FLAG = "member"
-_EPHEMERAL = "ephemeral"
 _DAY = 86_400
 _BATCH = 4  # members dialled per step
 _STEP = 1.0  # min seconds between two steps; each stores the changes to the list, and dials
@@ -49,9 +45,6 @@ class _Entry:
     untried: list[Address] = field(default_factory=list)  # the rest of this try; the first is being dialled
     failed: bool = False  # a whole try has failed
 
-    def key(self, peer: PeerId) -> ArtifactKey:
-        return ArtifactKey(_EPHEMERAL * self.ephemeral, peer.hex(), " ".join(map(str, self.addresses)))
-
 
 class RememberedMembers:
     """The state machine that maintains the list, and dials the members on it."""
@@ -61,19 +54,19 @@ class RememberedMembers:
         membership: Membership,
         is_revoked: Callable[[PeerId], bool],
         wall: Callable[[float], float],
-        flags: Iterable[tuple[ArtifactKey, str, int]],
+        flags: flag_rows.FlagRows,
         now: float,
     ) -> None:
         """`wall` converts `now` to Unix seconds. `flags` are the persisted flags of earlier runs."""
         self._membership = membership
         self._is_revoked = is_revoked
         self._wall = wall
-        self._stored = {key: day for key, flag, day in flags if flag == _FLAG}
+        self._stored = flag_rows.remembered_members(flags)
         self._entries: dict[PeerId, _Entry] = {}
-        for key, day in self._stored.items():
-            with suppress(ValueError, UsageError):  # The next step deletes a damaged entry.
-                addresses = tuple(map(Address.parse, key.name.split()))
-                self._entries[PeerId(bytes.fromhex(key.origin))] = _Entry(addresses, bool(key.kind), day)
+        for row, day in self._stored.items():
+            if parsed := row.parse():  # The next step deletes a damaged row.
+                peer, addresses, ephemeral = parsed
+                self._entries[peer] = _Entry(addresses, ephemeral, day)
         self._started_at = now
         self._due = now + HEAD_START if self._stored else NEVER
         self._stepped_at = -NEVER
@@ -150,10 +143,13 @@ class RememberedMembers:
         ]
         self._entries = {peer: self._entries[peer] for peer in sorted(kept, key=rank)[:MAX_MEMBERS]}
         before = self._stored
-        after = self._stored = {entry.key(peer): entry.day for peer, entry in self._entries.items()}
+        after = self._stored = {
+            flag_rows.MemberRow.of(peer, entry.addresses, entry.ephemeral): entry.day
+            for peer, entry in self._entries.items()
+        }
         # Add before deleting, so that a crash in between loses no member.
-        added = [Remember(key, _FLAG, day) for key, day in after.items() if before.get(key) != day]
-        return [*added, *(Remember(key, _FLAG, 0) for key in before if key not in after)]
+        added = [flag_rows.store_member(row, day) for row, day in after.items() if before.get(row) != day]
+        return [*added, *(flag_rows.store_member(row, 0) for row in before if row not in after)]
 
     def _dial(self, now: float) -> Out:
         membership = self._membership

@@ -1,15 +1,14 @@
 """Per-artifact flags that survive a restart: requested, expected, pinned and evicted.
 
-The priority of a request and the number of failed disk writes are stored alongside. A requested artifact is
-wanted regardless of this node's role, for as long as it is listed. An evicted version, or an older one, is
-not pulled again unless it is under-replicated or requested.
+The priority of a request is stored alongside. A requested artifact is wanted regardless of this node's role,
+for as long as it is listed. An evicted version, or an older one, is not pulled again unless it is
+under-replicated or requested.
 """
-
-from collections.abc import Iterable
 
 from ringgossip.config.settings import PRIORITIES
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.protocol.core import Effect, Notice, Remember
+from ringgossip.protocol.flag_rows import FlagRows
 
 ASKED = "asked"
 EVICTED = "evicted"
@@ -17,7 +16,7 @@ EXPECTED = "expected"  # requested before it was published; an empty origin matc
 URGENCY = "priority"  # flag for a request's priority, stored as its index in `PRIORITIES` plus one
 PINNED = "pinned"  # exempt from expiry and `keep:` on this node; the stored value is always 1
 OFFLOADED = "offloaded"  # the version of our database whose file `offload` deleted
-TRIES = "tries"  # number of failed disk writes; written by `transfer`
+TRIES = "tries"  # Read it through `flag_rows` instead.
 
 # Entries per flag. Equals the artifact limit per origin, and bounds what a peer's offers can store here.
 _MAX_ENTRIES = 200_000
@@ -29,9 +28,9 @@ _MAX_EVICTED = 2_000_000
 class PersistedFlags:
     """One table per flag, mapping an artifact to a number (usually a sequence)."""
 
-    def __init__(self, restored: Iterable[tuple[ArtifactKey, str, int]] = ()) -> None:
+    def __init__(self, restored: FlagRows = ()) -> None:
         self._tables: dict[str, dict[ArtifactKey, int]] = {
-            flag: {} for flag in (ASKED, EVICTED, EXPECTED, URGENCY, TRIES, PINNED, OFFLOADED)
+            flag: {} for flag in (ASKED, EVICTED, EXPECTED, URGENCY, PINNED, OFFLOADED)
         }
         for key, flag, sequence in restored:
             if flag in self._tables:

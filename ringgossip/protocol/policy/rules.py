@@ -25,7 +25,8 @@ from ringgossip.identity.certificate import NodeCertificate
 from ringgossip.identity.member import Member
 from ringgossip.identity.readers import Reader
 from ringgossip.kinds import KINDS
-from ringgossip.protocol.core import NEVER, Choose, Draw, Out, Remember, Tell, WantChanged
+from ringgossip.protocol import flag_rows
+from ringgossip.protocol.core import NEVER, Choose, Draw, Out, Tell, WantChanged
 from ringgossip.protocol.membership.node_metadata import (
     COMPRESSION,
     FOLDERS,
@@ -56,9 +57,7 @@ from ringgossip.protocol.policy.weights import Turns, Weighing, is_pushed, plan_
 from ringgossip.protocol.settings import ReplicaSettings, RuleSettings
 from ringgossip.strategies import Plan
 
-# The key of the persisted disk flag; no real artifact can have it.
-OUR_DISK = ArtifactKey("", "", "")
-DISK_STOPPED = "stopped"  # name of the persisted flag that is set while a full disk blocks receiving
+OUR_DISK, DISK_STOPPED = ArtifactKey("", "", ""), "stopped"  # Read them through `flag_rows` instead.
 
 _DISK_STEP = 0.05  # smallest usage change to advertise, so that writes do not cause constant gossip
 _POOL = 64  # gossip partners are drawn by weight from at most this many members
@@ -218,7 +217,7 @@ class Rules:
         me, out = self.myself(), Out()
         if self._disk_stopped != self._disk_had_stopped:
             self._disk_had_stopped = self._disk_stopped
-            out.append(Remember(OUR_DISK, DISK_STOPPED, int(self._disk_stopped)))
+            out.append(flag_rows.store_disk_stopped(self._disk_stopped))
         was, is_ = dict(before.refuses), dict(self.facts().refuses)
         for kind in KINDS:
             if was.get(kind) != is_.get(kind):

@@ -6,7 +6,6 @@ repair. It offers a version until `copies` disks have it, and to every node that
 receiver keeps the version as a predecessor, and remembers when it lets one go.
 """
 
-from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -14,9 +13,10 @@ from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
+from ringgossip.protocol import flag_rows
 from ringgossip.protocol.bucket.contents import BUCKET
 from ringgossip.protocol.connections import Unsent
-from ringgossip.protocol.core import NEVER, BucketVersionsNeeded, Cause, Out, Remember, RemoveCopy
+from ringgossip.protocol.core import NEVER, BucketVersionsNeeded, Cause, Out, RemoveCopy
 from ringgossip.protocol.download.transfer import Transfer
 from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.membership.node_metadata import EPOCHS
@@ -41,7 +41,6 @@ _DECLINED: Final = 600.0  # seconds until a peer that declined gets another offe
 _MAX_OFFERS: Final = 200  # per round
 _MAX_PENDING: Final = 1000
 # The flag `had SEQUENCE` says why a version is no longer here.
-_HAD: Final = "had "
 _EVICTED, _REDUNDANT = 1, 2
 
 
@@ -79,7 +78,7 @@ class EarlierVersions:
         history: History,
         guard: Guard,
         retention: Retention,
-        flags: Iterable[tuple[ArtifactKey, str, int]],
+        flags: flag_rows.FlagRows,
     ) -> None:
         self._me = membership.me
         self._catalog = catalog
@@ -93,10 +92,7 @@ class EarlierVersions:
         self._history = history
         self._guard = guard
         self._retention = retention
-        self._had: dict[ArtifactKey, dict[str, int]] = {}
-        for key, flag, number in flags:
-            if flag.startswith(_HAD):
-                self._had.setdefault(key, {})[flag] = number
+        self._had = flag_rows.removed_versions(flags)
         self._answers: dict[bytes, _Answers] = {}  # by entry
         self._unverified: dict[Record, None] = {}  # accepted offers whose signature is being verified
         self._fetching: dict[ArtifactKey, _Queue] = {}
@@ -252,11 +248,11 @@ class EarlierVersions:
 
     def wants(self, record: Record) -> bool:
         """Return whether an earlier version is neither here, nor was let go."""
-        return not self._is_covered(record) and _flag(record) not in self._had.get(record.key, ())
+        return not self._is_covered(record) and record.sequence not in self._had.get(record.key, ())
 
     def _is_covered(self, record: Record) -> bool:
         """Return whether we hold a version, or its games in another one."""
-        if self._had.get(record.key, {}).get(_flag(record)) == _REDUNDANT:
+        if self._had.get(record.key, {}).get(record.sequence) == _REDUNDANT:
             return True
         return any(one.root == record.root for one in self._versions.held(record.key))
 
@@ -347,9 +343,9 @@ class EarlierVersions:
             return []
         why = _REDUNDANT if removal.cause is Cause.CONTAINED else _EVICTED
         had = self._had.setdefault(record.key, {})
-        had[_flag(record)] = why
+        had[record.sequence] = why
         oldest = [next(iter(had))] if len(had) > _MAX_PENDING else []
-        return [Remember(record.key, _flag(record), why), *self._forget(record.key, oldest)]
+        return [flag_rows.store_removed(record.key, record.sequence, why), *self._forget(record.key, oldest)]
 
     def ended(self, key: ArtifactKey) -> Out:
         """Forget an artifact that is no longer listed."""
@@ -357,10 +353,10 @@ class EarlierVersions:
         self._had.pop(key, None)
         return out
 
-    def _forget(self, key: ArtifactKey, flags: list[str]) -> Out:
-        for flag in flags:
-            del self._had[key][flag]
-        return [Remember(key, flag, 0) for flag in flags]
+    def _forget(self, key: ArtifactKey, sequences: list[int]) -> Out:
+        for sequence in sequences:
+            del self._had[key][sequence]
+        return [flag_rows.store_removed(key, sequence, 0) for sequence in sequences]
 
     # --- time -------------------------------------------------------------------------------------
 
@@ -372,7 +368,3 @@ class EarlierVersions:
     def next_wakeup(self) -> float:
         """Return the nearest deadline."""
         return min(self._offer_at, self._renew_at)
-
-
-def _flag(record: Record) -> str:
-    return f"{_HAD}{record.sequence}"

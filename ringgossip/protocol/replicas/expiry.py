@@ -7,20 +7,20 @@ are removed only after the first catalog exchange since startup: a newer version
 this peer was down.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import Final
 
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.problems import Problem, problem
+from ringgossip.protocol import flag_rows
 from ringgossip.protocol.cluster_clock import MAX_SKEW, ClusterClock
-from ringgossip.protocol.core import NEVER, Cause, Expired, Out, Remember, RemoveCopy
-from ringgossip.protocol.policy.rules import OUR_DISK, Rules
+from ringgossip.protocol.core import NEVER, Cause, Expired, Out, RemoveCopy
+from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.replicas.guard import LAST_OF_SERIES, RELIED_ON, WITH_SUBJECT, Guard
 from ringgossip.protocol.replicas.inventory import Inventory
 from ringgossip.protocol.timers import Deadlines
 
-_HORIZON: Final = "expired_until"  # name of the flag that persists the time up to which records have expired
 _SWEEP_DELAY: Final = 1.0  # seconds to wait, so that one sweep removes many expired replicas
 _RESWEEP: Final = 5.0  # seconds until a copy that a peer was downloading is tried again
 _OVERDUE: Final = 10.0  # seconds after which an expiry that waits for the clock is reported
@@ -52,9 +52,9 @@ class Expiry:
         self._sweep_after_exchange = True
         self._kept_series: set[int] = set()  # those of which the last sweep left an expired checkpoint
 
-    def restore(self, flags: Iterable[tuple[ArtifactKey, str, int]]) -> None:
+    def restore(self, flags: flag_rows.FlagRows) -> None:
         """Restore the persisted horizon. Call this after the catalog has loaded its records."""
-        self._persisted = next((number for _, flag, number in flags if flag == _HORIZON), 0)
+        self._persisted = flag_rows.expiry_horizon(flags)
         self._catalog.set_horizon(self._persisted)
         self._schedule_all()
 
@@ -116,7 +116,7 @@ class Expiry:
         if needed <= self._persisted:
             return []
         self._persisted = self._catalog.expired_until
-        return [Remember(OUR_DISK, _HORIZON, self._persisted)]
+        return [flag_rows.store_expiry_horizon(self._persisted)]
 
     def _is_expired(self, key: ArtifactKey) -> bool:
         newest = self._catalog.get(key)

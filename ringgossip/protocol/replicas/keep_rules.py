@@ -17,15 +17,15 @@ from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.sidecars import is_bundle
 from ringgossip.kinds import KINDS
+from ringgossip.protocol import flag_rows
 from ringgossip.protocol.cluster_clock import ClusterClock
-from ringgossip.protocol.core import Out, Remember
+from ringgossip.protocol.core import Out
 from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.policy.persisted_flags import PersistedFlags
 from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.replicas.inventory import Versions
 from ringgossip.protocol.replicas.placement import Placement
 
-_FIRST_SEEN: Final = "first_seen"  # name of the flag that persists when a version was first seen (Unix ms)
 _TOLERANCE: Final = 5000  # milliseconds by which an author's clock may be ahead without any bookkeeping
 # The eviction cutoff is recomputed once one record in this many is new. That keeps the total cost for a large
 # catalog at O(n log n).
@@ -65,9 +65,9 @@ class KeepRules:
 
     # --- age ----------------------------------------------------------------------------------------
 
-    def restore(self, flags: Iterable[tuple[ArtifactKey, str, int]], held: Iterable[Record]) -> None:
+    def restore(self, flags: flag_rows.FlagRows, held: Iterable[Record]) -> None:
         """Restore the persisted first-seen times: one per artifact, for all its held versions."""
-        self._persisted = {key: number for key, flag, number in flags if flag == _FIRST_SEEN}
+        self._persisted = flag_rows.first_seen(flags)
         for record in held:
             if record.key in self._persisted:
                 self._first_seen.setdefault(record.key, {})[record.sequence] = self._persisted[record.key]
@@ -94,7 +94,7 @@ class KeepRules:
         if self._catalog.get(key) != record:
             self._first_seen.get(key, {}).pop(record.sequence, None)
         if self._versions.visible(key) is None and self._persisted.pop(key, 0):
-            return [Remember(key, _FIRST_SEEN, 0)]
+            return [flag_rows.store_first_seen(key, 0)]
         return []
 
     def _born(self, record: Record) -> int:
@@ -119,7 +119,7 @@ class KeepRules:
                 seen = self._first_seen.get(record.key, {}).get(record.sequence, 0)
                 if seen != self._persisted.get(record.key, 0):
                     self._persisted[record.key] = seen
-                    out.append(Remember(record.key, _FIRST_SEEN, seen))
+                    out.append(flag_rows.store_first_seen(record.key, seen))
         return out
 
     # --- the rules ------------------------------------------------------------------------------------

@@ -9,15 +9,14 @@ as soon as there is a link. It is kept until the target gives any answer or has 
 offers that it accepts.
 """
 
-from collections.abc import Iterable
-
 from ringgossip.config.settings import PRIORITIES
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.events import ArtifactRejected
 from ringgossip.identity import PeerId
+from ringgossip.protocol import flag_rows
 from ringgossip.protocol.catalog.authorship import Authorship
-from ringgossip.protocol.core import LINK, Out, Remember, Send
+from ringgossip.protocol.core import LINK, Out, Send
 from ringgossip.protocol.download.transfer import Transfer
 from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.policy.eligibility import No
@@ -30,8 +29,6 @@ from ringgossip.protocol.replicas.replica_map import entries_of, entry_of, versi
 from ringgossip.protocol.replicas.shared_storage import SharedStorage
 from ringgossip.wire.messages import Offer, OfferAnswered, RecordsWanted, SyncDone, SyncWanted
 
-_MARK = "for "
-_PRIORITIES = 8  # An offer is persisted as one number: sequence * _PRIORITIES + priority.
 _MAX_PENDING = 10_000
 
 _MAX_EARLY = 10_000  # offers whose record has not arrived yet
@@ -43,20 +40,15 @@ _IN_ONE_LIST = 1000
 IN_ONE_OFFER = 500
 
 
-def _mark_of(node: str) -> str:
-    return _MARK + node
-
-
 class PendingOffers:
     """A durable outbox of offers, keyed by node name because an absent node's id may be unknown."""
 
-    def __init__(self, restored: Iterable[tuple[ArtifactKey, str, int]] = ()) -> None:
+    def __init__(self, restored: flag_rows.FlagRows = ()) -> None:
         # The pending offers: target node name -> artifact -> (sequence, priority).
         self._offers: dict[str, dict[ArtifactKey, tuple[int, int]]] = {}
         self._count = 0
-        for key, flag, number in restored:
-            if flag.startswith(_MARK):
-                self._put(flag.removeprefix(_MARK), key, number // _PRIORITIES, number % _PRIORITIES)
+        for offer in flag_rows.pending_offers(restored):
+            self._put(*offer)
 
     def __len__(self) -> int:
         return self._count
@@ -79,8 +71,8 @@ class PendingOffers:
         sequence, urgent = max(known, record.sequence), max(before, priority)
         if (sequence, urgent) == (known, before):
             return []
-        number = sequence * _PRIORITIES + urgent
-        return [*self._put(node, record.key, sequence, urgent), Remember(record.key, _mark_of(node), number)]
+        stored = flag_rows.store_offer(node, record.key, sequence, urgent)
+        return [*self._put(node, record.key, sequence, urgent), stored]
 
     def over(self, node: str, key: ArtifactKey, sequence: int) -> Out:
         """Drop the pending offer, because `node` answered it or has this version."""
@@ -91,7 +83,7 @@ class PendingOffers:
         self._count -= 1
         if not of_node:
             del self._offers[node]
-        return [Remember(key, _mark_of(node), 0)]
+        return [flag_rows.store_offer(node, key, 0)]
 
     def of(self, node: str) -> list[tuple[ArtifactKey, int, int]]:
         """Return a node's pending offers as (artifact, sequence, priority)."""

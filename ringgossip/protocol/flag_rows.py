@@ -1,0 +1,178 @@
+"""Typed access to the state that the state machines keep in the flags table.
+
+A row is (artifact key, flag, number), and the number 0 deletes it. State that belongs to no artifact is
+stored under a key that no artifact can have. Each kind of state has a function that reads it from the
+restored rows, and a `store_` function that returns the effect that writes it. This is a stored format:
+
+    state                    key (kind, origin, name)                  flag            number
+    disk stop                "", "", ""                                stopped         1
+    expiry horizon           "", "", ""                                expired_until   Unix seconds
+    token extension          "", "", the order in hex                  extension       1
+    member with an ability   "", id in hex, ""                         can ABILITY     1
+    remembered member        "ephemeral" or "", id in hex, addresses   member          day last seen
+    pending offer            the artifact                              for NODE        sequence * 8 + priority
+    removed version          the artifact                              had SEQUENCE    the reason
+    first seen               the artifact                              first_seen      Unix milliseconds
+    failed disk writes       the artifact                              tries           their count
+
+Requests, pins and evictions are in `policy/persisted_flags.py`.
+"""
+
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from typing import NamedTuple
+
+from ringgossip.content.record import ArtifactKey
+from ringgossip.errors import PeerMisbehaved, UsageError
+from ringgossip.identity import Address, PeerId
+from ringgossip.identity.extension import claimed_by
+from ringgossip.protocol.core import Remember
+
+FlagRows = Iterable[tuple[ArtifactKey, str, int]]
+
+_THIS_NODE = ArtifactKey("", "", "")
+_DISK_STOPPED = "stopped"
+_HORIZON = "expired_until"
+_EXTENSION = "extension"
+_CAN = "can "
+_MEMBER = "member"
+_OFFER = "for "
+_PRIORITIES = 8
+_REMOVED = "had "
+_FIRST_SEEN = "first_seen"
+_TRIES = "tries"
+
+
+def _numbers(rows: FlagRows, wanted: str) -> dict[ArtifactKey, int]:
+    return {key: number for key, flag, number in rows if flag == wanted}
+
+
+# --- this node --------------------------------------------------------------------------------
+
+
+def is_disk_stopped(rows: FlagRows) -> bool:
+    """Return whether a full disk blocked receiving."""
+    return (_THIS_NODE, _DISK_STOPPED, 1) in rows
+
+
+def store_disk_stopped(stopped: bool) -> Remember:
+    """Persist whether a full disk blocks receiving."""
+    return Remember(_THIS_NODE, _DISK_STOPPED, int(stopped))
+
+
+def expiry_horizon(rows: FlagRows) -> int:
+    """Return the Unix time up to which records have expired."""
+    return next((number for _, flag, number in rows if flag == _HORIZON), 0)
+
+
+def store_expiry_horizon(until: int) -> Remember:
+    """Persist the Unix time up to which records have expired."""
+    return Remember(_THIS_NODE, _HORIZON, until)
+
+
+# --- members ----------------------------------------------------------------------------------
+
+
+def extension_orders(rows: FlagRows) -> list[bytes]:
+    """Return the well-formed orders that extend join tokens, packed and not yet verified."""
+    found = []
+    for key in _numbers(rows, _EXTENSION):
+        with suppress(ValueError, PeerMisbehaved):
+            claimed_by(packed := bytes.fromhex(key.name))
+            found.append(packed)
+    return found
+
+
+def store_extension_order(packed: bytes, in_force: bool) -> Remember:
+    """Persist or delete an order that extends a join token."""
+    return Remember(ArtifactKey("", "", packed.hex()), _EXTENSION, int(in_force))
+
+
+def members_with(rows: FlagRows, ability: str) -> list[PeerId]:
+    """Return the members that were last seen with `ability`."""
+    return [PeerId(bytes.fromhex(key.origin)) for key in _numbers(rows, _CAN + ability)]
+
+
+def store_ability(peer: PeerId, ability: str, able: bool) -> Remember:
+    """Persist whether a member has `ability`."""
+    return Remember(ArtifactKey("", peer.hex(), ""), _CAN + ability, int(able))
+
+
+class MemberRow(NamedTuple):
+    """A remembered member as it is stored. It stays text, so that a damaged row can be deleted too."""
+
+    kind: str
+    peer: str
+    addresses: str
+
+    @classmethod
+    def of(cls, peer: PeerId, addresses: Iterable[Address], ephemeral: bool) -> "MemberRow":
+        """Return the row of a member."""
+        return cls("ephemeral" if ephemeral else "", peer.hex(), " ".join(map(str, addresses)))
+
+    def parse(self) -> tuple[PeerId, tuple[Address, ...], bool] | None:
+        """Return the arguments of `of`, or None if the row is damaged."""
+        try:
+            addresses = tuple(map(Address.parse, self.addresses.split()))
+            return PeerId(bytes.fromhex(self.peer)), addresses, bool(self.kind)
+        except (ValueError, UsageError):
+            return None
+
+
+def remembered_members(rows: FlagRows) -> dict[MemberRow, int]:
+    """Return the remembered members, each with the day on which it was last seen alive."""
+    return {MemberRow(*key): day for key, day in _numbers(rows, _MEMBER).items()}
+
+
+def store_member(member: MemberRow, day: int) -> Remember:
+    """Persist a remembered member; day 0 deletes it."""
+    return Remember(ArtifactKey(*member), _MEMBER, day)
+
+
+# --- artifacts --------------------------------------------------------------------------------
+
+
+def pending_offers(rows: FlagRows) -> Iterator[tuple[str, ArtifactKey, int, int]]:
+    """Yield the unanswered offers as (target node, artifact, sequence, priority)."""
+    for key, flag, number in rows:
+        if flag.startswith(_OFFER):
+            yield flag.removeprefix(_OFFER), key, number // _PRIORITIES, number % _PRIORITIES
+
+
+def store_offer(node: str, key: ArtifactKey, sequence: int, priority: int = 0) -> Remember:
+    """Persist an offer to `node`; sequence 0, without a priority, deletes it."""
+    return Remember(key, _OFFER + node, sequence * _PRIORITIES + priority)
+
+
+def removed_versions(rows: FlagRows) -> dict[ArtifactKey, dict[int, int]]:
+    """Return the earlier versions that this node held and removed: artifact -> sequence -> reason."""
+    found: dict[ArtifactKey, dict[int, int]] = {}
+    for key, flag, reason in rows:
+        if flag.startswith(_REMOVED) and (sequence := flag.removeprefix(_REMOVED)).isdecimal():
+            found.setdefault(key, {})[int(sequence)] = reason
+    return found
+
+
+def store_removed(key: ArtifactKey, sequence: int, reason: int) -> Remember:
+    """Persist why this node removed an earlier version; reason 0 deletes the row."""
+    return Remember(key, f"{_REMOVED}{sequence}", reason)
+
+
+def first_seen(rows: FlagRows) -> dict[ArtifactKey, int]:
+    """Return when the held version of each artifact was first seen, in Unix milliseconds."""
+    return _numbers(rows, _FIRST_SEEN)
+
+
+def store_first_seen(key: ArtifactKey, milliseconds: int) -> Remember:
+    """Persist when the held version of an artifact was first seen; 0 deletes the row."""
+    return Remember(key, _FIRST_SEEN, milliseconds)
+
+
+def failed_tries(rows: FlagRows) -> dict[ArtifactKey, int]:
+    """Return the number of failed attempts to store each artifact."""
+    return _numbers(rows, _TRIES)
+
+
+def store_failed_tries(key: ArtifactKey, tries: int) -> Remember:
+    """Persist the number of failed attempts to store an artifact; 0 deletes the row."""
+    return Remember(key, _TRIES, tries)
