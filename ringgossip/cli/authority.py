@@ -366,11 +366,16 @@ def deliver(order: bytes, node: str, output: Path | None, data: Path | None, as_
         result["order"] = str(output.absolute())
     if data is not None:
         with local_client(data) as client:
-            before = client.artifacts(unlisted=True)
+            before = client.artifacts()
             names = {member["name"] for member in client.members()} | {one.origin for one in before}
             result |= {**client.retire(order), "handed": True}
-            retired = {one.text for one in client.artifacts(unlisted=True) if one.unlisted == "retired"}
-            result["hidden"] = _hidden([one for one in before if one.text in retired and not one.unlisted])
+            # Ask for the unlisted artifacts of single nodes only: those of all may be millions.
+            listed = {one.text for one in client.artifacts()}
+            origins = {result["node"], *(one.origin for one in before if one.text not in listed)}
+            after = [one for origin in origins for one in client.artifacts(unlisted=True, origin=origin)]
+            names |= {one.origin for one in after}
+            retired = {one.text for one in after if one.unlisted == "retired"}
+            result["hidden"] = _hidden([one for one in before if one.text in retired])
         result["known"] = result["node"] in names or result["node"].startswith(TOKEN_NAMES)
         if not result["known"]:
             close = difflib.get_close_matches(result["node"], sorted(names), n=1, cutoff=0.8)
