@@ -7,12 +7,9 @@ from cores import KB, core, holders, request, world_of
 from ringgossip.config import RetentionRule
 from ringgossip.config.bucket import Bucket
 from ringgossip.content.catalog import Catalog, CatalogLimits
-from ringgossip.content.record import ArtifactKey, Life
-from ringgossip.protocol.catalog import admission
-from ringgossip.protocol.core import VerifyRecords
+from ringgossip.content.record import ArtifactKey
 from ringgossip.protocol.requests.answers import WaitRequest
 from ringgossip.protocol.settings import RuleSettings
-from ringgossip.simulation.kernel import EPOCH
 from ringgossip.simulation.world import PeerSpec, World
 
 KEY = ArtifactKey("models", "n0", "m.pth")
@@ -91,16 +88,15 @@ def test_bucket_scans_read_no_archived_record_and_a_missed_withdrawal_is_stored(
     assert len(catalog(world, 1).archive) == 2 and catalog(world, 1).archive.reads == 1
 
 
-@pytest.mark.parametrize("kind", ["games", "models"])
-def test_newcomer_gets_a_model_before_the_ended_records(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(admission, "_MAX_PER_SENDER", 100)
+def test_newcomer_gets_a_model_before_the_ended_records() -> None:
     rules = RuleSettings(copies=0, want=("models",))
-    world = World([PeerSpec(name, rules=rules) for name in ("n0", "n1")], check=False)
+    # At this rate the ended records take about ten seconds.
+    world = World([PeerSpec(name, rules=rules, up=100 * KB) for name in ("n0", "n1")], check=False)
     gone = Origin("gone", world.authority)
     world.nodes[0].disk.put_certificate(gone.signer.certificate.der)
-    for number in range(1000):
+    for number in range(4000):
         record = gone.record(
-            manifest_of(1), str(number), kind, cluster=world.authority.cluster, withdrawn=True
+            manifest_of(1), str(number), "models", cluster=world.authority.cluster, withdrawn=True
         )
         world.nodes[0].disk.put_record(record, ours=False)
     world.start(0)
@@ -108,24 +104,11 @@ def test_newcomer_gets_a_model_before_the_ended_records(kind: str, monkeypatch: 
     world.publish(0, "models", KEY.name, size=10 * KB)
     world.run(15.0)
     world.start(1)
+    started = world.now
     assert request(world, 1, WaitRequest(kind="models", name=KEY.name, timeout=60.0)).record.key == KEY
-    assert len(catalog(world, 1)) < 200
-    assert world.run_until(lambda: len(catalog(world, 1).archive) == 1000, 300.0, 1.0) is not None
+    assert len(catalog(world, 1)) < 2000 and world.now < started + 9.0
+    assert world.run_until(lambda: len(catalog(world, 1).archive) == 4000, 300.0, 1.0) is not None
     assert catalog(world, 0).root == catalog(world, 1).root and not catalog(world, 0).archive.reads
-
-
-def test_ended_records_leave_room_for_a_listed_one(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(admission, "_MAX_PER_SENDER", 10)
-    origin = Origin()
-    known = Catalog(origin.authority.cluster)
-    known.add_certificate(origin.signer.certificate)
-    known.set_horizon(EPOCH)
-    old = [origin.record(manifest_of(1), str(number), life=Life(1000, lifetime=1)) for number in range(20)]
-    new = origin.record(manifest_of(1), "new")
-    (job,) = (
-        admission.Admission(known).offer(tuple(one.packed for one in (*old, new)), origin.peer_id).effects
-    )
-    assert isinstance(job, VerifyRecords) and [record for record, _ in job.records] == [*old[:5], new]
 
 
 def test_author_is_warned_at_four_fifths_of_its_names(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -217,7 +217,10 @@ class Destination:
         self._wake.set()
         for slot in (*self._pending, *self._contested):
             self._mark(slot)
-        for number, key in enumerate([record.key for record in self._engine.core.query.records()]):
+        # An ended record may be archived, while what was delivered of it has yet to be removed.
+        delivered = [] if self._files is None else list(self._files.ledger.entries.values())
+        keys = [entry.key for entry in delivered if entry.contents and not entry.subject]
+        for number, key in enumerate([record.key for record in self._engine.core.query.records()] + keys):
             self.mark(key)
             if number % 1000 == 999:
                 await trio.lowlevel.checkpoint()

@@ -24,9 +24,6 @@ _MAX_AWAITING = 4_096  # records waiting for a certificate; at most 4 MB
 _MAX_CHECKING = 20_000  # records being verified by workers
 # Max records from one sender in verification, so that a flood of junk cannot fill the queue.
 _MAX_PER_SENDER = 10_000
-# The part of both limits that ended records may fill. A newcomer that is sent years of them keeps room for a
-# listed one.
-_ENDED_SHARE = 0.5
 _BATCH = 200  # signatures per worker job
 
 
@@ -55,11 +52,7 @@ class Admitted:
 class Admission:
     """The state machine that verifies records before they enter the catalog."""
 
-    def __init__(
-        self,
-        catalog: Catalog,
-        is_awaited: Callable[[Record], bool] = lambda _: False,
-    ) -> None:
+    def __init__(self, catalog: Catalog, is_awaited: Callable[[Record], bool] = lambda _: False) -> None:
         """`is_awaited`: whether to verify a record although the catalog has a later one."""
         self._catalog = catalog
         self._is_awaited = is_awaited
@@ -82,9 +75,6 @@ class Admission:
         fresh: dict[bytes, tuple[Record, PeerId]] = {}
         share = _MAX_PER_SENDER - self._brought.get(sender, 0)
         room = min(_MAX_CHECKING - len(self._checked), share)
-        room_for_ended = min(
-            _ENDED_SHARE * _MAX_CHECKING - len(self._checked), share - (1 - _ENDED_SHARE) * _MAX_PER_SENDER
-        )
         left_out = False
         for data in packed:
             try:
@@ -102,8 +92,6 @@ class Admission:
                 self._await(record, hash_ + record.signature, sender)
                 offered.effects.append(NeedCertificate(record.signer, sender))
             elif overtake or hash_ + record.signature not in self._checked:
-                if len(fresh) >= room_for_ended and not overtake and self._is_history(record):
-                    continue  # The next comparison of catalogs finds it again.
                 if len(fresh) < room:
                     fresh[hash_ + record.signature] = (record, sender)
                 else:
@@ -112,10 +100,6 @@ class Admission:
             offered.effects.append(LimitHit(sender, "records that it brings at once"))
         offered.effects += self._verify(list(fresh.values()))
         return offered
-
-    def _is_history(self, record: Record) -> bool:
-        """Return whether a record has ended, and replaces none that we hold in memory."""
-        return bool(self._catalog.unlisted(record)) and self._catalog.in_memory(record.key.hash) is None
 
     def _is_known(self, record: Record, hash_: bytes) -> bool:
         if self._catalog.archived_hash(record.key.hash) == hash_:

@@ -19,11 +19,12 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import islice
 
-from ringgossip.content.catalog import CERTIFICATES, JOINED, SETS, Catalog
-from ringgossip.content.digest import HASHES, Payload, Step, Walk, answer
+from ringgossip.content.catalog import CERTIFICATES, JOINED, SETS, Catalog, kind_of
+from ringgossip.content.digest import HASHES, Entry, Payload, Step, Walk, answer
 from ringgossip.content.record import Record
 from ringgossip.errors import PeerMisbehaved
 from ringgossip.identity import Address, PeerId
+from ringgossip.protocol.catalog.backlog import BATCH, Backlog
 from ringgossip.protocol.core import LINK, NEVER, Draw, LimitHit, LinkId, NeedLink, Out, Send, SendArchived
 from ringgossip.protocol.rate_limits import PeerQuota
 from ringgossip.protocol.settings import AntiEntropySettings
@@ -40,7 +41,7 @@ from ringgossip.wire.messages import (
 
 _LIMIT = "comparisons of its catalog"
 FIRST_KIND = "models"
-_FAR_BEHIND = 256  # archived records that one step of a walk finds missing
+_FAR_BEHIND = 256  # records that one step of a walk finds missing
 _SENT_FIRST = 4000  # listed records; as many as may wait for their certificates at the receiver
 
 
@@ -67,12 +68,14 @@ class AntiEntropy:
         rng: Draw,
         now: float,
         shared: Callable[[PeerId], Sequence[str]] = lambda peer: (),
+        unverified: Callable[[], int] = lambda: 0,
     ) -> None:
         """`shared` returns the optional sets that both a member and this node support."""
         self._settings = settings
         self._shared = shared
         self._catalog = catalog
         self._rng = rng
+        self.backlog = Backlog(catalog, unverified)
         self._linked: dict[PeerId, bool] = {}  # -> whether it was sent the listed records
         # Peers whose catalog root differs from ours: peer -> (time it first differed, its root).
         self._differs: dict[PeerId, tuple[float, bytes]] = {}
@@ -86,6 +89,8 @@ class AntiEntropy:
         self._next_round = now + settings.interval * rng.random()
         self._number = rng.getrandbits(31)
         self._credit_at = NEVER
+        # `backlog.taken` once all is requested that the walk to be counted, and the latest walk, have found.
+        self._credit_after = self._walk_after = 0
         self._quota = PeerQuota(settings.units_each_second, settings.units_at_once)
         self.walks = 0
         self.exchanges = 0  # completed comparisons, including those where the roots matched
@@ -105,7 +110,8 @@ class AntiEntropy:
 
     def is_settled(self) -> bool:
         """Return whether a comparison has ended, and none is running or due for the optional sets."""
-        return self.exchanges > 0 and self._walking is None and not self._apart and self._credit_at == NEVER
+        is_idle = self._walking is None and not self._apart and not self.backlog
+        return self.exchanges > 0 and is_idle and self._credit_at == NEVER
 
     def heard_root(self, peer: PeerId, root: bytes, now: float) -> Out:
         """Handle a peer's catalog root, from a ping, an ack or a `CatalogRoot` message."""
@@ -143,6 +149,7 @@ class AntiEntropy:
     def link_broken(self, peer: PeerId, now: float) -> Out:
         """Abort any walk with this peer."""
         self._linked.pop(peer, None)
+        self.backlog.forget(peer)
         self._apart.pop(peer, None)
         if self._walking is not None and self._walking.partner == peer:
             self._walking = None
@@ -155,8 +162,10 @@ class AntiEntropy:
 
     def wake(self, now: float) -> Out:
         """Time out a stalled walk, and start one with a peer whose root has differed for long enough."""
-        out: Out = []
-        if now >= self._credit_at:
+        out = self.backlog.wake(now)
+        if now >= self._credit_at and self.backlog.taken < self._credit_after:
+            self._credit_at = now + 2.0
+        elif now >= self._credit_at:
             self._credit_at = NEVER
             self.exchanges += 1
         if self._walking is not None:
@@ -168,6 +177,8 @@ class AntiEntropy:
         if now >= self._next_round:
             self._next_round = now + self._settings.interval * (0.75 + 0.5 * self._rng.random())
             out += self._ask_roots(now)
+        if self.backlog.taken < self._walk_after:
+            self._pause_until = now + self._settings.again  # A walk would find the same again.
         if now < self._pause_until:
             return out
         due = [peer for peer, (since, _) in self._differs.items() if now >= since + self._settings.settle]
@@ -206,8 +217,7 @@ class AntiEntropy:
         """Return the nearest deadline."""
         walking = self._walking
         due = self._next_round if walking is None else walking.deadline
-        if self._credit_at < due:
-            due = self._credit_at
+        due = min(due, self._credit_at, self.backlog.next_wakeup())
         if walking is not None:
             return due
         for since in self._apart.values():
@@ -257,7 +267,9 @@ class AntiEntropy:
         self._pause_until = now + self._settings.again * (0.5 + 0.5 * self._rng.random())
         # Count the exchange after a delay, since its records are still in flight. Do not wait for equal
         # roots: under constant publishing they may never match.
-        self._credit_at = min(self._credit_at, now + 2.0)
+        self._walk_after = self.backlog.taken + len(self.backlog)
+        if self._credit_at == NEVER:
+            self._credit_at, self._credit_after = now + 2.0, self._walk_after
         return [Send(walking.partner, CatalogRoot(self._catalog.root), LINK), *self.greeted(walking.partner)]
 
     def receive(self, message: Message, sender: PeerId, source: Address | LinkId, now: float) -> Out:
@@ -303,7 +315,7 @@ class AntiEntropy:
         ]
         if self._quota.is_spent(sender):
             out.append(LimitHit(sender, _LIMIT))
-        return out + self._ask_for(message.set, [key for key, _ in step.theirs], sender)
+        return out + self._ask_for(message.set, step.theirs, sender, now)
 
     def _heard_answer(self, message: DigestStep, sender: PeerId, now: float) -> Out:
         walking = self._walking
@@ -325,7 +337,7 @@ class AntiEntropy:
         if not message.more:
             del walking.open_steps[message.step]
         out = self._listed_first(step, sender, now) + self._send_steps(walking, step.replies, now)
-        out += self._ask_for(message.set, [key for key, _ in step.theirs], sender)
+        out += self._ask_for(message.set, step.theirs, sender, now)
         if not walking.open_steps:
             out += self._next_set(walking, now)
         return out
@@ -366,10 +378,13 @@ class AntiEntropy:
             for start in range(0, len(packed), size)
         ]
 
-    def _ask_for(self, set_: str, keys: list[bytes], peer: PeerId) -> Out:
+    def _ask_for(self, set_: str, entries: list[Entry], peer: PeerId, now: float) -> Out:
+        if len(entries) >= _FAR_BEHIND and peer in self._linked and kind_of(set_) != CERTIFICATES:
+            self.backlog.add(peer, set_, entries, now)
+            return []
         return [
-            Send(peer, RecordsWanted(set_, b"".join(keys[start : start + 500])), LINK)
-            for start in range(0, len(keys), 500)
+            Send(peer, RecordsWanted(set_, b"".join(key for key, _ in entries[at : at + BATCH])), LINK)
+            for at in range(0, len(entries), BATCH)
         ]
 
     def _send_records(self, message: RecordsWanted, sender: PeerId, now: float) -> Out:

@@ -239,7 +239,9 @@ class Machines:
             self.knows_set,
             catalog.set_of,
         )
-        self.anti_entropy = AntiEntropy(settings.anti_entropy, catalog, rng, now, self._shared_sets)
+        self.anti_entropy = AntiEntropy(
+            settings.anti_entropy, catalog, rng, now, self._shared_sets, lambda: self.admission.waiting()
+        )
         self.history = History(
             catalog, membership, dialing, unsent, rules, versions, replica_map, transfer, placement.bucket
         )

@@ -85,6 +85,7 @@ def news_received(m: Machines, news: News, sender: PeerId, source: Source, now: 
 
 def received(m: Machines, message: Records, sender: PeerId, source: Source, now: float) -> Out:
     """Have the records verified that a peer sent us outside of a rumor."""
+    m.anti_entropy.backlog.answered(sender)
     if not message.records:
         m.admission.models_offered()
     return _offered(m, m.admission.offer(message.records, sender), sender, now)

@@ -1,0 +1,107 @@
+"""Archived records between real peers: beside a released version, and in a folder that it has opened."""
+
+import sqlite3
+import time
+from contextlib import closing
+from pathlib import Path
+
+from cluster import Cluster, Node, everywhere
+from deliveries import arrives, publish
+from releases import python_of
+from waiting import TIMEOUT, until
+
+from ringgossip.content.record import Life, make_record
+from ringgossip.identity.authority import enroll
+from ringgossip.identity.credentials import Credentials
+from ringgossip.storage import tables
+
+COUNT = 1000  # a full batch, which is archived at once
+# A peer that archives without delay, and logs it.
+HASTY = """
+import sys
+from ringgossip.cli import main
+from ringgossip.protocol.catalog import archiving
+
+archiving._DELAY, stored = 0.1, archiving.Archiving.stored
+archiving.Archiving.stored = lambda *args: (stored(*args), print("archived", file=sys.stderr, flush=True))
+if __name__ == "__main__":
+    sys.exit(main())
+"""
+
+
+def index_of(node: Node) -> "closing[sqlite3.Connection]":
+    return closing(sqlite3.connect(Path(node.keys["data"]) / "index.db"))
+
+
+def write_ended(node: Node, author: Credentials, count: int, sequence: int, withdrawn: bool = True) -> None:
+    with index_of(node) as database, database:
+        tables.put_certificate(database, author.certificate.der)
+        for number in range(count):
+            record = make_record(
+                kind="models", origin=author.name, name=f"{number}.pth", sequence=sequence, stamp=4,
+                store=bytes(8), size=10, chunk_size=65536, root=bytes(32), metadata={}, withdrawn=withdrawn,
+                signer=author.certificate.peer_id, cluster=author.cluster, sign=author.sign,
+                life=Life(1000 * int(time.time())),
+            )  # fmt: skip
+            tables.put_record(database, record)
+
+
+def known(node: Node) -> int:
+    return len(node.client.artifacts(unlisted=True))
+
+
+def test_archive_serves_a_released_peer_and_survives_going_back(cluster: Cluster, tmp_path: Path) -> None:
+    released = python_of("0.3.0")
+    ours, old = cluster.node("ours"), cluster.node("old")
+    gone = Credentials.load(enroll(cluster.authority, "gone", tmp_path / "gone"))
+    ours.start(python=released).stop()
+    write_ended(ours, gone, COUNT, sequence=5)
+    ours.start()
+    old.start(python=released)
+    until(lambda: known(old) == COUNT)
+    ours.stop()
+    with index_of(ours) as database:
+        assert tables.records(database) == ()
+
+    # The digests agree, and a name continues above an archived record of another author.
+    ours.start()
+    cluster.meet(ours, old)
+    (tmp_path / "7.pth").write_bytes(b"weights")
+    published = ours.client.publish("models", tmp_path / "7.pth", timeout=TIMEOUT).artifact
+    assert published.sequence == 6
+    everywhere((old,), published)
+    assert ours.counter("records_admitted") == 1 and old.counter("protocol_errors") == 0
+
+    # The released version replaces two archived records in our folder.
+    ours.stop()
+    old.stop()
+    write_ended(old, gone, 2, sequence=9, withdrawn=False)
+    ours.start(python=released)
+    old.start(python=released)
+    until(lambda: len(ours.client.artifacts()) == 3)
+    old.stop()
+    ours.stop()
+    ours.start()
+    assert sorted(one.name for one in ours.client.artifacts()) == ["0.pth", "1.pth", "7.pth"]
+    assert known(ours) == COUNT + 1
+
+
+def test_delivered_file_goes_although_its_record_was_archived_meanwhile(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    program = tmp_path / "hasty.py"
+    program.write_text(HASTY)
+    author, node, folder = cluster.node("author"), cluster.node("node"), tmp_path / "delivered"
+    rules = [{"kind": "models", "folder": str(folder)}]
+    author.start()
+    node.start(deliver=rules)
+    publish(author, "m.pth", "weights")
+    arrives(folder / "m.pth", "weights")
+    node.stop()
+    node.start(program=(str(program),), deliver=[])
+    publish(author, "m.pth", "brief", expires=1)
+    until(lambda: node.logs("archived"))
+    node.stop()
+    assert (folder / "m.pth").exists()
+    node.start(deliver=rules)
+    until(lambda: not (folder / "m.pth").exists())
