@@ -18,7 +18,7 @@ import select
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Protocol
@@ -199,15 +199,12 @@ class BulkChannel:
     def _now(self) -> float:
         return time.perf_counter() + self._clock_offset
 
-    @contextlib.contextmanager
-    def _plain_buffer(self, length: int) -> Iterator[memoryview]:
+    def _plain_buffer(self, length: int) -> memoryview:
+        """Wait for a buffer of at least this length; the caller gives it back to `_plaintext`."""
         buffer = self._plaintext.take_blocking(length, lambda: self._closed)
         if buffer is None:
             raise OSError("closed")
-        try:
-            yield buffer[:length]
-        finally:
-            self._plaintext.give(buffer)
+        return buffer
 
     # --- sending ---------------------------------------------------------------------------------
 
@@ -235,9 +232,11 @@ class BulkChannel:
             time.sleep(_TICK)
             return
         self._reread = None
+        timeout = None
+        if waiting:
+            timeout = _TICK if any(each.unsent for each in connections) else self._tick()
         try:
-            tick = _TICK if any(each.unsent for each in connections) else self._tick()
-            chunk = self._chunks.get(timeout=tick if waiting else None)
+            chunk = self._chunks.get(timeout=timeout)
         except queue.Empty:
             return
         if chunk is None or self._closed:
@@ -301,8 +300,9 @@ class BulkChannel:
                 self._finished(body, began)
 
     def _seal_whole(self, body: Body, connection: BulkConnection) -> None:
-        with self._plain_buffer(body.length) as plain:
-            data = self._outbox.read(body, plain)
+        plain = self._plain_buffer(body.length)
+        try:
+            data = self._outbox.read(body, plain[: body.length])
             if body.problem is not None:
                 return
             head = Head(body.chunk.request, body.chunk.index, body.length, body.length)
@@ -310,6 +310,8 @@ class BulkChannel:
                 head = self._note_sent(self._register(body, data), 0, body.length, connection, whole=True)
             assert body.buffer is not None
             connection.seal(head, data, body.buffer)
+        finally:
+            self._plaintext.give(plain)
 
     def _note_sent(
         self, entry: OpenBody, offset: int, length: int, connection: BulkConnection, whole: bool = False
@@ -483,11 +485,14 @@ class BulkChannel:
             sealed = buffer[: head.total + TAG_BYTES]
             connection.read_whole(sealed)
             connection.arriving_since, ended = None, self._now()
-            with self._plain_buffer(head.total) as plain:
-                verdict = self._inbox.verify(head, connection.open(sealed, plain))
+            plain = self._plain_buffer(head.total)
+            try:
+                verdict = self._inbox.verify(head, connection.open(sealed, plain[: head.total]))
                 # The body matches no request that this thread knows, so pass it to trio's thread to decide.
                 if verdict is None:
-                    buffer[: head.total], kept = plain, True
+                    buffer[: head.total], kept = plain[: head.total], True
+            finally:
+                self._plaintext.give(plain)
         finally:
             if not kept:
                 self._inbox.give_back(buffer)

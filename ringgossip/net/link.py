@@ -250,7 +250,7 @@ class Link:
             return
         self.rtt.answered(now)
         self._host.core.link_measured(self.peer, self.rtt.seconds, trio.current_time())
-        if self.rtt.warming_up:
+        if self.rtt.probes_at_once:
             self._probe(now)
 
     async def _examine(self, stalled: socket.socket) -> None:

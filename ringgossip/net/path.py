@@ -19,7 +19,7 @@ from ringgossip.protocol.upload.stream_count import LOCAL_RTT
 # --- the round-trip time ----------------------------------------------------------------------
 
 # Probing goes on while a proxy is assumed, since a busy CPU can delay many probes in a row just as much.
-_FIRST_PROBES, _MAX_PROBES = 3, 64
+_FIRST_PROBES, _QUICK_PROBES, _MAX_PROBES = 3, 16, 64
 # If the probed RTT exceeds the kernel's by this many seconds, assume a proxy and use the probed RTT.
 _PROXIED = 0.010
 
@@ -45,8 +45,13 @@ class RoundTripTime:
 
     @property
     def warming_up(self) -> bool:
-        """Whether the next probe should follow at once."""
+        """Whether too few probes were answered to tell a proxy."""
         return self._probes < _FIRST_PROBES
+
+    @property
+    def probes_at_once(self) -> bool:
+        """Whether the next probe, if one is needed, should follow at once."""
+        return self._probes < _QUICK_PROBES
 
     def begin_probe(self, now: float) -> bool:
         """Return whether another probe is needed; if so, the caller sends it now."""

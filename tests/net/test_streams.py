@@ -156,6 +156,7 @@ async def test_probes_find_the_round_trip_time_behind_a_proxy(nodes):
             rtt.answered(sent + took)
         assert rtt.seconds == pytest.approx(0.1) and not rtt.local
         for sent in range(10, 30):  # The cause was no proxy, but a busy CPU.
+            assert rtt.probes_at_once == (sent < 23)
             assert rtt.begin_probe(sent)
             rtt.answered(sent + (0.1 if sent < 29 else 0.001))
         assert rtt.seconds < 0.01

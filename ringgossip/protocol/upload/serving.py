@@ -411,8 +411,7 @@ class Serving:
                 self._abroad[requester.peer] = requester
             rate = self._rate_to(requester)
             least = least_gain(rate, metered=self.account.left() is not None)
-            accepts_planes = wanted.compressed and self._accepts_planes(requester.peer)
-            try_planes = accepts_planes and is_slow(rate)
+            try_planes = wanted.compressed and is_slow(rate) and self._accepts_planes(requester.peer)
             compress, length = self._compression.grant(
                 (requester.peer, *place),
                 wanted.root,
@@ -426,9 +425,12 @@ class Serving:
             swarm = wanted.root in self._progress
             self._queue.granted(requester, wanted, chunks if swarm else None, now, length / wanted.length)
             chunk = requester.peer, wanted.request, wanted.root, wanted.index, wanted.length
-            related_only = bool(wanted.base) and self._reader_of(requester.peer) is not None
-            encoding = wanted.base, least, related_only, accepts_planes, try_planes
-            out.append(SendChunk(*chunk, True, *encoding) if compress else SendChunk(*chunk))
+            if compress:
+                related_only = bool(wanted.base) and self._reader_of(requester.peer) is not None
+                planes = self._accepts_planes(requester.peer), try_planes
+                out.append(SendChunk(*chunk, True, wanted.base, least, related_only, *planes))
+            else:
+                out.append(SendChunk(*chunk))
             out += self._charge(requester, length, now)
             if self.account.left() == 0:
                 out += self._refuse_queued()
