@@ -198,7 +198,7 @@ def test_a_killed_demo_leaves_no_process_and_no_folder(folder: Path) -> None:
         finally:
             process.kill()
     until(lambda: processes_of(folder) == [])
-    assert list(folder.glob("ringgossip-demo-*")) == []
+    until(lambda: not any(folder.glob("ringgossip-demo-*")), "the removal of its folder")
 
 
 def test_startup_timeout_says_how_to_keep_the_log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
