@@ -17,9 +17,12 @@ from ringgossip.identity.authority import create_cluster, enroll
 
 sys.path.insert(0, str(Path(__file__).parent / "helpers"))
 
-# If bytecode is cached outside the tree, let peers write it: they then start three times faster.
-if os.environ.get("PYTHONPYCACHEPREFIX"):
-    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+# Let the processes that tests start cache bytecode: they then start three times faster. Where the user wants
+# none beside the sources, it goes to pytest's cache.
+if os.environ.pop("PYTHONDONTWRITEBYTECODE", None):
+    os.environ.setdefault(
+        "PYTHONPYCACHEPREFIX", str(Path(__file__).parents[1] / ".pytest_cache" / "bytecode")
+    )
 
 # `pytest &` in a script ignores SIGINT, and commands that tests interrupt would inherit that.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:

@@ -35,7 +35,7 @@ def start(folder: Path) -> Iterator[Start]:
     running: list[PeerProcess] = []
 
     def begin(name: str, *options: str, **more: Any) -> PeerProcess:
-        peer = PeerProcess(write_config(folder, name, **more), *options)
+        peer = PeerProcess(write_config(folder, name, **more), *options, fork=False)
         running.append(peer)
         return peer
 

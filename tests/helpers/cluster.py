@@ -16,6 +16,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from forked import Forked
 from waiting import TIMEOUT, until
 
 import ringgossip
@@ -24,7 +25,7 @@ from ringgossip.identity.authority import create_cluster, enroll
 
 CLUSTER = "ringrift"
 
-Program = tuple[str, ...]
+Program = tuple[str, ...]  # the arguments of a new interpreter
 _PEER: Program = ("-m", "ringgossip")
 
 # The running clusters, whose logs are shown when a test fails.
@@ -82,18 +83,19 @@ class Node:
         self.address = address
         self.data = folder / f"{name}-data"
         self.keys = keys
-        self.process: subprocess.Popen[bytes] | None = None
+        self.process: Forked | subprocess.Popen[bytes] | None = None
         self._starts = 0
         self._client: Client | None = None
 
     # --- lifecycle --------------------------------------------------------------------------------
 
     def start(
-        self, *, wait: bool = True, program: Program = _PEER, python: str | None = None, **keys: Any
+        self, *, wait: bool = True, program: Program = (), python: str | None = None, **keys: Any
     ) -> "Node":
         """Start the process and wait until it is ready; `keys` override node.yaml from now on.
 
-        `python` is an interpreter with another version of ringgossip installed.
+        `python` is an interpreter with another version of ringgossip installed. Without it and `program`,
+        the process is forked.
         """
         assert not self.alive, f"{self.name} runs already"
         self.keys.update(keys)
@@ -101,14 +103,21 @@ class Node:
         config = self.folder / f"{self.name}.yaml"
         config.write_text("".join(f"{key}: {json.dumps(value)}\n" for key, value in self.keys.items()))
         self._starts += 1
-        with self._log("out").open("wb") as out, self._log("err").open("wb") as err:
-            self.process = subprocess.Popen(
-                [python or sys.executable, *program, "peer", "--config", str(config), "--json"],
-                stdin=subprocess.DEVNULL,
-                stdout=out,
-                stderr=err,
-                env=_environment(ours=python is None),
-                cwd=self.folder,
+        command = ["peer", "--config", str(config), "--json"]
+        if python or program:
+            with self._log("out").open("wb") as out, self._log("err").open("wb") as err:
+                self.process = subprocess.Popen(
+                    [python or sys.executable, *(program or _PEER), *command],
+                    stdin=subprocess.DEVNULL,
+                    stdout=out,
+                    stderr=err,
+                    env=_environment(ours=python is None),
+                    cwd=self.folder,
+                )
+        else:
+            founder = self._starts == 1 and self.keys.get("seeds") == [self.address]
+            self.process = Forked(
+                command, self._log("out"), self._log("err"), cwd=self.folder, founder=founder
             )
         return self.ready() if wait else self
 

@@ -1,4 +1,4 @@
-"""Real peers for tests: each its own process, started as a user would start it."""
+"""Real peers for tests: each its own process."""
 
 import json
 import os
@@ -9,6 +9,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+import yaml
+from forked import Forked
 from waiting import TIMEOUT, until
 
 import ringgossip
@@ -45,14 +47,23 @@ def write_config(folder: Path, name: str, **more: Any) -> Path:
 class PeerProcess:
     """`ringgossip peer` as a process; what it prints goes to files."""
 
-    def __init__(self, config: Path, *options: str, within: Sequence[str] = ()) -> None:
-        """`within` is a command prefix, for example to enter a network namespace."""
+    def __init__(self, config: Path, *options: str, within: Sequence[str] = (), fork: bool = True) -> None:
+        """Without `fork`, start a new interpreter as a user would.
+
+        `within` is a command prefix for that, for example to enter a network namespace.
+        """
         self.config = config
         self.out = config.with_suffix(".out")
         self.err = config.with_suffix(".err")
+        self.process: Forked | subprocess.Popen[bytes]
+        command = ["peer", "--config", str(config), *options]
+        if fork and not within:
+            founder = not yaml.safe_load(config.read_text()).get("seeds")
+            self.process = Forked(command, self.out, self.err, cwd=Path.cwd(), founder=founder)
+            return
         with self.out.open("wb") as out, self.err.open("wb") as err:
             self.process = subprocess.Popen(
-                [*within, sys.executable, "-m", "ringgossip", "peer", "--config", str(config), *options],
+                [*within, sys.executable, "-m", "ringgossip", *command],
                 stdout=out,
                 stderr=err,
                 env=os.environ | {"PYTHONPATH": str(Path(ringgossip.__file__).parent.parent)},
