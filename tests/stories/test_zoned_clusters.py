@@ -76,17 +76,12 @@ def test_small_artifacts_cross_once_although_slots_are_few() -> None:
     assert crossed(found) == 40 * 100_000
 
 
-def test_backlog_on_a_thin_link_is_no_reason_to_give_up_on_importers() -> None:
-    bursts = [
-        publish(MB, chunk_size=UNREFERRED, name=f"{burst}-{{n}}", every=0.1, until=5.95) for burst in "abc"
-    ]
-    found = run(
-        [peer("eu", "eu", count=3, max_concurrent=2)],
-        [{"change": {"peers": "author", "send_limit": "1 MB/s", "at": 1}}, *bursts],
-        45,
-    )
-    assert found.measures["copies"] == 90
-    assert crossed(found) == 30 * MB
+def test_long_backlog_is_no_reason_to_give_up_on_importers() -> None:
+    bursts = [publish(200_000, name=f"{burst}-{{n}}", every=0.1, until=5.95) for burst in "abcdefghijkl"]
+    network = {"carrier": "fluid", "latency": {"regions": {"near": 0.001, "far": 0.2}}}
+    found = run([peer("eu", "eu", count=6, max_concurrent=4)], bursts, 20, network=network)
+    assert found.measures["copies"] == 720
+    assert crossed(found) <= 125 * 200_000
 
 
 def test_changed_chunks_cross_once() -> None:

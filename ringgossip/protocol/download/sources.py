@@ -350,7 +350,8 @@ class HolderSearch:
                 strangers.append(peer)
         if neighbours := self._review(pull, now):
             pull.told = pull.told or {}
-            out += self._announce(pull, neighbours)
+            out += self._announce(pull, [peer for peer in neighbours if peer in self._sources])
+            out += [NeedLink(peer) for peer in neighbours if peer not in self._sources]
         for _ in range(min(self._settings.new_links, len(strangers))):
             out.append(NeedLink(strangers.pop(self._rng.getrandbits(16) * len(strangers) >> 16)))
         return out

@@ -234,6 +234,8 @@ class Transfer:
                 out.append(Send(peer, Interest(pull.root, True), LINK))
             if holds:
                 pull.set_holder(peer, ALL)
+            if pull.stripes is not None and peer in pull.stripes.importers:
+                pull.search_at = now
         self.backlog.resume(peer, now)
         return out + self._lifecycle.advance(now)
 

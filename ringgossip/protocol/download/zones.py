@@ -29,8 +29,8 @@ from ringgossip.protocol.settings import DownloadSettings
 SMALL: Final = 4 * 2**20  # bytes up to which one node imports the whole content
 TRIES: Final = 2  # waits in a row for neighbours, after which any source is used
 _STRIPE: Final = 2**20  # bytes; at least one chunk
-# Each importer announces its chunks to the whole zone, and competes with the author's zone for its uplink.
-_MAX_IMPORTERS: Final = 4
+# More importers fill a long link sooner, but each announces its chunks to the whole zone.
+_MAX_IMPORTERS: Final = 6
 _FAIR_PART: Final = 0.25  # of the rate from outside
 _ASSUMED_RATE: Final = 4e6  # bytes per second from outside, until that is measured
 
@@ -113,7 +113,7 @@ class Zones:
         return found
 
     def review(self, pull: Pull, now: float) -> list[PeerId]:
-        """Deal out a download's stripes and schedule the next review; return peers to send `Interest` to."""
+        """Deal out a download's stripes and schedule the next review; return the neighbours to contact."""
         record, wait = pull.record, self._settings.zone_wait
         if not pull.verified or not self.applies(record):
             pull.stripes = None
@@ -130,7 +130,11 @@ class Zones:
         # Importers learn of a version at slightly different times, so at first all count as downloading.
         is_young = now < stripes.began + wait / 2
         able = [peer for peer in stripes.importers if self.can_import(peer, record, now)]
-        active = [peer for peer in able if is_young or peer == self._me or peer in pull.holders]
+        unlinked = [peer for peer in stripes.importers if self._is_worth_dialling(peer)]
+        counted = (
+            [*able, *unlinked] if is_young else [peer for peer in able if peer in (self._me, *pull.holders)]
+        )
+        active = [peer for peer in stripes.importers if peer in counted]
         if not active:  # Share the work with the neighbours that were asked for this version too.
             present = (peer for peer in (self._me, *pull.holders) if self.can_import(peer, record, now))
             active = self._ranked(present, record)
@@ -139,14 +143,22 @@ class Zones:
         pull.search_at = min(pull.search_at, stripes.until)
         if record.size <= SMALL:
             return []
-        if is_young:
-            pull.search_at = min(pull.search_at, now + wait / 4)
         told = pull.told or {}
         near = nearest(self._me, filter(self._rules.is_inside, self._sources), self._settings.neighbours)
-        needed = [] if self._inside(pull, now) == ALL else [peer for peer in able if peer != self._me]
+        needed = (
+            []
+            if self._inside(pull, now) == ALL
+            else [peer for peer in (*able, *unlinked) if peer != self._me]
+        )
+        if is_young or any(peer not in told and peer not in unlinked for peer in needed):
+            pull.search_at = min(pull.search_at, now + wait / 4)
         # A repeated `Interest` shows whether an importer has begun, before its first chunk has arrived.
         again = [peer for peer in needed if peer not in pull.holders]
         return list(dict.fromkeys([*again, *(peer for peer in (*needed, *near) if peer not in told)]))
+
+    def _is_worth_dialling(self, peer: PeerId) -> bool:
+        is_down = self._suspected(peer) or self._rules.is_remembered(peer)
+        return peer != self._me and peer not in self._sources and not is_down
 
     def _received(self, pull: Pull) -> int:
         """Return the bytes of all downloads so far that are at least as urgent; they share our downlink."""

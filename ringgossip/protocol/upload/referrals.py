@@ -8,8 +8,8 @@ returns because too little arrived gets the chunk from us. For a small content, 
 more, to the peers that got the chunk directly from us.
 
 Content so small that a redirect costs more than sending it is never redirected. A requester in our
-zone is never redirected to another zone, so it may need the second copy: requesters in other zones are
-redirected after the first.
+zone is never redirected to another zone, so it may need the second copy: once other zones take part,
+requesters are redirected after the first.
 """
 
 from collections.abc import Callable, Sequence
@@ -42,6 +42,7 @@ class _Spread:
     seed: bool  # We had the complete content before we served any of it.
     given: dict[int, list[PeerId]] = field(default_factory=dict)  # chunk -> peers that we sent it to
     pullers: dict[PeerId, None] = field(default_factory=dict)  # served or redirected, in arrival order
+    is_exported: bool = False  # A chunk went to another zone.
 
 
 class Referrals:
@@ -72,6 +73,7 @@ class Referrals:
         if spread is None or now > spread.at + _KEPT:
             spread = _Spread(now, complete)
         spread.at = now
+        spread.is_exported |= self._is_outside(peer)
         self._spreads[wanted.root] = spread
         if len(self._spreads) > _MAX_CONTENTS:
             del self._spreads[next(iter(self._spreads))]
@@ -91,12 +93,16 @@ class Referrals:
         first, times = wanted.index, wanted.referred
         if times >= (_TIMES if chunks < _FEW_CHUNKS else 1):
             return [], []
-        if not self._is_spent(spread.given.get(first, ()), peer) or not self._understands(peer):
+        copies = 1 if self._is_outside(peer) or spread.is_exported else COPIES
+        if not self._is_spent(spread.given.get(first, ()), peer, copies) or not self._understands(peer):
             return [], []
         # Also redirect the most recently sent chunks: they are the rarest, so the peer would request them
         # next. Skip those that we sent to this peer, which may still be in flight.
         foreign = (at for at, takers in reversed(spread.given.items()) if at != first and peer not in takers)
-        spent = [first, *islice((at for at in foreign if self._is_spent(spread.given[at], peer)), _NAMED - 1)]
+        spent = [
+            first,
+            *islice((at for at in foreign if self._is_spent(spread.given[at], peer, copies)), _NAMED - 1),
+        ]
         others = [other for other in spread.pullers if other != peer and self._is_source_for(peer, other)]
         spread.pullers[peer] = None
         if times or chunks >= _FEW_CHUNKS or peer in spread.given[first]:
@@ -105,9 +111,8 @@ class Referrals:
             return spent, [others[max(0, len(others) - COPIES) // COPIES]]
         return spent, nearest(peer, others, _PARTNERS)
 
-    def _is_spent(self, takers: Sequence[PeerId], peer: PeerId) -> bool:
+    def _is_spent(self, takers: Sequence[PeerId], peer: PeerId, copies: int) -> bool:
         """Return whether enough peers that got a chunk from us are still linked, and one may serve `peer`."""
-        copies = 1 if self._is_outside(peer) else COPIES
         if len(takers) < copies or sum(map(self._linked, takers)) < copies:
             return False
         return any(other != peer and self._is_source_for(peer, other) for other in takers)

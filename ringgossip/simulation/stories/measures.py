@@ -15,7 +15,7 @@ from ringgossip.events import (
     Event,
     TransferStarted,
 )
-from ringgossip.protocol.core import AcceptBody, Persist, Published, Tell
+from ringgossip.protocol.core import AcceptBody, DiscardBody, Persist, Published, Tell
 from ringgossip.simulation.checks.periodic import MemberChecks, may_hold
 from ringgossip.simulation.node import Node
 from ringgossip.simulation.specs import Publication
@@ -46,6 +46,7 @@ class History:
     flows: dict[tuple[int, int], int] = field(default_factory=dict)
     # (peer, content root) -> bytes received, counting each chunk once.
     parts: dict[tuple[int, bytes], int] = field(default_factory=dict)
+    between_zones: int = 0  # chunk bytes, including those that the receiver discarded
     seen: dict[str, int] = field(default_factory=dict)  # counts of events, faults and `SEEN` conditions
 
 
@@ -60,6 +61,7 @@ class Recorder:
         world.checks.watch(Persist, self._persists)
         world.checks.watch(Tell, self._told)
         world.checks.watch(AcceptBody, self._accepted)
+        world.checks.watch(DiscardBody, self._arrived)
         world.checks.watch(Published, self._published)
 
     def _count(self, what: str) -> None:
@@ -86,7 +88,14 @@ class Recorder:
                 return partial.synced.bit_count() > 0
         return False
 
+    def _arrived(self, node: Node, effect: AcceptBody | DiscardBody) -> None:
+        specs, source = self._world.specs, self._index.get(effect.peer, node.index)
+        here, there = specs[node.index].zone, specs[source].zone
+        if here and there and here != there:
+            self.history.between_zones += effect.length
+
     def _accepted(self, node: Node, effect: AcceptBody) -> None:
+        self._arrived(node, effect)
         source = self._index.get(effect.peer)
         if source is None:
             return
@@ -221,9 +230,7 @@ def measure(
     if "L1" in took and "L2" in took:
         found["settle_seconds"] = max(took["L1"], took["L2"])
     if any(spec.zone for spec in world.specs):
-        zones = ((world.specs[one].zone, world.specs[other].zone) for one, other in history.flows)
-        crossed = zip(zones, history.flows.values(), strict=True)
-        found["bytes_between_zones"] = sum(size for ends, size in crossed if all(ends) and ends[0] != ends[1])
+        found["bytes_between_zones"] = history.between_zones
     if useful:
         found["overhead"] = max(0.0, chunk_bytes / useful - 1.0)
     # Copies that never arrived count as infinitely slow, so the median may exist but not the 90th percentile.
