@@ -139,7 +139,8 @@ def _over(sizes: dict[str, int], limits: dict[str, int], usual: int) -> list[Exc
 
 _CONTAINERS = (dict, list, deque, set)
 _MAX_DEPTH = 4
-_NOT_OURS = ("signer", "_signer")  # the simulated signer holds every certificate of the cluster
+# The simulated signer holds every certificate of the cluster, and the archive's store is the simulated disk.
+_NOT_OURS = ("signer", "_signer", "_store")
 
 
 @cache
