@@ -90,9 +90,28 @@ class Signature(NamedTuple):
     def pack(self) -> bytes:
         return _PACKED.pack(*self)
 
+    def identity(self) -> tuple[int, int, int]:
+        """Return the fields that a rename keeps: all but the ctime. Sidecar bundles store them."""
+        return self.size, self.mtime, self.inode
+
     def same_file(self, other: "Signature") -> bool:
         """Return whether the file is unchanged. Ignores ctime, which link, chmod and rename also update."""
-        return (self.size, self.mtime, self.inode) == (other.size, other.mtime, other.inode)
+        return self.identity() == other.identity()
+
+    def has_grown_from(self, earlier: "Signature") -> bool:
+        """Return whether this is the same inode with more bytes. Ignores both times."""
+        return self.inode == earlier.inode and self.size > earlier.size
+
+    def without_ctime(self) -> "Signature":
+        """Return a signature for which `==` compares what `same_file` does."""
+        return self._replace(ctime=0)
+
+    def with_wal(self, wal: "Signature") -> "Signature":
+        """Return one signature for a database and its WAL, in which any change to the WAL alters the inode.
+
+        Size and times stay those of the database. The result is for comparisons in memory: do not store it.
+        """
+        return self._replace(inode=hash((self.inode, wal)))
 
 
 def _signed(number: int) -> int:

@@ -46,7 +46,7 @@ def shared_folder(kind: str = "models") -> SharedFolder:
 
 def test_unchanged_file_is_published_after_the_settle_time() -> None:
     folder = shared_folder()
-    growing, still = {"a.pth": (10, 5, 5, 1)}, {"a.pth": (20, 6, 6, 1)}
+    growing, still = {"a.pth": Signature(10, 5, 5, 1)}, {"a.pth": Signature(20, 6, 6, 1)}
     assert folder.settling.finished(growing, 0.0) == []
     assert folder.settling.finished(still, 4.0) == []
     assert folder.settling.finished(still, 8.9) == []
@@ -100,7 +100,7 @@ def test_closed_file_that_replaces_another_skips_the_settle_time(tmp_path: Path)
 
 def test_published_file_is_published_again_only_when_it_changes() -> None:
     folder = shared_folder()
-    first, second = {"a.pth": (10, 5, 6, 1)}, {"a.pth": (10, 5, 7, 2)}
+    first, second = {"a.pth": Signature(10, 5, 6, 1)}, {"a.pth": Signature(10, 5, 7, 2)}
     folder.settling.finished(first, 0.0)
     assert folder.settling.finished(first, 5.0) == ["a.pth"]
     folder.settling.seen["a.pth"].done = first["a.pth"]
@@ -111,7 +111,10 @@ def test_published_file_is_published_again_only_when_it_changes() -> None:
 
 def test_a_live_database_is_due_at_once_and_then_when_its_wal_changes() -> None:
     folder = shared_folder("games")
-    before, after = {"games.db": (10, 5, 5, 1, 7, 5, 5, 2)}, {"games.db": (10, 5, 5, 1, 9, 6, 6, 2)}
+    before, after = (
+        {"games.db": Signature(10, 5, 5, 1).with_wal(Signature(7, 5, 5, 2))},
+        {"games.db": Signature(10, 5, 5, 1).with_wal(Signature(9, 6, 6, 2))},
+    )
     assert folder.settling.finished(before, 0.0) == ["games.db"]
     folder.settling.seen["games.db"].done = before["games.db"]
     assert folder.settling.finished(before, 1.0) == []
@@ -143,10 +146,10 @@ async def test_waiting_for_a_database_does_not_count_as_snapshot_time(autojump_c
     folder = SharedFolder(ShareFolder(kind="games", folder=Path("/shared")), publish, None, lambda _: None)
     now = trio.current_time()
     for number, rest in enumerate((2.25, 30.0, 210.0)):
-        look = {"games.db": (number,)}
+        look = {"games.db": Signature(number, 0, 0, 0)}
         assert folder.settling.finished(look, now) == ["games.db"]
         await folder.attempts.publish(look)
-        again, now = {"games.db": (number + 1,)}, trio.current_time() + rest
+        again, now = {"games.db": Signature(number + 1, 0, 0, 0)}, trio.current_time() + rest
         assert folder.settling.finished(again, now - 0.1) == []
 
 
@@ -155,7 +158,7 @@ async def test_expired_token_is_no_disk_error_and_the_file_is_tried_again(autoju
     async def publish(batch):
         return [Postponed("models a.pth was not published: the token has expired")]
 
-    events, look = [], {"a.pth": (1, 1, 1, 1)}
+    events, look = [], {"a.pth": Signature(1, 1, 1, 1)}
     folder = SharedFolder(ShareFolder(kind="models", folder=Path("/shared")), publish, None, events.append)
     folder.settling.finished(look, trio.current_time())
     await folder.attempts.publish(look)

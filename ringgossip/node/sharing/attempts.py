@@ -29,11 +29,11 @@ from ringgossip.node.delivery.deliveries import Deliveries
 from ringgossip.node.publisher import Outcome, Postponed, Publication
 from ringgossip.node.sharing.backlog import is_tiny
 from ringgossip.node.sharing.records import ShareRecords
-from ringgossip.node.sharing.renames import Look
 from ringgossip.node.sharing.scanner import Scanner
 from ringgossip.node.sharing.settling import Settling
 from ringgossip.node.sharing.sidecars import Sidecars
 from ringgossip.node.sharing.targets import Targets
+from ringgossip.storage.disk import Signature
 from ringgossip.storage.snapshots.helper import SnapshotPacer
 
 _RETRY_SECONDS = 5.0
@@ -60,32 +60,38 @@ class Attempts:
     deliveries: Deliveries | None
     sidecars: Sidecars | None
 
-    async def publish(self, files: Mapping[str, Look]) -> None:
+    async def publish(self, files: Mapping[str, Signature]) -> None:
         """Publish finished files together."""
         started = trio.current_time()
-        is_batch = all(is_tiny(self.share, look) for look in files.values())
+        is_batch = all(is_tiny(self.share, signature) for signature in files.values())
         publish = self.publish_tiny if is_batch else self.publish_usual
-        files = {name: look for name, look in files.items() if not self._skip_superseded(name, look)}
+        files = {
+            name: signature for name, signature in files.items() if not self._skip_superseded(name, signature)
+        }
         if self.deliveries and files:
             real = await self.workers.call(partial(_resolve, self.scanner.top, files))
             files = {
-                one: look
-                for one, look in files.items()
-                if not await self._skip_delivered(one, look, real[one])
+                one: signature
+                for one, signature in files.items()
+                if not await self._skip_delivered(one, signature, real[one])
             }
         if self.share.after:
-            files = {name: look for name, look in files.items() if self.targets.find(name, look, started)}
+            files = {
+                name: signature
+                for name, signature in files.items()
+                if self.targets.find(name, signature, started)
+            }
         if not files:
             return
-        batch = [self._publication(name, look) for name, look in files.items()]
+        batch = [self._publication(name, signature) for name, signature in files.items()]
         try:
             outcomes = await publish(batch)
         except Exception as error:
             outcomes = [error] * len(batch)
-        for (name, look), outcome in zip(files.items(), outcomes, strict=True):
-            self._note(name, look, outcome, started)
+        for (name, signature), outcome in zip(files.items(), outcomes, strict=True):
+            self._note(name, signature, outcome, started)
 
-    def _publication(self, name: str, look: Look) -> Publication:
+    def _publication(self, name: str, signature: Signature) -> Publication:
         share, seen = self.share, self.settling.seen[name]
         return Publication(
             share.kind,
@@ -98,25 +104,25 @@ class Attempts:
             inside=share.folder,
             preexisting=seen.preexisting,
             versions=KEPT_VERSIONS if share.after else 0,
-            modified_ns=max(0, look[1]) if share.after else None,
+            modified_ns=max(0, signature.mtime) if share.after else None,
             after=seen.after,
             signed=seen.signed,
         )
 
-    def _skip_superseded(self, name: str, look: Look) -> bool:
+    def _skip_superseded(self, name: str, signature: Signature) -> bool:
         """With `as:`, skip a file that is older than the source of the current version."""
         share, seen = self.share, self.settling.seen[name]
         if not share.as_ or self.records is None:
             return False
-        if not self.records.is_superseded(share.name_of(name), self.scanner.modified(name, look)):
+        if not self.records.is_superseded(share.name_of(name), self.scanner.modified(name, signature)):
             return False
         if not seen.preexisting:
             log.info("%s is not published: it is older than the current %s", share.folder / name, share.as_)
-        seen.done, seen.content = look, None
+        seen.done, seen.content = signature, None
         seen.release()
         return True
 
-    async def _skip_delivered(self, name: str, look: Look, real: Path) -> bool:
+    async def _skip_delivered(self, name: str, signature: Signature, real: Path) -> bool:
         """Skip a file that `deliver:` put there: publishing it would send it around in circles."""
         seen = self.settling.seen[name]
         try:
@@ -124,14 +130,14 @@ class Attempts:
             if self.deliveries is None or not any([await self.deliveries.owns(one) for one in paths]):
                 return False
         except OperationFailed as error:
-            self._note(name, look, error, trio.current_time())
+            self._note(name, signature, error, trio.current_time())
         else:
-            seen.done, seen.content = look, self.deliveries.content_at(real)
+            seen.done, seen.content = signature, self.deliveries.content_at(real)
             seen.release()
             self.settling.refused.pop(name, None)
         return True
 
-    def _note(self, name: str, look: Look, outcome: Outcome, started: float) -> None:
+    def _note(self, name: str, signature: Signature, outcome: Outcome, started: float) -> None:
         """Record the outcome of a file's publication, and when to retry it."""
         seen, kind = self.settling.seen[name], KINDS[self.share.kind]
         seen.tried_at, seen.content = started, None
@@ -143,8 +149,8 @@ class Attempts:
             if self.records is not None:
                 self.records.published(name, published.record, published.leftover)
             if self.sidecars is not None and prepared.root == published.record.root:
-                self.sidecars.published(name, look, published.record)
-            seen.done, seen.done_at = look, started
+                self.sidecars.published(name, signature, published.record)
+            seen.done, seen.done_at = signature, started
             seen.content = Target.of(self.share.kind, self.share.name_of(name), prepared.root.hex())
             appends = kind.appends and not self.share.after
             pause = prepared.snapshot_seconds / _MAX_SNAPSHOT_DUTY if appends else 0.0
@@ -173,12 +179,12 @@ class Attempts:
             path = f"{self.share.folder / name} "
             text = str(error)
             self.settling.refused[name] = f"it {text.removeprefix(path)}" if text.startswith(path) else text
-            seen.done, seen.done_at = look, started
+            seen.done, seen.done_at = signature, started
         except Exception as error:
             if self.contain is None:
                 raise
             self.contain(f"the publication of {self.share.folder / name}", error)
-            seen.done, seen.done_at = look, started
+            seen.done, seen.done_at = signature, started
         finally:
             seen.release()
             if kind.has_games:

@@ -13,20 +13,20 @@ import trio
 from ringgossip.config import ShareFolder
 from ringgossip.content.chunks import TINY_BYTES
 from ringgossip.kinds import KINDS
-from ringgossip.node.sharing.renames import Look
 from ringgossip.node.sharing.settling import Seen
+from ringgossip.storage.disk import Signature
 
 _MAX_PUBLICATIONS = 8  # Most publications in progress at once; more than the store has threads.
 _TINY_BATCH = 64  # Most tiny files that are published in one batch.
 _TINY_BATCHES = 2  # Concurrent batches of tiny files: one is read while the other waits for the disk.
 
 
-_Publish = Callable[[Mapping[str, Look]], Awaitable[None]]
+_Publish = Callable[[Mapping[str, Signature]], Awaitable[None]]
 
 
-def is_tiny(share: ShareFolder, look: Look) -> bool:
+def is_tiny(share: ShareFolder, signature: Signature) -> bool:
     """Return whether a file may be published in a batch with others."""
-    return not (KINDS[share.kind].has_games or share.as_ or share.folders) and look[0] <= TINY_BYTES
+    return not (KINDS[share.kind].has_games or share.as_ or share.folders) and signature.size <= TINY_BYTES
 
 
 class Backlog:
@@ -42,11 +42,11 @@ class Backlog:
         previous: dict[_Queue, trio.Event] = {}
         for name, seen in files.items():
             seen.busy = True
-            queue = self._tiny if is_tiny(self._share, seen.look) else self._usual
+            queue = self._tiny if is_tiny(self._share, seen.signature) else self._usual
             if not KINDS[self._share.kind].has_games:
                 seen.after = previous.get(queue)
                 seen.signed = previous[queue] = trio.Event()
-            queue.add(name, seen.look)
+            queue.add(name, seen.signature)
 
 
 class _Queue:
@@ -57,10 +57,10 @@ class _Queue:
         self._nursery = nursery
         self._publish = publish
         self._free = tasks
-        self._waiting: deque[tuple[str, Look]] = deque()
+        self._waiting: deque[tuple[str, Signature]] = deque()
 
-    def add(self, name: str, look: Look) -> None:
-        self._waiting.append((name, look))
+    def add(self, name: str, signature: Signature) -> None:
+        self._waiting.append((name, signature))
         if self._free:
             self._free -= 1
             self._nursery.start_soon(self._work)

@@ -18,9 +18,10 @@ from ringgossip.content.record import ArtifactKey, Record, without_epoch
 from ringgossip.errors import OperationFailed, StoreError, TimedOut
 from ringgossip.node.engine import Engine
 from ringgossip.node.publisher import Publisher
-from ringgossip.node.sharing.renames import Look, Renames
+from ringgossip.node.sharing.renames import Renames
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.catalog.authorship import LEFTOVER_STAMP
+from ringgossip.storage.disk import Signature
 
 _BATCH: Final = 256  # Yield to other trio tasks after processing this many files.
 _WITHDRAW_TIMEOUT: Final = 60.0
@@ -42,7 +43,7 @@ class ShareRecords:
         return self._query.record(ArtifactKey(self._share.kind, self._engine.core.name, name))
 
     async def first_scan(
-        self, found: Mapping[str, Look], modified: Mapping[str, int], renames: Renames
+        self, found: Mapping[str, Signature], modified: Mapping[str, int], renames: Renames
     ) -> list[str]:
         """Return the names in `found` that need no publication; note renames since the last run.
 
@@ -52,7 +53,7 @@ class ShareRecords:
         share, store = self._share, self._engine.store
         folder = share.folder.absolute()
         sources = await self._engine.pools.index.call(lambda: store.published_sources(share.kind, folder))
-        ctimes = {look[2] for look in found.values()}
+        ctimes = {signature.ctime for signature in found.values()}
         names = []
         for number, (name, source) in enumerate(sources.items()):
             if number % _BATCH == _BATCH - 1:

@@ -8,19 +8,14 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import Final
 
-Look = tuple[int, ...]  # stat signature: size, mtime, ctime, inode; for a database also its WAL's
+from ringgossip.storage.disk import Signature
 
 _MAX_MISSES: Final = 2  # A scan that races with a rename can miss both names.
 
 
-def identity(look: Look) -> Look:
-    """Return the part of a stat signature that a rename keeps: all but the ctime."""
-    return look[:2] + look[3:]
-
-
 @dataclass(slots=True)
 class _OldName:
-    identity: Look
+    identity: tuple[int, int, int]
     links: Collection[str]
     misses: int = 0
 
@@ -33,15 +28,15 @@ class Renames:
         self.pending: dict[str, str] = {}  # old name -> current name
         self.targets: set[str] = set()  # The new names of the renamed files.
 
-    def disappeared(self, name: str, look: Look, links: Collection[str] = ()) -> None:
+    def disappeared(self, name: str, signature: Signature, links: Collection[str] = ()) -> None:
         """Note that a published name is gone. `links` are other names that the file had before."""
-        self._old[name] = _OldName(identity(look), links)
+        self._old[name] = _OldName(signature.identity(), links)
 
-    def update(self, found: Mapping[str, Look]) -> None:
+    def update(self, found: Mapping[str, Signature]) -> None:
         """Follow each old name to its file in this scan, also through several renames."""
-        names: dict[Look, list[str]] = {}
-        for name, look in found.items() if self._old else ():
-            names.setdefault(identity(look), []).append(name)
+        names: dict[tuple[int, int, int], list[str]] = {}
+        for name, signature in found.items() if self._old else ():
+            names.setdefault(signature.identity(), []).append(name)
         self.pending = {}
         for name, old in list(self._old.items()):
             current = next((new for new in names.get(old.identity, ()) if new not in old.links), None)

@@ -11,17 +11,17 @@ from typing import Protocol
 from ringgossip.config import ShareFolder
 from ringgossip.kinds import KINDS
 from ringgossip.node.delivery.deliveries import Deliveries
-from ringgossip.node.sharing.renames import Look
 from ringgossip.node.sharing.scanning import has_no_writer, scan_folder
 from ringgossip.node.sharing.sidecars import Sidecars
 from ringgossip.node.sharing.whole_folders import FoundFolders
+from ringgossip.storage.disk import Signature
 
 
 class Known(Protocol):
     """What earlier scans and publications have established about a file."""
 
-    look: Look
-    done: Look | None
+    signature: Signature
+    done: Signature | None
 
 
 class Scanner:
@@ -37,10 +37,10 @@ class Scanner:
         self._live = KINDS[share.kind].has_games
         self._folders = FoundFolders(share) if share.folders else None
         self._renamed: dict[str, int] = {}  # inodes of the files that were renamed into place, by name
-        self._replaced: dict[str, Look] = {}  # files that replaced another one, and had no writer
+        self._replaced: dict[str, Signature] = {}  # files that replaced another one, and had no writer
         self._described: set[str] = set()  # unpublished files whose writer has gone on to their sidecars
 
-    def scan(self, known: Mapping[str, Known]) -> tuple[dict[str, Look], dict[str, str]]:
+    def scan(self, known: Mapping[str, Known]) -> tuple[dict[str, Signature], dict[str, str]]:
         """Scan the folder; return (name -> stat signature, skipped name -> reason). Blocks."""
         skipped: dict[str, str] = {}
         self.top = self._share.folder.resolve()
@@ -48,30 +48,33 @@ class Scanner:
             return self._folders.scan_folder(skipped), skipped
         is_delivered = None if self._deliveries is None else self._deliveries.knows
         scan = scan_folder(self._share, self._renamed, skipped, is_delivered)
-        found = {name: look for name, look in scan if not name.endswith(self._share.sidecars)}
-        for name, look in found.items() if not self._live else ():
+        found = {name: signature for name, signature in scan if not name.endswith(self._share.sidecars)}
+        for name, signature in found.items() if not self._live else ():
             seen = known.get(name)
-            if seen is not None and seen.look[3] != look[3] and has_no_writer(self.top / name):
-                self._replaced[name] = look
+            if (
+                seen is not None
+                and seen.signature.inode != signature.inode
+                and has_no_writer(self.top / name)
+            ):
+                self._replaced[name] = signature
         if self._sidecars is not None:
             waiting = (name for name in found if name in known and known[name].done != found[name])
             self._described = {name for name in waiting if self._sidecars.follow(name, found[name])}
         return found, skipped
 
-    def is_marked(self, name: str, look: Look) -> bool:
+    def is_marked(self, name: str, signature: Signature) -> bool:
         """Return whether the writer has shown that this state of the file is final."""
-        if self._folders is not None and self._folders.whole.get(name) == look:
+        if self._folders is not None and self._folders.whole.get(name) == signature:
             return True
-        _, mtime, ctime, inode, *_ = look
         # A rename leaves ctime later than mtime. If they are equal, the file was written after the rename.
-        renamed = ctime > mtime and self._renamed.get(name) == inode
-        return renamed or self._replaced.get(name) == look or name in self._described
+        renamed = signature.ctime > signature.mtime and self._renamed.get(name) == signature.inode
+        return renamed or self._replaced.get(name) == signature or name in self._described
 
-    def modified(self, name: str, look: Look) -> int:
+    def modified(self, name: str, signature: Signature) -> int:
         """Return the mtime of a file, or of a folder's newest file."""
-        return look[1] if self._folders is None else self._folders.modified.get(name, 0)
+        return signature.mtime if self._folders is None else self._folders.modified.get(name, 0)
 
-    def in_order(self, names: Iterable[str], found: Mapping[str, Look]) -> list[str]:
+    def in_order(self, names: Iterable[str], found: Mapping[str, Signature]) -> list[str]:
         """Sort by mtime. Break ties so that `step-9` comes before `step-10`."""
         return sorted(names, key=lambda name: (self.modified(name, found[name]), len(name), name))
 

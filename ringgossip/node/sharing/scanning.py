@@ -16,7 +16,6 @@ from ringgossip.config import ShareFolder
 from ringgossip.content.metadata import check_artifact_name
 from ringgossip.content.record import is_jsonl_name
 from ringgossip.kinds import KINDS
-from ringgossip.node.sharing.renames import Look
 from ringgossip.node.sharing.selection import Selection
 from ringgossip.node.sharing.skipped import MAX_SKIPPED
 from ringgossip.storage.disk import Signature
@@ -53,7 +52,7 @@ def scan_folder(
     renamed: dict[str, int] | None = None,
     skipped: dict[str, str] | None = None,
     is_delivered: Callable[[Path], bool] | None = None,
-) -> Iterator[tuple[str, Look]]:
+) -> Iterator[tuple[str, Signature]]:
     """Yield (name, stat signature) for every matching file. Blocks.
 
     Adds name -> inode to `renamed` for files that were just renamed into place, and name -> reason to
@@ -98,18 +97,18 @@ def scan_folder(
             if why is not None:
                 skip(name, why)
             elif found is not None and (found.st_size or not is_jsonl_name(share.kind, name)):
-                look = Signature.of(found)
+                signature = Signature.of(found)
                 if renamed is None:
                     pass
-                elif look.ctime <= look.mtime:
+                elif signature.ctime <= signature.mtime:
                     # The file's last change was a write. Forget the rename, so a later chmod is not taken for
                     # one.
                     renamed.pop(name, None)
-                elif abs(look.ctime - changed) < CLOCK_TICK_NS:
-                    renamed[name] = look.inode
+                elif abs(signature.ctime - changed) < CLOCK_TICK_NS:
+                    renamed[name] = signature.inode
                 # The WAL is next to the real file, not next to a symlink to it.
                 real = os.path.realpath(entry.path) if live and entry.is_symlink() else entry.path
-                yield name, look + (_sidecar(real + "-wal") if live else ())
+                yield name, _with_wal(signature, real) if live else signature
 
 
 def _examine(
@@ -146,8 +145,9 @@ def has_no_writer(path: Path) -> bool:
         return False
 
 
-def _sidecar(path: str) -> Look:
+def _with_wal(database: Signature, path: str) -> Signature:
     try:
-        return Signature.of(os.stat(path))  # noqa: PTH116  Called for every database in every scan.
+        wal = os.stat(path + "-wal")  # noqa: PTH116  Called for every database in every scan.
     except OSError:
-        return ()
+        return database
+    return database.with_wal(Signature.of(wal))

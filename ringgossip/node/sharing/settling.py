@@ -17,9 +17,10 @@ import trio
 from ringgossip.config import ShareFolder
 from ringgossip.content.pointers import Target
 from ringgossip.kinds import KINDS
-from ringgossip.node.sharing.renames import Look, Renames, identity
+from ringgossip.node.sharing.renames import Renames
 from ringgossip.node.sharing.scanner import Scanner
 from ringgossip.node.sharing.skipped import MAX_SKIPPED
+from ringgossip.storage.disk import Signature
 from ringgossip.storage.snapshots.helper import SnapshotPacer
 
 _UNSETTLED_SECONDS = 30.0  # A file that is still changing this long after its settle time is reported.
@@ -29,11 +30,11 @@ _UNSETTLED_SECONDS = 30.0  # A file that is still changing this long after its s
 class Seen:
     """The state of one file in a shared folder."""
 
-    look: Look
+    signature: Signature
     since: float  # when this signature was first seen
-    looks: int = 1
+    scans: int = 1  # how many scans in a row found it
     unsettled_since: float = math.inf  # the first scan that found it unfinished, since it was last finished
-    done: Look | None = None  # its signature when it was published or refused
+    done: Signature | None = None  # its signature when it was published or refused
     tried_at: float = -math.inf  # when the last completed attempt to publish it began
     done_at: float = -math.inf  # the same, for the last attempt that set `done`
     busy: bool = False
@@ -76,20 +77,20 @@ class Settling:
     def unpublished(self, names: Iterable[str], since: float) -> list[str]:
         """Return the files that have changes from before `since` and are neither published nor refused."""
         files = ((name, self.seen[name]) for name in names if name in self.seen)
-        return [name for name, seen in files if seen.done != seen.look and seen.done_at < since]
+        return [name for name, seen in files if seen.done != seen.signature and seen.done_at < since]
 
     def can_finish(self, names: Iterable[str], deadline: float) -> bool:
         """Return whether any of these files may still be published before `deadline`."""
         settle = 0.0 if self._live else self._share.settle_seconds
         files = map(self.seen.__getitem__, names)
-        return any(seen.busy or seen.looks < 2 or seen.since + settle < deadline for seen in files)
+        return any(seen.busy or seen.scans < 2 or seen.since + settle < deadline for seen in files)
 
     def skipped(self) -> dict[str, str]:
         """Return name -> reason for the files that were refused or never settle."""
         unsettled = dict.fromkeys(self._unsettled[:MAX_SKIPPED], self._why_unsettled())
         return dict(islice(self.refused.items(), MAX_SKIPPED)) | unsettled
 
-    def finished(self, found: Mapping[str, Look], now: float) -> list[str]:
+    def finished(self, found: Mapping[str, Signature], now: float) -> list[str]:
         """Process one scan, and return the names that are ready to publish."""
         gone = [name for name, seen in self.seen.items() if name not in found and not seen.busy]
         if not self._live and not self._share.as_:
@@ -100,20 +101,20 @@ class Settling:
             self.pacers.pop(name, None)
             self.refused.pop(name, None)
         ready, settling, self._unsettled = [], [], []
-        for name, look in found.items():
+        for name, signature in found.items():
             seen = self.seen.get(name)
             if seen is None:
-                seen = self.seen[name] = Seen(look, now)
-            elif seen.look != look:
-                seen.preexisting = seen.preexisting and identity(seen.look) == identity(look)
-                has_grown = self._appends and look[3] == seen.look[3] and look[0] > seen.look[0]
-                seen.look, seen.since, seen.looks = look, seen.since if has_grown else now, 1
+                seen = self.seen[name] = Seen(signature, now)
+            elif seen.signature != signature:
+                seen.preexisting = seen.preexisting and signature.same_file(seen.signature)
+                has_grown = self._appends and signature.has_grown_from(seen.signature)
+                seen.signature, seen.since, seen.scans = signature, seen.since if has_grown else now, 1
             else:
-                seen.looks += 1
+                seen.scans += 1
             seen.last_found = now
             # A flush grants each file one attempt without pacing.
             is_urgent = self.flushed_at > seen.tried_at
-            if seen.busy or seen.done == look or (now < seen.not_before and not is_urgent):
+            if seen.busy or seen.done == signature or (now < seen.not_before and not is_urgent):
                 continue
             if (self._live and is_urgent) or self._is_finished(name, seen, now):
                 ready.append(name)
@@ -126,7 +127,7 @@ class Settling:
             ):
                 self._unsettled.append(name)
             if seen.preexisting:
-                settling.append(self._scanner.modified(name, look))
+                settling.append(self._scanner.modified(name, signature))
         # Keep the files found at startup in mtime order: hold back those that are ready while an older one is
         # still waiting for its settle time.
         if settling:
@@ -141,14 +142,14 @@ class Settling:
             f"it is never unchanged for {self._share.settle_seconds:g} s; lower `settle_seconds`, or {remedy}"
         )
 
-    def _follow_renames(self, gone: list[str], found: Mapping[str, Look]) -> None:
-        names: dict[Look, list[str]] = {}
+    def _follow_renames(self, gone: list[str], found: Mapping[str, Signature]) -> None:
+        names: dict[tuple[int, int, int], list[str]] = {}
         for name, seen in self.seen.items() if gone else ():
-            names.setdefault(identity(seen.look), []).append(name)
+            names.setdefault(seen.signature.identity(), []).append(name)
         for name in gone:
             old = self.seen[name]
             if old.done is not None:
-                same_file = names.get(identity(old.done), ())
+                same_file = names.get(old.done.identity(), ())
                 links = [other for other in same_file if self.seen[other].since < old.last_found]
                 self.renames.disappeared(name, old.done, links)
         self.renames.update(found)
@@ -156,6 +157,6 @@ class Settling:
     def _is_finished(self, name: str, seen: Seen, now: float) -> bool:
         if self._live:
             return self.pacers.setdefault(name, SnapshotPacer()).allowed(now)
-        if seen.looks >= 2 and self._scanner.is_marked(name, seen.look):
+        if seen.scans >= 2 and self._scanner.is_marked(name, seen.signature):
             return True
         return now - seen.since >= self._share.settle_seconds

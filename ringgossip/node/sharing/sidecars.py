@@ -37,7 +37,6 @@ from ringgossip.errors import ArtifactRefused, StoreError, TimedOut
 from ringgossip.net.thread_pools import Workers
 from ringgossip.node.engine import Engine
 from ringgossip.node.publisher import Outcome, Publication
-from ringgossip.node.sharing.renames import Look, identity
 from ringgossip.node.sharing.scanning import reason
 from ringgossip.node.sharing.skipped import MAX_SKIPPED, Skipped
 from ringgossip.protocol.catalog.rollback import ROLLBACK_OF, ROLLBACK_OVER, is_rollback
@@ -61,7 +60,7 @@ class _File:
     """A published file whose sidecars are polled."""
 
     path: Path
-    look: Look
+    signature: Signature
     record: Record
     since: float
     sent: dict[str, Signature] = field(default_factory=dict)  # by suffix; also if the bundle was refused
@@ -103,17 +102,17 @@ class Sidecars:
         self._all_at = 0.0  # when to poll all files again
         self._all_polled_at = -math.inf  # when the last completed poll of all files began
 
-    def published(self, name: str, look: Look, record: Record) -> None:
+    def published(self, name: str, signature: Signature, record: Record) -> None:
         """Note that the file `name`, while it has this signature, is the content of `record`."""
-        self._files[record.key] = _File(self._share.folder / name, look, record, trio.current_time())
+        self._files[record.key] = _File(self._share.folder / name, signature, record, trio.current_time())
         self._wake.set()
 
-    def unchanged(self, files: Mapping[str, Look]) -> None:
+    def unchanged(self, files: Mapping[str, Signature]) -> None:
         """Like `published`, for the files that were published before this peer started."""
-        for name, look in files.items():
+        for name, signature in files.items():
             record = self._query.record(ArtifactKey(self._share.kind, self._node, name))
             if record is not None and not is_rollback(record):
-                self.published(name, look, record)
+                self.published(name, signature, record)
 
     async def flush(self) -> None:
         """Return once the sidecars that exist now are published, or have failed."""
@@ -158,12 +157,12 @@ class Sidecars:
 
     # --- in a thread ------------------------------------------------------------------------------
 
-    def follow(self, name: str, look: Look) -> bool:
+    def follow(self, name: str, signature: Signature) -> bool:
         """Return whether a sidecar was written after this state of a file, which is therefore finished."""
         for suffix in self._share.sidecars:
             with suppress(OSError):
                 path = self._share.folder / f"{name}{suffix}"
-                if path.stat().st_mtime_ns > look[1] and not self._is_delivered(_resolved(path)):
+                if path.stat().st_mtime_ns > signature.mtime and not self._is_delivered(_resolved(path)):
                     return True
         return False
 
@@ -173,7 +172,7 @@ class Sidecars:
         for file in files:
             found: dict[str, Signature] | None = {}
             try:
-                if Signature.of(file.path.stat()) == file.look:
+                if Signature.of(file.path.stat()) == file.signature:
                     found = self._sidecars_of(file)
                 else:
                     file.problems = {}  # It is being replaced, and is noted again when it has been published.
@@ -198,8 +197,10 @@ class Sidecars:
             if not stat.S_ISREG(state.st_mode):
                 continue
             if signature != file.sent.get(suffix):
-                if signature.mtime < file.look[1]:
-                    if _age(file.look[2]) >= settle:  # Until then its writer may be about to replace it.
+                if signature.mtime < file.signature.mtime:
+                    if (
+                        _age(file.signature.ctime) >= settle
+                    ):  # Until then its writer may be about to replace it.
                         problems[suffix] = f"it is older than {file.path.name}; write it after that file"
                     continue
                 if self._is_delivered(_resolved(path)) or self._is_delivered(path.resolve()):
@@ -221,9 +222,9 @@ class Sidecars:
 
     def _fits(self, file: _File, suffix: str, signature: Signature) -> bool:
         """Return whether a sidecar whose time is late enough describes the file's content."""
-        if signature.ctime > file.look[2]:
+        if signature.ctime > file.signature.ctime:
             return True  # It was written or moved here after the file.
-        if suffix[1:] in _CHECKSUMS and file.look[2] > file.look[1]:
+        if suffix[1:] in _CHECKSUMS and file.signature.ctime > file.signature.mtime:
             digest = hashlib.new(suffix[1:], usedforsecurity=False)
             with Path(f"{file.path}{suffix}").open("rb") as sidecar:
                 stated = re.findall(
@@ -235,7 +236,7 @@ class Sidecars:
                         digest.update(block)
                 return digest.hexdigest().encode() in stated
         *then, root = self._bundled(file.record.key).get(suffix, [""])
-        return then != list(identity(signature)) or root == file.record.root.hex()
+        return then != list(signature.identity()) or root == file.record.root.hex()
 
     def _bundled(self, key: ArtifactKey) -> dict[str, list[int | str]]:
         """Return, by suffix, the identity of the sidecar that was last bundled, and then its file's root."""
@@ -259,12 +260,12 @@ class Sidecars:
                 contents[suffix] = sidecar.read(signature.size)
                 if Signature.of(os.fstat(sidecar.fileno())) != signature:
                     return None
-        if Signature.of(file.path.stat()) != file.look:
+        if Signature.of(file.path.stat()) != file.signature:
             return None
         packed, staged = pack(contents), self._staged(file.record.key)
         self._staging.mkdir(parents=True, exist_ok=True)
         temporary, before = self._staging / "bundle.tmp", self._bundled(file.record.key)
-        now = before | {suffix: [*identity(one), file.record.root.hex()] for suffix, one in found.items()}
+        now = before | {suffix: [*one.identity(), file.record.root.hex()] for suffix, one in found.items()}
         if now != before:
             temporary.write_text(json.dumps(now))
             temporary.rename(staged.with_suffix(".json"))

@@ -11,9 +11,9 @@ from typing import Protocol
 from ringgossip.config import ShareFolder
 from ringgossip.content.pointers import newest_until
 from ringgossip.node.sharing.records import ShareRecords
-from ringgossip.node.sharing.renames import Look
 from ringgossip.node.sharing.scanner import Scanner
 from ringgossip.node.sharing.settling import Settling
+from ringgossip.storage.disk import Signature
 
 
 class Sibling(Protocol):
@@ -35,12 +35,12 @@ class Targets:
         self._records = records
         self._others = others
 
-    def find(self, name: str, look: Look, now: float) -> bool:
+    def find(self, name: str, signature: Signature, now: float) -> bool:
         """Set a pointer's target. If that is not published, return False and try again later."""
         share, seen = self._share, self._settling.seen[name]
         # After a restart, the target of an unchanged pointer may have been deleted or modified.
         records = self._records
-        seen.target = None if records is None else records.target_then(share.name_of(name), look[1])
+        seen.target = None if records is None else records.target_then(share.name_of(name), signature.mtime)
         others = [one for one in self._others if one.share.folder == share.folder]
         others = [one for one in others if one.settling is not self._settling]
         if seen.target is None and all(one.settling.scanned_at >= seen.since for one in others):
@@ -52,11 +52,12 @@ class Targets:
                 if fnmatchcase(path.removesuffix("/"), pattern)
             }
             times = {
-                path: one.scanner.modified(path, one.settling.seen[path].look) for path, one in found.items()
+                path: one.scanner.modified(path, one.settling.seen[path].signature)
+                for path, one in found.items()
             }
-            newest = newest_until(times, look[1])
+            newest = newest_until(times, signature.mtime)
             its = None if newest is None else found[newest].settling.seen[newest]
-            is_done = its is None or its.done == its.look
+            is_done = its is None or its.done == its.signature
             seen.target = its.content if its is not None and is_done else None
             if seen.target is None and is_done:
                 missing = f"no match of `after: {share.after}` is as old as it"

@@ -13,8 +13,8 @@ from ringgossip._base.log import log
 from ringgossip.config import ShareFolder
 from ringgossip.filters import fits
 from ringgossip.net.thread_pools import Workers
-from ringgossip.node.sharing.renames import Look
 from ringgossip.node.sharing.scanning import scan_folder
+from ringgossip.storage.disk import Signature
 
 _UNSHARED_INTERVAL = 60.0
 _MAX_UNSHARED = 1000  # a scan stops counting at this many files
@@ -30,17 +30,17 @@ class Unshared:
     def __init__(self, shares: list[ShareFolder], is_delivered: Callable[[Path], bool]) -> None:
         self._is_delivered = is_delivered
         self._shares = shares
-        self._before: dict[str, Look] = {}
+        self._before: dict[str, Signature] = {}
         self._logged = 0
 
     def scan(self) -> str | None:
         """Scan the folder; return a warning to log, or None. Blocks; raises `OSError`."""
         excluded = tuple(pattern for share in self._shares for pattern in share.exclude)
         everything = replace(self._shares[0], match="*", exclude=excluded)
-        found: dict[str, Look] = {}
+        found: dict[str, Signature] = {}
         top = everything.folder.resolve()
         sidecars = tuple(suffix for share in self._shares for suffix in share.sidecars)
-        for name, look in scan_folder(everything):
+        for name, signature in scan_folder(everything):
             last = name.rpartition("/")[2]
             marks = (
                 last.startswith(".")
@@ -48,10 +48,10 @@ class Unshared:
                 or self._is_delivered(top / name)
             )
             if not marks and not any(fits(name, share.match) for share in self._shares):
-                found[name] = look
+                found[name] = signature
                 if len(found) >= _MAX_UNSHARED:
                     break
-        still = [name for name, look in found.items() if self._before.get(name) == look]
+        still = [name for name, signature in found.items() if self._before.get(name) == signature]
         self._before = found
         if not still:
             self._logged = 0

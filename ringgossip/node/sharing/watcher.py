@@ -23,13 +23,13 @@ from ringgossip.node.delivery.deliveries import Deliveries
 from ringgossip.node.sharing.attempts import Attempts, Publish
 from ringgossip.node.sharing.backlog import Backlog
 from ringgossip.node.sharing.records import ShareRecords
-from ringgossip.node.sharing.renames import Look
 from ringgossip.node.sharing.scanner import Scanner
 from ringgossip.node.sharing.scanning import reason
 from ringgossip.node.sharing.settling import Seen, Settling
 from ringgossip.node.sharing.sidecars import Sidecars
 from ringgossip.node.sharing.skipped import MAX_SKIPPED, Skipped
 from ringgossip.node.sharing.targets import Targets
+from ringgossip.storage.disk import Signature
 
 POLL_INTERVAL = 0.5
 # Scanning 100,000 files is slow, so spend at most this fraction of the time on scans.
@@ -146,13 +146,13 @@ class SharedFolder:
             return [self.share.folder]
         return [self.share.folder / name for name in self.settling.unpublished(pending, began)]
 
-    async def _first_scan(self, found: Mapping[str, Look], now: float) -> None:
+    async def _first_scan(self, found: Mapping[str, Signature], now: float) -> None:
         """Note which files existed at startup, and which of them are already published."""
         if KINDS[self.share.kind].has_games:
             return
         done: set[str] = set()
         if found and self._records is not None and not self.share.as_:
-            modified = {name: self.scanner.modified(name, look) for name, look in found.items()}
+            modified = {name: self.scanner.modified(name, signature) for name, signature in found.items()}
             # If the index cannot be queried, every file is read and published as usual.
             with suppress(StoreError):
                 done.update(await self._records.first_scan(found, modified, self.settling.renames))
@@ -165,8 +165,8 @@ class SharedFolder:
                 self.scanner.modified(name, found[name]): name for name in self.scanner.in_order(found, found)
             }
             done = found.keys() - last.values()
-        for name, look in found.items():
-            seen = Seen(look, now, looks=0, done=look if name in done else None, preexisting=True)
+        for name, signature in found.items():
+            seen = Seen(signature, now, scans=0, done=signature if name in done else None, preexisting=True)
             if name in done and self._records is not None and not self.share.as_:
                 seen.content = self._records.as_target(name)
             self.settling.seen.setdefault(name, seen)

@@ -20,7 +20,6 @@ from ringgossip.errors import (
     ArtifactRefused,
 )
 from ringgossip.kinds import KINDS
-from ringgossip.node.sharing.renames import Look
 from ringgossip.node.sharing.scanning import CLOCK_TICK_NS, selection_of
 from ringgossip.storage.disk import Signature
 from ringgossip.storage.folders import list_folder, scan, signature
@@ -30,29 +29,29 @@ class FoundFolders:
     """The matching subfolders of one `share:`, as of the last scan. Not thread-safe."""
 
     def __init__(self, share: ShareFolder) -> None:
-        self.whole: dict[str, Look] = {}  # signatures of folders that need not wait for the settle time
+        self.whole: dict[str, Signature] = {}  # signatures of folders that need not wait for the settle time
         self.modified: dict[str, int] = {}  # the mtime of each folder's newest file
         self._share = share
         self._selection = selection_of(share)
         self._chunk_size = KINDS[share.kind].chunk_size
-        self._known: dict[str, tuple[int, Look]] = {}  # name -> (hash of its files' stats, signature)
+        self._known: dict[str, tuple[int, Signature]] = {}  # name -> (hash of its files' stats, signature)
 
-    def scan_folder(self, skipped: dict[str, str]) -> dict[str, Look]:
+    def scan_folder(self, skipped: dict[str, str]) -> dict[str, Signature]:
         """Return name -> stat signature for every matching folder. Blocks.
 
         Adds name -> reason to `skipped` for folders that cannot be published. Raises `OSError` if the shared
         folder itself is unreadable.
         """
-        found: dict[str, Look] = {}
+        found: dict[str, Signature] = {}
         for name, top, changed in self._matching(skipped):
             with suppress(OSError):  # It is being written or renamed; the next scan retries.
                 try:
-                    look = self._look(name, top, changed)
+                    combined = self._signature_of(name, top, changed)
                 except ArtifactRefused as problem:
                     skipped[name] = str(problem)
                 else:
-                    if look is not None:
-                        found[name] = look
+                    if combined is not None:
+                        found[name] = combined
         for name in self._known.keys() - found.keys():
             del self._known[name]
             del self.modified[name]
@@ -84,7 +83,7 @@ class FoundFolders:
                 else:
                     yield name, top / name, changed
 
-    def _look(self, name: str, top: Path, changed: int) -> Look | None:
+    def _signature_of(self, name: str, top: Path, changed: int) -> Signature | None:
         """Return a folder's stat signature, or None if it contains no file yet."""
         found = dict(scan(top))
         if not any(entry.is_file for entry in found):
@@ -95,16 +94,16 @@ class FoundFolders:
         before = self._known.get(name)
         if before is not None and before[0] == digest:
             return before[1]  # unchanged, the common case: skip rebuilding the listing
-        listing, looks = list_folder(top, self._chunk_size)
-        look = tuple(signature(top, listing, looks))
-        self._known[name] = digest, look
-        self.modified[name] = max((file.mtime for file in looks), default=0)
-        last_written = max(max(file.mtime, file.ctime) for file in looks)
+        listing, signatures = list_folder(top, self._chunk_size)
+        combined = signature(top, listing, signatures)
+        self._known[name] = digest, combined
+        self.modified[name] = max((file.mtime for file in signatures), default=0)
+        last_written = max(max(file.mtime, file.ctime) for file in signatures)
         # It was renamed into place if its ctime follows all writes and matches its parent's mtime.
         renamed = state.st_ctime_ns > max(state.st_mtime_ns, last_written)
         if (renamed and abs(state.st_ctime_ns - changed) < CLOCK_TICK_NS) or _is_marked(found):
-            self.whole[name] = look
-        return look
+            self.whole[name] = combined
+        return combined
 
 
 def _is_marked(files: Mapping[Entry, os.stat_result]) -> bool:
