@@ -28,7 +28,7 @@ from ringgossip.content.archive import End, entry_for
 from ringgossip.content.record import Life, Record, make_record
 from ringgossip.identity.authority import enroll
 from ringgossip.identity.credentials import Credentials
-from ringgossip.protocol.policy.rules import OUR_DISK
+from ringgossip.protocol.flag_rows import store_expiry_horizon
 from ringgossip.storage import tables
 
 DAY = 86400
@@ -51,7 +51,8 @@ def write_records(folder: Path, count: int, signed: bool) -> None:
     """Put `count` archived records into the index of the first peer."""
     with closing(sqlite3.connect(folder / "node-0" / "index.db")) as database, database:
         database.execute("PRAGMA cache_size=-300000")
-        tables.put_flag(database, OUR_DISK, "expired_until", int(time.time()))
+        horizon = store_expiry_horizon(int(time.time()))
+        tables.put_flag(database, horizon.key, horizon.flag, horizon.sequence)
         for name in (f"worker-{number}" for number in range(WORKERS)):
             author = Credentials.load(enroll(folder / "authority", name, folder / name))
             tables.put_certificate(database, author.certificate.der)

@@ -20,6 +20,7 @@ from ringgossip.identity import Address, PeerId
 from ringgossip.identity.certificate import NodeCertificate
 from ringgossip.identity.readers import Reader
 from ringgossip.kinds import FIRST_KINDS
+from ringgossip.protocol import flag_rows
 from ringgossip.protocol.breakers import Breakers
 from ringgossip.protocol.bucket.bucket import BucketMachine
 from ringgossip.protocol.bucket.pending_fetches import PendingFetches
@@ -61,9 +62,9 @@ from ringgossip.protocol.membership.node_metadata import (
 from ringgossip.protocol.membership.remembered import RememberedMembers
 from ringgossip.protocol.membership.token_admission import TokenAdmission
 from ringgossip.protocol.peer.schedule import Schedule
-from ringgossip.protocol.policy.persisted_flags import TRIES, PersistedFlags
+from ringgossip.protocol.policy.persisted_flags import PersistedFlags
 from ringgossip.protocol.policy.quotas import Quotas
-from ringgossip.protocol.policy.rules import DISK_STOPPED, OUR_DISK, Rules
+from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.reachability import Reachability
 from ringgossip.protocol.replicas.earlier import EarlierVersions
 from ringgossip.protocol.replicas.expiry import Expiry
@@ -147,7 +148,7 @@ class Machines:
             lambda record, asked: self.shared_storage.is_unreadable(record, asked),
             now,
             restored.disk,
-            (OUR_DISK, DISK_STOPPED, 1) in restored.flags,
+            flag_rows.is_disk_stopped(restored.flags),
         )
         self.membership = membership = Membership(
             cluster,
@@ -220,7 +221,7 @@ class Machines:
             membership.name_of,
             membership.suspected,
             now,
-            {key: number for key, flag, number in restored.flags if flag == TRIES},
+            flag_rows.failed_tries(restored.flags),
             lambda peer: peer in membership.alive(),
             replica_map.has_copy,
             self.quotas,

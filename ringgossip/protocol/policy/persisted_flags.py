@@ -16,7 +16,6 @@ EXPECTED = "expected"  # requested before it was published; an empty origin matc
 URGENCY = "priority"  # flag for a request's priority, stored as its index in `PRIORITIES` plus one
 PINNED = "pinned"  # exempt from expiry and `keep:` on this node; the stored value is always 1
 OFFLOADED = "offloaded"  # the version of our database whose file `offload` deleted
-TRIES = "tries"  # Read it through `flag_rows` instead.
 
 # Entries per flag. Equals the artifact limit per origin, and bounds what a peer's offers can store here.
 _MAX_ENTRIES = 200_000

@@ -57,8 +57,6 @@ from ringgossip.protocol.policy.weights import Turns, Weighing, is_pushed, plan_
 from ringgossip.protocol.settings import ReplicaSettings, RuleSettings
 from ringgossip.strategies import Plan
 
-OUR_DISK, DISK_STOPPED = ArtifactKey("", "", ""), "stopped"  # Read them through `flag_rows` instead.
-
 _DISK_STEP = 0.05  # smallest usage change to advertise, so that writes do not cause constant gossip
 _POOL = 64  # gossip partners are drawn by weight from at most this many members
 _MAX_CANDIDATES = 64
