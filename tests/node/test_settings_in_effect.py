@@ -24,6 +24,7 @@ from ringgossip.protocol.core import NeedLink, Send
 from ringgossip.protocol.settings import rules_of, settings_of
 from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import World
+from ringgossip.storage.disk import Signature
 from ringgossip.wire.messages import GetChunks
 
 A = peer(1)
@@ -154,11 +155,11 @@ async def test_min_interval_limits_republishing_of_a_shared_file(
     share = ShareFolder(kind="models", folder=tmp_path)
     folder = SharedFolder(share, publish, None, None, config.min_interval_seconds)  # type: ignore[arg-type]
     now = trio.current_time()
-    still = {"a.pth": (10, 5, 5, 1)}
+    still = {"a.pth": Signature(10, 5, 5, 1)}
     folder.settling.finished(still, now - 6.0)
     assert folder.settling.finished(still, now) == ["a.pth"]
     await folder.attempts.publish(still)
-    changed = {"a.pth": (10, 5, 7, 2)}
+    changed = {"a.pth": Signature(10, 5, 7, 2)}
     assert folder.settling.finished(changed, now + 1.0) == folder.settling.finished(changed, now + 19.0) == []
     assert folder.settling.finished(changed, now + 21.0) == ["a.pth"]
     assert published == ["a.pth"]

@@ -19,6 +19,7 @@ from ringgossip.node.peer import Peer
 from ringgossip.node.sharing import watcher
 from ringgossip.node.sharing.settling import Settling
 from ringgossip.node.sharing.watcher import SharedFolder
+from ringgossip.storage.disk import Signature
 
 Start = Callable[..., AbstractAsyncContextManager[Peer]]
 LONG_AGO = 1_700_000_000
@@ -125,8 +126,8 @@ async def test_rename_while_the_peer_is_down_is_noticed(start: Start, shared: Pa
             await until_async(lambda: listed(bob) == ["new/" if folders else "new"])
 
 
-FILE, OTHER = (10, 1, 2, 77), (10, 1, 2, 78)
-RENAMED = (10, 1, 3, 77)
+FILE, OTHER = Signature(10, 1, 2, 77), Signature(10, 1, 2, 78)
+RENAMED = Signature(10, 1, 3, 77)
 
 
 @pytest.mark.parametrize(

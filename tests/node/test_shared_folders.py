@@ -156,7 +156,7 @@ async def test_waiting_for_a_database_does_not_count_as_snapshot_time(autojump_c
 @pytest.mark.trio
 async def test_expired_token_is_no_disk_error_and_the_file_is_tried_again(autojump_clock) -> None:
     async def publish(batch):
-        return [Postponed("models a.pth was not published: the token has expired")]
+        return [Postponed("models a.pth was not published", reason="the token has expired")]
 
     events, look = [], {"a.pth": Signature(1, 1, 1, 1)}
     folder = SharedFolder(ShareFolder(kind="models", folder=Path("/shared")), publish, None, events.append)
@@ -169,7 +169,7 @@ async def test_expired_token_is_no_disk_error_and_the_file_is_tried_again(autoju
 @pytest.mark.parametrize("kind", ["models", "files"])
 def test_growing_file_is_published_as_files_and_otherwise_reported(kind: str) -> None:
     folder = SharedFolder(ShareFolder(kind=kind, folder=Path("/shared")), None, None, lambda _: None)
-    ready = [folder.settling.finished({"log": (now, now, now, 1)}, float(now)) for now in range(40)]
+    ready = [folder.settling.finished({"log": Signature(now, now, now, 1)}, float(now)) for now in range(40)]
     assert (ready[-1], list(folder.settling.skipped())) == (
         (["log"], []) if kind == "files" else ([], ["log"])
     )
@@ -501,7 +501,7 @@ async def names(
     if retired:
         catalog.add_certificate(Authority(CLUSTER).retire("alice"))
     share = ShareFolder(kind="models", folder=FOLDER, metadata={"board_type": "hex8"})
-    query = SimpleNamespace(record=catalog.get, unlisted=catalog.unlisted)
+    query = SimpleNamespace(record=catalog.get, unlisted=catalog.unlisted, is_over=catalog.is_over)
     core, pools = SimpleNamespace(query=query, name="alice"), SimpleNamespace(index=Index())
     records = ShareRecords(share, SimpleNamespace(core=core, pools=pools, store=store), None)
     found = {"a.pth": look, "b.pth": look}

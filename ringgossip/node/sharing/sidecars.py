@@ -198,9 +198,8 @@ class Sidecars:
                 continue
             if signature != file.sent.get(suffix):
                 if signature.mtime < file.signature.mtime:
-                    if (
-                        _age(file.signature.ctime) >= settle
-                    ):  # Until then its writer may be about to replace it.
+                    # Until the file has settled, its writer may be about to replace the sidecar.
+                    if _age(file.signature.ctime) >= settle:
                         problems[suffix] = f"it is older than {file.path.name}; write it after that file"
                     continue
                 if self._is_delivered(_resolved(path)) or self._is_delivered(path.resolve()):
