@@ -413,7 +413,7 @@ class DiskEffects:
             self._perform(self._host.core.looked(record, path, reason, _now()))
 
         self._pools.shared.submit(
-            lambda: self._shared.look(record, effect.place),
+            lambda: self._shared.verify(record, effect.place),
             lambda path: answer(str(path), ""),
             lambda error: answer(None, explain(error)),
         )

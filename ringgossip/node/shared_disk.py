@@ -16,7 +16,7 @@ from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record
 from ringgossip.errors import ArtifactRefused, StoreError
 from ringgossip.storage.disk import Handle, Signature, trouble
-from ringgossip.storage.folders import FolderFiles, list_folder, look, signature
+from ringgossip.storage.folders import FolderFiles, combine_signatures, folder_signature, list_folder
 
 _MAX_VERIFIED = 50_000  # cache size; an evicted file is verified again
 
@@ -24,7 +24,7 @@ _OPEN = os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK | os.O_NOCTTY
 
 
 class SharedDisk:
-    """This node's view of the shared disk. `look` blocks, and must be called by one thread at a time."""
+    """This node's view of the shared disk. `verify` blocks, and must be called by one thread at a time."""
 
     def __init__(self, folder: Path | None, data: Path) -> None:
         self._root = folder if folder is not None else mount_of(data)
@@ -38,7 +38,7 @@ class SharedDisk:
                 return str(path.relative_to(root))
         return ""
 
-    def look(self, record: Record, place: str) -> Path:
+    def verify(self, record: Record, place: str) -> Path:
         """Verify the copy at the relative path `place`, and return its local path. Raises `StoreError`."""
         path = self._root / place
         if place.startswith("/") or "\0" in place or ".." in Path(place).parts:
@@ -55,8 +55,8 @@ class SharedDisk:
 
     def _verify_folder(self, record: Record, path: Path) -> None:
         try:
-            listing, looks = list_folder(path, record.chunk_size)
-            before = signature(path, listing, looks)
+            listing, signatures = list_folder(path, record.chunk_size)
+            before = combine_signatures(path, listing, signatures)
             if self._verified.get(record.root) == (path, before):
                 return
             if listing.size != record.size:
@@ -71,7 +71,7 @@ class SharedDisk:
                     return count
 
                 hashes = hash_stream(read, record.size, record.chunk_size)
-            now = look(path, listing)
+            now = folder_signature(path, listing)
         except ArtifactRefused as problem:
             raise StoreError(f"{path}: {problem}") from None
         if Manifest(record.size, record.chunk_size, hashes).root != record.root or now != before:

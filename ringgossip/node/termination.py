@@ -116,7 +116,7 @@ def provider_notices(provider: str, endpoint: str | None) -> list[Notice]:
     service = _SERVICES[provider]
     base = (endpoint or service.endpoint).rstrip("/")
     try:
-        texts = service.look(base)
+        texts = service.poll(base)
     except OSError as error:
         raise OperationFailed(f"no answer from {base}: {error.strerror or error}") from None
     except (ValueError, LookupError, TypeError):
@@ -235,7 +235,7 @@ class _Service:
     """A provider's metadata service: its URL, its poll function, and the time available for draining."""
 
     endpoint: str
-    look: Callable[[str], list[str]]
+    poll: Callable[[str], list[str]]
     seconds: float  # the shortest documented notice, minus one poll interval and time to shut down
 
 

@@ -19,7 +19,7 @@ from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import ArtifactRefused, StoreError
 from ringgossip.storage import sqlite_files, tables
 from ringgossip.storage.disk import Signature, read_at
-from ringgossip.storage.folders import list_folder, signature
+from ringgossip.storage.folders import combine_signatures, list_folder
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.places import Place, PlaceKind
 
@@ -114,8 +114,8 @@ def _place(record: Record, path: Path) -> Place:
     listing: Listing | None = None
     found = Signature.of(path.lstat())
     if record.is_folder:
-        listing, looks = list_folder(path, record.chunk_size)
-        found = signature(path, listing, looks)
+        listing, signatures = list_folder(path, record.chunk_size)
+        found = combine_signatures(path, listing, signatures)
     return Place(PlaceKind.REPLICA, path, found, record.root, record.chunk_size, listing=listing)
 
 

@@ -464,7 +464,9 @@ class ArrivingFolder:
                 break
             reused[file] = first, count, ~(older.verified >> at) & ((1 << count) - 1)
         # Check that the older folder is unchanged only after linking, so that no write to it goes unnoticed.
-        if reused and not ((found := look(older.top, older.listing)) and found.same_file(older.signature)):
+        if reused and not (
+            (found := folder_signature(older.top, older.listing)) and found.same_file(older.signature)
+        ):
             for file in reused:
                 remove(self._top / listing.entries[file].path)
             self._shared.clear()
@@ -672,7 +674,7 @@ def survey(top: Path, listing: Listing) -> list[Signature] | None:
 
     Raises `OSError` for a failure that says nothing about the folder, such as a file server's timeout.
     """
-    looks, below = [], f"{top}/"
+    signatures, below = [], f"{top}/"
     for entry in listing.entries:
         try:
             found = os.lstat(below + entry.path)
@@ -688,30 +690,30 @@ def survey(top: Path, listing: Listing) -> list[Signature] | None:
             return None
         if not same:
             return None
-        looks.append(Signature.of(found))
-    return looks
+        signatures.append(Signature.of(found))
+    return signatures
 
 
 def file_signatures(top: Path, listing: Listing) -> list[Signature] | None:
     """Return the signatures of the regular files; None if `survey` finds a mismatch or fails."""
     with contextlib.suppress(OSError):
-        if (looks := survey(top, listing)) is not None:
-            return [found for found, entry in zip(looks, listing.entries, strict=True) if entry.is_file]
+        if (signatures := survey(top, listing)) is not None:
+            return [found for found, entry in zip(signatures, listing.entries, strict=True) if entry.is_file]
     return None
 
 
-def look(top: Path, listing: Listing) -> Signature | None:
+def folder_signature(top: Path, listing: Listing) -> Signature | None:
     """Return the folder's combined signature; None if its files do not match `listing`."""
     with contextlib.suppress(OSError):
-        if (looks := file_signatures(top, listing)) is not None:
-            return signature(top, listing, looks)
+        if (signatures := file_signatures(top, listing)) is not None:
+            return combine_signatures(top, listing, signatures)
     return None
 
 
-def signature(top: Path, listing: Listing, looks: list[Signature]) -> Signature:
+def combine_signatures(top: Path, listing: Listing, signatures: list[Signature]) -> Signature:
     """Combine the signatures of a folder's files, given in listing order, into one."""
-    times = hash_bytes(b"".join(look.mtime.to_bytes(8, signed=True) for look in looks))
-    changes = hash_bytes(b"".join(look.pack() for look in looks))
+    times = hash_bytes(b"".join(one.mtime.to_bytes(8, signed=True) for one in signatures))
+    changes = hash_bytes(b"".join(one.pack() for one in signatures))
     of_folder = Signature.of(top.stat())
     return Signature(
         listing.size,

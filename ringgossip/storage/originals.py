@@ -52,7 +52,7 @@ class Original:
             # Readers create empty sidecars and write the -shm. SQLite run by root also chowns them.
             with contextlib.suppress(FileNotFoundError):
                 if not path.name.endswith("-shm") and (status := path.stat()).st_size:
-                    found[path] = Signature.of(status)._replace(ctime=0)
+                    found[path] = Signature.of(status).without_ctime()
         return found
 
     def require_unused(self) -> None:

@@ -41,7 +41,7 @@ from ringgossip.storage.disk import (
     write_changed,
     written_ranges,
 )
-from ringgossip.storage.folders import ArrivingFolder, OlderFolder, look, remove_all, staging_path
+from ringgossip.storage.folders import ArrivingFolder, OlderFolder, folder_signature, remove_all, staging_path
 from ringgossip.storage.index import Index, Pending
 from ringgossip.storage.spares import Basis, IdleFile
 
@@ -361,7 +361,7 @@ class Partial:
             elif self.folder.files is not None:
                 if self.folder.seal(modified_ns):
                     self._unhashed = self.have
-                self.signature = look(self.path, self.folder.files.listing)
+                self.signature = folder_signature(self.path, self.folder.files.listing)
         except OSError as problem:
             raise trouble(problem, f"{self.record.key.text} cannot be written") from None
 

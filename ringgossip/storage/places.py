@@ -22,7 +22,7 @@ from ringgossip.storage.disk import (
     Handle,
     Signature,
 )
-from ringgossip.storage.folders import FolderFiles, look, signature, survey
+from ringgossip.storage.folders import FolderFiles, combine_signatures, folder_signature, survey
 
 MAX_OPEN: Final = 256  # descriptors cached for serving chunks
 _SHARE: Final = 4  # Use at most 1/4 of RLIMIT_NOFILE; connections and databases need the rest.
@@ -66,7 +66,7 @@ class Place:
     complained: bool = False  # A read error was already reported.
     forgotten: bool = False  # Set once the place is dropped, after which its handles must not be cached.
     listing: Listing | None = None  # set for a folder
-    looks: bytes = b""  # For a folder that has been inspected: the packed signatures of all its entries.
+    entry_signatures: bytes = b""  # packed; set for a folder that has been inspected
     is_database: bool = False
     deleted: bool = False  # The user deleted the file, so it exists only while we hold it open.
     descriptors: int = 1  # file descriptors held by its open handle
@@ -97,7 +97,7 @@ class Place:
             return (1 << chunk_count(self.size, self.chunk_size)) - 1
         return self.verified.as_int() & ~int(self.is_database)
 
-    def look(self) -> tuple[Signature | None, bytes]:
+    def inspect(self) -> tuple[Signature | None, bytes]:
         """Return the current signature, and for a folder its entries' packed signatures. Raises `OSError`.
 
         The signature is None if the file has the wrong type, or the folder does not match its listing.
@@ -106,11 +106,11 @@ class Place:
             found = self.path.stat() if self.kind is PlaceKind.USER else self.path.lstat()
             return Signature.of(found) if stat.S_ISREG(found.st_mode) else None, b""
         self.path.stat()
-        looks = survey(self.path, self.listing)
-        if looks is None:
+        signatures = survey(self.path, self.listing)
+        if signatures is None:
             return None, b""
-        files = [one for one, entry in zip(looks, self.listing.entries, strict=True) if entry.is_file]
-        return signature(self.path, self.listing, files), b"".join(one.pack() for one in looks)
+        files = [one for one, entry in zip(signatures, self.listing.entries, strict=True) if entry.is_file]
+        return combine_signatures(self.path, self.listing, files), b"".join(one.pack() for one in signatures)
 
     def is_unmodified(self, chunk: int | None) -> bool:
         """Return whether the file's signature is unchanged. Raises `OSError`.
@@ -118,12 +118,12 @@ class Place:
         For a folder, only the files that `chunk` covers are checked, or all files if it is None.
         """
         if self.listing is None or chunk is None:
-            found, _ = self.look()
+            found, _ = self.inspect()
             return found is not None and found.same_file(self.signature)
-        looks, step = self.looks, SIGNATURE_BYTES
-        return bool(looks) and all(
+        signatures, step = self.entry_signatures, SIGNATURE_BYTES
+        return bool(signatures) and all(
             Signature.of(os.lstat(f"{self.path}/{self.listing.entries[file].path}")).same_file(
-                Signature.unpack(looks[file * step : (file + 1) * step])
+                Signature.unpack(signatures[file * step : (file + 1) * step])
             )
             for file, _, _ in self.listing.parts(chunk * self.chunk_size, self.chunk_size)
             if file >= 0
@@ -134,7 +134,7 @@ class Place:
         if self.listing is not None:
             files = FolderFiles(self.path, self.listing)
             if self.kind is PlaceKind.USER:
-                there = look(self.path, self.listing)
+                there = folder_signature(self.path, self.listing)
                 if there is None or not there.same_file(self.signature):
                     raise ChunkChanged(f"{self.path} was changed or replaced")
                 self.descriptors = max(1, files.pin(descriptor_limit() // _SHARE).pinned)

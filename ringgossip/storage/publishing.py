@@ -47,7 +47,14 @@ from ringgossip.storage.disk import (
     sync_folder,
     trouble,
 )
-from ringgossip.storage.folders import FolderFiles, copy_folder, list_folder, look, remove_all, signature
+from ringgossip.storage.folders import (
+    FolderFiles,
+    combine_signatures,
+    copy_folder,
+    folder_signature,
+    list_folder,
+    remove_all,
+)
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.holdings.table import is_database
 from ringgossip.storage.index import Pending
@@ -278,8 +285,8 @@ class Publishing:
     def _keep_folder(self, record: Record, place: Place, listing: Listing, path: Path) -> None:
         try:
             copy_folder(place.path, path, listing)
-            found = look(path, listing)
-            if found is not None and look(place.path, listing) == place.signature:
+            found = folder_signature(path, listing)
+            if found is not None and folder_signature(place.path, listing) == place.signature:
                 copy = Place(PlaceKind.CLONE, path, found, place.root, place.chunk_size, listing=listing)
                 if self.holdings.table.add_copy(record, copy.unverified()):
                     return
@@ -455,24 +462,24 @@ class Publishing:
             raise ArtifactRefused(f"{top} is a folder: for {rules.name}, publish each file separately")
         _locate_inside(inside, top)
         try:
-            listing, looks = list_folder(top, rules.chunk_size)
-            before = signature(top, listing, looks)
+            listing, signatures = list_folder(top, rules.chunk_size)
+            before = combine_signatures(top, listing, signatures)
             known = self._known(rules, top, before.pack())
             place = None if known is None else self._held(known.root, top, before)
             if known is not None and place is not None:
                 return place, known, True, False
-            unchanged, overwritten = self._unchanged(rules, top, listing, looks)
+            unchanged, overwritten = self._unchanged(rules, top, listing, signatures)
             inspection = inspect_folder(rules.name, top, listing, unchanged)
             files = FolderFiles(top, listing)
             handle = Handle(files)
             try:
                 manifest = Manifest(listing.size, rules.chunk_size, _hash(files, unchanged, progress))
-                if list_folder(top, rules.chunk_size) != (listing, looks):
+                if list_folder(top, rules.chunk_size) != (listing, signatures):
                     raise ArtifactRefused(
                         f"{top} changed while it was read: publish it when its writer is done"
                     )
                 self.holdings.manifests.store(manifest)
-                packed = b"".join(look.pack() for look in looks)
+                packed = b"".join(one.pack() for one in signatures)
                 self.holdings.index.call(
                     lambda database: tables.put_folder(database, manifest.root, listing.packed, packed)
                 )
@@ -492,7 +499,7 @@ class Publishing:
         return place, row, False, overwritten
 
     def _unchanged(
-        self, rules: Kind, top: Path, listing: Listing, looks: list[Signature]
+        self, rules: Kind, top: Path, listing: Listing, signatures: list[Signature]
     ) -> tuple[dict[str, bytes], bool]:
         """Return the files unchanged since the folder was last published, as path -> chunk hashes.
 
@@ -507,7 +514,7 @@ class Publishing:
             return {}, False
         older = read_listing(row[0], manifest.size, manifest.chunk_size)
         there = dict(zip(_files(older), Signature.unpack_all(row[1]), strict=False))
-        now = dict(zip(_files(listing), looks, strict=True))
+        now = dict(zip(_files(listing), signatures, strict=True))
         chunks = {older.entries[file].path: (first, count) for file, first, count in older.whole_chunks()}
         both = {path: place for path, place in chunks.items() if path in now and path in there}
         unchanged = {

@@ -50,7 +50,7 @@ from ringgossip.storage.disk import (
     trouble,
 )
 from ringgossip.storage.displacing import make_way
-from ringgossip.storage.folders import OlderFolder, look, rename_folder, set_mtimes
+from ringgossip.storage.folders import OlderFolder, folder_signature, rename_folder, set_mtimes
 from ringgossip.storage.group_sync import GroupSync
 from ringgossip.storage.growing import extend, find_prefix
 from ringgossip.storage.holdings import Holdings
@@ -467,7 +467,7 @@ class Receiving:
         with self._layout.replica_folder(*record.key, create=True) as (folder, _):
             self._holdings.old_folders.delete(path)  # An earlier copy of this version may await deletion.
             listing = partial.folder.files.listing
-            signature = look(partial.path, listing)
+            signature = folder_signature(partial.path, listing)
             if signature is None:
                 self.abandon(record.root, keep=False)
             if signature is None or partial.signature is None or not signature.same_file(partial.signature):
@@ -477,7 +477,7 @@ class Receiving:
             sync_folder(folder)
         place = Place(PlaceKind.KEPT, path, signature, record.root, record.chunk_size)
         if Signature.of(path.lstat()).inode != signature.inode:  # It was copied to another file system.
-            place.unverified().signature = look(path, listing) or signature
+            place.unverified().signature = folder_signature(path, listing) or signature
         place.listing = listing
         return place, self._make_newest(record, place) if not is_late and self._is_newest(record) else None
 

@@ -19,7 +19,7 @@ from ringgossip.protocol.core import Restored
 from ringgossip.protocol.policy.persisted_flags import ASKED, EVICTED
 from ringgossip.storage import manifests, tables
 from ringgossip.storage.disk import ChunkChanged, Signature, remove
-from ringgossip.storage.folders import file_signatures, look, remove_all, staging_path
+from ringgossip.storage.folders import file_signatures, folder_signature, remove_all, staging_path
 from ringgossip.storage.growing import undo_appends
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.holdings.damage import DAMAGED_SIZE
@@ -243,7 +243,7 @@ def _attach_base(holdings: Holdings, place: Place, row: tables.ChangesRow | None
 
 def _signature_at(path: Path, listing: Listing | None = None, follow: bool = False) -> Signature | None:
     if listing is not None:
-        return look(path, listing)
+        return folder_signature(path, listing)
     try:
         return Signature.of(path.stat() if follow else path.lstat())
     except OSError:

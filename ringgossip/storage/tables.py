@@ -310,9 +310,9 @@ def header(database: sqlite3.Connection, root: bytes) -> bytes | None:
 # --- folders --------------------------------------------------------------------------------
 
 
-def put_folder(database: sqlite3.Connection, root: bytes, listing: bytes, looks: bytes = b"") -> None:
-    """Keep the listing of a folder for as long as its manifest; `looks` are signatures of its files."""
-    database.execute("INSERT OR REPLACE INTO folders VALUES(?, ?, ?)", (root, listing, looks))
+def put_folder(database: sqlite3.Connection, root: bytes, listing: bytes, signatures: bytes = b"") -> None:
+    """Keep the listing of a folder for as long as its manifest; `signatures` are those of its files."""
+    database.execute("INSERT OR REPLACE INTO folders VALUES(?, ?, ?)", (root, listing, signatures))
 
 
 def folder(database: sqlite3.Connection, root: bytes) -> tuple[bytes, bytes] | None:

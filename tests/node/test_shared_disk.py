@@ -31,13 +31,13 @@ def disk(tmp_path: Path) -> SharedDisk:
 
 def why_not(disk: SharedDisk, record: Record, place: str = PLACE) -> str:
     with pytest.raises(StoreError) as caught:
-        disk.look(record, place)
+        disk.verify(record, place)
     return str(caught.value)
 
 
 def test_intact_file_is_found_under_the_local_mount(disk: SharedDisk, record: Record, tmp_path: Path) -> None:
     path = tmp_path / "mnt" / PLACE
-    assert disk.look(record, PLACE) == path
+    assert disk.verify(record, PLACE) == path
     assert disk.place_of(path) == PLACE
     assert disk.place_of(tmp_path / "outside") == "" == disk.place_of(None)
 
@@ -46,7 +46,7 @@ def test_a_file_with_one_wrong_byte_or_another_size_is_refused(
     disk: SharedDisk, record: Record, tmp_path: Path
 ) -> None:
     path = tmp_path / "mnt" / PLACE
-    assert disk.look(record, PLACE) == path
+    assert disk.verify(record, PLACE) == path
     path.write_bytes(DATA[:-1] + b"!")
     assert "damaged, or was replaced" in why_not(disk, record)
     path.write_bytes(DATA[:-1])
@@ -59,7 +59,7 @@ def test_folder_is_verified_too(disk: SharedDisk, tmp_path: Path) -> None:
     files = {"a/b.bin": DATA, "c": b"small"}
     folder = write(tmp_path / "mnt" / "node-1" / "ckpt", files)
     record = record_of(manifest_of(folder_content(files, MIB)), "ckpt/")
-    assert disk.look(record, "node-1/ckpt") == folder == disk.look(record, "node-1/ckpt")
+    assert disk.verify(record, "node-1/ckpt") == folder == disk.verify(record, "node-1/ckpt")
     (folder / "c").write_bytes(b"Small")
     assert "damaged, or was replaced" in why_not(disk, record, "node-1/ckpt")
     (folder / "d").write_bytes(b"more")
@@ -83,9 +83,9 @@ def test_fifo_or_directory_is_refused_without_blocking(
 def test_verified_file_is_not_hashed_again(
     disk: SharedDisk, record: Record, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    disk.look(record, PLACE)
+    disk.verify(record, PLACE)
     monkeypatch.setattr("ringgossip.node.shared_disk.hash_stream", None)
-    assert disk.look(record, PLACE) == tmp_path / "mnt" / PLACE
+    assert disk.verify(record, PLACE) == tmp_path / "mnt" / PLACE
 
 
 def test_mount_of_returns_the_enclosing_mount_point(tmp_path: Path) -> None:

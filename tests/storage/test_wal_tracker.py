@@ -101,7 +101,7 @@ def follow(path: Path, seed: int) -> int:
         for _ in range(rng.choice((0, 1, 1, 2, 5))):
             writer.act()
             if rng.random() < 0.2:
-                tracker.look(writer.index())
+                tracker.catch_up(writer.index())
             elif seed % 2 and (index := writer.index()) is not None:
                 tracker.poll(index)
         tracker.begin(writer.index())

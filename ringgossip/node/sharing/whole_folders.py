@@ -22,7 +22,7 @@ from ringgossip.errors import (
 from ringgossip.kinds import KINDS
 from ringgossip.node.sharing.scanning import CLOCK_TICK_NS, selection_of
 from ringgossip.storage.disk import Signature
-from ringgossip.storage.folders import list_folder, scan, signature
+from ringgossip.storage.folders import combine_signatures, list_folder, scan
 
 
 class FoundFolders:
@@ -95,7 +95,7 @@ class FoundFolders:
         if before is not None and before[0] == digest:
             return before[1]  # unchanged, the common case: skip rebuilding the listing
         listing, signatures = list_folder(top, self._chunk_size)
-        combined = signature(top, listing, signatures)
+        combined = combine_signatures(top, listing, signatures)
         self._known[name] = digest, combined
         self.modified[name] = max((file.mtime for file in signatures), default=0)
         last_written = max(max(file.mtime, file.ctime) for file in signatures)

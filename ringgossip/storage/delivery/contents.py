@@ -66,7 +66,7 @@ def signature_at(path: Path) -> Signature | None:
     try:
         found = path.lstat()
         if stat.S_ISDIR(found.st_mode):
-            return folders.signature(path, *_without_bytecode(path, _CHUNK_BYTES))
+            return folders.combine_signatures(path, *_without_bytecode(path, _CHUNK_BYTES))
     except FileNotFoundError:
         # If `path` was there, something below it vanished during the scan.
         return None if found is None else signature_at(path)

@@ -182,7 +182,7 @@ class Reader:
             if place.kind is PlaceKind.PREFIX:
                 return None  # Its file grows, so each read is hashed instead.
             try:
-                found, looks = place.look()
+                found, entries = place.inspect()
             except OSError as problem:
                 return self._unreadable(place, problem)
             if found is None or found.size != place.size:
@@ -192,7 +192,7 @@ class Reader:
                 self._copies.files.reopen(place)
                 place.unverified().unsure, place.signature = True, found
                 self._table.add_unsure(place)
-            place.looks = looks
+            place.entry_signatures = entries
         return None
 
     def is_unchanged(self, place: Place) -> bool:
@@ -239,13 +239,13 @@ class Reader:
             yield
             for place in unchanged:
                 with contextlib.suppress(OSError):
-                    found, looks = place.look()
+                    found, entries = place.inspect()
                     if (
                         found is not None
                         and found.size == place.size
                         and not found.same_file(place.signature)
                     ):
-                        place.signature, place.looks = found, looks
+                        place.signature, place.entry_signatures = found, entries
                         for record in list(place.records):
                             self._copies.index.call(
                                 partial(tables.put_holding, row=self._copies.row(record, place))

@@ -109,13 +109,13 @@ class WalTracker:
 
     def begin(self, index: int | None) -> None:
         """Mark the start of a snapshot attempt; later commits may be missing from that snapshot."""
-        self.look(index)
+        self.catch_up(index)
         self._since.add(self._fresh)
         self._fresh = Changes()
 
     def changed(self, index: int | None) -> set[int] | None:
         """Return all pages that may differ from the last snapshot in a WAL copied since `begin`."""
-        self.look(index)
+        self.catch_up(index)
         if self._since.missed or self._fresh.missed:
             return None
         return self._since.pages | self._fresh.pages
@@ -124,7 +124,7 @@ class WalTracker:
         """Mark the snapshot as complete, making it the reference for the next one."""
         self._since, self._fresh = self._fresh, Changes()
 
-    def look(self, index: int | None) -> None:
+    def catch_up(self, index: int | None) -> None:
         """Record the pages committed since the last call; set `missed` if they cannot be determined."""
         now, file = self._where(index)
         if not self._advance(now, file):
@@ -140,7 +140,7 @@ class WalTracker:
         self._failed_polls = 0 if self._advance(*self._where(index)) else self._failed_polls + 1
         if self._failed_polls >= _ATTEMPTS:
             self._failed_polls = 0
-            self.look(index)
+            self.catch_up(index)
         return True
 
     @property
@@ -266,7 +266,7 @@ class Gathering:
 
     base: bytes
     chunk_size: int
-    look: Callable[[sqlite3.Connection], None]  # called with a connection to the state being copied
+    examine: Callable[[sqlite3.Connection], None]  # called with a connection to the state being copied
     before: bytes = b""  # The last snapshot's chunk hashes, if the changes since then are known.
     there: bytes = b""  # Chunk hashes of the recycled target file, or of its base where it has holes.
     often: bool = False  # More snapshots will follow soon and will recycle earlier files.
@@ -323,7 +323,7 @@ class Gathering:
                 prefetch(new.fileno(), sorted(wanted), self.chunk_size)
             results = [readers.submit(self._gather, file, new.fileno(), size, part, check) for part in parts]
             with reading(source, wal) as reader:
-                self.look(reader)
+                self.examine(reader)
             for result in results:
                 result.result()
             self.whole = not self.base or self._make_whole(file, new.fileno(), size)

@@ -89,7 +89,7 @@ class GrowingSource:
             Signature.unpack(self._previous.row.signature),
             self._signature,
         )
-        grown = now.inode == then.inode and now.size > then.size and self.size >= old.size
+        grown = now.has_grown_from(then) and self.size >= old.size
         if not grown or not old.size or now.mtime // _READ_ALL_NS != then.mtime // _READ_ALL_NS:
             return False
         sample = {(old.chunk_count - 1) * step // (_SAMPLE - 1) for step in range(_SAMPLE)}

@@ -142,7 +142,7 @@ def _poll(path: Path, known: Remembered) -> bool:
         with Path(f"{path}-shm").open("rb", buffering=0) as index:
             return known.tracker.poll(index.fileno())
     except OSError:
-        known.tracker.look(None)
+        known.tracker.catch_up(None)
         return False
     finally:
         known.turn.release()

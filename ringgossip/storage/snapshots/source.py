@@ -39,7 +39,7 @@ from ringgossip.content.chunks import hash_bytes
 from ringgossip.content.kinds.games import HEADER_BYTES, schema_too_new
 from ringgossip.content.kinds.jsonl import why_not_database
 from ringgossip.errors import ArtifactRefused, RinggossipError, SnapshotPostponed, StoreError
-from ringgossip.storage.disk import copy_range, read_at, trouble
+from ringgossip.storage.disk import Signature, copy_range, read_at, trouble
 from ringgossip.storage.snapshots.changes import Gathering, WalTracker, length_in_use, wal_pages
 from ringgossip.storage.snapshots.reader import can_read
 
@@ -130,7 +130,9 @@ def fingerprint(source: Path) -> bytes:
                 raise ArtifactRefused(f"{source}{suffix} is not a regular file")
     try:
         header = _read_start(source, HEADER_BYTES)
-        parts: list[object] = [*_stat_fields(source), header[24:28], header[92:96]]
+        found = _stat(source)  # The result is stored, so it takes these fields as the kernel gives them.
+        parts: list[object] = [found.st_size, found.st_mtime_ns, found.st_ctime_ns, found.st_ino]
+        parts += [header[24:28], header[92:96]]
     except (OSError, Again) as problem:
         raise ArtifactRefused(f"{source} cannot be read: {getattr(problem, 'strerror', problem)}") from None
     # Ignore the sidecars' ctime: SQLite running as root changes it even when it only reads.
@@ -199,14 +201,14 @@ def _copy(
                 locked = _locked(source, wal_mode, held, patience)
             stalls, since = locked is not None, time.monotonic()
             file = locked or held.enter_context(_opened(source))
-            before = _stat_fields(file.fileno())
+            before = Signature.of(_stat(file.fileno()))
             if (os.pread(file.fileno(), 1, 19) == b"\2") != wal_mode:
                 raise Again("changes its journal mode")
 
             def check(done: int, total: int) -> None:
                 if stalls:
                     _refuse_long_stall(source, wal_mode, time.monotonic() - since, done / total, max_stall)
-                elif _stat_fields(source) != before:  # by path, to detect a replaced file
+                elif Signature.of(_stat(source)) != before:  # by path, to detect a replaced file
                     raise Again("is written continuously by other programs")
 
             if not stalls:
@@ -231,7 +233,7 @@ def _copy(
             stall = time.monotonic() - since if stalls else 0.0
             # Reopen: a network file system revalidates its cached attributes only on open.
             with _opened(source) as now:
-                if _stat_fields(now.fileno()) != before:
+                if Signature.of(_stat(now.fileno())) != before:
                     raise Again("is written continuously by other programs")
         if to_recover:
             # With SQLite's checksum VFS, pages in the WAL have no checksum until they are checkpointed.
@@ -268,13 +270,11 @@ def _opened(source: Path) -> FileIO:
         raise ArtifactRefused(f"{source} cannot be read: {problem.strerror}") from None
 
 
-def _stat_fields(file: Path | int) -> tuple[int, ...]:
-    """Return the `stat` fields that change when the file is written."""
+def _stat(file: Path | int) -> os.stat_result:
     try:
-        found = os.stat(file)  # noqa: PTH116  A name or a descriptor.
+        return os.stat(file)  # noqa: PTH116  A name or a descriptor.
     except FileNotFoundError:
         raise Again("was moved away") from None
-    return (found.st_size, found.st_mtime_ns, found.st_ctime_ns, found.st_ino)
 
 
 def _hold_off_checkpoints(source: Path, held: ExitStack) -> int | None:
