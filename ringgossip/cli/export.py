@@ -17,7 +17,7 @@ from typing import Any
 
 import click
 
-from ringgossip.cli.options import json_option
+from ringgossip.cli.options import Seconds, json_option
 from ringgossip.cli.output import emit, note
 from ringgossip.errors import OperationFailed, RinggossipError, UsageError
 
@@ -238,7 +238,7 @@ TARGETS = {
 )
 @click.option(
     "--drain",
-    type=click.IntRange(1, 3600),
+    type=Seconds(1, 3600, whole=True),
     default=45,
     show_default=True,
     metavar="SECONDS",

@@ -1,6 +1,7 @@
 """Options shared between commands, and the connection to the local peer that they select."""
 
 import functools
+import math
 import os
 import sys
 from collections.abc import Callable
@@ -98,8 +99,9 @@ class Seconds(click.types.FloatParamType):
 
     name = "duration"
 
-    def __init__(self, low: float | None = None, high: float | None = None) -> None:
+    def __init__(self, low: float | None = None, high: float | None = None, *, whole: bool = False) -> None:
         self._range = click.FloatRange(low, high)
+        self._whole = whole
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         try:
@@ -110,7 +112,10 @@ class Seconds(click.types.FloatParamType):
             if type(found := read_duration(value)) not in (int, float):
                 self.fail(f"{value!r} is not a number of seconds, or a time such as 5m or 12h", param, ctx)
             value = found
-        return self._range.convert(value, param, ctx)
+        seconds = self._range.convert(value, param, ctx)
+        if self._whole and not math.isfinite(seconds):
+            self.fail(f"{value!r} is not a number of seconds", param, ctx)
+        return math.ceil(seconds) if self._whole else seconds
 
 
 def read_input(file: Path = Path("-")) -> bytes:

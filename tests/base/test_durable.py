@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -52,3 +53,10 @@ def test_data_and_the_index_are_fully_synced(tmp_path: Path) -> None:
         "calls += index.ask(lambda database: database.execute('PRAGMA fullfsync').fetchone()); index.close()"
     )
     assert calls_of(work, tmp_path) == ["full", 1]
+
+
+def test_no_other_module_calls_fsync() -> None:
+    modules = (REPOSITORY / "ringgossip").rglob("*.py")
+    assert [path.name for path in modules if re.search(r"os\.f(data)?sync", path.read_text())] == [
+        "durable.py"
+    ]

@@ -68,7 +68,7 @@ def test_every_option_for_a_duration_takes_units() -> None:
         each
         for name in COMMANDS.keys() - {"simulate"}
         for each in app.get_command(context, name).params  # type: ignore[union-attr]
-        if each.name in ("timeout", "deadline", "seconds")
+        if each.name in ("timeout", "deadline", "seconds", "drain")
     ]
     assert len(options) >= 8
     for each in options:
