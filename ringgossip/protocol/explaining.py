@@ -4,33 +4,24 @@ Any peer can answer for any other, because who wants what follows from node meta
 The exceptions are another node's explicit requests and `keep:` evictions, which only that node knows.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from enum import Enum, auto
 from itertools import islice
 
 from ringgossip._base.text import names_text, rate_text
-from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import OperationFailed
 from ringgossip.identity import PeerId
 from ringgossip.problems import Problem, problem
-from ringgossip.protocol.breakers import Breakers
 from ringgossip.protocol.bucket.contents import BUCKET_NAME
-from ringgossip.protocol.connections import Dialing
+from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import BY_DIALLING, NEVER
 from ringgossip.protocol.download.pull import ASKING, Pull
 from ringgossip.protocol.download.supply import NO_HOLDER
-from ringgossip.protocol.download.transfer import Transfer
-from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.policy.eligibility import No, Verdict, may_receive
-from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.policy.wanting import Wanted
 from ringgossip.protocol.policy.weights import push_weight
-from ringgossip.protocol.replicas.inventory import Inventory
-from ringgossip.protocol.replicas.placement import Placement
-from ringgossip.protocol.replicas.replica_map import ReplicaMap
 from ringgossip.protocol.replicas.shared_storage import SharedStorage
-from ringgossip.protocol.upload.serving import Serving
 from ringgossip.results import Explanation as Explanation
 from ringgossip.results import WaitingView as WaitingView
 
@@ -50,33 +41,20 @@ class Stall(Enum):
 class Explainer:
     """Read-only queries that explain the state of a single artifact."""
 
-    def __init__(
-        self,
-        catalog: Catalog,
-        inventory: Inventory,
-        membership: Membership,
-        breakers: Breakers,
-        rules: Rules,
-        serving: Serving,
-        replica_map: ReplicaMap,
-        placement: Placement,
-        transfer: Transfer,
-        shared_storage: SharedStorage,
-        retry_in: Callable[[PeerId, float], float],
-    ) -> None:
-        self._me = membership.me
-        self._catalog = catalog
-        self._inventory = inventory
-        self._membership = membership
-        self._name_of = membership.name_of
-        self._breakers = breakers
-        self._rules = rules
-        self._serving = serving
-        self._replica_map = replica_map
-        self._placement = placement
-        self._transfer = transfer
+    def __init__(self, context: Context, shared_storage: SharedStorage) -> None:
+        self._me = context.membership.me
+        self._catalog = context.catalog
+        self._inventory = context.inventory
+        self._membership = context.membership
+        self._name_of = context.membership.name_of
+        self._breakers = context.breakers
+        self._rules = context.rules
+        self._serving = context.serving
+        self._replica_map = context.replica_map
+        self._placement = context.placement
+        self._transfer = context.transfer
         self._shared_storage = shared_storage
-        self._retry_in = retry_in  # seconds until a peer is dialled again
+        self._dialing = context.dialing
 
     # --- queries ----------------------------------------------------------------------------------
 
@@ -314,7 +292,7 @@ class Explainer:
         why = f"({first.reason})"
         seconds = first.seconds
         if first.route == BY_DIALLING:
-            seconds = min(seconds, self._retry_in(first.peer, now))
+            seconds = min(seconds, self._dialing.retry_in(first.peer, now))
         again = f"is tried again in {seconds:.0f} s"
         if len(views) == 1:
             return f"{name}, the only node that has it, cannot be reached {why}; it {again}."
@@ -354,19 +332,12 @@ _TURN = "queued behind other downloads"
 class Waiting:
     """A read-only list of the downloads that are waiting, with the reason and the next retry."""
 
-    def __init__(
-        self,
-        transfer: Transfer,
-        placement: Placement,
-        membership: Membership,
-        breakers: Breakers,
-        dialing: Dialing,
-    ) -> None:
-        self._transfer = transfer
-        self._placement = placement
-        self._membership = membership
-        self._breakers = breakers
-        self._dialing = dialing
+    def __init__(self, context: Context) -> None:
+        self._transfer = context.transfer
+        self._placement = context.placement
+        self._membership = context.membership
+        self._breakers = context.breakers
+        self._dialing = context.dialing
 
     def first(self, most: int, now: float) -> list[WaitingView]:
         """Return up to `most` entries: those with no source, then those our disk refused, then queued."""

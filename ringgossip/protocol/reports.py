@@ -10,23 +10,17 @@ from typing import Generic, TypeVar
 from ringgossip import problems
 from ringgossip._base.text import bytes_text, estimate_text, names_text, printable
 from ringgossip.content.archive import End, Summary
-from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.sidecars import is_bundle
 from ringgossip.identity import PeerId
 from ringgossip.identity.member import MemberFacts
 from ringgossip.kinds import KINDS
 from ringgossip.problems import ERROR, NOTE, Problem, problem, urgency
-from ringgossip.protocol.connections import Dialing
+from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import LINK, NEVER, Out, Send
 from ringgossip.protocol.download.pull import Pull
-from ringgossip.protocol.download.transfer import Transfer
-from ringgossip.protocol.membership.membership import Member, Membership
+from ringgossip.protocol.membership.membership import Member
 from ringgossip.protocol.membership.node_metadata import LIFECYCLE, PROBLEMS, REPORTS
-from ringgossip.protocol.policy.rules import Rules
-from ringgossip.protocol.replicas.inventory import Versions
-from ringgossip.protocol.replicas.replica_map import ReplicaMap
-from ringgossip.protocol.upload.serving import Serving
 from ringgossip.wire.messages import MAX_PROBLEMS, PROBLEM_BYTES, Arriving, Message, Report, ReportWanted
 
 # --- reports ----------------------------------------------------------------------------------
@@ -80,31 +74,18 @@ class LastDay:
 class Reports:
     """Polls members for status reports, and answers their polls."""
 
-    def __init__(
-        self,
-        me: PeerId,
-        catalog: Catalog,
-        membership: Membership,
-        dialing: Dialing,
-        versions: Versions,
-        transfer: Transfer,
-        serving: Serving,
-        rules: Rules,
-        replica_map: ReplicaMap,
-        traffic: Callable[[], tuple[int, int]],
-        now: float,
-    ) -> None:
+    def __init__(self, context: Context, traffic: Callable[[], tuple[int, int]]) -> None:
         """`traffic` returns the total chunk bytes received and sent since the start."""
-        self._me = me
-        self._catalog = catalog
-        self._membership = membership
-        self._dialing = dialing
-        self._transfer = transfer
-        self._serving = serving
-        self._rules = rules
-        self._replica_map = replica_map
+        self._me = context.me
+        self._catalog = context.catalog
+        self._membership = context.membership
+        self._dialing = context.dialing
+        self._transfer = context.transfer
+        self._serving = context.serving
+        self._rules = context.rules
+        self._replica_map = context.replica_map
         self._traffic = traffic
-        self.last_day = LastDay(now)
+        self.last_day = LastDay(context.started_at)
         self._problems: tuple[Problem, ...] = ()
         self._figures: tuple[tuple[str, int], ...] = ()
         self._heard: dict[PeerId, tuple[float, Report]] = {}
@@ -117,8 +98,8 @@ class Reports:
         # Relay requests in progress: member -> (since when, requesters).
         self._asking: dict[PeerId, tuple[float, dict[PeerId, None]]] = {}
         self._helped: dict[PeerId, float] = {}  # requester -> when we last relayed for it
-        self._held = _Total(versions.all_visible, _sizes)
-        self.listed = _Total(catalog.listed, _listed)
+        self._held = _Total(context.versions.all_visible, _sizes)
+        self.listed = _Total(context.catalog.listed, _listed)
         self._own: tuple[float, Report] | None = None
         self._in_vain: dict[
             PeerId, _Total[Record | Summary, Sums]

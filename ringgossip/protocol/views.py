@@ -4,19 +4,13 @@ from collections.abc import Generator, Mapping
 from dataclasses import dataclass, replace
 from heapq import nsmallest
 
-from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import ArtifactKey, Record, Scalar
 from ringgossip.content.sidecars import is_bundle, subject_of
 from ringgossip.identity import PeerId
-from ringgossip.protocol.breakers import Breakers, BreakerView
+from ringgossip.protocol.breakers import BreakerView
 from ringgossip.protocol.bucket.contents import BUCKET_NAME
-from ringgossip.protocol.download.transfer import Transfer
-from ringgossip.protocol.membership.membership import Membership
-from ringgossip.protocol.replicas.inventory import Inventory
-from ringgossip.protocol.replicas.placement import Placement
-from ringgossip.protocol.replicas.replica_map import ReplicaMap
+from ringgossip.protocol.context import Context
 from ringgossip.protocol.replicas.shared_storage import SharedStorage
-from ringgossip.protocol.upload.serving import Serving
 from ringgossip.results import TransferView as TransferView
 from ringgossip.results import UploadView as UploadView
 
@@ -54,31 +48,19 @@ class ReceiptView:
 class Views:
     """Read-only queries about artifacts, receipts, breakers and transfers."""
 
-    def __init__(
-        self,
-        name: str,
-        catalog: Catalog,
-        inventory: Inventory,
-        membership: Membership,
-        breakers: Breakers,
-        replica_map: ReplicaMap,
-        placement: Placement,
-        transfer: Transfer,
-        shared_storage: SharedStorage,
-        serving: Serving,
-    ) -> None:
-        self._me = membership.me
-        self._name = name
-        self._catalog = catalog
-        self._inventory = inventory
-        self._membership = membership
-        self._name_of = membership.name_of
-        self._breakers = breakers
-        self._replica_map = replica_map
-        self._placement = placement
-        self._transfer = transfer
+    def __init__(self, context: Context, shared_storage: SharedStorage) -> None:
+        self._me = context.membership.me
+        self._name = context.name
+        self._catalog = context.catalog
+        self._inventory = context.inventory
+        self._membership = context.membership
+        self._name_of = context.membership.name_of
+        self._breakers = context.breakers
+        self._replica_map = context.replica_map
+        self._placement = context.placement
+        self._transfer = context.transfer
         self._shared_storage = shared_storage
-        self._serving = serving
+        self._serving = context.serving
 
     def artifacts(self, kind: str | None = None, unlisted: bool = False) -> list[ArtifactView]:
         """Return the listed artifacts; with `unlisted`, also withdrawn, retired and expired ones."""
@@ -201,18 +183,11 @@ class Found:
 class Search:
     """Paginated search of the catalog by kind, name and holder."""
 
-    def __init__(
-        self,
-        catalog: Catalog,
-        membership: Membership,
-        inventory: Inventory,
-        replica_map: ReplicaMap,
-        views: Views,
-    ) -> None:
-        self._catalog = catalog
-        self._membership = membership
-        self._inventory = inventory
-        self._replica_map = replica_map
+    def __init__(self, context: Context, views: Views) -> None:
+        self._catalog = context.catalog
+        self._membership = context.membership
+        self._inventory = context.inventory
+        self._replica_map = context.replica_map
         self._views = views
 
     def find(self, wanted: Wanted) -> Generator[None, None, Found]:

@@ -27,7 +27,7 @@ from ringgossip.errors import UsageError
 from ringgossip.identity import PEER_ID_BYTES, Address
 from ringgossip.identity.certificate import NodeCertificate
 from ringgossip.kinds import KINDS
-from ringgossip.protocol.core import Draft, Published, PublishRefused
+from ringgossip.protocol.core import Choose, Draft, Published, PublishRefused
 from ringgossip.protocol.membership.member_table import STATE_NAMES
 from ringgossip.protocol.membership.node_metadata import COMPRESSION, MemberFacts, our_abilities, read_card
 from ringgossip.protocol.peer import PeerCore
@@ -248,7 +248,7 @@ class World:
         self.links.wake_stalled()
 
     def _core(self, node: Node, spec: PeerSpec, boot: int, generator: Random, now: float) -> PeerCore:
-        core = PeerCore(
+        return PeerCore(
             cluster=self.authority.cluster,
             signer=node.signer,
             facts=self.facts_of(node.index),
@@ -259,18 +259,22 @@ class World:
             restored=replace(node.disk.open(generator), disk=self.disk_uses.get(node.index)),
             rng=generator,
             now=now,
+            choose=self._chooser(node, boot),
         )
-        if self._partners is not None:
-            partners, own = self._partners, self.kernel.generator("partners", node.index, boot)
 
-            def choose(others: Sequence[str], count: int) -> Sequence[str]:
-                chosen = partners(node.name, others, count, own)
-                if wrong := [name for name in chosen if name not in others]:
-                    raise UsageError(f"partners: {wrong[0]!r} is not a member that {node.name} knows")
-                return chosen
+    def _chooser(self, node: Node, boot: int) -> Choose | None:
+        """Return the user's choice of gossip partners for one run of a peer, with its answers checked."""
+        if self._partners is None:
+            return None
+        partners, own = self._partners, self.kernel.generator("partners", node.index, boot)
 
-            core.choose_partners(choose)
-        return core
+        def choose(others: Sequence[str], count: int) -> Sequence[str]:
+            chosen = partners(node.name, others, count, own)
+            if wrong := [name for name in chosen if name not in others]:
+                raise UsageError(f"partners: {wrong[0]!r} is not a member that {node.name} knows")
+            return chosen
+
+        return choose
 
     def seeds_of(self, index: int) -> tuple[Address, ...]:
         """Return a peer's seeds: like a real peer, it skips the address that it listens on."""

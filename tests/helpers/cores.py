@@ -3,7 +3,11 @@
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from itertools import count
+from random import Random
+from types import SimpleNamespace
 from typing import Any
+
+from artifacts import CLUSTER
 
 from ringgossip.config.settings import PRIORITIES
 from ringgossip.content.catalog import Catalog
@@ -18,7 +22,7 @@ from ringgossip.protocol.peer.machines import Machines
 from ringgossip.protocol.policy.persisted_flags import PersistedFlags
 from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.requests.answers import DrainReport, Request, SyncReport, SyncRequest
-from ringgossip.protocol.settings import ReplicaSettings, RuleSettings
+from ringgossip.protocol.settings import ProtocolSettings, ReplicaSettings, RuleSettings
 from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import World
 
@@ -149,3 +153,10 @@ def publish_with(world: World, index: int, kind: str, name: str, games: int = 0,
     record = peer.query.record(ArtifactKey(kind, peer.name, name))
     assert record is not None
     return record
+
+
+def context_of(**fields):
+    """Return a stand-in for a `Context` with these fields, for a machine that is tested alone."""
+    usual = {"cluster": CLUSTER, "started_at": 0.0, "settings": ProtocolSettings(), "rng": Random(1)}
+    clock = SimpleNamespace(wall=lambda now: 0.0)
+    return SimpleNamespace(**usual | {"flags": PersistedFlags(), "clock": clock} | fields)

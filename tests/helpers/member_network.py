@@ -31,7 +31,7 @@ from ringgossip.protocol.core import (
     Stop,
     Tell,
 )
-from ringgossip.protocol.membership.gossip import PULSE
+from ringgossip.protocol.membership.gossip import NO_ROOT, PULSE
 from ringgossip.protocol.membership.member_table import Standing
 from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.membership.node_metadata import Card, MemberFacts, make_card, read_card
@@ -102,9 +102,11 @@ class Lab:
         self.address = Address("alice.example", 7946)
         said = MemberFacts(**{"addresses": (self.address,), **facts})
         self.certificates: dict[PeerId, NodeCertificate] = {}
+        self.catalog_root = NO_ROOT
         self.machine = Membership(
             CLUSTER, FreeSigner(certificate("alice")), said, (), boot, b"alice...",
             settings.membership, settings.gossip, Random(7), self.certificates.get,
+            catalog_root=lambda: self.catalog_root,
         )  # fmt: skip
         self.cards: dict[str, Card] = {}
         self.machine.start(0.0)

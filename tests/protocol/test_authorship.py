@@ -1,8 +1,10 @@
 """Authorship: which sequence a publication gets, and when it may be announced."""
 
 from dataclasses import replace
+from types import SimpleNamespace
 
 from artifacts import CLUSTER, Origin, manifest_of
+from cores import context_of
 
 from ringgossip.content.catalog import Catalog, CatalogLimits
 from ringgossip.content.record import MAX_SEQUENCE, MAX_STAMP, Record, unpack_record
@@ -22,16 +24,11 @@ class Desk:
         self.catalog.add_certificate(self.origin.signer.certificate)
         self.inventory = Inventory()
         self.alone = True
-        self.author = Authorship(
-            CLUSTER,
-            self.origin.signer,
-            b"store--1",
-            fresh,
-            self.catalog,
-            self.inventory,
-            lambda: self.alone,
-            0.0,
+        members = SimpleNamespace(alive=lambda: ["alice"] if self.alone else ["alice", "bob"])
+        context = context_of(
+            signer=self.origin.signer, catalog=self.catalog, inventory=self.inventory, membership=members
         )
+        self.author = Authorship(context, b"store--1", fresh)
 
     def draft(self, ticket: int, seed: str = "content", name: str = "m.pth") -> Draft:
         content = manifest_of(2, seed)

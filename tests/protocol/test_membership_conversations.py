@@ -95,7 +95,8 @@ def test_ping_for_another_member_is_ignored() -> None:
 def test_catalog_root_is_piggybacked_on_pings_and_acks() -> None:
     lab = Lab("bob")
     bob = lab.cards["bob"]
-    lab.machine.catalog_changed(lambda: b"our root" + bytes(24))
+    lab.catalog_root = b"our root" + bytes(24)
+    lab.machine.catalog_changed()
     out = lab.hear(Ping(3, lab.card.key, pulse_of(bob, root=b"his root"), b""), bob, 0.1)
     assert HeartbeatReceived(bob.peer, b"his root") in out
     assert PULSE.unpack(messages(out, Ack)[0].pulse)[4] == b"our root"

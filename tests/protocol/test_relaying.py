@@ -3,10 +3,11 @@
 from collections.abc import Sequence
 from dataclasses import replace
 from itertools import pairwise
-from random import Random
+from types import SimpleNamespace
 
 import pytest
 from artifacts import CLUSTER, Origin, manifest_of
+from cores import context_of
 
 from ringgossip.content.record import Record
 from ringgossip.identity import PeerId
@@ -37,20 +38,21 @@ class Someone:
         self.counted: list[PeerId] = []
         self.links = list(links)
         self.boots = dict.fromkeys(NAMES, 7) | {self.me: boot}
+        context = context_of(
+            signer=SIGNERS[name],
+            boot=boot,
+            inventory=SimpleNamespace(versions=lambda: self.holds),
+            dialing=SimpleNamespace(peers=lambda: self.links, linked=lambda peer: peer in self.links),
+            membership=SimpleNamespace(
+                member=lambda peer: Member(peer, NAMES[peer], "alive", self.boots[peer], 0, MemberFacts(())),
+                peer_named=lambda known: next((peer for peer, its in NAMES.items() if its == known), None),
+            ),
+        )
         self.machine = Relaying(
-            CLUSTER,
-            SIGNERS[name],
-            boot,
-            Random(1),
-            lambda: self.holds,
-            lambda: self.links,
-            lambda peer: peer in self.links,
-            lambda peer: Member(peer, NAMES[peer], "alive", self.boots[peer], 0, MemberFacts(())),
-            lambda known: next((peer for peer, its in NAMES.items() if its == known), None),
+            context,
             lambda peer: SIGNERS[NAMES[peer]].certificate,
             lambda peer: self.booked,
             lambda: self.counted,
-            0.0,
         )
 
     def hold(self, record: Record, now: float) -> list[Relayed]:

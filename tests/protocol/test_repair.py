@@ -2,11 +2,10 @@
 
 from dataclasses import replace
 from functools import partial
-from random import Random
 from types import SimpleNamespace
 
 from artifacts import CLUSTER, Origin, manifest_of, peer
-from cores import KB, core, drain, holders, quiet, rows, sync, told, world_of
+from cores import KB, context_of, core, drain, holders, quiet, rows, sync, told, world_of
 
 from ringgossip.content.record import Record
 from ringgossip.events import CopiesComplete, CopiesMissing, CopyConfirmed, DrainCompleted, PushRefused
@@ -14,7 +13,7 @@ from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.core import LINK, Effect, Notice, Send
 from ringgossip.protocol.replicas.repair import Repair
-from ringgossip.protocol.settings import ReplicaSettings, RuleSettings
+from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.signer import Authority
 from ringgossip.simulation.world import PeerSpec, World
 from ringgossip.strategies import PLANS, Plan
@@ -309,10 +308,15 @@ class Refusers:
         return [Send(each, News((record.packed,)), LINK) for each in chosen]
 
 
+def repair_in(scene: Refusers) -> Repair:
+    context = context_of(placement=scene, rules=scene, versions=scene, serving=scene)
+    return Repair(context, NO_EARLIER, lambda: False)
+
+
 def test_drain_asks_each_refuser_once_per_round_and_ignores_unsolicited_refusals() -> None:
     origin = Origin("n0", Authority(CLUSTER))
     scene = Refusers(origin.record(manifest_of(1), "games.db", "games"), 3)
-    machine, now = Repair(ReplicaSettings(), scene, scene, scene, scene, NO_EARLIER, Random(1), 0.0), 0.0
+    machine, now = repair_in(scene), 0.0
     key = scene.record.key
     machine.drain(1, 9.0, now)
     for tick in range(100):
@@ -356,7 +360,7 @@ def test_unattainable_second_copies_do_not_block_first_copies_in_drain() -> None
     origin = Origin("n0", Authority(CLUSTER))
     names = [f"{number}.db" for number in range(700)]
     scene = OnePlace([origin.record(manifest_of(1, name), name, "games") for name in names])
-    machine, now = Repair(ReplicaSettings(), scene, scene, scene, scene, NO_EARLIER, Random(1), 0.0), 0.0
+    machine, now = repair_in(scene), 0.0
     machine.drain(1, 60.0, now)
     keys = {record.name: record.key for record in scene.records}
     while now < 30.0 and len(scene.safe) < len(names):

@@ -1,10 +1,12 @@
 """A model name has one version order across authors, and a leftover displaces nothing."""
 
 from dataclasses import replace
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 from artifacts import CLUSTER, Origin, manifest_of
+from cores import context_of
 
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import Life, Record
@@ -23,9 +25,11 @@ class Author:
         self.catalog, self.inventory = Catalog(CLUSTER), Inventory()
         for origin in (self.alice, self.bob):
             self.catalog.add_certificate(origin.signer.certificate)
-        self.machine = Authorship(
-            CLUSTER, self.alice.signer, b"store--1", False, self.catalog, self.inventory, lambda: True, 0.0
+        members = SimpleNamespace(alive=lambda: ["alice"])
+        context = context_of(
+            signer=self.alice.signer, catalog=self.catalog, inventory=self.inventory, membership=members
         )
+        self.machine = Authorship(context, b"store--1", False)
         if informed:
             self.machine.exchange_completed(0.0)
 

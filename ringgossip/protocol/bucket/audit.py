@@ -10,17 +10,15 @@ record does not show that its base and patches exist, or that the bucket is stil
 from collections import deque
 from typing import Final
 
-from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import Record
-from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.bucket.access import Access
 from ringgossip.protocol.bucket.contents import Contents
 from ringgossip.protocol.bucket.discovery import SCAN_INTERVAL, Discovery
 from ringgossip.protocol.bucket.jobs import Audit, Cause, Failed
-from ringgossip.protocol.core import NEVER, BucketChanged, Draw, Out
-from ringgossip.protocol.replicas.inventory import Versions, why_shrunk
-from ringgossip.protocol.replicas.placement import Placement
+from ringgossip.protocol.context import Context
+from ringgossip.protocol.core import NEVER, BucketChanged, Out
+from ringgossip.protocol.replicas.inventory import why_shrunk
 from ringgossip.protocol.replicas.replica_map import entry_of
 
 _SECONDS_PER_REQUEST: Final = SCAN_INTERVAL / 3  # 18 requests an hour
@@ -32,24 +30,15 @@ _DRAIN_POLL: Final = 1.0  # seconds between searches for versions that reached t
 class Auditor:
     """The state machine for audits."""
 
-    def __init__(
-        self,
-        me: PeerId,
-        catalog: Catalog,
-        versions: Versions,
-        placement: Placement,
-        access: Access,
-        discovery: Discovery,
-        rng: Draw,
-    ) -> None:
-        self._me = me
-        self._catalog = catalog
-        self._versions = versions
-        self._placement = placement
-        self._contents: Contents = placement.bucket
+    def __init__(self, context: Context, access: Access, discovery: Discovery) -> None:
+        self._me = context.me
+        self._catalog = context.catalog
+        self._versions = context.versions
+        self._placement = context.placement
+        self._contents: Contents = context.placement.bucket
         self._access = access
         self._discovery = discovery
-        self._rng = rng
+        self._rng = context.rng
         self._round: deque[bytes] = deque()  # the key hashes that are left in this round
         self._due = NEVER
         self._for_drain: deque[Record] = deque()  # versions that we hold, and may have to audit

@@ -7,7 +7,6 @@ from collections.abc import Callable, Iterable
 from typing import Any, Final, NamedTuple
 
 from ringgossip.config.bucket import Bucket
-from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import Record
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
@@ -23,16 +22,10 @@ from ringgossip.protocol.bucket.kept_versions import KeptVersions
 from ringgossip.protocol.bucket.key_holders import READS, WRITES, ability, bucket_id
 from ringgossip.protocol.bucket.pending_fetches import PendingFetches
 from ringgossip.protocol.bucket.uploads import Uploads
-from ringgossip.protocol.connections import Dialing, Unsent
-from ringgossip.protocol.core import LINK, NEVER, BucketProgressed, Draw, Out, Send, Signer
-from ringgossip.protocol.download.transfer import Transfer
-from ringgossip.protocol.membership.membership import Membership
-from ringgossip.protocol.policy.persisted_flags import PersistedFlags
-from ringgossip.protocol.policy.rules import Rules
+from ringgossip.protocol.context import Context
+from ringgossip.protocol.core import LINK, NEVER, BucketProgressed, Out, Send
 from ringgossip.protocol.replicas.earlier import EarlierVersions
 from ringgossip.protocol.replicas.history import History
-from ringgossip.protocol.replicas.inventory import Versions
-from ringgossip.protocol.replicas.placement import Placement
 from ringgossip.protocol.replicas.replica_map import entry_of
 from ringgossip.wire import messages as wire
 
@@ -56,21 +49,11 @@ class BucketMachine:
 
     def __init__(
         self,
+        context: Context,
         settings: Bucket | None,
-        signer: Signer,
-        catalog: Catalog,
-        membership: Membership,
-        dialing: Dialing,
-        unsent: Unsent,
-        rules: Rules,
-        flags: PersistedFlags,
-        versions: Versions,
-        placement: Placement,
-        transfer: Transfer,
         pending: PendingFetches,
         history: History,
         earlier: EarlierVersions,
-        rng: Draw,
         *,
         orders: Callable[[], Iterable[bytes]],
         is_held: Callable[[Record], bool],
@@ -78,34 +61,24 @@ class BucketMachine:
     ) -> None:
         """`settings` is None on a node that has no bucket configured. The parts describe the callbacks."""
         self._settings = settings
-        self._name = signer.certificate.name
-        self._catalog = catalog
-        self._membership = membership
-        self._unsent = unsent
-        self._rules = rules
-        self.contents: Contents = placement.bucket
+        self._name = context.signer.certificate.name
+        self._catalog = context.catalog
+        self._membership = context.membership
+        self._unsent = context.unsent
+        self._rules = context.rules
+        self.contents: Contents = context.placement.bucket
         contents = self.contents
         self._holders = contents.key_holders
-        self.access = access = Access(rng)
-        self._claims = claims = Claims(rules.me, self._holders, access, unsent)
+        self.access = access = Access(context.rng)
+        self._claims = claims = Claims(context.rules.me, self._holders, access, context.unsent)
         writes = settings is not None and settings.write
-        self.first_read = first_read = FirstRead(rules, access)
-        self._transfer = transfer
-        self.discovery = discovery = Discovery(
-            writes, signer, catalog, membership, dialing, unsent, contents, access, first_read, orders, rng
-        )
-        self.uploads = Uploads(
-            settings, self._name, catalog, unsent, rules, flags, versions, placement, transfer, contents,
-            access, discovery, claims, membership, is_caught_up,
-        )  # fmt: skip
-        self.fetches = Fetches(
-            catalog, dialing, unsent, rules, versions, placement, transfer, history, contents, access,
-            discovery, claims, pending, is_held,
-        )  # fmt: skip
-        self.kept = KeptVersions(
-            catalog, membership, unsent, rules, versions, transfer, contents, discovery, earlier
-        )
-        self._auditor = Auditor(rules.me, catalog, versions, placement, access, discovery, rng)
+        self.first_read = first_read = FirstRead(context.rules, access)
+        self._transfer = context.transfer
+        self.discovery = discovery = Discovery(context, writes, contents, access, first_read, orders)
+        self.uploads = Uploads(context, settings, contents, access, discovery, claims, is_caught_up)
+        self.fetches = Fetches(context, history, contents, access, discovery, claims, pending, is_held)
+        self.kept = KeptVersions(context, contents, discovery, earlier)
+        self._auditor = Auditor(context, access, discovery)
         self._is_used = False  # whether we have a bucket, or have seen a member that has one
         self._due = NEVER
         self._verified: dict[bytes, float] = {}  # entry -> when it was read back and found intact

@@ -11,7 +11,6 @@ from itertools import islice
 from typing import Final
 
 from ringgossip._base.backoff import Backoff
-from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import Record, record_signed_bytes, signer_problem, unpack_record
 from ringgossip.identity import Address, PeerId
 from ringgossip.protocol.bucket.access import Access
@@ -26,9 +25,8 @@ from ringgossip.protocol.bucket.jobs import (
     Scanned,
     StoredVersions,
 )
-from ringgossip.protocol.connections import Dialing, Unsent
-from ringgossip.protocol.core import LINK, NEVER, BucketChanged, BucketRead, Draw, Out, Send, Signer
-from ringgossip.protocol.membership.membership import Membership
+from ringgossip.protocol.context import Context
+from ringgossip.protocol.core import LINK, NEVER, BucketChanged, BucketRead, Out, Send
 from ringgossip.protocol.replicas.replica_map import LIST_PAUSE, PART, entries_of, entry_of, version_of
 from ringgossip.wire.messages import (
     MAX_BUCKET_VERSIONS,
@@ -55,30 +53,25 @@ class Discovery:
 
     def __init__(
         self,
+        context: Context,
         writes: bool,
-        signer: Signer,
-        catalog: Catalog,
-        membership: Membership,
-        dialing: Dialing,
-        unsent: Unsent,
         contents: Contents,
         access: Access,
         first_read: FirstRead,
         orders: Callable[[], Iterable[bytes]],
-        rng: Draw,
     ) -> None:
         """`orders` returns the authority's orders that a writer stores."""
         self._writes = writes
-        self._signer = signer
-        self._catalog = catalog
-        self._membership = membership
-        self._dialing = dialing
-        self._unsent = unsent
+        self._signer = context.signer
+        self._catalog = context.catalog
+        self._membership = context.membership
+        self._dialing = context.dialing
+        self._unsent = context.unsent
         self._contents = contents
         self._holders = contents.key_holders
         self._access = access
         self._orders = orders
-        self._rng = rng
+        self._rng = context.rng
         self.first_read = first_read
         self._scan_at = self._announce_at = self._list_at = NEVER
         self._scan_began = self._scanned_at = -NEVER

@@ -15,7 +15,6 @@ from itertools import islice
 from typing import Final
 
 from ringgossip._base.backoff import Backoff
-from ringgossip.content.catalog import Catalog
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.sidecars import bundle_key
@@ -27,13 +26,9 @@ from ringgossip.protocol.bucket.contents import Contents
 from ringgossip.protocol.bucket.discovery import Discovery
 from ringgossip.protocol.bucket.jobs import Cause, Failed, FetchChunks, FetchManifest
 from ringgossip.protocol.bucket.pending_fetches import PendingFetches
-from ringgossip.protocol.connections import Dialing, Unsent
+from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, BucketNeeded, Out, WantChanged
-from ringgossip.protocol.download.transfer import Transfer
-from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.replicas.history import History
-from ringgossip.protocol.replicas.inventory import Versions
-from ringgossip.protocol.replicas.placement import Placement
 from ringgossip.protocol.replicas.replica_map import entry_of
 from ringgossip.protocol.replicas.survivors import GRACE
 from ringgossip.wire.messages import FETCH, HURRY, BucketWanted
@@ -58,13 +53,7 @@ class Fetches:
 
     def __init__(
         self,
-        catalog: Catalog,
-        dialing: Dialing,
-        unsent: Unsent,
-        rules: Rules,
-        versions: Versions,
-        placement: Placement,
-        transfer: Transfer,
+        context: Context,
         history: History,
         contents: Contents,
         access: Access,
@@ -74,14 +63,14 @@ class Fetches:
         is_held: Callable[[Record], bool],
     ) -> None:
         """`is_held` returns whether a live member holds, or may hold, this very version."""
-        self._me = rules.me
-        self._catalog = catalog
-        self._dialing = dialing
-        self._unsent = unsent
-        self._rules = rules
-        self._versions = versions
-        self._placement = placement
-        self._transfer = transfer
+        self._me = context.rules.me
+        self._catalog = context.catalog
+        self._dialing = context.dialing
+        self._unsent = context.unsent
+        self._rules = context.rules
+        self._versions = context.versions
+        self._placement = context.placement
+        self._transfer = context.transfer
         self._history = history
         self._contents = contents
         self._holders = contents.key_holders

@@ -10,18 +10,14 @@ Which versions are kept is read once per database, and again only on a sign that
 from itertools import islice
 from typing import Final
 
-from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import Record
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.bucket.contents import Contents
 from ringgossip.protocol.bucket.discovery import Discovery
-from ringgossip.protocol.connections import Unsent
+from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import BucketRead, Out
-from ringgossip.protocol.download.transfer import Transfer
-from ringgossip.protocol.membership.membership import Membership
-from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.replicas.earlier import EarlierVersions
-from ringgossip.protocol.replicas.inventory import Versions, why_shrunk
+from ringgossip.protocol.replicas.inventory import why_shrunk
 from ringgossip.protocol.timers import Deadlines
 from ringgossip.wire.messages import Records
 
@@ -35,23 +31,14 @@ class KeptVersions:
     """The state machine that fetches kept versions. It also runs on nodes without keys."""
 
     def __init__(
-        self,
-        catalog: Catalog,
-        membership: Membership,
-        unsent: Unsent,
-        rules: Rules,
-        versions: Versions,
-        transfer: Transfer,
-        contents: Contents,
-        discovery: Discovery,
-        earlier: EarlierVersions,
+        self, context: Context, contents: Contents, discovery: Discovery, earlier: EarlierVersions
     ) -> None:
-        self._catalog = catalog
-        self._membership = membership
-        self._unsent = unsent
-        self._rules = rules
-        self._versions = versions
-        self._transfer = transfer
+        self._catalog = context.catalog
+        self._membership = context.membership
+        self._unsent = context.unsent
+        self._rules = context.rules
+        self._versions = context.versions
+        self._transfer = context.transfer
         self._contents = contents
         self._discovery = discovery
         self._earlier = earlier

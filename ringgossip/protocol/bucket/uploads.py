@@ -18,7 +18,6 @@ from typing import Final
 from ringgossip._base.backoff import Backoff
 from ringgossip.config.bucket import Bucket
 from ringgossip.content.archive import Summary
-from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS, kinds_by_rank
@@ -28,15 +27,10 @@ from ringgossip.protocol.bucket.contents import Contents
 from ringgossip.protocol.bucket.discovery import Discovery
 from ringgossip.protocol.bucket.jobs import Cause, Failed, Head, Prune, Rebase, Upload, Uploaded
 from ringgossip.protocol.bucket.pruning import MIN_BASES, bases_to_leave
-from ringgossip.protocol.connections import Unsent
+from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, Out
-from ringgossip.protocol.download.transfer import Transfer
-from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.membership.node_metadata import EPOCHS
-from ringgossip.protocol.policy.persisted_flags import PersistedFlags
-from ringgossip.protocol.policy.rules import Rules
-from ringgossip.protocol.replicas.inventory import Versions, why_shrunk
-from ringgossip.protocol.replicas.placement import Placement
+from ringgossip.protocol.replicas.inventory import why_shrunk
 from ringgossip.protocol.replicas.replica_map import entry_of, version_of
 from ringgossip.protocol.timers import Deadlines
 from ringgossip.wire.messages import HURRY, STORE, BucketWanted, EarlierOffer
@@ -70,40 +64,32 @@ class Uploads:
 
     def __init__(
         self,
+        context: Context,
         settings: Bucket | None,
-        name: str,
-        catalog: Catalog,
-        unsent: Unsent,
-        rules: Rules,
-        flags: PersistedFlags,
-        versions: Versions,
-        placement: Placement,
-        transfer: Transfer,
         contents: Contents,
         access: Access,
         discovery: Discovery,
         claims: Claims,
-        membership: Membership,
         is_caught_up: Callable[[], bool],
     ) -> None:
         """`is_caught_up` returns whether our catalog has been compared with another member's."""
         self._is_caught_up = is_caught_up
         self._settings = settings
-        self._me = rules.me
-        self._name = name
-        self._catalog = catalog
-        self._unsent = unsent
-        self._rules = rules
-        self._flags = flags
-        self._versions = versions
-        self._placement = placement
-        self._transfer = transfer
+        self._me = context.rules.me
+        self._name = context.name
+        self._catalog = context.catalog
+        self._unsent = context.unsent
+        self._rules = context.rules
+        self._flags = context.flags
+        self._versions = context.versions
+        self._placement = context.placement
+        self._transfer = context.transfer
         self._contents = contents
         self._holders = contents.key_holders
         self._access = access
         self._discovery = discovery
         self._claims = claims
-        self._membership = membership
+        self._membership = context.membership
         self._pending: dict[bytes, _Pending] = {}  # by key hash
         self._deadlines = Deadlines()
         self._ready: dict[str, dict[bytes, None]] = {kind: {} for kind in kinds_by_rank()}

@@ -20,7 +20,6 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 
-from ringgossip.content.catalog import Catalog
 from ringgossip.content.order import is_older
 from ringgossip.content.record import NO_LIFE, ArtifactKey, Life, Record, make_record
 from ringgossip.content.sidecars import bundle_key, bundle_life, is_bundle
@@ -30,6 +29,7 @@ from ringgossip.kinds import KINDS
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.catalog.drafts import draft_of, following, is_leftover, with_epoch
 from ringgossip.protocol.catalog.rollback import is_rollback, rollback_draft, was_rolled_back
+from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import (
     NEVER,
     Draft,
@@ -37,10 +37,7 @@ from ringgossip.protocol.core import (
     Persist,
     Published,
     PublishRefused,
-    Signer,
 )
-from ringgossip.protocol.policy.persisted_flags import PersistedFlags
-from ringgossip.protocol.replicas.inventory import Inventory
 
 ALONE = 10.0  # seconds without any other member after which a fresh store may publish
 UNHEARD = 60.0  # max seconds after startup that publishing waits for the first catalog exchange
@@ -63,21 +60,14 @@ class Authorship:
 
     def __init__(
         self,
-        cluster: str,
-        signer: Signer,
+        context: Context,
         store: bytes,
         fresh: bool,
-        catalog: Catalog,
-        inventory: Inventory,
-        alone: Callable[[], bool],
-        now: float,
-        wall: Callable[[float], float] = lambda now: 0.0,
-        flags: PersistedFlags | None = None,
         with_terms: Callable[[Draft], Draft] = lambda draft: draft,
         is_reading: Callable[[str, str, float], bool] = lambda kind, name, now: False,
         has_token_expired: Callable[[float], bool] = lambda now: False,
     ) -> None:
-        """`wall` converts `now` to Unix seconds. `with_terms` applies our `retention:` to a new version.
+        """`with_terms` applies our `retention:` to a new version.
 
         `is_reading(kind, name, now)` returns whether the first read of the bucket may still find that name.
         """
@@ -85,21 +75,21 @@ class Authorship:
         self._is_expired = False  # as of the latest draft
         self._is_reading = is_reading
         self._unread: list[Draft] = []  # drafts that wait for that
-        self._flags = flags or PersistedFlags()
+        self._flags = context.flags
         self._with_terms = with_terms
         # What we published while the catalog may have lacked other authors' versions; None once it is known.
         self._blind: dict[ArtifactKey, None] | None = {}
-        self._wall = wall
-        self._cluster = cluster
-        self._signer = signer
+        self._wall = context.clock.wall
+        self._cluster = context.cluster
+        self._signer = context.signer
         self._store = store
-        self._catalog = catalog
-        self._inventory = inventory
-        self._alone = alone
+        self._catalog = context.catalog
+        self._inventory = context.inventory
+        self._membership = context.membership
         self._fresh = fresh
         self.informed = False  # The first exchange has ended, or we stopped waiting for it.
-        self._started = now
-        self._alone_since = now
+        self._started = context.started_at
+        self._alone_since = context.started_at
         self._held_back: deque[Draft] = deque()
         self._queues: dict[ArtifactKey, _PublishQueue] = {}
 
@@ -430,7 +420,7 @@ class Authorship:
         """Release held publications if the wait for the first exchange has timed out."""
         if not self._is_waiting():
             return []
-        if not self._alone():
+        if len(self._membership.alive()) > 1:
             self._alone_since = now
         if now >= self._alone_since + ALONE or now >= self._started + UNHEARD:
             return self._release(now)

@@ -8,7 +8,6 @@ from collections.abc import Callable
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
-from ringgossip.content.catalog import Catalog
 from ringgossip.content.order import is_older, latest, precedence
 from ringgossip.content.pointers import taken_mark
 from ringgossip.content.record import ArtifactKey, Record
@@ -16,12 +15,9 @@ from ringgossip.content.sidecars import belongs_to, bundle_key, is_bundle
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.catalog.delivered import Delivered
-from ringgossip.protocol.membership.membership import Membership
-from ringgossip.protocol.policy.persisted_flags import PersistedFlags
+from ringgossip.protocol.context import Context
 from ringgossip.protocol.replicas.guard import Guard
 from ringgossip.protocol.replicas.history import History
-from ringgossip.protocol.replicas.inventory import Versions
-from ringgossip.protocol.replicas.placement import Placement
 from ringgossip.protocol.replicas.shared_storage import SharedStorage
 
 # After startup, an author that is not in the member list yet counts as living for this many seconds.
@@ -66,27 +62,21 @@ class Choice:
 
     def __init__(
         self,
-        name: str,
-        catalog: Catalog,
-        flags: PersistedFlags,
-        versions: Versions,
-        placement: Placement,
+        context: Context,
         history: History,
         shared_storage: SharedStorage,
         guard: Guard,
         is_reading: Callable[[str, str, float], bool],
-        membership: Membership,
-        started_at: float,
     ) -> None:
-        self._membership = membership
-        self._started_at = started_at
+        self._membership = context.membership
+        self._started_at = context.started_at
         self._is_reading = is_reading
         self._guard = guard
-        self._name = name
-        self._catalog = catalog
-        self._flags = flags
-        self._versions = versions
-        self._placement = placement
+        self._name = context.name
+        self._catalog = context.catalog
+        self._flags = context.flags
+        self._versions = context.versions
+        self._placement = context.placement
         self._history = history
         self._shared_storage = shared_storage
 

@@ -7,15 +7,14 @@ removed when it expires, and its author's next version of that name waits for a 
 from collections.abc import Callable, Iterable, Sequence
 from typing import Protocol
 
-from ringgossip.content.catalog import Catalog
 from ringgossip.content.order import Stamped, is_older, latest, precedence
 from ringgossip.content.pointers import Target, taken_mark, target_of
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.protocol.catalog.choice import Choice, Otherwise, Slot
 from ringgossip.protocol.catalog.delivered import Delivered
 from ringgossip.protocol.catalog.rollback import is_rollback
+from ringgossip.protocol.context import Context
 from ringgossip.protocol.replicas.history import History
-from ringgossip.protocol.replicas.inventory import Versions
 
 # Returns whether a target is delivered on this node, or no rule here delivers it.
 IsThere = Callable[[Target], bool]
@@ -44,10 +43,10 @@ def first_usable(versions: Iterable[Record], delivered: Stamped | None, is_there
 class Pointing:
     """Amends the decisions of `Choice.delivery`. It has no state of its own."""
 
-    def __init__(self, choice: Choice, catalog: Catalog, versions: Versions, history: History) -> None:
+    def __init__(self, context: Context, choice: Choice, history: History) -> None:
         self._choice = choice
-        self._catalog = catalog
-        self._versions = versions
+        self._catalog = context.catalog
+        self._versions = context.versions
         self._history = history
 
     def delivery(

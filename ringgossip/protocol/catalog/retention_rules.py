@@ -12,17 +12,14 @@ from dataclasses import replace
 from typing import Final
 
 from ringgossip.config.settings import RetentionRule
-from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import ArtifactKey, Life, Record, series_id
 from ringgossip.content.sidecars import bundle_life, is_bundle, subject_of
 from ringgossip.filters import fits, globs_of
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.catalog.authorship import REPUBLICATION, Authorship
 from ringgossip.protocol.catalog.series import Series
+from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, Draft, Out
-from ringgossip.protocol.policy.persisted_flags import PersistedFlags
-from ringgossip.protocol.policy.rules import Rules
-from ringgossip.protocol.replicas.placement import Placement
 
 _DELAY: Final = 1.0  # seconds to wait, so that one pass handles many publications and receipts
 _RETRY: Final = 30.0  # recheck delay, in case a record that we signed fails to persist
@@ -33,22 +30,13 @@ _STUCK: Final = 60.0  # seconds until a rule that waits for safe copies is repor
 class RetentionRules:
     """The state machine that applies this node's `retention:` to its own artifacts."""
 
-    def __init__(
-        self,
-        name: str,
-        catalog: Catalog,
-        series: Series,
-        rules: Rules,
-        flags: PersistedFlags,
-        placement: Placement,
-        authorship: Authorship,
-    ) -> None:
-        self._name = name
-        self._catalog = catalog
+    def __init__(self, context: Context, series: Series, authorship: Authorship) -> None:
+        self._name = context.name
+        self._catalog = context.catalog
         self._series = series
-        self._rules = rules
-        self._flags = flags
-        self._placement = placement
+        self._rules = context.rules
+        self._flags = context.flags
+        self._placement = context.placement
         self._authorship = authorship
         # Our listed artifacts, so that a pass skips the expired ones; None until a pass needs it.
         self._own: dict[ArtifactKey, None] | None = None

@@ -126,16 +126,22 @@ class Broadcaster:
         "_member_table",
         "_old_pulse",
         "_pulse",
+        "_root",
         "_updates",
         "buddy",
         "cards",
         "me",
-        "root",
         "tag",
     )  # fmt: skip
 
     def __init__(
-        self, member_table: MemberTable, me: Standing, factor: int, buddy: bool = True, heard_too: int = 0
+        self,
+        member_table: MemberTable,
+        me: Standing,
+        factor: int,
+        buddy: bool = True,
+        heard_too: int = 0,
+        root: Callable[[], bytes] = lambda: NO_ROOT,
     ) -> None:
         """Each broadcast is sent `factor` * ceil(log10(members + 1)) times.
 
@@ -144,7 +150,7 @@ class Broadcaster:
         """
         self.buddy = buddy
         self.me = me
-        self.root: Callable[[], bytes] = lambda: NO_ROOT  # the catalog root
+        self._root = root  # the catalog root
         self.tag = me.card.key[:4]
         self._member_table = member_table
         self._factor = factor
@@ -180,7 +186,7 @@ class Broadcaster:
 
     def _pack_pulse(self, digest: int) -> bytes:
         me = self.me
-        return PULSE.pack(me.card.boot, me.incarnation, me.card.version, digest, self.root())
+        return PULSE.pack(me.card.boot, me.incarnation, me.card.version, digest, self._root())
 
     # --- broadcasts -------------------------------------------------------------------------------
 
@@ -303,6 +309,7 @@ class Gossiper:
 
     __slots__ = (
         "_broadcaster",
+        "_choose",
         "_last",
         "_member_table",
         "_rng",
@@ -310,7 +317,6 @@ class Gossiper:
         "_routes",
         "_settings",
         "_started",
-        "choose",
         "due",
     )  # fmt: skip
 
@@ -321,13 +327,14 @@ class Gossiper:
         routes: Routes,
         broadcaster: Broadcaster,
         rng: Draw,
+        choose: Choose | None = None,
     ) -> None:
         self._settings = settings
         self._member_table = member_table
         self._routes = routes
         self._broadcaster = broadcaster
         self._rng = rng
-        self.choose: Choose | None = None
+        self._choose = choose
         self._started = 0.0
         self._last = -NEVER
         self._rounds = 0
@@ -359,12 +366,12 @@ class Gossiper:
         self._rounds += 1
         out: Out = []
         member_table = self._member_table
-        if self.choose is None:
+        if self._choose is None:
             chosen = member_table.sample(self._rng, settings.fanout)
         else:
             known = {name: key for name, key in member_table.names.items() if key != member_table.me}
             others = [name for name, key in known.items() if member_table.by_key[key].state < DEAD]
-            chosen = [known[name] for name in self.choose(others, settings.fanout)]
+            chosen = [known[name] for name in self._choose(others, settings.fanout)]
         for key in chosen:
             standing = self._member_table.by_key[key]
             message = self._broadcaster.gossip(standing)

@@ -123,11 +123,13 @@ class Membership:
         certificates: "Callable[[PeerId], NodeCertificate | None]",
         ended: "Callable[[NodeCertificate], NodeCertificate | None]" = lambda certificate: None,
         extended: "Callable[[NodeCertificate], NodeCertificate]" = lambda certificate: certificate,
+        catalog_root: Callable[[], bytes] = lambda: NO_ROOT,
+        choose: Choose | None = None,
     ) -> None:
         """Raise `UsageError` if `facts` is invalid or too large for the node metadata.
 
         `ended` returns the certificate that revoked a given one, or None if it is valid. `extended` returns a
-        certificate with the end that is in force.
+        certificate with the end that is in force. `choose` replaces the random choice of gossip partners.
         """
         card = make_card(signer, cluster, facts, boot, nonce, 1)
         me = standing_of(card, 0, ALIVE)
@@ -145,7 +147,7 @@ class Membership:
         self._deadlines = Deadlines()
         self._health = LocalHealth(settings.worst_health)
         self._broadcaster = Broadcaster(
-            self._member_table, me, gossip.retransmit, settings.buddy, gossip.heard_too
+            self._member_table, me, gossip.retransmit, settings.buddy, gossip.heard_too, catalog_root
         )
         self._prober = Prober(
             settings, self._member_table, self._routes, self._broadcaster, self._health, self._deadlines, rng
@@ -163,16 +165,12 @@ class Membership:
         self._push_pull = PushPull(
             settings, self._member_table, self._routes, self._broadcaster, self._states, self._local_node
         )
-        self._gossiper = Gossiper(gossip, self._member_table, self._routes, self._broadcaster, rng)
+        self._gossiper = Gossiper(gossip, self._member_table, self._routes, self._broadcaster, rng, choose)
         self._reconnecting = Reconnecting(
             settings, self._member_table, self._routes, self._broadcaster, self._prober, self._deadlines, rng
         )
         self._expiry = Expiry(self._member_table, self._routes, self._states)
         self._closed = False
-
-    def choose_partners(self, choose: Choose) -> None:
-        """Install a callback that chooses the targets of membership gossip."""
-        self._gossiper.choose = choose
 
     # --- queries ----------------------------------------------------------------------------------
 
@@ -326,9 +324,8 @@ class Membership:
         """Recheck certificates after a revocation or an extension, and mute or unmute members."""
         return self._finish(self._expiry.look(now), now)
 
-    def catalog_changed(self, root: Callable[[], bytes]) -> None:
-        """Put a new 8-byte catalog root in our heartbeat; `root` is called when the next one is sent."""
-        self._broadcaster.root = root
+    def catalog_changed(self) -> None:
+        """Have the next heartbeat carry the new root of the catalog."""
         self._broadcaster.changed()
 
     # --- links -------------------------------------------------------------------------------

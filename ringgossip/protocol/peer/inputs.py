@@ -83,11 +83,13 @@ class PeerCore:
         restored: Restored,
         rng: Draw,
         now: float,
+        choose: Choose | None = None,
     ) -> None:
+        """`choose` picks the gossip partners, for experiments. Anti-entropy still repairs what it misses."""
         # Only this package and its tests use `machines`; `tests/test_architecture.py` enforces that.
         self.machines = Machines(
             cluster=cluster, signer=signer, facts=facts, seeds=seeds, settings=settings, boot=boot,
-            nonce=nonce, restored=restored, rng=rng, now=now,
+            nonce=nonce, restored=restored, rng=rng, now=now, choose=choose,
         )  # fmt: skip
         self.query = Queries(self.machines)
         self.me, self.name, self.counters = self.machines.me, self.machines.name, self.machines.counters
@@ -190,17 +192,11 @@ class PeerCore:
             out += m.transfer.room_made(disk.free - was.free, now)
         return finish(m, out + on_members.facts_changed(m, before, now), now)
 
-    def choose_partners(self, choose: Choose) -> None:
-        """Install a callback that chooses gossip partners. Anti-entropy still repairs what it misses."""
-        m = self.machines
-        m.rules.choose = choose
-        m.membership.choose_partners(choose)
-
     def acquaint(self, cards: tuple[Card, ...], now: float) -> None:
         """Load these members as alive without a join, for simulations that start with a formed cluster."""
         m = self.machines
         m.membership.acquaint(cards)
-        m.membership.catalog_changed(lambda: m.catalog.root)
+        m.membership.catalog_changed()
         m.rules.members_changed(now)
 
     def preload_certificates(self, source: "PeerCore | Iterable[NodeCertificate]") -> None:

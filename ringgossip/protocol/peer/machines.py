@@ -34,9 +34,11 @@ from ringgossip.protocol.catalog.rumors import Rumors
 from ringgossip.protocol.catalog.series import Series
 from ringgossip.protocol.cluster_clock import ClusterClock
 from ringgossip.protocol.connections import Dialing, Overlay, Unsent
+from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import (
     BY_DIALLING,
     NEVER,
+    Choose,
     Draw,
     Machine,
     Restored,
@@ -108,6 +110,7 @@ class Machines:
         restored: Restored,
         rng: Draw,
         now: float,
+        choose: Choose | None = None,
     ) -> None:
         self.me = signer.certificate.peer_id
         self.name = name = signer.certificate.name
@@ -125,7 +128,7 @@ class Machines:
 
         # The catalog, local copies, and per-artifact flags.
         self.catalog = catalog = Catalog(cluster, kinds=kinds_of(facts.abilities), store=restored.archive)
-        self.inventory = inventory = Inventory()
+        self.inventory = inventory = Inventory(on_change=lambda *change: self.quotas.held(*change))
         self.flags = flags = PersistedFlags(restored.flags)
 
         self.extensions = TokenExtensions(
@@ -149,6 +152,9 @@ class Machines:
             now,
             restored.disk,
             flag_rows.is_disk_stopped(restored.flags),
+            is_spared=lambda peer, record: self.placement.is_spared(peer, record),
+            would_evict=lambda record: self.keep.would_evict(record),
+            choose=choose,
         )
         self.membership = membership = Membership(
             cluster,
@@ -163,6 +169,8 @@ class Machines:
             catalog.certificate,
             catalog.ended,
             self.extensions.extended,
+            lambda: catalog.root,
+            choose,
         )
 
         # The state machines that open and maintain links to other peers.
@@ -207,7 +215,6 @@ class Machines:
             name, catalog, membership, dialing, unsent, rules, versions, replica_map, rng
         )
         self.quotas = Quotas(rules, versions.replaced_by)
-        inventory.on_change = self.quotas.held
         self.pending_fetches = PendingFetches(placement.bucket)
         self.transfer = transfer = Transfer(
             settings.download,
@@ -229,191 +236,148 @@ class Machines:
             self.pending_fetches,
             membership.lag,
         )
+        self.context = Context(
+            cluster, self.me, name, signer, boot, now, settings, rng,
+            membership, breakers, dialing, unsent, self.clock,
+            catalog, flags, rules,
+            inventory, versions, replica_map, placement, serving, transfer,
+        )  # fmt: skip
+        self._build_catalog(self.context, restored)
+        self._build_replicas(self.context, restored)
+        self._build_requests(self.context, restored)
+        self._build_upkeep(self.context, restored)
+        self.schedule = self._schedule()
+        self._restore(restored)
 
-        # Dissemination and publication of records.
+    def _build_catalog(self, context: Context, restored: Restored) -> None:
+        """Construct the machines that spread and publish records."""
         self.rumors = Rumors(
-            settings.rumors,
-            rng,
-            rules.partners,
+            self.settings.rumors,
+            context.rng,
+            self.rules.partners,
             self._route,
-            lambda: len(membership.alive()),
+            lambda: len(self.membership.alive()),
             self.knows_set,
-            catalog.set_of,
+            self.catalog.set_of,
         )
         self.anti_entropy = AntiEntropy(
-            settings.anti_entropy, catalog, rng, now, self._shared_sets, lambda: self.admission.waiting()
+            self.settings.anti_entropy,
+            self.catalog,
+            context.rng,
+            self.started_at,
+            self._shared_sets,
+            lambda: self.admission.waiting(),
         )
-        self.history = History(
-            catalog, membership, dialing, unsent, rules, versions, replica_map, transfer, placement.bucket
+        self.history = History(context, self.placement.bucket)
+        self.admission = Admission(
+            self.catalog, lambda one: self.history.awaits(one) or self.earlier.awaits(one)
         )
-        self.admission = Admission(catalog, lambda one: self.history.awaits(one) or self.earlier.awaits(one))
-        self.authorship = authorship = Authorship(
-            cluster,
-            signer,
+        self.authorship = Authorship(
+            context,
             restored.store,
             restored.fresh,
-            catalog,
-            inventory,
-            lambda: len(membership.alive()) <= 1,
-            now,
-            self.clock.wall,
-            flags,
             lambda draft: self.retention_rules.applied(draft),
             lambda kind, name, now: self.bucket.is_reading(kind, name, now),
             self._has_token_expired,
         )
 
-        # Repair, retention and verification of copies.
-        self.shared_storage = shared_storage = SharedStorage(
-            settings.replicas, catalog, membership, dialing, rules, replica_map, placement, rng, now
+    def _build_replicas(self, context: Context, restored: Restored) -> None:
+        """Construct the machines that repair, retain and verify copies, and the bucket."""
+        self.shared_storage = SharedStorage(context)
+        self.keep = KeepRules(context)
+        self.guard = Guard(context, self._has_compared)
+        self.expiry = Expiry(context, self.guard, self._has_compared)
+        self.predecessors = Predecessors(
+            self.flags, self.inventory, self.versions, self.guard.is_outlived, self.started_at
         )
-        self.keep = KeepRules(name, catalog, membership, self.clock, rules, flags, versions, placement)
-        rules.would_evict = self.keep.would_evict
-        self.guard = guard = Guard(
-            catalog, rules, flags, inventory, versions, replica_map, placement, serving.is_pulled,
-            self._has_compared,
-        )  # fmt: skip
-        self.expiry = Expiry(catalog, self.clock, inventory, guard, rules, self._has_compared)
-        self.predecessors = Predecessors(flags, inventory, versions, guard.is_outlived, now)
-        self.stragglers = Stragglers(catalog, transfer, guard)
-        self.series = Series(catalog)
-        self.retention_rules: RetentionRules = RetentionRules(
-            name, catalog, self.series, rules, flags, placement, authorship
-        )
-        self.retention = Retention(
-            settings.replicas, self.keep, guard, dialing, rules, versions, serving, placement, rng, now
-        )
+        self.stragglers = Stragglers(self.catalog, self.transfer, self.guard)
+        self.series = Series(self.catalog)
+        self.retention_rules: RetentionRules = RetentionRules(context, self.series, self.authorship)
+        self.retention = Retention(context, self.keep, self.guard)
         self.earlier: EarlierVersions = EarlierVersions(
-            catalog, membership, unsent, rules, versions, replica_map, placement, transfer, self.history,
-            guard, self.retention, restored.flags,
-        )  # fmt: skip
-        self.repair = Repair(settings.replicas, placement, rules, versions, serving, self.earlier, rng, now)
-        self.verification = Verification(
-            self.membership,
-            self.unsent,
-            rules,
-            versions,
-            replica_map,
-            placement,
-            self.retention,
-            serving.is_pulled,
+            context, self.history, self.guard, self.retention, restored.flags
         )
-        self.survivors = Survivors(
-            catalog, membership, dialing, rules, inventory, versions, replica_map, placement,
-            self.history, transfer, self.repair,
-        )  # fmt: skip
-        rules.is_spared = placement.is_spared
+        self.repair = Repair(context, self.earlier, lambda: self.bucket.uploads.is_uploading())
+        self.verification = Verification(context, self.retention)
+        self.survivors = Survivors(context, self.history, self.repair)
         self.relaying = Relaying(
-            cluster,
-            signer,
-            boot,
-            rng,
-            inventory.versions,
-            dialing.peers,
-            dialing.linked,
-            membership.member,
-            membership.peer_named,
+            context,
             self.valid_certificate,
-            lambda holder: replica_map.booked(holder, self.catalog.keys_of(self.name)),
-            lambda: replica_map.counted(self.catalog.keys_of(self.name)),
-            now,
-            settings.replicas.compare_interval,
+            lambda holder: self.replica_map.booked(holder, self.catalog.keys_of(self.name)),
+            lambda: self.replica_map.counted(self.catalog.keys_of(self.name)),
         )
 
         self.bucket: BucketMachine = BucketMachine(
-            settings.rules.bucket, signer, catalog, membership, dialing, unsent, rules, flags, versions,
-            placement, transfer, self.pending_fetches, self.history, self.earlier, rng,
+            context,
+            self.settings.rules.bucket,
+            self.pending_fetches,
+            self.history,
+            self.earlier,
             orders=self._orders,
             is_held=self.survivors.is_held_by_member,
-            is_caught_up=lambda: self.anti_entropy.exchanges > 0 or not membership.seeds(),
-        )  # fmt: skip
-        self.repair.is_uploading = self.bucket.uploads.is_uploading
+            is_caught_up=lambda: self.anti_entropy.exchanges > 0 or not self.membership.seeds(),
+        )
         self.archiving = Archiving(
-            catalog,
-            lambda record: bool(versions.reasons(record.key)) or self.bucket.uploads.awaits_end(record),
-            lambda key: authorship.is_busy(key) or self.stragglers.is_finishing(key),
+            self.catalog,
+            lambda record: bool(self.versions.reasons(record.key)) or self.bucket.uploads.awaits_end(record),
+            lambda key: self.authorship.is_busy(key) or self.stragglers.is_finishing(key),
         )
 
-        # Requests from users and other nodes.
+    def _build_requests(self, context: Context, restored: Restored) -> None:
+        """Construct the machines that answer users and other nodes."""
         self.tasks = Tasks()
-        self.choice = Choice(
-            name,
-            catalog,
-            flags,
-            versions,
-            placement,
-            self.history,
-            shared_storage,
-            guard,
-            self.bucket.is_reading,
-            membership,
-            now,
-        )
-        self.explainer = Explainer(
-            catalog, inventory, membership, breakers, rules, serving, replica_map, placement, transfer,
-            shared_storage, dialing.retry_in,
-        )  # fmt: skip
-        self.fetching = fetching = Fetching(membership, rules, flags, placement, transfer, shared_storage)
-        self.pending_offers = pending_offers = PendingOffers(restored.flags)
-        self.offers = Offers(
-            name,
-            catalog,
-            inventory,
-            membership,
-            authorship,
-            rules,
-            flags,
-            placement,
-            transfer,
-            fetching,
-            pending_offers,
-        )
-        self.requests = Requests(name, catalog, membership, dialing, placement, fetching, pending_offers)
-        self.pushes = Pushes(name, settings.replicas.spread_within)
+        self.choice = Choice(context, self.history, self.shared_storage, self.guard, self.bucket.is_reading)
+        self.explainer = Explainer(context, self.shared_storage)
+        self.fetching = Fetching(context, self.shared_storage)
+        self.pending_offers = PendingOffers(restored.flags)
+        self.offers = Offers(context, self.authorship, self.fetching, self.pending_offers)
+        self.requests = Requests(context, self.fetching, self.pending_offers)
+        self.pushes = Pushes(self.name, self.settings.replicas.spread_within)
         self.token_admission = TokenAdmission(
-            catalog, dialing.peers, settings.links.most_links, settings.membership.joined_at_once
+            self.catalog,
+            self.dialing.peers,
+            self.settings.links.most_links,
+            self.settings.membership.joined_at_once,
         )
-        self.signals = Signals(name, catalog, membership, rules, self.anti_entropy, transfer, self.requests)
+        self.signals = Signals(context, self.anti_entropy, self.requests)
         self.reports = Reports(
-            self.me,
-            catalog,
-            membership,
-            dialing,
-            versions,
-            transfer,
-            serving,
-            rules,
-            self.replica_map,
+            context,
             lambda: (
                 self.counters.get("chunk_bytes_received", 0),
                 self.counters.get("chunk_bytes_sent", 0),
             ),
-            now,
         )
 
+    def _build_upkeep(self, context: Context, restored: Restored) -> None:
+        """Construct the machines that keep gossip keys, known members and rollouts across restarts."""
         self.key_rotation = KeyRotation(
-            signer, restored.keys, dialing.peers, self._hears_keys, self.too_old_for_keys, now
+            self.signer,
+            restored.keys,
+            self.dialing.peers,
+            self._hears_keys,
+            self.too_old_for_keys,
+            self.started_at,
         )
 
         self.remembered = RememberedMembers(
-            membership, self._is_revoked, self.clock.wall, restored.flags, now
+            self.membership, self._is_revoked, self.clock.wall, restored.flags, self.started_at
         )
 
         self.name_hiding = Rollout(
-            SHOWS_ITSELF, catalog, membership.members, restored.flags, self.extensions.extended
+            SHOWS_ITSELF, self.catalog, self.membership.members, restored.flags, self.extensions.extended
         )
 
-        # The state machines with timers, in the order in which they are woken. Membership runs first.
+    def _schedule(self) -> Schedule:
+        """Order the state machines that have timers as they are woken. Membership runs first."""
         timed: tuple[Machine, ...] = (
-            breakers, dialing, self.overlay, rules, serving, replica_map, transfer, self.rumors,
-            self.anti_entropy, authorship, self.requests, self.pushes, self.repair, self.retention,
-            self.relaying, shared_storage, self.key_rotation, self.expiry, self.retention_rules,
-            self.refusal_summary, self.history, self.survivors, self.bucket, self.remembered,
-            self.predecessors, self.stragglers, self.earlier, self.archiving,
+            self.breakers, self.dialing, self.overlay, self.rules, self.serving, self.replica_map,
+            self.transfer, self.rumors, self.anti_entropy, self.authorship, self.requests, self.pushes,
+            self.repair, self.retention, self.relaying, self.shared_storage, self.key_rotation, self.expiry,
+            self.retention_rules, self.refusal_summary, self.history, self.survivors, self.bucket,
+            self.remembered, self.predecessors, self.stragglers, self.earlier, self.archiving,
         )  # fmt: skip
-        of_transfers = (breakers, dialing, serving, transfer, self.survivors, self.bucket)
-        self.schedule = Schedule(membership, timed, of_transfers, versions.next_wakeup, self.tasks)
-        self._restore(restored)
+        of_transfers = (self.breakers, self.dialing, self.serving, self.transfer, self.survivors, self.bucket)
+        return Schedule(self.membership, timed, of_transfers, self.versions.next_wakeup, self.tasks)
 
     def _restore(self, restored: Restored) -> None:
         """Load the state that was restored from disk."""
@@ -431,7 +395,7 @@ class Machines:
         self.expiry.restore(restored.flags)
         self.series.restore()
         self.keep.restore(restored.flags, restored.holdings)
-        self.membership.catalog_changed(lambda: self.catalog.root)
+        self.membership.catalog_changed()
         for key, sequence, priority in self.flags.asked():
             self.rules.ask(key, sequence, priority)
 

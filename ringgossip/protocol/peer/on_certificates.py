@@ -72,7 +72,7 @@ def arrived(m: Machines, certificate: NodeCertificate, now: float) -> Out:
     retired, holder = catalog.retired(name), catalog.newest(name)
     catalog.add_certificate(certificate)
     m.token_admission.entered(certificate, now)
-    m.membership.catalog_changed(lambda: catalog.root)
+    m.membership.catalog_changed()
     out: Out = [PersistCertificate(certificate.der)]
     out += m.membership.certificate_arrived(certificate, now)
     out += m.admission.certificate_arrived(certificate)

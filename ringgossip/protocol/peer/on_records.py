@@ -142,7 +142,7 @@ def admitted(m: Machines, record: Record, before: Record | None, sender: PeerId 
         out.append(Tell(ArtifactWithdrawn(record.key.text, record.sequence)))
     # Spread every record, whether or not it is listed.
     m.count("records_admitted")
-    m.membership.catalog_changed(lambda: m.catalog.root)
+    m.membership.catalog_changed()
     out += m.rumors.tell(record, now, but=sender)
     if record.origin == m.name:
         out += m.authorship.met(record, before, now)

@@ -51,14 +51,11 @@ class Queries(MemberQueries):
 
     def __init__(self, m: Machines) -> None:
         super().__init__(m.membership)
-        self._m = m
-        self._views = views = Views(
-            m.name, m.catalog, m.inventory, m.membership, m.breakers, m.replica_map, m.placement, m.transfer,
-            m.shared_storage, m.serving,
-        )  # fmt: skip
+        self._m, context = m, m.context
+        self._views = views = Views(context, m.shared_storage)
         explainer = m.explainer
-        waiting = Waiting(m.transfer, m.placement, m.membership, m.breakers, m.dialing)
-        search = Search(m.catalog, m.membership, m.inventory, m.replica_map, views)
+        waiting = Waiting(context)
+        search = Search(context, views)
 
         self.cluster = m.catalog.cluster
         self.kinds = m.catalog.kinds
@@ -91,7 +88,7 @@ class Queries(MemberQueries):
         self.is_over = m.catalog.is_over
         self.set_root = m.catalog.added_root
         self.is_beyond_count = m.retention_rules.is_beyond_count
-        pointing = Pointing(m.choice, m.catalog, m.versions, m.history)
+        pointing = Pointing(context, m.choice, m.history)
         self.delivery = pointing.delivery
         self.target_slots = pointing.slots
         self.is_target_there = pointing.is_there
@@ -110,18 +107,14 @@ class Queries(MemberQueries):
         self.kept = m.versions.kept
         self.pinned_predecessors = m.versions.pinned
         self.predecessors = m.predecessors.kept
-        self.reasons = m.versions.reasons
         self.is_pinned = m.flags.is_pinned
         self.is_pulled = m.serving.is_pulled
         self.shared_copy = m.shared_storage.shown  # a file that another node put on our shared disk
         self.has_shared_copy = m.shared_storage.shows
 
         # Copies in the cluster.
-        self.holders = m.replica_map.holders
         self.confirmed_holders = m.replica_map.confirmed  # holders of this version or a later one
-        self.current = m.placement.current  # the newest version that a live member holds
         self.available_versions = m.history.available
-        self.ended_at = m.history.ended_at
         self.lost = m.survivors.lost
         self.only_here = m.repair.only_here
         self.missing_copies = m.repair.missing_copies
@@ -134,14 +127,12 @@ class Queries(MemberQueries):
         # The bucket.
         self.bucket = m.bucket.view
         self.bucket_takes = m.placement.bucket.takes_offload
-        self.is_bucket_loading = m.bucket.is_loading
         self.first_read_warning = m.bucket.first_read_warning
         self.is_verified_in_bucket = m.bucket.is_verified
 
         # Policy.
         self.wanting = m.rules.wanting
         self.wanting_of = m.rules.wanting_of
-        self.fetch_refusal = m.fetching.refusal
         self.reader_of = m.rules.reader_of
         self.full_quotas = m.quotas.full
         self.plan = m.rules.plan
@@ -156,7 +147,6 @@ class Queries(MemberQueries):
         self.transfers = views.transfers
         self.uploads = views.uploads
         self.flowing = m.transfer.progress.flowing
-        self.progress_of = m.transfer.progress.progress_of
         self.bytes_in_flight = m.transfer.scheduler.outstanding
         self.waiting = waiting.first
         self.waiting_count = waiting.count

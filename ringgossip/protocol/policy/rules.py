@@ -83,6 +83,10 @@ class Rules:
         now: float,
         disk: DiskUse | None = None,
         disk_had_stopped: bool = False,
+        *,
+        is_spared: Callable[[PeerId, Record], bool] = lambda peer, record: False,
+        would_evict: Callable[[Record], bool] = lambda record: False,
+        choose: Choose | None = None,
     ) -> None:
         """`is_unreadable(record, asked)` returns whether a version is unreadable on our shared disk.
 
@@ -115,11 +119,11 @@ class Rules:
         self.weights = Weighing(self.candidate)
         self._turns: Turns[PeerId] = Turns()
         self._partner_turns: Turns[PeerId] = Turns()
-        self.choose: Choose | None = None  # optional callback that chooses gossip partners
+        self._choose = choose  # optional callback that chooses gossip partners
         # Whether a chosen holder can skip a version. Decided by `placement`, which knows the copies.
-        self.is_spared: Callable[[PeerId, Record], bool] = lambda peer, record: False
+        self._is_spared = is_spared
         # Returns whether `keep:` would evict a version as soon as it arrived (see `keep_rules`).
-        self.would_evict: Callable[[Record], bool] = lambda record: False
+        self._would_evict = would_evict
         self._short: dict[ArtifactKey, int] = {}  # under-replicated versions wanted despite `keep:`
         self.bucket_ability = ""  # advertises our access to the bucket; see `bucket/key_holders.py`
         self._refused: dict[tuple[PeerId, str], str] = {}  # last reported refusal code per (peer, kind)
@@ -396,7 +400,7 @@ class Rules:
 
     def copies_fall_short(self, record: Record) -> Out:
         """Want this version even though `keep:` evicted it, or would evict it."""
-        if self.would_evict(record):
+        if self._would_evict(record):
             self._short[record.key] = record.sequence
         return self._flags.forget_eviction(record.key)
 
@@ -405,7 +409,7 @@ class Rules:
             return True
         if not self.settings.keep or self._short.get(record.key) == record.sequence:
             return False
-        return self._held_sequence(record.key) < record.sequence and self.would_evict(record)
+        return self._held_sequence(record.key) < record.sequence and self._would_evict(record)
 
     def asked(self) -> dict[ArtifactKey, tuple[int, str]]:
         """Return the requests as artifact -> (sequence, priority)."""
@@ -455,7 +459,7 @@ class Rules:
             return No("status", f"{member.name} {'has left' if member.state == 'left' else 'is lost'}")
         census = self.census_of(record)
         verdict = census.wanting(peer, record.key.hash, record.origin, asked)
-        if isinstance(verdict, Wanted) and verdict.why == "holder" and self.is_spared(peer, record):
+        if isinstance(verdict, Wanted) and verdict.why == "holder" and self._is_spared(peer, record):
             return No("not_wanted", f"{member.name} is ephemeral, and a lasting node holds these games")
         return verdict
 
@@ -551,9 +555,9 @@ class Rules:
     def partners(self, count: int) -> list[PeerId]:
         """Return up to `count` gossip partners, drawn with probability proportional to weight."""
         others = [peer for peer in self._alive() if peer != self.me]
-        if self.choose is not None:
+        if self._choose is not None:
             names = {member.name: peer for peer in others if (member := self._member(peer)) is not None}
-            return [names[name] for name in self.choose(list(names), count)]
+            return [names[name] for name in self._choose(list(names), count)]
         weights = [self.weights.partner(peer) for peer in others[:_POOL]]
         uneven = len(set(weights)) > 1
         taken = _POOL if uneven or len(others) > _POOL else count

@@ -9,25 +9,20 @@ receiver keeps the version as a predecessor, and remembers when it lets one go.
 from dataclasses import dataclass, field
 from typing import Final
 
-from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
 from ringgossip.protocol import flag_rows
 from ringgossip.protocol.bucket.contents import BUCKET
-from ringgossip.protocol.connections import Unsent
+from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, BucketVersionsNeeded, Cause, Out, RemoveCopy
-from ringgossip.protocol.download.transfer import Transfer
-from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.membership.node_metadata import EPOCHS
 from ringgossip.protocol.policy.eligibility import Candidate
-from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.policy.wanting import rendezvous, wanted_kinds
 from ringgossip.protocol.replicas.guard import Guard
 from ringgossip.protocol.replicas.history import History
-from ringgossip.protocol.replicas.inventory import Versions, is_earlier_epoch, why_shrunk
-from ringgossip.protocol.replicas.placement import Placement
-from ringgossip.protocol.replicas.replica_map import ReplicaMap, entry_of
+from ringgossip.protocol.replicas.inventory import is_earlier_epoch, why_shrunk
+from ringgossip.protocol.replicas.replica_map import entry_of
 from ringgossip.protocol.replicas.retention import Retention
 from ringgossip.protocol.requests.answers import Short
 from ringgossip.wire.messages import EarlierOffer, OfferAnswered, Records
@@ -67,28 +62,21 @@ class EarlierVersions:
 
     def __init__(
         self,
-        catalog: Catalog,
-        membership: Membership,
-        unsent: Unsent,
-        rules: Rules,
-        versions: Versions,
-        replica_map: ReplicaMap,
-        placement: Placement,
-        transfer: Transfer,
+        context: Context,
         history: History,
         guard: Guard,
         retention: Retention,
         flags: flag_rows.FlagRows,
     ) -> None:
-        self._me = membership.me
-        self._catalog = catalog
-        self._membership = membership
-        self._unsent = unsent
-        self._rules = rules
-        self._versions = versions
-        self._replica_map = replica_map
-        self._placement = placement
-        self._transfer = transfer
+        self._me = context.membership.me
+        self._catalog = context.catalog
+        self._membership = context.membership
+        self._unsent = context.unsent
+        self._rules = context.rules
+        self._versions = context.versions
+        self._replica_map = context.replica_map
+        self._placement = context.placement
+        self._transfer = context.transfer
         self._history = history
         self._guard = guard
         self._retention = retention

@@ -10,15 +10,13 @@ this peer was down.
 from collections.abc import Callable
 from typing import Final
 
-from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol import flag_rows
-from ringgossip.protocol.cluster_clock import MAX_SKEW, ClusterClock
+from ringgossip.protocol.cluster_clock import MAX_SKEW
+from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, Cause, Expired, Out, RemoveCopy
-from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.replicas.guard import LAST_OF_SERIES, RELIED_ON, WITH_SUBJECT, Guard
-from ringgossip.protocol.replicas.inventory import Inventory
 from ringgossip.protocol.timers import Deadlines
 
 _SWEEP_DELAY: Final = 1.0  # seconds to wait, so that one sweep removes many expired replicas
@@ -30,20 +28,12 @@ _BATCH: Final = 200  # replicas removed per sweep
 class Expiry:
     """The state machine for expiry by age and for the removal of expired replicas."""
 
-    def __init__(
-        self,
-        catalog: Catalog,
-        clock: ClusterClock,
-        inventory: Inventory,
-        guard: Guard,
-        rules: Rules,
-        caught_up: Callable[[], bool],
-    ) -> None:
-        self._catalog = catalog
-        self._clock = clock
-        self._inventory = inventory
+    def __init__(self, context: Context, guard: Guard, caught_up: Callable[[], bool]) -> None:
+        self._catalog = context.catalog
+        self._clock = context.clock
+        self._inventory = context.inventory
         self._guard = guard
-        self._rules = rules
+        self._rules = context.rules
         self._caught_up = caught_up
         self._deadlines = Deadlines()  # each artifact's expiry time in Unix seconds, by key hash
         self._persisted = 0

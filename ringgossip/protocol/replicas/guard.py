@@ -27,17 +27,14 @@ superseded version stays.
 from collections.abc import Callable, Collection, Iterable
 from typing import Final
 
-from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.sidecars import is_bundle, subject_of
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
+from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import Cause, RemoveCopy
-from ringgossip.protocol.policy.persisted_flags import PersistedFlags
-from ringgossip.protocol.policy.rules import Rules
-from ringgossip.protocol.replicas.inventory import Inventory, Reason, Versions, is_earlier_epoch, why_shrunk
-from ringgossip.protocol.replicas.placement import Placement
-from ringgossip.protocol.replicas.replica_map import ReplicaMap, entry_of
+from ringgossip.protocol.replicas.inventory import Reason, is_earlier_epoch, why_shrunk
+from ringgossip.protocol.replicas.replica_map import entry_of
 
 PINNED: Final = "it is pinned here"
 LISTED: Final = "it is listed again"
@@ -57,26 +54,15 @@ _MAX_PLEDGES: Final = 100_000
 class Guard:
     """Judges removals, and remembers what this peer has promised about its copies."""
 
-    def __init__(
-        self,
-        catalog: Catalog,
-        rules: Rules,
-        flags: PersistedFlags,
-        inventory: Inventory,
-        versions: Versions,
-        replica_map: ReplicaMap,
-        placement: Placement,
-        is_pulled: Callable[[bytes], bool],
-        caught_up: Callable[[], bool],
-    ) -> None:
-        self._catalog = catalog
-        self._rules = rules
-        self._flags = flags
-        self._inventory = inventory
-        self._versions = versions
-        self._replica_map = replica_map
-        self._placement = placement
-        self._is_pulled = is_pulled
+    def __init__(self, context: Context, caught_up: Callable[[], bool]) -> None:
+        self._catalog = context.catalog
+        self._rules = context.rules
+        self._flags = context.flags
+        self._inventory = context.inventory
+        self._versions = context.versions
+        self._replica_map = context.replica_map
+        self._placement = context.placement
+        self._is_pulled = context.serving.is_pulled
         self._caught_up = caught_up
         self._pledges: dict[bytes, float] = {}  # entry -> when our pledge expires, earliest first
         self._collected: dict[Record, None] = {}  # databases that the local collector has read

@@ -14,11 +14,10 @@ message, verified like any other. An older record never enters the catalog or a 
 from dataclasses import dataclass, field
 
 from ringgossip.config.settings import PRIORITIES
-from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.identity import PeerId
 from ringgossip.protocol.bucket.contents import BUCKET, Contents
-from ringgossip.protocol.connections import Dialing, Unsent
+from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import (
     LINK,
     NEVER,
@@ -28,12 +27,8 @@ from ringgossip.protocol.core import (
     Send,
     WantChanged,
 )
-from ringgossip.protocol.download.transfer import Transfer
-from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.membership.node_metadata import LIFECYCLE
-from ringgossip.protocol.policy.rules import Rules
-from ringgossip.protocol.replicas.inventory import Versions
-from ringgossip.protocol.replicas.replica_map import ReplicaMap, entries_of, entry_of, version_of
+from ringgossip.protocol.replicas.replica_map import entries_of, entry_of, version_of
 from ringgossip.wire.messages import MAX_VERSIONS_WANTED, News, Offer, Records, VersionsWanted
 
 MAX_CACHED = 20_000  # records, about 1 kB each
@@ -58,27 +53,16 @@ class _Query:
 class History:
     """The state machine that lists, looks up and fetches older versions."""
 
-    def __init__(
-        self,
-        catalog: Catalog,
-        membership: Membership,
-        dialing: Dialing,
-        unsent: Unsent,
-        rules: Rules,
-        versions: Versions,
-        replica_map: ReplicaMap,
-        transfer: Transfer,
-        bucket: Contents,
-    ) -> None:
+    def __init__(self, context: Context, bucket: Contents) -> None:
         self._bucket = bucket
-        self._catalog = catalog
-        self._membership = membership
-        self._dialing = dialing
-        self._unsent = unsent
-        self._rules = rules
-        self._versions = versions
-        self._replica_map = replica_map
-        self._transfer = transfer
+        self._catalog = context.catalog
+        self._membership = context.membership
+        self._dialing = context.dialing
+        self._unsent = context.unsent
+        self._rules = context.rules
+        self._versions = context.versions
+        self._replica_map = context.replica_map
+        self._transfer = context.transfer
         # Records of older versions per artifact, with the least recently changed artifact first.
         self._cache: dict[ArtifactKey, list[Record]] = {}
         self._cached = 0

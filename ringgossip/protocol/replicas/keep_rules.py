@@ -13,18 +13,12 @@ from typing import Final
 
 from ringgossip._base.text import bytes_text, seconds_text
 from ringgossip.config.settings import Keep
-from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.sidecars import is_bundle
 from ringgossip.kinds import KINDS
 from ringgossip.protocol import flag_rows
-from ringgossip.protocol.cluster_clock import ClusterClock
+from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import Out
-from ringgossip.protocol.membership.membership import Membership
-from ringgossip.protocol.policy.persisted_flags import PersistedFlags
-from ringgossip.protocol.policy.rules import Rules
-from ringgossip.protocol.replicas.inventory import Versions
-from ringgossip.protocol.replicas.placement import Placement
 
 _TOLERANCE: Final = 5000  # milliseconds by which an author's clock may be ahead without any bookkeeping
 # The eviction cutoff is recomputed once one record in this many is new. That keeps the total cost for a large
@@ -37,25 +31,15 @@ _Order = tuple[int, int, int, str]
 class KeepRules:
     """Orders versions by age, and applies `keep:` to them."""
 
-    def __init__(
-        self,
-        name: str,
-        catalog: Catalog,
-        membership: Membership,
-        clock: ClusterClock,
-        rules: Rules,
-        flags: PersistedFlags,
-        versions: Versions,
-        placement: Placement,
-    ) -> None:
-        self._name = name
-        self._catalog = catalog
-        self._membership = membership
-        self._clock = clock
-        self._rules = rules
-        self._flags = flags
-        self._versions = versions
-        self._placement = placement
+    def __init__(self, context: Context) -> None:
+        self._name = context.name
+        self._catalog = context.catalog
+        self._membership = context.membership
+        self._clock = context.clock
+        self._rules = context.rules
+        self._flags = context.flags
+        self._versions = context.versions
+        self._placement = context.placement
         self._time = 0  # Unix milliseconds at the last input; 0 before the first reading of the clock
         # When this node first saw each version: artifact -> sequence -> Unix milliseconds.
         self._first_seen: dict[ArtifactKey, dict[int, int]] = {}

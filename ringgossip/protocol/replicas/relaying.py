@@ -19,8 +19,8 @@ from ringgossip.content.record import Record
 from ringgossip.errors import PeerMisbehaved
 from ringgossip.identity import PeerId
 from ringgossip.identity.certificate import NodeCertificate
-from ringgossip.identity.member import Member
-from ringgossip.protocol.core import LINK, NEVER, Draw, LimitHit, Out, Send, Signer
+from ringgossip.protocol.context import Context
+from ringgossip.protocol.core import LINK, NEVER, LimitHit, Out, Send
 from ringgossip.protocol.replicas.replica_map import LIST_PAUSE, PART, entries_of, entry_of, fingerprint
 from ringgossip.wire.codec import decode, encode
 from ringgossip.wire.messages import Holding, HoldingsDigest, HoldingsList, HoldingsWanted, Message, Relayed
@@ -57,37 +57,27 @@ class Relaying:
 
     def __init__(
         self,
-        cluster: str,
-        signer: Signer,
-        boot: int,
-        rng: Draw,
-        held: Callable[[], Sequence[Record]],
-        links: Callable[[], Sequence[PeerId]],
-        linked: Callable[[PeerId], bool],
-        member: Callable[[PeerId], Member | None],
-        named: Callable[[str], PeerId | None],
+        context: Context,
         certificate: Callable[[PeerId], NodeCertificate | None],
         booked: Callable[[PeerId], Iterable[bytes]],
         counted: Callable[[], Iterable[PeerId]],
-        now: float,
-        interval: float = 30.0,
     ) -> None:
-        self._cluster = cluster
-        self._signer = signer
-        self._me = signer.certificate.peer_id
-        self._boot = boot
-        self._rng = rng
-        self._held = held
-        self._links = links
-        self._linked = linked
-        self._member = member
-        self._named = named
+        self._cluster = context.cluster
+        self._signer = context.signer
+        self._me = context.signer.certificate.peer_id
+        self._boot = context.boot
+        self._rng = context.rng
+        self._held = context.inventory.versions
+        self._links = context.dialing.peers
+        self._linked = context.dialing.linked
+        self._member = context.membership.member
+        self._named = context.membership.peer_named
         self._certificate = certificate
         self._booked = booked  # returns the versions of our own artifacts that a peer is recorded as holding
         self._counted = counted  # the peers that hold any of our own artifacts
-        self._interval = interval
+        self._interval = interval = context.settings.replicas.compare_interval
         self._number = 0
-        self._round_at = now + interval * rng.random()
+        self._round_at = context.started_at + interval * context.rng.random()
         # As a holder, per origin: pending updates, when they may be sent, and when our list was last sent.
         self._news: dict[PeerId, dict[bytes, bool]] = {}
         self._news_at: dict[PeerId, float] = {}

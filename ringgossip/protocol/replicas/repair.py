@@ -16,15 +16,11 @@ from ringgossip.events import (
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
 from ringgossip.problems import Problem, problem
-from ringgossip.protocol.core import NEVER, DrainAnswered, Draw, Out, Tell
-from ringgossip.protocol.policy.rules import Rules
+from ringgossip.protocol.context import Context
+from ringgossip.protocol.core import NEVER, DrainAnswered, Out, Tell
 from ringgossip.protocol.policy.weights import endangerment
 from ringgossip.protocol.replicas.earlier import EarlierVersions
-from ringgossip.protocol.replicas.inventory import Versions
-from ringgossip.protocol.replicas.placement import Placement
 from ringgossip.protocol.requests.answers import DrainReport, Short, config_key
-from ringgossip.protocol.settings import ReplicaSettings
-from ringgossip.protocol.upload.serving import Serving
 from ringgossip.strategies import Plan
 
 # --- repair -----------------------------------------------------------------------------------
@@ -94,34 +90,24 @@ class _Drain:
 class Repair:
     """The state machine that offers under-replicated versions, raises copy alarms, and drains."""
 
-    def __init__(
-        self,
-        settings: ReplicaSettings,
-        placement: Placement,
-        rules: Rules,
-        versions: Versions,
-        serving: Serving,
-        earlier: EarlierVersions,
-        rng: Draw,
-        now: float,
-    ) -> None:
+    def __init__(self, context: Context, earlier: EarlierVersions, is_uploading: Callable[[], bool]) -> None:
         self._earlier = earlier
-        self._settings = settings
-        self._placement = placement
-        self._rules = rules
-        self._versions = versions
-        self._serving = serving
-        self._rng = rng
+        self._settings = context.settings.replicas
+        self._placement = context.placement
+        self._rules = context.rules
+        self._versions = context.versions
+        self._serving = context.serving
+        self._rng = context.rng
         self._items: dict[ArtifactKey, _Item] = {}
         self._alarmed: dict[str, int] = {}  # kind -> the number of copies that clears the alarm
         self._drain: _Drain | None = None
-        self.is_uploading: Callable[[], bool] = lambda: False  # to the bucket; a drain waits for that too
+        self._is_uploading = is_uploading  # to the bucket; a drain waits for that too
         self._scan: Iterator[Record] | None = None
         # Versions with no copy outside their author's zone -> 0 in the first cycle, then 1 + offers made.
         self._confined: dict[Record, int] = {}
         self._confined_before: dict[Record, int] = {}  # the same for the previous cycle
         self._ours: dict[str, Record] = {}  # kind -> one of our own versions
-        self._scan_at = now + settings.first_offers
+        self._scan_at = context.started_at + context.settings.replicas.first_offers
 
     # --- inputs -----------------------------------------------------------------------------------
 
@@ -407,7 +393,7 @@ class Repair:
         if min(len(drain.window), bare) < _DRAIN_ITEMS // 2:
             self._refill(drain)
             awaits_more = any(drain.awaits_more[ticket] for ticket in drain.deadlines)
-            if not drain.window and not (awaits_more or drain.awaits_earlier or self.is_uploading()):
+            if not drain.window and not (awaits_more or drain.awaits_earlier or self._is_uploading()):
                 return self._end_drain(now)
         drain.look_at = drain.earlier_at
         window = self._in_order(drain.began, drain.window.values())

@@ -16,12 +16,11 @@ from ringgossip._base.text import names_text
 from ringgossip.content.record import EPOCH, Record
 from ringgossip.identity import PeerId
 from ringgossip.problems import Problem, problem
-from ringgossip.protocol.connections import Dialing
+from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import (
     LINK,
     NEVER,
     Cause,
-    Draw,
     Effect,
     NeedLink,
     Out,
@@ -29,14 +28,9 @@ from ringgossip.protocol.core import (
     Send,
     SendPledges,
 )
-from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.replicas.guard import LAST_OUTSIDE, NO_HOLDER, ONLY_EPHEMERAL, TOO_FEW, Guard
-from ringgossip.protocol.replicas.inventory import Versions
 from ringgossip.protocol.replicas.keep_rules import KeepRules
-from ringgossip.protocol.replicas.placement import Placement
 from ringgossip.protocol.replicas.replica_map import entries_of, entry_of, version_of
-from ringgossip.protocol.settings import ReplicaSettings
-from ringgossip.protocol.upload.serving import Serving
 from ringgossip.wire.messages import Message, Pledged, PledgeWanted
 
 _SOON = 2.0  # seconds until the next scan after `keep:` changed
@@ -58,31 +52,21 @@ class _Eviction:
 class Retention:
     """The state machine that evicts local copies and grants pledges to other peers."""
 
-    def __init__(
-        self,
-        settings: ReplicaSettings,
-        keep: KeepRules,
-        guard: Guard,
-        dialing: Dialing,
-        rules: Rules,
-        versions: Versions,
-        serving: Serving,
-        placement: Placement,
-        rng: Draw,
-        now: float,
-    ) -> None:
-        self._settings = settings
+    def __init__(self, context: Context, keep: KeepRules, guard: Guard) -> None:
+        self._settings = context.settings.replicas
         self._keep = keep
         self._guard = guard
-        self._dialing = dialing
-        self._rules = rules
-        self._versions = versions
-        self._serving = serving
-        self._placement = placement
-        self._rng = rng
+        self._dialing = context.dialing
+        self._rules = context.rules
+        self._versions = context.versions
+        self._serving = context.serving
+        self._placement = context.placement
+        self._rng = context.rng
         self._leaving: dict[bytes, _Eviction] = {}  # evictions that wait for pledges, by version entry
         self._blocked: dict[Record, tuple[str, bool]] = {}  # -> (obstacle, whether the last scan saw it too)
-        self._look_at = now + settings.evict_interval * (0.5 + rng.random())
+        self._look_at = context.started_at + context.settings.replicas.evict_interval * (
+            0.5 + context.rng.random()
+        )
 
     def gone(self, record: Record) -> None:
         """Cancel the pending eviction of a copy that is no longer here."""

@@ -15,16 +15,14 @@ unreadable, or does not appear on the disk in time, is downloaded as usual.
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.events import ArtifactShown
 from ringgossip.identity import PeerId
-from ringgossip.protocol.connections import Dialing
+from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import (
     LINK,
     NEVER,
     CheckLocation,
-    Draw,
     Out,
     ReadableHere,
     Send,
@@ -32,12 +30,8 @@ from ringgossip.protocol.core import (
     UnreadableHere,
     WantChanged,
 )
-from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.policy.eligibility import No
-from ringgossip.protocol.policy.rules import Rules
-from ringgossip.protocol.replicas.placement import Placement
-from ringgossip.protocol.replicas.replica_map import ReplicaMap, entry_of
-from ringgossip.protocol.settings import ReplicaSettings
+from ringgossip.protocol.replicas.replica_map import entry_of
 from ringgossip.wire.messages import PlaceWanted
 
 _FIRST = 2.0
@@ -69,26 +63,15 @@ class _Lookup:
 class SharedStorage:
     """The state machine for shared storage; idle unless this peer is in a storage group."""
 
-    def __init__(
-        self,
-        settings: ReplicaSettings,
-        catalog: Catalog,
-        membership: Membership,
-        dialing: Dialing,
-        rules: Rules,
-        replica_map: ReplicaMap,
-        placement: Placement,
-        rng: Draw,
-        now: float,
-    ) -> None:
-        self._settings = settings
-        self._catalog = catalog
-        self._membership = membership
-        self._dialing = dialing
-        self._rules = rules
-        self._replica_map = replica_map
-        self._placement = placement
-        self._rng = rng
+    def __init__(self, context: Context) -> None:
+        self._settings = context.settings.replicas
+        self._catalog = context.catalog
+        self._membership = context.membership
+        self._dialing = context.dialing
+        self._rules = context.rules
+        self._replica_map = context.replica_map
+        self._placement = context.placement
+        self._rng = context.rng
         # Versions readable on the shared disk, each with the location that its holder reported.
         self._shown: dict[ArtifactKey, tuple[Shown, str]] = {}
         # Artifacts that local users requested; they are exposed regardless of this node's role.
@@ -102,7 +85,7 @@ class SharedStorage:
         # Versions that we download ourselves instead of using the shared disk: artifact -> sequence.
         self._given_up: dict[ArtifactKey, int] = {}
         self._scan: Iterator[Record] | None = None
-        self._scan_at = now + _FIRST
+        self._scan_at = context.started_at + _FIRST
 
     # --- the storage group ------------------------------------------------------------------------
 

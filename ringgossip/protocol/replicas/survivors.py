@@ -19,17 +19,14 @@ from ringgossip.events import ArtifactLost, VersionLost
 from ringgossip.identity import PeerId
 from ringgossip.identity.member import Member
 from ringgossip.protocol.catalog.rollback import is_rollback
-from ringgossip.protocol.connections import Dialing
+from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, Out, Tell, WantChanged
-from ringgossip.protocol.download.transfer import Transfer
-from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.policy.persisted_flags import PersistedFlags
-from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.replicas.history import History
-from ringgossip.protocol.replicas.inventory import Inventory, Versions, why_shrunk
+from ringgossip.protocol.replicas.inventory import Versions, why_shrunk
 from ringgossip.protocol.replicas.placement import Placement
 from ringgossip.protocol.replicas.repair import Repair
-from ringgossip.protocol.replicas.replica_map import ReplicaMap, entry_of, version_of
+from ringgossip.protocol.replicas.replica_map import entry_of, version_of
 
 GRACE = 6.0  # seconds for links to open and holdings to arrive before a version counts as gone
 FORGET_EPHEMERAL = 3600.0  # seconds until a departed ephemeral node is left out of health and metrics
@@ -67,32 +64,19 @@ class Substitution:
 class Survivors:
     """The state machine that detects when a version loses its last live holder, and when one returns."""
 
-    def __init__(
-        self,
-        catalog: Catalog,
-        membership: Membership,
-        dialing: Dialing,
-        rules: Rules,
-        inventory: Inventory,
-        versions: Versions,
-        replica_map: ReplicaMap,
-        placement: Placement,
-        history: History,
-        transfer: Transfer,
-        repair: Repair,
-    ) -> None:
-        self._catalog = catalog
-        self._membership = membership
-        self._dialing = dialing
-        self._rules = rules
-        self._inventory = inventory
-        self._versions = versions
-        self._replica_map = replica_map
-        self._placement = placement
+    def __init__(self, context: Context, history: History, repair: Repair) -> None:
+        self._catalog = context.catalog
+        self._membership = context.membership
+        self._dialing = context.dialing
+        self._rules = context.rules
+        self._inventory = context.inventory
+        self._versions = context.versions
+        self._replica_map = context.replica_map
+        self._placement = context.placement
         self._history = history
-        self._transfer = transfer
+        self._transfer = context.transfer
         self._repair = repair
-        self._fallbacks = placement.fallbacks
+        self._fallbacks = context.placement.fallbacks
         # Artifacts that may have lost their last holder -> end of the grace period, earliest first.
         self._suspects: dict[ArtifactKey, float] = {}
         self._queried: set[ArtifactKey] = set()  # suspects whose older records have been requested

@@ -4,21 +4,16 @@ A plain pledge checks only a file's size and mtime. A verification reads every b
 Only members with the `LIFECYCLE` ability support the request.
 """
 
-from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final
 
 from ringgossip.content.record import Record
 from ringgossip.identity import PeerId
-from ringgossip.protocol.connections import Unsent
+from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import Out, VerifyCopy
-from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.membership.node_metadata import LIFECYCLE
 from ringgossip.protocol.policy.eligibility import Candidate, may_push
-from ringgossip.protocol.policy.rules import Rules
-from ringgossip.protocol.replicas.inventory import Versions
-from ringgossip.protocol.replicas.placement import Placement
-from ringgossip.protocol.replicas.replica_map import ReplicaMap, entry_of
+from ringgossip.protocol.replicas.replica_map import entry_of
 from ringgossip.protocol.replicas.retention import Retention
 from ringgossip.wire.messages import Verified, VerifyWanted
 
@@ -44,25 +39,15 @@ class Check:
 class Verification:
     """Both sides of a verification. It has no timer: the task of `offload` calls `advance`."""
 
-    def __init__(
-        self,
-        membership: Membership,
-        unsent: Unsent,
-        rules: Rules,
-        versions: Versions,
-        replica_map: ReplicaMap,
-        placement: Placement,
-        retention: Retention,
-        is_pulled: Callable[[bytes], bool],
-    ) -> None:
-        self._membership = membership
-        self._unsent = unsent
-        self._rules = rules
-        self._versions = versions
-        self._replica_map = replica_map
-        self._placement = placement
+    def __init__(self, context: Context, retention: Retention) -> None:
+        self._membership = context.membership
+        self._unsent = context.unsent
+        self._rules = context.rules
+        self._versions = context.versions
+        self._replica_map = context.replica_map
+        self._placement = context.placement
         self._retention = retention
-        self._is_pulled = is_pulled
+        self._is_pulled = context.serving.is_pulled
         self._checks: list[Check] = []
         self._hashing: dict[bytes, dict[PeerId, None]] = {}  # entry -> peers waiting for the result
 

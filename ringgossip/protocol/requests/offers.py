@@ -10,21 +10,15 @@ offers that it accepts.
 """
 
 from ringgossip.config.settings import PRIORITIES
-from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.events import ArtifactRejected
 from ringgossip.identity import PeerId
 from ringgossip.protocol import flag_rows
 from ringgossip.protocol.catalog.authorship import Authorship
+from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import LINK, Out, Send
-from ringgossip.protocol.download.transfer import Transfer
-from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.policy.eligibility import No
-from ringgossip.protocol.policy.persisted_flags import PersistedFlags
-from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.rate_limits import TokenBucket
-from ringgossip.protocol.replicas.inventory import Inventory
-from ringgossip.protocol.replicas.placement import Placement
 from ringgossip.protocol.replicas.replica_map import entries_of, entry_of, version_of
 from ringgossip.protocol.replicas.shared_storage import SharedStorage
 from ringgossip.wire.messages import Offer, OfferAnswered, RecordsWanted, SyncDone, SyncWanted
@@ -96,21 +90,13 @@ class Fetching:
     A file that another node has stored on our shared disk is exposed in place; anything else is pulled.
     """
 
-    def __init__(
-        self,
-        membership: Membership,
-        rules: Rules,
-        flags: PersistedFlags,
-        placement: Placement,
-        transfer: Transfer,
-        shared_storage: SharedStorage,
-    ) -> None:
-        self._me = membership.me
-        self._membership = membership
-        self._rules = rules
-        self._flags = flags
-        self._placement = placement
-        self._transfer = transfer
+    def __init__(self, context: Context, shared_storage: SharedStorage) -> None:
+        self._me = context.membership.me
+        self._membership = context.membership
+        self._rules = context.rules
+        self._flags = context.flags
+        self._placement = context.placement
+        self._transfer = context.transfer
         self._shared_storage = shared_storage
 
     def refusal(self, peer: PeerId, record: Record) -> str:
@@ -158,28 +144,17 @@ class Offers:
     """The state machine that sends pending offers and answers incoming ones."""
 
     def __init__(
-        self,
-        name: str,
-        catalog: Catalog,
-        inventory: Inventory,
-        membership: Membership,
-        authorship: Authorship,
-        rules: Rules,
-        flags: PersistedFlags,
-        placement: Placement,
-        transfer: Transfer,
-        fetching: Fetching,
-        pending_offers: PendingOffers,
+        self, context: Context, authorship: Authorship, fetching: Fetching, pending_offers: PendingOffers
     ) -> None:
-        self._name = name
-        self._catalog = catalog
-        self._inventory = inventory
-        self._membership = membership
+        self._name = context.name
+        self._catalog = context.catalog
+        self._inventory = context.inventory
+        self._membership = context.membership
         self._authorship = authorship
-        self._rules = rules
-        self._flags = flags
-        self._placement = placement
-        self._transfer = transfer
+        self._rules = context.rules
+        self._flags = context.flags
+        self._placement = context.placement
+        self._transfer = context.transfer
         self._fetching = fetching
         self._pending_offers = pending_offers
         # Key hash -> an offer that arrived before its record.

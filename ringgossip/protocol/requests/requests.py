@@ -5,7 +5,6 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 
 from ringgossip.config.settings import PRIORITIES
-from ringgossip.content.catalog import Catalog
 from ringgossip.content.metadata import parse_config_key
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import UsageError
@@ -27,13 +26,9 @@ from ringgossip.filters import conditions_text, meets
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.catalog.anti_entropy import AntiEntropy
-from ringgossip.protocol.connections import Dialing
+from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import LINK, NEVER, NeedLink, Out, Send, SyncAnswered, Tell
-from ringgossip.protocol.download.transfer import Transfer
-from ringgossip.protocol.membership.membership import Membership
-from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.rate_limits import TokenBucket
-from ringgossip.protocol.replicas.placement import Placement
 from ringgossip.protocol.replicas.replica_map import entries_of, entry_of, version_of
 from ringgossip.protocol.requests.answers import (
     FAILED,
@@ -151,22 +146,13 @@ def _no_match(asked: SyncRequest) -> str:
 class Requests:
     """The state machine that executes `sync` requests."""
 
-    def __init__(
-        self,
-        name: str,
-        catalog: Catalog,
-        membership: Membership,
-        dialing: Dialing,
-        placement: Placement,
-        fetching: Fetching,
-        pending_offers: PendingOffers,
-    ) -> None:
-        self._me = membership.me
-        self._name = name
-        self._catalog = catalog
-        self._membership = membership
-        self._dialing = dialing
-        self._placement = placement
+    def __init__(self, context: Context, fetching: Fetching, pending_offers: PendingOffers) -> None:
+        self._me = context.membership.me
+        self._name = context.name
+        self._catalog = context.catalog
+        self._membership = context.membership
+        self._dialing = context.dialing
+        self._placement = context.placement
         self._fetching = fetching
         self._pending_offers = pending_offers
         self._requests: dict[int, Request] = {}
@@ -541,22 +527,13 @@ class Requests:
 class Signals:
     """The state machine that reacts to signals."""
 
-    def __init__(
-        self,
-        name: str,
-        catalog: Catalog,
-        membership: Membership,
-        rules: Rules,
-        anti_entropy: AntiEntropy,
-        transfer: Transfer,
-        requests: Requests,
-    ) -> None:
-        self._name = name
-        self._catalog = catalog
-        self._membership = membership
-        self._rules = rules
+    def __init__(self, context: Context, anti_entropy: AntiEntropy, requests: Requests) -> None:
+        self._name = context.name
+        self._catalog = context.catalog
+        self._membership = context.membership
+        self._rules = context.rules
         self._anti_entropy = anti_entropy
-        self._transfer = transfer
+        self._transfer = context.transfer
         self._requests = requests
         self._own_tickets = 0  # last ticket of a sync that this node started itself; these are negative
 

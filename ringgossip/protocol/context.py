@@ -1,0 +1,57 @@
+"""What nearly every state machine above membership and transfers needs, as one constructor argument."""
+
+from dataclasses import dataclass
+
+from ringgossip.content.catalog import Catalog
+from ringgossip.identity import PeerId
+from ringgossip.protocol.breakers import Breakers
+from ringgossip.protocol.cluster_clock import ClusterClock
+from ringgossip.protocol.connections import Dialing, Unsent
+from ringgossip.protocol.core import Draw, Signer
+from ringgossip.protocol.download.transfer import Transfer
+from ringgossip.protocol.membership.membership import Membership
+from ringgossip.protocol.policy.persisted_flags import PersistedFlags
+from ringgossip.protocol.policy.rules import Rules
+from ringgossip.protocol.replicas.inventory import Inventory, Versions
+from ringgossip.protocol.replicas.placement import Placement
+from ringgossip.protocol.replicas.replica_map import ReplicaMap
+from ringgossip.protocol.settings import ProtocolSettings
+from ringgossip.protocol.upload.serving import Serving
+
+
+@dataclass(frozen=True, slots=True)
+class Context:
+    """This peer's identity, and the state machines that the others build on.
+
+    A state machine keeps the fields that it uses, so the first lines of its constructor list its
+    dependencies. The machines in here are constructed first, and take theirs one by one.
+    """
+
+    cluster: str
+    me: PeerId
+    name: str
+    signer: Signer
+    boot: int
+    started_at: float
+    settings: ProtocolSettings  # as at the start; `rules.settings` follows reloads
+    rng: Draw
+
+    # Members and links.
+    membership: Membership
+    breakers: Breakers
+    dialing: Dialing
+    unsent: Unsent
+    clock: ClusterClock
+
+    # Records, and the policy for them.
+    catalog: Catalog
+    flags: PersistedFlags
+    rules: Rules
+
+    # Copies: ours, those of others, and those on their way.
+    inventory: Inventory
+    versions: Versions
+    replica_map: ReplicaMap
+    placement: Placement
+    serving: Serving
+    transfer: Transfer
