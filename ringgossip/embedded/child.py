@@ -42,7 +42,7 @@ def main() -> None:
     for kind in kinds:
         register_kind(kind)
 
-    # Load the configuration in a subprocess, in parallel with the imports: both take about equally long.
+    # Load the configuration in a subprocess, in parallel with the imports; PyYAML stays out of this process.
     settings = begin_loading(Path(order["config"])) if order["config"] and not order["token"] else None
     from ringgossip.embedded.serving import serve
 
