@@ -59,14 +59,14 @@ def pair(folder: Path, way: str, port: int, seed: str, **more: Any) -> Iterator[
     peers = []
     if meet := way in ("relay", "https"):
         third = {"listen": seed, "want": [], "receive": [], "forward": way == "relay"}
-        peers.append(PeerProcess(write_config(folder, "third", **third)))
+        peers.append(PeerProcess(write_config(folder, "third", **third), fork=False))
     for name, host in (("giver", GIVER), ("taker", TAKER)):
         keys = {"listen": f"127.0.0.1:{ports[name]}", "advertise": [f"{host}:{ports[name]}"]}
         if name == "giver" and way == "https":
             keys |= {"chunks": f"{host}:{port}"}
         if name == "taker" or meet:
             keys |= {"seeds": [seed], **more}
-        peers.append(PeerProcess(write_config(folder, name, **keys)))
+        peers.append(PeerProcess(write_config(folder, name, **keys), fork=False))
     giver, taker = peers[-2:]
     try:
         for peer in peers:

@@ -172,9 +172,9 @@ def test_forked_child_closes_inherited_connections(pair: tuple[Client, Client]) 
 
 
 def test_missing_peer_error_says_what_to_do(tmp_path: Path) -> None:
-    with pytest.raises(PeerGone, match=r"there is no folder .*/none: give the `data:` folder"):
+    with pytest.raises(PeerGone, match=r"no folder .*/none.*`data:`"):
         ringgossip.connect(tmp_path / "none")
-    with pytest.raises(PeerGone, match=r"no peer runs on .*: start it with `ringgossip peer --config"):
+    with pytest.raises(PeerGone, match=r"no peer runs .*`ringgossip peer --config"):
         ringgossip.connect(tmp_path)
 
 

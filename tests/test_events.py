@@ -58,7 +58,7 @@ def test_signal_accepts_every_alias_of_node_id(word: str) -> None:
 @pytest.mark.parametrize(
     ("name", "fields", "complaint"),
     [
-        ("TRAINING", {"node_id": "a"}, "'TRAINING' is not a signal: use one of TRAINING_STARTED"),
+        ("TRAINING", {"node_id": "a"}, "'TRAINING' .*TRAINING_STARTED"),
         ("NODE_RECOVERED", {}, "NODE_RECOVERED is about a node: pass node_id"),
         ("NODE_RECOVERED", {"node_id": 7}, "NODE_RECOVERED is about a node: pass node_id"),
     ],

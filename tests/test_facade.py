@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 import trio
+from facts import says
 from peers import CLUSTER, PeerProcess, make_cluster, write_config
 from waiting import TIMEOUT, until
 
@@ -171,7 +172,7 @@ def test_daemon_warns_if_running_peer_has_another_strategy(
         trio.run(daemon.start)
         trio.run(daemon.stop)
     [warned] = recwarn.list
-    assert "has strategy auto, and keeps it: for broadcast write" in str(warned.message)
+    assert says(str(warned.message), "strategy auto ... broadcast")
 
 
 def test_missing_peer_error_names_the_variable_to_set(

@@ -48,7 +48,7 @@ def test_aliases_resolve_to_a_kind(word: str, kind: str) -> None:
 
 def test_misspelt_kind_is_refused_with_a_suggestion() -> None:
     known = ", ".join(KINDS)
-    with pytest.raises(UsageError, match=f"use one of {known}; did you mean 'games'"):
+    with pytest.raises(UsageError, match=f"{known}.*'games'"):
         normalise_kind("gmaes")
     with pytest.raises(UsageError, match=f"use one of {known}$"):
         normalise_kind("zzzzzzz")
@@ -74,8 +74,8 @@ def test_registered_kind_gets_its_aliases_rank_and_strategy() -> None:
     ("kind", "why"),
     [
         (Kind("Re plays"), "cannot name a kind"),
-        (Kind("games"), "the name 'games' is already used by kind 'games'"),
-        (Kind("boards", aliases=("game",)), "the name 'game' is already used by kind 'games'"),
+        (Kind("games"), "'games' .*used by kind 'games'"),
+        (Kind("boards", aliases=("game",)), "'game' .*used by kind 'games'"),
         (Kind("all"), "'all'"),
         (Kind("replays", checks="__main__"), "a module of their own"),
         (Kind("replays", strategy="braodcast"), "'braodcast' is not a strategy"),

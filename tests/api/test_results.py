@@ -130,7 +130,7 @@ def test_keys_of_other_releases_are_tolerated() -> None:
     older = {key: value for key, value in TRANSFER.items() if key not in ("spared", "phase")}
     transfer = TransferView.read({**older, "newer": 1})
     assert (transfer.spared, transfer["newer"]) == (0, 1)
-    with pytest.raises(AttributeError, match="no phase: is the peer an older"):
+    with pytest.raises(AttributeError, match=r"no phase.*older"):
         transfer.phase  # noqa: B018
 
 

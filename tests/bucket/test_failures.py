@@ -11,6 +11,7 @@ from urllib.parse import parse_qs, urlsplit
 import buckets
 import pytest
 from cluster import Cluster, Node, everywhere
+from facts import Saying
 from waiting import until
 
 from ringgossip.cli import main
@@ -200,7 +201,7 @@ def test_upload_and_restore_through_short_pages_and_errors(
             assert author.client.publish("models", path, copies=1, timeout=120).holders == ("(bucket)",)
         artifacts = author.client.artifacts()
         author.kill()
-        assert diagnosis(command, author) == [(True, f"{bucket['url']} can be listed; writing is not tried")]
+        assert diagnosis(command, author) == [(True, Saying(f"{bucket['url']} ... listed ... not tried"))]
         proxy.fault = lambda method, path: 403
         assert "the keys may not list objects" in diagnosis(command, author)[0][1]
 

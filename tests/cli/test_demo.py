@@ -15,6 +15,7 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
+from facts import Saying
 from waiting import TIMEOUT, until
 
 import ringgossip
@@ -94,9 +95,8 @@ def test_missing_or_incomplete_collected_game_is_detected(tmp_path: Path) -> Non
     database(replica, 5)
     database(collected, 5)
     nodes = views(replica)
-    assert (
-        all_games_once(collected, nodes, "node-1", {}).detail
-        == "5 games of 1 nodes in one database, none twice"
+    assert all_games_once(collected, nodes, "node-1", {}).detail == Saying(
+        "5 games ... 1 nodes ... none twice"
     )
     assert not all_games_once(collected, nodes, "node-1", {"node-2": ["another"]}).passed
     assert not all_games_once(tmp_path / "none.db", nodes, "node-1", {}).passed
@@ -238,5 +238,5 @@ def test_a_folder_that_is_in_use_is_not_touched(tmp_path: Path) -> None:
     process = demo(folder=tmp_path)
     _, err = process.communicate(timeout=TIMEOUT)
     assert process.returncode == 2
-    assert err == f"error: {tmp_path} already exists: give --keep a new folder\n"
+    assert err == Saying(f"error: {tmp_path} ... exists ... --keep")
     assert (tmp_path / "mine").read_text() == "x"

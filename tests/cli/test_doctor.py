@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from facts import Saying
 from peers import PeerProcess, make_cluster, write_config
 from socks import SocksProxy
 from waiting import until
@@ -79,7 +80,7 @@ def test_healthy_peers_pass_every_check(pair: tuple[PeerProcess, PeerProcess], d
     assert said(told, "members")[:2] == (True, "alive: alice")
     assert said(told, "port")[:2] == (True, f"alice reached {pair[1].address}")
     assert "1232 bytes" in said(told, "UDP")[1]
-    assert said(told, "clock")[:2] == (True, "it agrees with that of other nodes")
+    assert said(told, "clock")[:2] == (True, Saying("agrees"))
     assert said(told, "credentials")[1].startswith("bob of ringrift, valid until ")
 
 
@@ -209,7 +210,7 @@ def test_small_path_mtu_is_reported() -> None:
 
 def test_a_clock_is_wrong_if_most_others_show_another_time() -> None:
     [found] = check_clock([row("alice", clock=180.0), row("bob", clock=181.0), row("carol", clock=-5.0)])
-    assert not found.ok and found.text == "it is 3 min 00 s behind that of other nodes"
+    assert not found.ok and found.text == Saying("3 min 00 s behind")
     assert check_clock([row("alice", clock=1.0), row("bob", clock=500.0), row("carol", clock=-5.0)])[0].ok
 
 

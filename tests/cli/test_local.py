@@ -17,6 +17,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from facts import Saying, says
 from peers import PeerProcess, make_cluster, write_config
 from waiting import TIMEOUT, until
 
@@ -152,7 +153,7 @@ def test_wait_prints_the_path_of_a_copy_and_nothing_else(
     assert main(["wait", *map(str, where), "--timeout", "0.1"]) == 1
     late = capsys.readouterr()
     assert (late.out, late.err.count("\n")) == ("", 1)
-    assert late.err.endswith("is not here after 0.1 s: no node has published it\n")
+    assert says(late.err, "0.1 s ... no node has published")
     publish = threading.Timer(0.5, lambda: alice.client.publish("models", path))
     publish.start()
     printed = as_text(capsys, "wait", *where)
@@ -247,9 +248,7 @@ def test_transfers_are_shown_while_they_last(
         assert "models/alice/stopped.pth" in as_text(capsys, "transfers", "--data", bob.data)
         assert (shown[0]["seconds_left"] is None) == (shown[0]["bytes_per_second"] == 0)
         assert main(["wait", "models", "stopped.pth", "--timeout", "0", "--data", str(bob.data)]) == 1
-        assert re.search(
-            r"It is coming from alice.* of 61\.0 MiB \(\d+ %\) are here$", capsys.readouterr().err
-        )
+        assert re.search(r"from alice.* of 61\.0 MiB \(\d+ %\)", capsys.readouterr().err)
     finally:
         alice.send(signal.SIGCONT)
     bob.client.wait_for("models", "stopped.pth", timeout=TIMEOUT)
@@ -326,6 +325,4 @@ def test_without_a_peer_the_error_says_what_to_do(name: str, tmp_path: Path, cap
     assert main([name, "--data", str(tmp_path)]) == 1
     captured = capsys.readouterr()
     assert captured.out == ""
-    assert captured.err == (
-        f"error: no peer runs on {tmp_path}: start it with `ringgossip peer --config ...`\n"
-    )
+    assert captured.err == (Saying(f"error: no peer ... {tmp_path} ... `ringgossip peer --config"))

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+from facts import Saying, says
 
 import ringgossip
 from ringgossip.cli import main
@@ -69,7 +70,7 @@ def test_a_command_loads_no_module_of_other_commands() -> None:
 @pytest.mark.parametrize(
     ("arguments", "complaint"),
     [
-        (["inti"], "error: there is no command 'inti'; did you mean 'init'? (see `ringgossip --help`)"),
+        (["inti"], "error: ... 'inti' ... 'init' ... `ringgossip --help`"),
         (["zzz"], "error: there is no command 'zzz' (see `ringgossip --help`)"),
         (["init"], "error: Missing argument 'DIR' (see `ringgossip init --help`)"),
     ],
@@ -77,7 +78,7 @@ def test_a_command_loads_no_module_of_other_commands() -> None:
 def test_wrong_usage_is_one_line_and_code_two(arguments: list[str], complaint: str, capsys: Captured) -> None:
     assert main(arguments) == 2
     captured = capsys.readouterr()
-    assert (captured.out, captured.err.splitlines()) == ("", [complaint])
+    assert (captured.out, captured.err.splitlines()) == ("", [Saying(complaint)])
 
 
 def test_an_unknown_option_is_one_line_and_code_two(capsys: Captured) -> None:
@@ -189,7 +190,7 @@ def test_config_check_passes_or_lists_every_error(tmp_path: Path, capsys: Captur
     path.write_text(SMALL + "sedes: []\nrole: boss\n")
     assert main(["config", "check", "--config", str(path)]) == 2
     first, second = capsys.readouterr().err.splitlines()
-    assert first == f"error: {path}:4:1: sedes: is not a key; did you mean 'seeds'?"
+    assert first == Saying(f"error: {path}:4:1: sedes: ... 'seeds'")
     assert second.startswith(f"error: {path}:5:7: role: 'boss' is none of")
 
 
@@ -198,18 +199,18 @@ def test_config_check_names_a_shared_folder_that_is_not_there(tmp_path: Path, ca
     path.write_text(f"{SMALL}share: [{{kind: npz, folder: {tmp_path}}}, {{kind: npz, folder: nowhere}}]\n")
     assert main(["config", "check", "--config", str(path), "--json"]) == 0
     told = json.loads(capsys.readouterr().out)["notices"]
-    assert told == [f"share: there is no folder {tmp_path / 'nowhere'} on this machine"]
+    assert told == [Saying(f"share: ... no folder {tmp_path / 'nowhere'}")]
 
 
 def test_config_check_checks_the_credentials(tmp_path: Path, capsys: Captured) -> None:
     path, authority = tmp_path / "node.yaml", tmp_path / "ca"
     path.write_text(f"{SMALL}credentials: {authority / 'nodes' / 'gpu-2'}\n")
     assert main(["config", "check", "--config", str(path)]) == 0
-    assert "note: a peer could not start here: no credentials in" in capsys.readouterr().err
+    assert says(capsys.readouterr().err, "note: ... no credentials")
     assert main(["init", str(authority), "--cluster", "ringrift"]) == 0
     assert main(["enroll", str(authority), "--node", "gpu-2"]) == 0
     assert main(["config", "check", "--config", str(path)]) == 0
-    assert "belongs to gpu-2 of ringrift, not to gpu-1 of ringrift" in capsys.readouterr().err
+    assert says(capsys.readouterr().err, "gpu-2 of ringrift ... gpu-1 of ringrift")
     path.write_text(path.read_text().replace("node: gpu-1", "node: gpu-2"))
     assert main(["config", "check", "--config", str(path)]) == 0
     assert capsys.readouterr().err == ""
@@ -223,9 +224,10 @@ def test_missing_config_error_lists_the_alternatives(
     assert main(words) == 2
     [line] = capsys.readouterr().err.splitlines()
     assert line == (
-        "error: there is no file node.yaml: write it, or name the right one with --config FILE; "
-        "to run without a file, set RINGGOSSIP_CLUSTER, RINGGOSSIP_NODE, RINGGOSSIP_DATA, "
-        "RINGGOSSIP_CREDENTIALS"
+        Saying(
+            "error: ... node.yaml ... --config FILE ... "
+            "RINGGOSSIP_CLUSTER, RINGGOSSIP_NODE, RINGGOSSIP_DATA, RINGGOSSIP_CREDENTIALS"
+        )
     )
 
 

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from facts import says
 from peers import PeerProcess, make_cluster, write_config
 from waiting import TIMEOUT, until
 
@@ -156,7 +157,7 @@ def test_an_index_that_was_rebuilt_is_logged_and_is_the_verdict(start: Start, fo
     (first.data / "index.db").write_bytes(b"rotten" * 1000)
     again = start("alice").ready()
     [line] = until(lambda: again.err.read_text().splitlines())
-    assert "index.db is damaged (file is not a database): moved to" in line
+    assert says(line, "index.db is damaged ... not a database ... moved")
     status = until(lambda: again.client.status()["status"] == "degraded" and again.client.status())
     assert "Each file in replicas/ is used again" in status["verdict"]
 

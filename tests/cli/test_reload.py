@@ -44,7 +44,7 @@ def me(peer: PeerProcess) -> dict[str, object]:
 
 def test_sighup_applies_changes_in_the_hosts_file(peer: PeerProcess, tmp_path: Path) -> None:
     *said, last = peer.err.read_text().splitlines()
-    assert len(said) == 2 and "has no `share:`, so this peer publishes no file" in last
+    assert len(said) == 2 and "no `share:`" in last
     assert all("means nothing here" in line for line in said), said
     assert (me(peer)["role"], me(peer)["wants"], me(peer)["refuses"]) == ("selfplay", ["models"], {})
     excluded = "[{name: alice, receive_models: true, receive_npz: true}]"

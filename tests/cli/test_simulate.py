@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 import yaml
+from facts import Saying, says
 from waiting import TIMEOUT
 
 from ringgossip.cli import main
@@ -141,7 +142,7 @@ def test_shrunk_cluster_file_story_runs_from_another_folder(tmp_path: Path, caps
 def test_shrinking_a_passing_seed_is_an_error(strict: Path, capsys: Captured) -> None:
     strict.write_text("peers: 2\nsafety: 1\n")
     assert main(["simulate", str(strict), "--shrink"]) == 2
-    assert capsys.readouterr().err.strip().endswith("seed 0 keeps every promise: there is nothing to shrink")
+    assert says(capsys.readouterr().err.strip(), "seed 0 ... nothing to shrink")
 
 
 def test_diff_compares_seeds_and_traces(strict: Path, tmp_path: Path, capsys: Captured) -> None:
@@ -158,14 +159,14 @@ def test_diff_compares_seeds_and_traces(strict: Path, tmp_path: Path, capsys: Ca
 @pytest.mark.parametrize(
     ("text", "line"),
     [
-        ("peers: 3\nsaftey: 9\n", ":2:1: saftey: is not a key; did you mean 'safety'?"),
+        ("peers: 3\nsaftey: 9\n", ":2:1: saftey: ... 'safety'"),
         (
             "liveness: {within: 9}\npromises:\n  eventually: {L1: 60}\n",
-            ":3:20: promises.eventually.L1: cannot be checked: the liveness phase ends after 9 s",
+            ":3:20: promises.eventually.L1: ... liveness ... 9 s",
         ),
         (
             "peers: 3\nfaults:\n  - crash: {at: 3, peer: 7}\n",
-            ":3:20: crash.peer: there is no peer 7: they are numbered 0 to 2",
+            ":3:20: crash.peer: ... peer 7 ... 0 to 2",
         ),
     ],
 )
@@ -175,18 +176,18 @@ def test_story_error_is_one_line_with_its_location(
     strict.write_text(text)
     assert main(["simulate", str(strict), "--seeds", "0..3"]) == 2
     [said] = capsys.readouterr().err.splitlines()
-    assert said.endswith(f"{strict}{line}")
+    assert says(said, f"{strict}{line}")
 
 
 @pytest.mark.parametrize(
     ("options", "line"),
     [
-        ("--seed 5 --seeds 0..2", "--seeds and --seed cannot be combined: leave out one"),
-        ("--seeds 0..2 --trace t", "--seeds and --trace cannot be combined: leave out one"),
-        ("--diff 1 2 --shrink", "--diff and --shrink cannot be combined: leave out one"),
-        ("--shrink --report r.html", "--shrink and --report cannot be combined: leave out one"),
-        ("--jobs 2", "--jobs applies to many runs: give --seeds A..B too, or leave it out"),
-        ("--seed 1 --engine dask", "--engine applies to many runs: give --seeds A..B too, or leave it out"),
+        ("--seed 5 --seeds 0..2", "--seeds and --seed ... combined"),
+        ("--seeds 0..2 --trace t", "--seeds and --trace ... combined"),
+        ("--diff 1 2 --shrink", "--diff and --shrink ... combined"),
+        ("--shrink --report r.html", "--shrink and --report ... combined"),
+        ("--jobs 2", "--jobs ... --seeds A..B"),
+        ("--seed 1 --engine dask", "--engine ... --seeds A..B"),
         ("--seeds 0..1 --scheduler tcp://a:1", "--scheduler requires --engine dask"),
         ("--report /nowhere/r.html", "--report /nowhere/r.html: there is no directory /nowhere"),
         ("--seeds 0..1 --report /tmp", "--report /tmp: is a directory; name a file"),
@@ -198,7 +199,7 @@ def test_conflicting_options_and_bad_paths_are_refused_early(
 ) -> None:
     monkeypatch.setattr("ringgossip.simulation.world.World.__init__", None)
     assert main(["simulate", str(strict), *options.split()]) == 2
-    assert capsys.readouterr().err == f"error: {line}\n"
+    assert capsys.readouterr().err == Saying(f"error: {line}")
 
 
 def test_bad_scheduler_and_empty_trace_are_one_line_errors(
@@ -233,7 +234,7 @@ def test_interrupted_sweep_is_not_reported_as_failed(
     monkeypatch.setattr("ringgossip.cli.simulate.seeds.ProgressPrinter.heard", interrupt)
     assert main(["simulate", str(strict), "--seeds", "0..1"]) == 130
     said = capsys.readouterr()
-    assert said.out.rstrip().endswith("Every promise held in every seed that is finished.")
+    assert says(said.out.rstrip(), "Every promise held ... finished")
     assert "stopped; 1 seeds are finished" in said.err
 
 

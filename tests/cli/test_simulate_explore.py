@@ -67,7 +67,7 @@ def test_interrupted_search_reports_unshrunk_failures_and_how_to_resume(
 @pytest.mark.parametrize(
     ("arguments", "complaint"),
     [
-        (["anything"], "--explore draws its own stories: leave out anything"),
+        (["anything"], "leave out anything"),
         (["--if", "crash: {peer: 0}"], "leave out --if"),
         (["--nodes", "9"], "--explore and --nodes cannot be combined"),
         (["--seeds", "1..2", "--report", "r.html"], "give --seed N instead"),

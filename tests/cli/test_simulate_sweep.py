@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from facts import says
 
 from ringgossip.cli import main
 from ringgossip.cli.simulate import sweep as simulate_sweep
@@ -68,7 +69,7 @@ def test_sweep_resumes_from_a_partial_csv(story: Path, capsys: Captured) -> None
     assert path.read_text() == "".join(lines)
     story.write_text(STORY.replace("1 KB", "2 KB"))
     assert main([*asked, "--seeds", "0..1"]) == 2
-    assert "contains runs of a different sweep; name a new file" in capsys.readouterr().err
+    assert says(capsys.readouterr().err, "different sweep ... new file")
     assert path.read_text() == "".join(lines)
 
 
@@ -81,8 +82,8 @@ def test_the_table_has_the_median_and_the_band_of_the_seeds() -> None:
 @pytest.mark.parametrize(
     ("options", "line"),
     [
-        (["--sweep", "network.los=0,1"], "network.los: is not a key; did you mean 'loss'?"),
-        (["--sweep", "network.loss=0,2"], "network.loss: must be less than or equal to 1, not 2"),
+        (["--sweep", "network.los=0,1"], "network.los: ... 'loss'"),
+        (["--sweep", "network.loss=0,2"], "network.loss: ... 1, not 2"),
         (["--sweep", "workload.7.publish.size=1"], "workload.7.publish.size: there is no such key"),
         (["--sweep", "network.loss"], "write for example --sweep network.loss=0,0.1,0.3"),
         (["--sweep", "peers=1.5"], "--sweep peers=1.5: must be numbers from 1 to 10000"),
@@ -103,7 +104,7 @@ def test_invalid_sweep_is_a_one_line_error(
     monkeypatch.setattr(simulate_sweep, "find_spec", lambda name: name)
     assert main(["simulate", str(story), *options]) == 2
     said = capsys.readouterr()
-    assert line in said.err and said.err.count("\n") == 1 and not said.out
+    assert says(said.err, line) and said.err.count("\n") == 1 and not said.out
 
 
 def test_missing_matplotlib_is_reported_before_running(

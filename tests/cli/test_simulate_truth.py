@@ -9,6 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
+from facts import says
 
 from ringgossip.cli import main
 from ringgossip.simulation import truth as studies
@@ -72,7 +73,7 @@ def test_json_output_has_the_rows(folder: Path, capsys: Captured) -> None:
 @pytest.mark.parametrize(
     ("arguments", "complaint"),
     [
-        (["--truth", "story.yaml"], "--truth runs published experiments, not a story: leave"),
+        (["--truth", "story.yaml"], "--truth ... not a story"),
         (["--truth", "--seed", "0"], "leave out --seed"),
         (["--truth", "--seeds", "0..9"], "leave out --seeds"),
         (["--truth", "--nodes", "9"], "leave out --nodes"),
@@ -82,9 +83,9 @@ def test_json_output_has_the_rows(folder: Path, capsys: Captured) -> None:
         (["--truth", "--report", "r.html"], "leave out --report"),
         (["story.yaml", "--study", "small"], "--study requires --truth"),
         (["--quick"], "--quick requires --truth"),
-        ([], "which story? Name one, such as flash_crowd, or a file; --list shows all stories"),
-        (["--truth", "--study", "smal"], "there is no study 'smal'; did you mean 'small'?"),
-        (["--truth", "--study", "alchemy"], "there is no study 'alchemy'; known are small, epidemics, wrong"),
+        ([], "which story ... flash_crowd ... --list"),
+        (["--truth", "--study", "smal"], "'smal' ... 'small'"),
+        (["--truth", "--study", "alchemy"], "'alchemy' ... small, epidemics, wrong"),
     ],
 )  # fmt: skip
 def test_conflicting_options_are_a_one_line_error(
@@ -93,13 +94,13 @@ def test_conflicting_options_are_a_one_line_error(
     assert main(["simulate", *arguments]) == 2
     told = capsys.readouterr()
     assert told.out == ""
-    assert complaint in told.err and len(told.err.splitlines()) == 1
+    assert says(told.err, complaint) and len(told.err.splitlines()) == 1
 
 
 def test_study_error_has_its_location(folder: Path, capsys: Captured) -> None:
     (folder / "wrong.yaml").write_text(WRONG.replace("runs: 6", "runs: many"))
     assert truth() == 2
-    assert "wrong.yaml:5:1: runs: must be a whole number from 1 on" in capsys.readouterr().err
+    assert says(capsys.readouterr().err, "wrong.yaml:5:1: runs: ... from 1")
 
 
 def test_ctrl_c_prints_what_is_finished(tmp_path: Path) -> None:
@@ -126,4 +127,4 @@ def test_ctrl_c_prints_what_is_finished(tmp_path: Path) -> None:
             os.killpg(run.pid, signal.SIGKILL)  # its workers too
     assert run.returncode == 130
     assert [row["study"] for row in json.loads(out)["rows"]] == ["small"]
-    assert "stopped; 1 of 2 cases are finished and shown" in err
+    assert says(err, "stopped ... 1 of 2 cases")

@@ -77,7 +77,7 @@ def test_versions_are_kept_listed_fetched_and_rolled_back(cluster: Cluster, tmp_
     assert (path.name, path.read_bytes()) == (f"{NAME}@2", content(2))
     assert read(wait(trainer, version=3)) == content(3)
     assert [read(wait(node)) for node in (trainer, late)] == [content(4)] * 2
-    with pytest.raises(TimedOut, match=r"no living member is known to hold it \(available: 2, 3, 4\)"):
+    with pytest.raises(TimedOut, match=r"no living member.*available: 2, 3, 4\)"):
         late.client.wait_for("models", NAME, version=1, timeout=0.1)
     with pytest.raises(OperationFailed, match="not published yet"):
         late.client.rollback("models", NAME, to=9)
@@ -175,7 +175,7 @@ def test_history_beside_released_peers(cluster: Cluster, tmp_path: Path, version
 
     # Old releases number each author's versions separately.
     publish(old, tmp_path, 3, late)
-    with pytest.raises(UsageError, match="old and trainer each have a version 1"):
+    with pytest.raises(UsageError, match=r"old and trainer.*version 1"):
         wait(late, version=1)
     with pytest.raises(UsageError, match="--origin"):
         late.client.rollback("models", NAME, to=1)

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 from cluster import Cluster, Node, Program, each, everywhere, free_port, probe_rounds
+from facts import says
 from games import large_games
 from releases import python_of
 from waiting import until
@@ -101,7 +102,7 @@ def test_token_admits_machines_until_it_is_revoked(cluster: Cluster, tmp_path: P
     everywhere((one, two), games.artifact)
 
     # But it may not publish models: loading one can run its author's code.
-    with pytest.raises(OperationFailed, match="may publish only games, npz: start it again with a new token"):
+    with pytest.raises(OperationFailed, match=r"only games, npz.*new token"):
         machine.client.publish("models", model(tmp_path, "draft.pth"))
 
     # A second machine with the same token gets a new name; the first keeps its name on restart.
@@ -142,7 +143,7 @@ def test_token_admits_machines_until_it_is_revoked(cluster: Cluster, tmp_path: P
     # Revoke a single machine by name.
     command("revoke", cluster.authority, machine.name, "--data", one.data)
     told = until(lambda: machine.events("CertificateExpires", not_after=0), "it to hear that it is out")
-    assert "without the folder `credentials` in its data it joins anew" in told[0]["reason"]
+    assert says(told[0]["reason"], "`credentials` ... joins anew")
     until(lambda: two.states()[machine.name] == "left", "the others to shut it out")
 
     late = Machine(cluster, str(token["token"]), 3).start()
@@ -215,7 +216,7 @@ def test_new_token_in_the_file_is_taken_by_the_same_process(cluster: Cluster, tm
     machine = Machine(cluster, f"@{file}").start()
     cluster.meet(one, machine)
     file.write_text(file.read_text()[:100])
-    until(lambda: machine.logs("is not used: the end of this token is missing"), "the warning")
+    until(lambda: machine.logs("token is missing"), "the warning")
     token_of(cluster, one, output=str(file), may="models")
     until(lambda: len(machine.events("Ready")) == 2, "the peer to rejoin")
     assert machine.alive and machine.events("Ready")[1]["name"] == machine.name

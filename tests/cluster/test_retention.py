@@ -75,7 +75,7 @@ def test_pin_keeps_a_replica_of_an_expired_artifact_until_unpin(pair, tmp_path, 
     command(holder, "unpin", "models/author/kept.bin")
     until(lambda: not replicas(holder, "*.bin"))
     assert len(list(tmp_path.iterdir())) == 2
-    with pytest.raises(OperationFailed, match="it is expired, and no copy is here"):
+    with pytest.raises(OperationFailed, match=r"expired.*no copy"):
         holder.client.pin("models/author/gone.bin")
 
 

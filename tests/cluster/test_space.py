@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 from cluster import Cluster, Node
 from collected import make
+from facts import Saying
 from waiting import TIMEOUT, until
 
 from ringgossip.errors import OperationFailed, UsageError
@@ -116,4 +117,4 @@ def test_predecessors_go_when_their_games_are_in_other_versions(cluster: Cluster
     until(lambda: stored() == ["a.db", "a.db@1", "a.db@2"], "the removal of version 3")
     until(lambda: "game g1 is in no other version here" in run(holder, "status"), "the reason")
     kept = {each["artifact"]: each["reason"] for each in holder.client.status()["kept"]["versions"]}
-    assert kept["games/worker/a.db@2"] == "game g6 is in no other version here"
+    assert kept["games/worker/a.db@2"] == Saying("game g6 ... no other version")

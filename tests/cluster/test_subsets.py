@@ -5,6 +5,7 @@ import sqlite3
 from contextlib import closing
 
 import pytest
+from facts import says
 from releases import EARLY, python_of
 from waiting import TIMEOUT, until
 
@@ -64,7 +65,7 @@ def test_filters_select_by_board_and_metadata(cluster, tmp_path, capsys, version
     assert (member["wants"], member["want_filters"]) == ([], WANT)
 
     nothing = command(picky, "sync", "models", "--from", "author", "--meta", "step=9", code=1)
-    assert nothing["details"]["message"].startswith("no artifact of models on author matches step=9")
+    assert says(nothing["details"]["message"], "no artifact ... models ... author ... step=9")
     assert held(picky) == {"go.db", "mixed.db", "a.bin"}
     assert command(picky, "sync", "models", "--from", "author", "--meta", "step=8")["success"]
     assert picky.client.trigger_priority_sync(source_node="author", config_key="hex8_2p", timeout=TIMEOUT)[

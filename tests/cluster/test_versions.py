@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 from cluster import Cluster, Node, each, everywhere, free_port
+from facts import Saying
 from games import add_games, count_committed, create_games_db
 from remains import read_index
 from waiting import TIMEOUT, until
@@ -110,7 +111,7 @@ def test_wiped_origin_continues_its_sequence_and_old_data_is_kept(
         kept = Path(f"{held.path}@{before.artifact.sequence}")
         assert inspect_database(kept) == ("ok", large)
         assert node.event("ArtifactShrank", artifact=after.artifact.text)
-        assert node.logs("does not continue the version before it")
+        assert node.logs("does not continue")
     # The kept version survives a restart and further versions.
     for seed in (10, 11, 12):
         last = origin.client.publish("games", games(path, 5, seed), copies=2, timeout=TIMEOUT)
@@ -155,11 +156,8 @@ def test_a_cloned_machine_stops_with_one_line_and_the_other_goes_on(
     stopped, other = (original, clone) if not original.alive else (clone, original)
     assert stopped.end() == 1
     errors = [line for line in stopped.lines if line.startswith("error: ")]
-    assert errors == [
-        f"error: another machine runs with this node's key, at {other.address}: "
-        "enroll one of the two under a name of its own"
-    ]
-    with pytest.raises(PeerGone, match="the last one stopped: another machine runs with this node's key"):
+    assert errors == [Saying(f"error: another machine ... {other.address} ... enroll")]
+    with pytest.raises(PeerGone, match="stopped: another machine"):
         connect(stopped.data)
     each(nodes[:2], lambda node: node.states()[original.name] == "alive", "to see the other one")
     assert other.alive

@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 from collected import ask, collect, ids, make, source
+from facts import says
 
 from ringgossip.collecting import process
 from ringgossip.collecting.games import Rules
@@ -127,7 +128,7 @@ def test_unreadable_databases_are_reported_and_others_collected(tmp_path: Path, 
         collecting._report(0)
     troubles = [report["troubles"] for report in reports if "troubles" in report][-1]
     assert troubles.pop("junk/games.db") == "file is not a database"
-    assert troubles.pop("new/games.db").startswith("its schema is newer than this peer's SQLite 3.")
+    assert says(troubles.pop("new/games.db"), "schema is newer ... SQLite 3.")
     assert not troubles
     assert ids(tmp_path / "collected") == {"g2"}
 

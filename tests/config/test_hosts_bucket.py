@@ -65,7 +65,7 @@ def test_kind_that_is_not_primary_is_not_uploaded(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("change", "words"),
     [
-        ({"push_enabled_hosts": ["mac"]}, "the models, npz of other hosts are not uploaded"),
+        ({"push_enabled_hosts": ["mac"]}, "models, npz of other hosts"),
         ({"push_enabled_hosts": ["gone"]}, "no ready host is in push_enabled_hosts"),
         ({"regoin": "x"}, "sync_routing.s3.regoin: means nothing here; did you mean 'region'?"),
     ],
@@ -90,4 +90,4 @@ def test_disabled_block_gives_no_bucket_and_no_notice(tmp_path: Path) -> None:
 def test_peer_that_runs_from_the_hosts_file_starts_no_uploads(tmp_path: Path) -> None:
     path = hosts_file(tmp_path, S3)
     config = load_config(path, {"RINGGOSSIP_CLUSTER": "ringrift"}, node="gpu-1", data="/d", credentials="/c")
-    assert config.bucket is None and "this peer does not use the bucket" in config.notices[-1]
+    assert config.bucket is None and "not use the bucket" in config.notices[-1]

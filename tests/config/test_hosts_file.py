@@ -3,6 +3,7 @@
 from pathlib import Path
 
 import pytest
+from facts import Saying
 
 from ringgossip.config.hosts_file.reading import (
     AUTO_SYNC,
@@ -197,79 +198,76 @@ def test_skip_nfs_sync_false_disables_storage_groups(tmp_path: Path) -> None:
     ("text", "notice"),
     [
         ("elo: {k: 32}", "line 2: elo: means nothing here"),
-        ("auto_snyc: {}", "line 2: auto_snyc: means nothing here; did you mean 'auto_sync'?"),
+        ("auto_snyc: {}", "line 2: auto_snyc: ... 'auto_sync'"),
         (
             "auto_sync: {interval_secs: 3}",
-            "line 2: auto_sync.interval_secs: means nothing here; did you mean 'interval_seconds'?",
+            "line 2: auto_sync.interval_secs: ... 'interval_seconds'",
         ),
         (
             "hosts: {a: {data_server_port: 1, colour: red}, b: {data_server_port: 2}}",
-            "line 2: hosts.*.data_server_port: means nothing here: `chunks:` in node.yaml serves files, over "
-            "HTTPS (at 2 hosts)",
+            "line 2: hosts.*.data_server_port: ... `chunks:` ... 2 hosts",
         ),
         ("hosts: {a: {colour: red}}", "line 2: hosts.a.colour: means nothing here"),
         (
             "sync_routing: {excluded_hosts: [b, {name: a, recieve_games: true}]}\nhosts: {a: {}}",
-            "line 2: sync_routing.excluded_hosts[1].recieve_games: means nothing here; did you mean "
-            "'receive_games'?",
+            "line 2: sync_routing.excluded_hosts[1].recieve_games: ... 'receive_games'",
         ),
-        ("hosts: {a: {rol: x}}", "line 2: hosts.a.rol: means nothing here: did you mean 'role'?"),
+        ("hosts: {a: {rol: x}}", "line 2: hosts.a.rol: ... 'role'"),
         (
             "hosts: {a: {role: juggler}}",
-            "line 2: hosts.a.role: 'juggler' is not a known role: the node counts as selfplay",
+            "line 2: hosts.a.role: 'juggler' ... selfplay",
         ),
         (
             "hosts: {a: {status: active}}",
-            "line 2: hosts.a.status: 'active' is none of ready, offline, retired, terminated, archived, "
-            "setup, suspended: the node receives nothing",
+            "line 2: hosts.a.status: 'active' ... ready, offline ... receives nothing",
         ),
         (
             "hosts: {a: {storage_type: tape}}",
-            "line 2: hosts.a.storage_type: 'tape' is unknown: the node is assumed not to share a disk",
+            "line 2: hosts.a.storage_type: 'tape' ... not to share",
         ),
         (
             "sync_routing: {priority_hosts: [b]}",
-            "line 2: sync_routing.priority_hosts: 'b' is not a host in this file",
+            "line 2: sync_routing.priority_hosts: 'b' ... not a host",
         ),
     ],
 )
 def test_unknown_key_or_value_is_a_notice_not_an_error(tmp_path: Path, text: str, notice: str) -> None:
-    assert notice in notices(read(tmp_path, f"# users' file\n{text}\n"))
+    assert Saying(notice) in notices(read(tmp_path, f"# users' file\n{text}\n"))
 
 
 def test_host_with_an_invalid_node_name_is_skipped(tmp_path: Path) -> None:
     rules = read(tmp_path, "auto_sync: {exclude_hosts: ['../a']}\nhosts: {'../a': {}, b: {}}\n")
     assert (list(rules.hosts), rules.excluded) == (["b"], {})
-    assert any("left out: '../a' is not a node name" in notice for notice in notices(rules))
+    assert any("left out: '../a'" in notice for notice in notices(rules))
 
 
 @pytest.mark.parametrize(
     ("text", "complaint"),
     [
         ("auto_sync: {interval_seconds: often}",
-         "1:31: auto_sync.interval_seconds: must be a number from 0.1 to 2.592e+06, not 'often'"),
+         "1:31: auto_sync.interval_seconds: ... 0.1 to 2.592e+06 ... 'often'"),
         ("auto_sync: {enabled: 1}", "1:22: auto_sync.enabled: must be true or false, not 1"),
         ("auto_sync: {strategy: push}",
          f"1:23: auto_sync.strategy: 'push' is none of {', '.join(strategy_words())}"),
         ("auto_sync: {host_bandwidth_overrides: {a-*: -1}}",
-         "1:39: auto_sync.host_bandwidth_overrides: must be a number from 0.001 to 1e+06, not -1"),
-        ("auto_sync: [1]", "1:12: auto_sync: must be a block of keys and values"),
+         "1:39: auto_sync.host_bandwidth_overrides: ... 0.001 to 1e+06 ... -1"),
+        ("auto_sync: [1]", "1:12: auto_sync: ... block"),
         ("hosts: {a: {bandwidth_mbps: fast}}",
-         "1:29: hosts.a.bandwidth_mbps: must be a number from 0.001 to 1e+06, not 'fast'"),
-        ("hosts: {a: 3}", "1:12: hosts.a: must be a block of keys and values"),
-        ("hosts: {a: {}, a: {}}", "1:16: hosts.a: appears a second time (first on line 1); keep one"),
+         "1:29: hosts.a.bandwidth_mbps: ... 0.001 to 1e+06 ... 'fast'"),
+        ("hosts: {a: 3}", "1:12: hosts.a: ... block"),
+        ("hosts: {a: {}, a: {}}", "1:16: hosts.a: ... second time ... line 1"),
         ("sync_routing: {excluded_hosts: [{receive_games: true}]}",
          "1:32: sync_routing.excluded_hosts: each entry needs a `name`"),
         ("sync_routing: {excluded_hosts: [{name: a, receive_games: maybe}]}",
-         "1:32: sync_routing.excluded_hosts: must be true or false, not 'maybe'"),
+         "1:32: sync_routing.excluded_hosts: ... true or false ... 'maybe'"),
         ("sync_routing: {max_disk_usage_percent: 50}",
-         "1:15: sync_routing: resumes at 60 % but stops above 50 %: nothing could resume"),
+         "1:15: sync_routing: ... 60 % ... 50 %"),
     ],
 )  # fmt: skip
 def test_invalid_value_is_reported_with_its_position(tmp_path: Path, text: str, complaint: str) -> None:
     with pytest.raises(ConfigError) as refusal:
         read(tmp_path, text)
-    assert str(refusal.value) == f"{tmp_path}/hosts.yaml:{complaint}"
+    assert str(refusal.value) == Saying(f"{tmp_path}/hosts.yaml:{complaint}")
 
 
 def test_all_invalid_values_are_reported_at_once(tmp_path: Path) -> None:

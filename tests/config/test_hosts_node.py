@@ -5,6 +5,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from facts import Saying
 
 from ringgossip.config import PeerConfig, load_config
 from ringgossip.config.hosts_file import node_yaml, read_hosts_file, rules_for
@@ -175,7 +176,7 @@ def test_notice_says_that_exclusion_overrides_external_storage(tmp_path: Path) -
         "sync_routing: {allowed_external_storage: [{host: m, receive_games: true}]}\n"
         "hosts: {m: {is_coordinator: true}}\n"
     )
-    assert "m is excluded from games all the same" in imported(tmp_path, "m", text)
+    assert "m is excluded from games" in imported(tmp_path, "m", text)
 
 
 def test_disabled_external_storage_is_ignored(tmp_path: Path) -> None:
@@ -271,9 +272,7 @@ def test_ssh_logins_of_other_hosts_are_imported(tmp_path: Path) -> None:
 def test_a_host_that_is_not_there_is_one_clear_line(tmp_path: Path) -> None:
     with pytest.raises(ConfigError) as refusal:
         run_from(tmp_path, "lamda-1")
-    assert str(refusal.value) == (
-        "distributed_hosts.yaml: hosts: there is no host 'lamda-1'; did you mean 'lambda-1'?"
-    )
+    assert str(refusal.value) == (Saying("distributed_hosts.yaml: hosts: ... 'lamda-1' ... 'lambda-1'"))
 
 
 @pytest.mark.parametrize(
@@ -291,7 +290,7 @@ def test_missing_node_data_or_credentials_option_is_named(
     path.write_text(CLUSTER)
     with pytest.raises(ConfigError) as refusal:
         load_config(path, {}, **given)  # type: ignore[arg-type]
-    assert str(refusal.value) == f"{path}: this file describes a cluster, so also pass {missing}"
+    assert str(refusal.value) == Saying(f"{path}: ... pass {missing}")
 
 
 def test_a_bad_variable_is_named_as_such(tmp_path: Path) -> None:

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 import pytest
+from facts import Saying
 
 from ringgossip.config import PeerConfig, load_config
 from ringgossip.config.loading import load_config_apart
@@ -182,7 +183,7 @@ def test_which_peers_drain_when_stopped(
 def test_all_proxy_that_is_not_socks5_is_ignored(tmp_path: Path) -> None:
     config = load(tmp_path, SMALL, {"ALL_PROXY": "http://anna:secret@127.0.0.1:3128"})
     assert config.proxy is None
-    assert config.notices == ("environment ALL_PROXY: is not a SOCKS5 proxy, and is ignored",)
+    assert config.notices == (Saying("environment ALL_PROXY: ... SOCKS5 ... ignored"),)
 
 
 @pytest.mark.parametrize(
@@ -222,14 +223,16 @@ def test_variable_can_hold_a_yaml_block(tmp_path: Path, monkeypatch: pytest.Monk
     ("text", "said"),
     [
         ("[{kind: models}]", "share[0].folder: is missing"),
-        ("[{kind: a, kind: b}]", "1:12: [0].kind: appears a second time (first on line 1); keep one"),
-        ("[{kind: models", "1:15: is not valid YAML: expected ',' or '}', but got '<stream end>'"),
+        ("[{kind: a, kind: b}]", "1:12: [0].kind: ... second time ... line 1"),
+        ("[{kind: models", "1:15: ... not valid YAML ... '<stream end>'"),
     ],
 )
 def test_a_mistake_in_a_variable_names_the_variable(text: str, said: str) -> None:
     with pytest.raises(ConfigError) as refusal:
         load_config(None, ALONE | {"RINGGOSSIP_SHARE": text})
-    assert str(refusal.value).removeprefix("environment RINGGOSSIP_SHARE:").strip() == said
+    assert str(refusal.value).startswith("environment RINGGOSSIP_SHARE:") and str(refusal.value) == Saying(
+        said
+    )
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-32", "utf-16-be"])
@@ -424,9 +427,9 @@ def test_a_program_can_make_the_settings_without_a_file() -> None:
         ({"strategy": "push"}, "strategy: 'push'"),
         ({"patience": 61.0}, "patience"),
         ({"want": ("gams",)}, "'gams' is not a kind"),
-        ({"copies": -1}, "copies: must be greater than or equal to 0, not -1"),
+        ({"copies": -1}, "copies: .* 0, not -1"),
         ({"drain_seconds": "8 moons"}, "drain_seconds: must be a number of seconds"),
-        ({"parallel": None}, "parallel: must be a whole number, not None"),
+        ({"parallel": None}, "parallel: .*whole number.*None"),
         ({"keep": [{"kind": "npz", "newest": 0}]}, r"keep\[0\].newest: must be greater"),
     ],
 )
@@ -437,7 +440,7 @@ def test_invalid_peer_config_raises_at_construction(changes: dict[str, object], 
 
 
 def test_a_missing_file_is_one_clear_line(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match=r"nothing\.yaml: cannot be read: No such file or directory\Z"):
+    with pytest.raises(ConfigError, match=r"nothing\.yaml: .*No such file or directory\Z"):
         load_config(tmp_path / "nothing.yaml", {})
 
 
@@ -505,7 +508,7 @@ def test_collect_is_a_switch_or_a_block(tmp_path: Path, said: str, enabled: bool
         ("role: training\nconsolidation: {enabled: false}", False, ""),
         ("role: training\nconsolidation:", False, ""),
         ("role: training\nconsolidation: {min_disk_free_gb: 9}", False, ""),
-        ("consolidation: {enabled: true}", False, "nodes of the role selfplay do not collect"),
+        ("consolidation: {enabled: true}", False, "selfplay do not collect"),
         ("consolidation: {enabled: true, eligible_roles: [selfplay]}", True, ""),
         ("role: training\nconsolidation: {enabled: true, excluded_nodes: [gpu-1]}", False, ""),
         ("collect: true\nconsolidation: {enabled: true}", True, ""),

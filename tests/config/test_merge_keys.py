@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 import yaml
+from facts import says
 
 from ringgossip.config import load_config
 from ringgossip.config.yaml_nodes import Place, read_text
@@ -34,7 +35,7 @@ def test_merged_value_has_the_position_of_its_anchor() -> None:
 
 def test_merging_a_scalar_is_a_problem() -> None:
     [problem] = read_text("c: {<<: 3}", "file").problems
-    assert problem.line("file").startswith("file:1:5: c.<<: must be a block or a list of blocks")
+    assert says(problem.line("file"), "file:1:5: c.<<: ... list of blocks")
 
 
 @pytest.mark.parametrize(

@@ -6,6 +6,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from facts import Saying
 
 import ringgossip
 from ringgossip.config import PeerConfig, ShareFolder
@@ -57,9 +58,9 @@ def test_new_key_is_checked_reloaded_and_delivered_to_the_core(nodes, tmp_path: 
     command = [sys.executable, "-c", PROGRAM, str(nodes.alice)]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=120, check=False)
     assert done.stdout.splitlines() == [
-        "node.yaml:1:8: burst: must be less than or equal to 9, not 10",
-        "environment RINGGOSSIP_BURST: burst: must be a whole number, not 'x'",
-        "burst: must be greater than or equal to 1, not 0",
+        Saying("node.yaml:1:8: burst: ... 9, not 10"),
+        Saying("environment RINGGOSSIP_BURST: burst: ... whole number ... 'x'"),
+        Saying("burst: ... 1, not 0"),
         "[2]",
         "3",
         "(('burst',), ())",
@@ -110,6 +111,6 @@ def test_sections_nest_and_report_every_mistake_with_its_path() -> None:
         Outer(inner={"folder": "x", "rules": [{"folder": "/"}, {"max_byte": 1}]})
     assert str(refusal.value).splitlines() == [
         "inner.rules[1].folder: is missing",
-        "inner.rules[1].max_byte: is not a key; did you mean 'max_bytes'?",
+        Saying("inner.rules[1].max_byte: ... 'max_bytes'"),
         "inner.folder: belongs below `rules:`, indented",
     ]

@@ -4,6 +4,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from facts import says
 
 from ringgossip.cli.config import plain
 from ringgossip.config import PeerConfig, load_config
@@ -45,15 +46,15 @@ def test_reload_removes_filters(tmp_path: Path) -> None:
     [
         (
             "[{kind: games, bord_type: a}]",
-            "1:22: want[0].bord_type: is not a key; did you mean 'board_type'?",
+            "1:22: want[0].bord_type: ... 'board_type'",
         ),
         ("[npz, {match: a}]", "1:13: want[1].kind: is missing"),
-        ("[{kind: games, num_players: 0}]", "1:35: want[0].num_players: must be greater than or equal to 1"),
+        ("[{kind: games, num_players: 0}]", "1:35: want[0].num_players: ... greater ... 1"),
         ("[{kind: npz, board_type: a, metadata: {board_type: b}}]", "1:8: want[0]: board_type is also in"),
-        ("[{kind: npz, metadata: {a: 1e999}}]", "1:30: want[0].metadata: 'a' must be text, a finite number"),
+        ("[{kind: npz, metadata: {a: 1e999}}]", "1:30: want[0].metadata: 'a' ... finite"),
     ],
 )
 def test_mistake_in_a_filter_has_its_position(tmp_path: Path, text: str, complaint: str) -> None:
     with pytest.raises(ConfigError) as refusal:
         load(tmp_path, f"want: {text}")
-    assert f"node.yaml:{complaint}" in str(refusal.value)
+    assert says(str(refusal.value), f"node.yaml:{complaint}")

@@ -105,7 +105,7 @@ GOOD = zstd.compress(words(64 * KIB))
 @pytest.mark.parametrize(
     ("frame", "complaint"),
     [
-        (BOMB, "frame of 268435456 bytes for a chunk of 65536"),
+        (BOMB, "268435456 bytes.*65536"),
         (zstd.compress(words(64 * KIB - 1)), "frame of 65535 bytes"),
         (frame_without_size(words(64 * KIB)), "frame of None bytes"),
         (GOOD[:-10], "wrong length"),

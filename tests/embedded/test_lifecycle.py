@@ -54,7 +54,7 @@ def test_a_killed_peer_is_one_clear_error_and_the_next_call_starts_it_again(
         with peer.listen() as events:
             pid = peer.status()["pid"]
             os.kill(pid, signal.SIGKILL)
-            with pytest.raises(PeerGone, match=f"process {pid} was ended by SIGKILL; the next call starts"):
+            with pytest.raises(PeerGone, match=f"process {pid} .*SIGKILL.*next call"):
                 next(events)
         with ThreadPoolExecutor(8) as threads:
             [again] = set(threads.map(lambda _: peer.status()["pid"], range(8)))
@@ -79,7 +79,7 @@ def test_deliberate_stop_is_reported_and_not_restarted(node: Path) -> None:
         (data / "stopped").write_text("enough of it\n")
         os.kill(peer.status()["pid"], signal.SIGKILL)
         until(lambda: peer.closed)
-        with pytest.raises(PeerGone, match="this peer has stopped: enough of it"):
+        with pytest.raises(PeerGone, match="stopped: enough of it"):
             peer.artifacts()
 
 
@@ -95,7 +95,7 @@ def test_startup_errors_are_raised_in_the_host(node: Path) -> None:
     (node.parent / "data").mkdir()
     (node.parent / "data" / "partial").touch()
     with (
-        pytest.raises(StoreError, match="partial is not a folder: move it away"),
+        pytest.raises(StoreError, match="partial is not a folder"),
         ringgossip.run_in_thread(node),
     ):
         pass

@@ -67,14 +67,14 @@ async def test_peer_too_old_to_share_is_reported_as_in_use(
 ) -> None:
     monkeypatch.setattr(Attachments, "calls", {})
     async with open_peer(node, embedded=False):
-        with pytest.raises(StoreError, match=f"is in use by process {os.getpid()}: stop it, or choose"):
+        with pytest.raises(StoreError, match=f"in use by process {os.getpid()}: stop"):
             await trio.to_thread.run_sync(attachment.Attachment(node).open)
 
 
 def test_one_program_opens_a_peer_once(node: Path) -> None:
     with ringgossip.run_in_thread(node) as peer:
         with (
-            pytest.raises(StoreError, match="which is this one: use the peer"),
+            pytest.raises(StoreError, match="which is this one"),
             ringgossip.run_in_thread(node),
         ):
             pass

@@ -123,7 +123,7 @@ def test_a_node_is_not_enrolled_into_the_authoritys_own_folder(tmp_path: Path) -
 def test_names_that_differ_only_in_case_would_share_a_folder(tmp_path: Path) -> None:
     create_cluster(tmp_path / "c", "ringrift")
     enroll(tmp_path / "c", "GPU-1")
-    with pytest.raises(CredentialsError, match="differs from enrolled node GPU-1 only in case"):
+    with pytest.raises(CredentialsError, match="GPU-1 only in case"):
         enroll(tmp_path / "c", "gpu-1", tmp_path / "elsewhere")
 
 

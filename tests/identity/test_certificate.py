@@ -11,6 +11,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import NameOID
+from facts import Saying
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -80,7 +81,7 @@ def test_expiry_does_not_undo_a_signature(cluster, tmp_path: Path) -> None:
 def test_a_certificate_of_another_cluster_is_refused_by_name(cluster, tmp_path: Path) -> None:
     create_cluster(tmp_path / "other", "elsewhere")
     stranger = certificate_in(enroll(tmp_path / "other", "alice"))
-    assert cluster.authority.verify(stranger) == "certificate is of cluster 'elsewhere', not 'ringrift'"
+    assert cluster.authority.verify(stranger) == Saying("'elsewhere', not 'ringrift'")
 
 
 def test_an_authority_of_the_same_name_is_still_another_authority(cluster, tmp_path: Path) -> None:

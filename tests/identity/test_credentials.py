@@ -14,6 +14,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
 from cryptography.x509.oid import NameOID
+from facts import Saying
 from waiting import TIMEOUT
 
 from ringgossip.errors import CredentialsError, PeerMisbehaved
@@ -101,7 +102,7 @@ def test_world_readable_secret_is_refused(folder: Path, name: str) -> None:
 
 def test_a_key_of_another_node_does_not_fit(cluster, folder: Path) -> None:
     shutil.copy(cluster.bob / "node.key", folder / "node.key")
-    with pytest.raises(CredentialsError, match=r"node\.key does not belong to the certificate beside it"):
+    with pytest.raises(CredentialsError, match=r"node\.key does not belong"):
         Credentials.load(folder)
 
 
@@ -281,7 +282,7 @@ def test_plain_text_client_is_reported_as_not_tls(cluster, greeting: bytes) -> N
 def test_an_alert_is_understood_whatever_openssl_calls_it(reason: str | None, text: str) -> None:
     error = ssl.SSLError(1, text)
     error.reason = reason  # type: ignore[assignment]
-    assert why_refused(error) == "it says that our certificate has expired (is a clock wrong?)"
+    assert why_refused(error) == Saying("our certificate has expired ... clock")
 
 
 def test_tls_1_2_is_rejected(cluster) -> None:

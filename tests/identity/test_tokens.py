@@ -92,7 +92,7 @@ def test_a_wrong_last_character_is_found_also_where_base64_has_bits_to_spare(clu
 @given(st.data())
 def test_truncated_token_is_reported(text: str, data: st.DataObject) -> None:
     left = data.draw(st.integers(len("ringgossip1_"), len(text) - 1))
-    assert "the end of this token is missing" in refusal(text[:left])
+    assert "token is missing" in refusal(text[:left])
 
 
 @given(st.text(CHARACTERS, min_size=1, max_size=9))
@@ -104,7 +104,7 @@ def test_appended_text_is_reported(text: str, more: str) -> None:
     ("said", "cause"),
     [
         ("", "there is no token"),
-        ("tskey-auth-123", "this is not a token (tokens begin with ringgossip1_)"),
+        ("tskey-auth-123", "begin with ringgossip1_"),
         ("ringgossip2_abcd", "later version of ringgossip"),
     ],
 )

@@ -11,6 +11,7 @@ import pytest
 import trio
 import trio.testing
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM, AESOCB3
+from facts import Saying
 from recording import Node, open_node
 from waiting import TIMEOUT, until_async
 
@@ -282,9 +283,7 @@ async def test_a_bulk_connection_that_was_not_announced_is_refused(nodes, monkey
     async with open_node(nodes.alice) as alice:
         stream = await trio.open_tcp_stream("127.0.0.1", alice.address.port)
         await stream.send_all(MAGIC + b"g" + bytes(16))
-        assert await alice.core.until("packet_refused") == [
-            ("it opened a connection for chunks that no link announced",)
-        ]
+        assert await alice.core.until("packet_refused") == [(Saying("no link announced"),)]
         await stream.aclose()
 
 

@@ -5,6 +5,7 @@ import time
 
 import pytest
 import trio
+from facts import Saying
 from recording import open_node
 from waiting import TIMEOUT
 
@@ -35,7 +36,7 @@ async def test_a_name_is_resolved_once_and_the_message_is_not_lost(nodes) -> Non
 async def test_packet_of_another_cluster_is_refused(nodes) -> None:
     async with open_node(nodes.mallory) as mallory, open_node(nodes.bob) as bob:
         mallory.perform([Send(bob.address, DialMe(), DATAGRAM)])
-        assert await bob.core.until("packet_refused") == [("datagram is sealed with an unknown gossip key",)]
+        assert await bob.core.until("packet_refused") == [(Saying("unknown gossip key"),)]
         assert not bob.core.told("receive")
 
 

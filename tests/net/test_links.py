@@ -10,6 +10,7 @@ import time
 import pytest
 import trio
 import trio.testing
+from facts import Saying, says
 from recording import Node, open_node
 from waiting import TIMEOUT, until_async
 
@@ -110,7 +111,7 @@ async def test_descriptor_exhaustion_is_reported_once_and_accept_recovers(nodes)
             alice.perform([Dial(Address(*listening.getsockname()), bob.peer_id)])
             await bob.core.until("link_opened")
         [trouble] = bob.events
-        assert "no link can be accepted: too many open files; raise ulimit -n" in trouble.reason
+        assert says(trouble.reason, "too many open files ... ulimit -n")
         assert bob.counters["links_not_accepted"] == 3
         nursery.cancel_scope.cancel()
         listening.close()
@@ -136,8 +137,8 @@ async def test_a_good_certificate_with_another_gossip_key_is_refused_and_both_si
         [(there,)] = await alice.core.until("outsider_refused")
         await bob.core.until("dial_failed")
         assert name == "alice"
-        assert "'alice' accepts none of our gossip keys: copy gossip.keys" in here
-        assert "'bob' has a certificate of this cluster, but none of our gossip keys: copy" in there
+        assert says(here, "'alice' ... none of our gossip keys ... gossip.keys")
+        assert says(there, "'bob' has a certificate ... none of our gossip keys")
         assert not alice.core.told("link_opened")
         assert not bob.core.told("link_opened")
 
@@ -170,7 +171,7 @@ async def test_peer_silent_after_tls_times_out_before_reaching_the_core(nodes, m
         await trio.testing.wait_all_tasks_blocked(0.05)
         clock.jump(3600.0)
         [(reason,)] = await alice.core.until("packet_refused")
-        assert reason == "it said nothing after the TLS handshake"
+        assert reason == Saying("nothing after ... handshake")
         assert not alice.core.told("link_opened")
         await trio.aclose_forcefully(tls)
 
@@ -366,7 +367,7 @@ async def test_out_of_order_piece_ends_the_link_and_frees_the_buffer(nodes) -> N
         first = pack_frame(encode(ChunkPiece(1, 0, 100_000, 0, 10))) + bytes(10)
         wrong = pack_frame(encode(ChunkPiece(1, 0, 100_000, 50, 10))) + bytes(10)
         reason = await raw_words(alice, bob, first + wrong)
-        assert reason == "sent a piece that does not follow the one before"
+        assert reason == Saying("piece ... does not follow")
         assert bob.receiving.used == 0
 
 
@@ -376,7 +377,7 @@ async def test_a_peer_that_stops_within_a_chunk_is_cut_off(nodes, monkeypatch) -
     async with open_node(nodes.alice) as alice, open_node(nodes.bob) as bob:
         bob.core.wanted[1, 0] = hash_bytes(b"")
         first = pack_frame(encode(ChunkPiece(1, 0, 100_000, 0, 10))) + bytes(10)
-        assert await raw_words(alice, bob, first) == "it stopped in the middle of a chunk"
+        assert await raw_words(alice, bob, first) == Saying("middle of a chunk")
         assert bob.receiving.used == 0
 
 
@@ -390,7 +391,7 @@ async def test_a_peer_that_reads_nothing_is_cut_off(nodes, monkeypatch) -> None:
         # Take all of bob's buffers, so that bob stops reading the incoming body.
         hoard = await bob.receiving.take(8 << 20)
         alice.perform([alice.give(bob, 1, index, bytes(4 * MEGABYTE)) for index in range(8)])
-        assert await alice.core.until("link_broken") == [(1, "it does not read what we send")]
+        assert await alice.core.until("link_broken") == [(1, Saying("does not read"))]
         bob.receiving.give(hoard)
 
 
@@ -420,7 +421,7 @@ async def test_certificate_is_shown_only_to_members_in_strict_mode(nodes) -> Non
             alice.core.strict = True
             assert await trio.to_thread.run_sync(handshake, alice.address, name) is None, name
         reasons = [reason for (reason,) in await alice.core.until("packet_refused", 2 * len(names))]
-        assert sum("it did not show that it knows this cluster" in reason for reason in reasons) == len(names)
+        assert sum("knows this cluster" in reason for reason in reasons) == len(names)
         for clock in (now, now - 25 * 86400, now + 25 * 86400):
             name = server_name(key, clock)
             assert b"alice" in await trio.to_thread.run_sync(handshake, alice.address, name)

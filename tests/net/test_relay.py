@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 import trio
+from facts import Saying
 from peers import CLUSTER
 from recording import Node, open_node
 from waiting import TIMEOUT, until_async
@@ -28,7 +29,7 @@ async def ask(alice: Node, bob: Node, for_: Node) -> bool:
     try:
         sock = await alice.links.bridges.ask(for_.peer_id, [link])
     except OSError as error:
-        assert str(error) == "no connected member can relay to it"
+        assert str(error) == Saying("no connected member ... relay")
         return False
     sock.close()
     return True

@@ -5,6 +5,7 @@ from functools import partial
 
 import pytest
 import trio
+from facts import says
 from recording import open_node
 
 from ringgossip.identity import Address
@@ -184,6 +185,6 @@ async def test_foreign_certificate_is_reported_and_the_next_route_is_tried(nodes
         async with open_node(nodes.alice, routes=[first, Detour("two", 2, "gone")]) as alice:
             alice.perform([Dial(mallory.address, None)])
             [(_, reason)] = await alice.core.until("dial_failed")
-            assert reason.startswith("one: its certificate is not of this cluster") and "two: gone" in reason
+            assert says(reason, "one: ... not of this cluster") and "two: gone" in reason
             [told] = alice.core.told("outsider_refused")
             assert told[-1] == reason

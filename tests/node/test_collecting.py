@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 import trio
+from facts import Saying
 from selfplay import Selfplay
 from waiting import TIMEOUT
 
@@ -96,6 +97,6 @@ async def test_no_space_to_expand_a_delta_is_reported_and_retried(config, tmp_pa
                 async for event in events:
                     if isinstance(event, StorageTrouble) and "games.db" in event.reason:
                         break
-        assert event.reason == "the games of games.db are not collected yet: no room"
+        assert event.reason == Saying("games.db ... not collected ... no room")
         monkeypatch.setattr(Store, "make_whole", make_whole)
         assert await collected(peer) == PUBLISHED

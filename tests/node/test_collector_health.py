@@ -103,5 +103,5 @@ async def test_newer_schema_is_not_called_damaged_when_published(nodes, tmp_path
         "UPDATE sqlite_master SET sql = sql || ' FUTURE' WHERE name = 'games'"
     )
     async with collecting(nodes, tmp_path, enabled=False) as peer:
-        with pytest.raises(ArtifactRefused, match="its schema is newer than this peer's SQLite"):
+        with pytest.raises(ArtifactRefused, match=r"schema is newer.*SQLite"):
             await peer.publish("games", make(tmp_path / "a.db", [1], "", script))

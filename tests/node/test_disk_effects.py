@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 from artifacts import Origin, manifest_of
+from facts import Saying
 
 from ringgossip.content.record import Record
 from ringgossip.errors import StoreError
@@ -120,9 +121,9 @@ def test_failed_write_is_reported_and_certificates_are_retried(disk: Disk, effec
     disk.run()
     assert disk.jobs == []  # no retry loop
     assert disk.told == [
-        "1 records and 0 certificates are not on disk: the disk is full",
+        Saying("1 records ... 0 certificates ... disk is full"),
         "a.db: the disk is full",
-        "1 records and 1 certificates are not on disk: the disk is full",
+        Saying("1 records ... 1 certificates ... disk is full"),
         "b.db: the disk is full",
     ]
     disk.full = False

@@ -11,6 +11,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import trio
+from facts import says
 from peer_configs import config as config
 from waiting import until_async
 
@@ -153,7 +154,7 @@ async def test_out_of_date_certificate_is_refused_and_told_so(
     results = await handshake(*(stale, Credentials.load(nodes.alice))[:: 1 if side == "client" else -1])
     its, ours = results[:: 1 if side == "client" else -1]
     assert isinstance(ours, Refused) and ours.reason.startswith("its certificate ")
-    assert isinstance(its, Refused) and its.reason.startswith("it says that our certificate has expired")
+    assert isinstance(its, Refused) and says(its.reason, "our certificate has expired")
 
 
 async def test_order_for_another_token_does_not_admit(

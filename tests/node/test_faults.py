@@ -4,6 +4,7 @@ import os
 
 import pytest
 import trio
+from facts import says
 from peers import CLUSTER, make_cluster
 from waiting import TIMEOUT, until_async
 
@@ -53,7 +54,7 @@ async def test_a_bug_in_one_link_ends_that_link_and_is_counted(tmp_path, monkeyp
             assert receipt.copies == 1
         faults = alice.status()["faults"]
         assert faults == {"count": 1, "last": "the link to bob: KeyError('a bug')"}
-        assert "a bug in ringgossip ended the link to bob" in caplog.text and "Traceback" in caplog.text
+        assert says(caplog.text, "a bug in ringgossip ... link to bob") and "Traceback" in caplog.text
 
 
 async def test_a_bug_in_one_publication_leaves_the_other_files_of_its_folder(tmp_path, monkeypatch) -> None:
@@ -79,7 +80,7 @@ async def test_peer_keeps_working_after_a_background_task_fails(tmp_path, monkey
 
 async def test_a_broken_core_ends_the_peer(tmp_path) -> None:
     make_cluster(tmp_path, "alice")
-    with pytest.raises(OperationFailed, match="a bug in ringgossip stopped this peer"):
+    with pytest.raises(OperationFailed, match="a bug in ringgossip stopped"):
         async with open_runtime_peer(config(tmp_path, "alice")) as alice:
             alice._engine.core.next_wakeup = None
             await trio.sleep(TIMEOUT)

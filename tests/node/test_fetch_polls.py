@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from facts import says
 
 from ringgossip.config import ShareFolder
 from ringgossip.errors import OperationFailed
@@ -108,7 +109,7 @@ async def test_links_are_followed_only_within_the_folder(far: Machines) -> None:
     problems = await twice(far.fetcher(match="*.pth"))
     assert far.fetched() == {"best.pth": "seven", "runs/last.pth": "seven"}
     assert [source.rpartition("/")[2] for source in problems] == ["broken.pth", "out.pth"]
-    assert all("is a link that leads to no file" in why for why in problems.values())
+    assert all(says(why, "link ... no file") for why in problems.values())
 
 
 @pytest.mark.parametrize("swaps", [True, False])

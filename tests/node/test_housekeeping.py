@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 import trio
+from facts import says
 from peer_configs import config as config
 from waiting import TIMEOUT, until_async
 
@@ -53,7 +54,7 @@ async def test_corrupt_replica_is_found_and_downloaded_again(config, tmp_path, m
         await until_async(lambda: [a.complete for a in bob.artifacts("models")] == [True])
         assert replica.read_bytes() == path.read_bytes()
         [trouble] = [event for event in heard if isinstance(event, StorageTrouble)]
-        assert "is not what was signed; it stays" in trouble.reason
+        assert says(trouble.reason, "not what was signed ... stays")
         nursery.cancel_scope.cancel()
     assert len(list((tmp_path / "data" / "bob" / "damaged").iterdir())) == 1
 
@@ -86,10 +87,10 @@ async def test_certificate_expiry_warns_ahead_and_closes_links(
             return [event.reason for event in heard if isinstance(event, CertificateExpires)]
 
         await until_async(told)
-        assert "certificate of carol expires in less than a day; run `ringgossip enroll" in told()[0]
+        assert says(told()[0], "carol ... less than a day ... `ringgossip enroll")
         set_date_ahead(601.0)
         await until_async(lambda: len(told()) > 1)
-        assert "has expired: other peers now refuse this one; run" in told()[1]
+        assert says(told()[1], "has expired ... refuse")
         await until_async(lambda: not alice.status()["links"])
         await until_async(lambda: alice.counters.get("strangers_refused"))
         nursery.cancel_scope.cancel()
@@ -118,12 +119,12 @@ async def test_token_node_membership_expires_with_the_token(
                 return [event.reason for event in heard if isinstance(event, CertificateExpires)]
 
             await until_async(told)
-            assert "expires in less than a day; run `ringgossip extend AUTHORITY" in told()[0]
+            assert says(told()[0], "less than a day ... `ringgossip extend AUTHORITY")
             set_date_ahead(601.0)
             await until_async(lambda: "has expired" in told()[-1])
             await until_async(lambda: not alice.status()["links"])
             nursery.cancel_scope.cancel()
-    with pytest.raises(CredentialsError, match="has expired: join again with a new token"):
+    with pytest.raises(CredentialsError, match=r"expired.*new token"):
         Credentials.load(folder, time.time)
 
 

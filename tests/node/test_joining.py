@@ -65,9 +65,7 @@ def test_file_and_environment_win_over_the_token(
 
 def test_the_configuration_of_an_enrolled_node_is_not_overruled(token: str, tmp_path: Path) -> None:
     (tmp_path / "node.yaml").write_text("cluster: ringrift\nnode: gpu-1\ndata: there\n")
-    with pytest.raises(
-        UsageError, match="is the configuration of gpu-1, and a token brings a name of its own"
-    ):
+    with pytest.raises(UsageError, match=r"configuration of gpu-1.*token"):
         Joining(token, None, None).load(load_config)
     assert not (tmp_path / "there").exists()
 

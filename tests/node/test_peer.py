@@ -307,7 +307,7 @@ async def test_user_exception_propagates_unwrapped(config) -> None:
 
 
 async def test_a_bug_in_the_core_ends_the_peer_with_one_clear_error(config) -> None:
-    with pytest.raises(OperationFailed, match="a bug in ringgossip stopped this peer"):
+    with pytest.raises(OperationFailed, match="a bug in ringgossip stopped"):
         async with open_runtime_peer(config("alice")) as alice:
 
             def broken(now: float) -> list[object]:

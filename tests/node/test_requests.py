@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 import trio
+from facts import Saying
 from peers import CLUSTER, make_cluster
 from waiting import TIMEOUT, until_async
 
@@ -71,7 +72,7 @@ async def test_sync_transfers_what_is_missing_and_reports_it(config: Make, tmp_p
         )  # fmt: skip
         assert bob.artifacts("models")[0].complete
         again = await alice.sync("checkpoint", ["bob"])
-        assert again.success and again.details["message"] == "nothing to move: everything was already there"
+        assert again.success and again.details["message"] == Saying("nothing to move")
         assert again.as_dict()["bytes_transferred"] == 0
 
 

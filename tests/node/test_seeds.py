@@ -5,6 +5,7 @@ from dataclasses import replace
 
 import pytest
 import trio
+from facts import says
 from peer_configs import config as config
 from waiting import until_async
 
@@ -57,5 +58,5 @@ async def test_copied_advertise_is_named_and_the_peer_still_joins(config) -> Non
         async with open_peer(copied) as bob:
             await until_async(lambda: has_met(bob, "alice"))
             await until_async(lambda: bob.health_check().status == "degraded")
-            health = bob.health_check()
-            assert health.message.startswith(f"alice answers at {alice.address}, which this node advertises")
+            worst = bob.status()["problems"][0]
+            assert worst["code"] == "address_taken" and says(worst["text"], f"alice ... {alice.address}")

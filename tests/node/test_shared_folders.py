@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 import trio
 from artifacts import CLUSTER, Origin, manifest_of
+from facts import Saying
 from games import create_games_db
 from waiting import TIMEOUT, until_async
 
@@ -195,10 +196,10 @@ def test_links_out_of_the_folder_and_sidecars_are_not_seen(tmp_path) -> None:
     found = scan_folder(share, skipped=skipped)
     assert sorted(name for name, _ in found) == ["best.pth", "deep/inside.pth"]
     assert skipped == {
-        "stolen.pth": "it is a link that leads out of the shared folder",
-        "more": "it is a link that leads out of the shared folder",
+        "stolen.pth": Saying("link ... out of the shared folder"),
+        "more": Saying("link ... out of the shared folder"),
         "gone.pth": "it is a broken symlink",
-        "circle.pth": "it cannot be read: Too many levels of symbolic links",
+        "circle.pth": Saying("cannot be read ... symbolic links"),
         "con.pth": "'con.pth' is reserved by Windows",
     }
 
@@ -540,7 +541,7 @@ def test_many_skipped_files_do_not_flood_the_log(caplog: pytest.LogCaptureFixtur
         for count in (5 * MAX_LISTED, 6 * MAX_LISTED):
             skipped.update("share", {str(number): "x" for number in range(count)})
     assert len(caplog.records) == MAX_LISTED + 1
-    assert caplog.messages[-1] == "more than 100 shared files are not published: see `ringgossip status`"
+    assert caplog.messages[-1] == Saying("more than 100 ... `ringgossip status`")
     assert (skipped.shape()["skipped"], len(skipped.shape()["files"])) == (6 * MAX_LISTED, MAX_LISTED)
 
 

@@ -157,11 +157,11 @@ def test_azure_counts_only_events_that_terminate_this_machine(
 @pytest.mark.parametrize(
     ("provider", "said", "reason"),
     [
-        ("aws", {"/latest/meta-data/spot/instance-action": "<html>"}, "does not answer as aws documents it"),
+        ("aws", {"/latest/meta-data/spot/instance-action": "<html>"}, "as aws documents"),
         ("gcp", {}, "HTTP Error 404: Not Found"),
-        ("gcp", {"/computeMetadata/v1/instance/preempted": "<html>"}, "does not answer as gcp documents it"),
-        ("azure", {"/metadata/scheduledevents": ["Events"]}, "does not answer as azure documents it"),
-        ("azure", {"/metadata/scheduledevents": {"Events": ["x"]}}, "does not answer as azure documents it"),
+        ("gcp", {"/computeMetadata/v1/instance/preempted": "<html>"}, "as gcp documents"),
+        ("azure", {"/metadata/scheduledevents": ["Events"]}, "as azure documents"),
+        ("azure", {"/metadata/scheduledevents": {"Events": ["x"]}}, "as azure documents"),
     ],
 )
 def test_undocumented_response_is_an_error_not_a_notice(

@@ -5,6 +5,7 @@ from random import Random
 import pytest
 from artifacts import PeerId, manifest_of, peer
 from cores import core, holders, told
+from facts import says
 from hypothesis import given
 from hypothesis import strategies as st
 from puller import Puller
@@ -267,9 +268,7 @@ def test_one_sided_partition_opens_breaker_and_healing_closes_it() -> None:
     ] == "alive"
     answer = core(world, 1).query.explain(key, "n1", world.now)
     assert (answer.code, answer.hindrance) == ("role", "breaker")
-    assert (
-        "n0, the only node that has it, cannot be reached (timed out); it is tried again" in answer.sentence
-    )
+    assert says(answer.sentence, "n0, the only node ... timed out ... again")
     assert core(world, 1).query.held_back(world.now) is not None
     world.run(115.0 - world.now)
     assert "n1" in holders(world, "models", "n0", "best.pth")

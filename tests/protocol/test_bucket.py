@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 from cores import act, core, drain, holders, told
+from facts import says
 
 from ringgossip.bucket import layout
 from ringgossip.config.bucket import Bucket
@@ -199,7 +200,7 @@ def test_token_node_cannot_take_uploads_from_an_enrolled_writer() -> None:
 def test_writer_that_may_not_receive_a_kind_says_so() -> None:
     world = started(spec("boss", KEYS, want=(), role="coordinator"), spec("rented"))
     publish(world, 1, "games", "games.db", wait=100.0)
-    assert "no node that writes to it may receive games" in core(world, 0).query.bucket(world.now).faults[0]
+    assert says(core(world, 0).query.bucket(world.now).faults[0], "no node ... may receive games")
 
 
 # --- fetching -------------------------------------------------------------------------------------

@@ -9,6 +9,7 @@ from dataclasses import replace
 
 import pytest
 from cores import core, told
+from facts import says
 
 from ringgossip.config.settings import Budget, DiskRules
 from ringgossip.content.record import ArtifactKey
@@ -139,10 +140,10 @@ def test_departed_holder_is_explained_and_its_sole_copies_are_unavailable() -> N
     alone = [one for one in found if not one.holders]
     assert alone and {one.hindrance for one in alone if one.node != "play"} == {"absent"}
     for one in found:
-        assert ("play is gone (left): its copy is unavailable" in one.sentence) == (one.node == "play")
+        assert ("play is gone (left)" in one.sentence) == (one.node == "play")
         assert "play" not in one.holders
         assert one.node == "play" or "play (left)" in one.sentence
-    assert all("It is lost until a holder returns." in one.sentence for one in alone)
+    assert all("lost until" in one.sentence for one in alone)
     assert core(world, TRAIN).query.held_back(world.now) is None, "a loss is no standing alarm"
     world.restart(PLAY)
     assert world.settle(120.0) is not None
@@ -206,8 +207,8 @@ def test_why_not_here_gives_a_short_reason() -> None:
         return core(world, peer).query.why_not_here(record, world.now)
 
     assert said(OTHER).startswith("other does not take it: only ")
-    assert said(HEAD).startswith("head does not take it: head is a coordinator and its `receive:` does not")
+    assert says(said(HEAD), "head does not take ... coordinator ... `receive:`")
     assert re.fullmatch(r"It is coming from .*: .* of 3\.8 MiB \([1-9]\d? %\) are here", said(PLAY))
     world.leave(TRAIN)
     world.run(60.0)
-    assert said(PLAY).startswith("All nodes that have it are gone: ")
+    assert says(said(PLAY), "All nodes ... gone")

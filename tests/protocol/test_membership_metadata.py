@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import msgpack
 import pytest
+from facts import Saying
 from hypothesis import given
 from hypothesis import strategies as st
 from member_network import CLUSTER, FreeSigner, Lab, card_of, certificate
@@ -95,7 +96,7 @@ def test_forged_metadata_is_ignored_and_reported_once() -> None:
     forged = carol.packed[:64] + carol.packed[64:].replace(b"selfplay", b"training")
     message = Gossip(b"", (forged,), ())
     [told] = lab.hear(message, lab.cards["bob"], 1.0)
-    assert told == Tell(PeerProtocolError("bob", "the metadata of 'carol' is not signed by that node"))
+    assert told == Tell(PeerProtocolError("bob", Saying("'carol' ... not signed")))
     assert lab.hear(message, lab.cards["bob"], 2.0) == []
     member = lab.machine.member(carol.peer)
     assert member is not None and member.facts.role == "selfplay"

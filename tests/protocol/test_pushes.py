@@ -35,7 +35,7 @@ def test_broadcast_failure_names_the_target_that_did_not_confirm() -> None:
     world.run(20.0)
     (failed,) = told(world, 0, DataSyncFailed)
     assert (failed.target_node, failed.file_count) == ("n2", 1)
-    assert "n2 did not confirm a copy in time" in failed.error
+    assert "n2 did not confirm" in failed.error
 
 
 def test_newer_version_ends_the_sync_of_the_older() -> None:

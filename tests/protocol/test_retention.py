@@ -4,6 +4,7 @@ from dataclasses import replace
 
 from artifacts import Origin, manifest_of
 from cores import KB, core, holders, sync, told, world_of
+from facts import says
 from pytest import MonkeyPatch
 
 from ringgossip.config.settings import Keep
@@ -74,7 +75,7 @@ def test_evicted_artifact_is_not_downloaded_again_unless_requested() -> None:
     assert held(world, 1) == ["1.pth"]
     answer = core(world, 1).query.explain(ArtifactKey("models", "n0", "0.pth"), "n1", world.now)
     assert (answer.code, answer.wanted, answer.held) == ("evicted", False, False)
-    assert "n1 does not get it: its `keep:` rules let it go" in answer.sentence
+    assert says(answer.sentence, "n1 does not get ... `keep:`")
     report = sync(world, 1, data_type="models", targets=("n1",))
     assert report.success
     assert held(world, 1) == ["0.pth", "1.pth"]

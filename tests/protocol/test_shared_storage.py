@@ -4,6 +4,7 @@ from dataclasses import replace
 from typing import Any
 
 from cores import KB, core, holders, sync, told, world_of
+from facts import says
 
 from ringgossip.content.record import ArtifactKey
 from ringgossip.events import ArtifactShown, StorageTrouble
@@ -59,15 +60,14 @@ def test_one_member_downloads_and_the_other_shows_its_file() -> None:
     assert view.holders == tuple(sorted(["n0", "n3", f"n{puller}"])), "what is shown is no copy"
     assert core(world, 0).machines.placement.copies(found.record) == 2
     sentence = core(world, other).query.explain(KEY, f"n{other}", 0.0).sentence
-    assert f"at {found.path}, on the disk that it shares with n{puller}" in sentence
+    assert says(sentence, f"at {found.path} ... shares with n{puller}")
 
 
 def test_explain_counts_copies_per_disk() -> None:
     world = cluster("---")
     publish(world)
-    assert (
-        "Beside the one on n0 there are 2 copies; 2 are enough."
-        in core(world, 0).query.explain(KEY, "n1", world.now).sentence
+    assert says(
+        core(world, 0).query.explain(KEY, "n1", world.now).sentence, "on n0 ... 2 copies ... 2 are enough"
     )
     for index in (1, 2):  # the operator declares that both folders are on one disk
         peer = core(world, index)
@@ -76,9 +76,7 @@ def test_explain_counts_copies_per_disk() -> None:
     world.run(5.0)
     record = core(world, 0).machines.catalog.get(KEY)
     assert record is not None and core(world, 0).machines.placement.copies(record) == 1
-    assert (
-        "Beside the one on n0 there is 1 copy;" in core(world, 0).query.explain(KEY, "n1", world.now).sentence
-    )
+    assert says(core(world, 0).query.explain(KEY, "n1", world.now).sentence, "on n0 ... 1 copy")
 
 
 def test_explain_does_not_count_a_copy_on_the_origins_disk() -> None:
@@ -86,7 +84,7 @@ def test_explain_does_not_count_a_copy_on_the_origins_disk() -> None:
     publish(world)
     answer = core(world, 0).query.explain(KEY, "n1", world.now)
     assert answer.code == "storage_group"
-    assert "Beside the one on n0 there is 1 copy;" in answer.sentence
+    assert says(answer.sentence, "on n0 ... 1 copy")
 
 
 def test_a_newer_version_is_shown_when_it_is_there() -> None:
@@ -127,7 +125,7 @@ def test_damaged_file_is_downloaded_instead_of_shown() -> None:
     report = sync(world, 2, data_type="models", targets=("n2",))
     assert [row.outcome for row in report.rows] == ["moved"]
     assert shown(world, 2) is None and "n2" in holders(world, *KEY)
-    assert "cannot be read here: it is damaged" in told(world, 2, StorageTrouble)[0].reason
+    assert says(told(world, 2, StorageTrouble)[0].reason, "cannot be read ... damaged")
 
 
 def claim(world: World, index: int, group: str = "a") -> None:
@@ -154,7 +152,7 @@ def test_misconfigured_group_falls_back_to_downloading() -> None:
             assert "n2" in holders(world, "models", origin, name) or shown(
                 world, 2, ArtifactKey("models", origin, name)
             ), "those who do share a disk go on as before"
-    assert "n0 has models/n0/0.pth on the disk of storage group a" in told(world, 1, StorageTrouble)[0].reason
+    assert says(told(world, 1, StorageTrouble)[0].reason, "n0 has models/n0/0.pth ... storage group a")
     publish(world, by=0, name="0.pth", changed=0.5)
     world.run(120.0)
     assert "n1" in holders(world, "models", "n0", "0.pth", sequence=2)

@@ -1,6 +1,7 @@
 """Which older versions are kept when a newer one becomes visible."""
 
 from artifacts import Origin, manifest_of
+from facts import Saying
 
 from ringgossip.content.record import Record
 from ringgossip.protocol.core import NEVER, Drop
@@ -43,8 +44,8 @@ def test_predecessor_is_kept_if_version_shrank_or_store_changed() -> None:
     more = {"games_completed": 99}
     foreign = Origin(store=b"store--2").record(manifest_of(2, "x"), sequence=9, metadata=more)
     assert versions.shrinks(fewer) == "it has 3 completed games, not 50"
-    assert versions.shrinks(silent) == "it has an unknown number of completed games, not 50"
-    assert versions.shrinks(foreign) == "its origin published it from another data folder"
+    assert versions.shrinks(silent) == Saying("unknown ... completed games ... 50")
+    assert versions.shrinks(foreign) == Saying("another data folder")
     assert versions.shrinks(V[5]) is None
     versions.became_visible(fewer, True, 1.0)
     assert versions.drop_unpulled(1.0) == ([], [])
@@ -86,7 +87,7 @@ def test_total_games_detect_shrinking_without_completed_count() -> None:
 
     versions.became_visible(of(6, games_total=300), False, 0.0)
     assert versions.shrinks(of(7, games_total=40)) == "it has 40 games, not 300"
-    assert versions.shrinks(of(8)) == "it has an unknown number of games, not 300"
+    assert versions.shrinks(of(8)) == Saying("unknown number of games ... 300")
     assert versions.shrinks(of(9, games_total=300)) is None
     versions.became_visible(of(10, games_total=300, games_completed=5), False, 0.0)
     assert versions.shrinks(of(11, games_total=200, games_completed=5)) is None

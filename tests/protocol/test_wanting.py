@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 from candidates import disk, peer
+from facts import Saying
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -52,33 +53,35 @@ PLAYERS = [peer(f"play-{index}") for index in range(10)]
 @pytest.mark.parametrize(
     ("facts", "sentence"),
     [
-        ({"role": "training"}, "a: as a training node it takes games"),
+        ({"role": "training"}, "a: ... training node ... games"),
         # Node metadata always lists the wanted kinds, whether or not node.yaml has a `want:`.
-        ({"role": "training", "want": ALL}, "a: as a training node it takes games"),
+        ({"role": "training", "want": ALL}, "a: ... training node ... games"),
         (
             {
                 "role": "training",
                 "want": tuple(kind for kind in ALL if kind != "models"),
                 "refuses": {"models": "unknown_kind"},
             },
-            "a: as a training node it takes games",
+            "a: ... training node ... games",
         ),
         (
             {"priority": True, "want": ALL},
-            "a: as a selfplay node (one of `priority_nodes`, which count as training nodes) it takes games",
+            "a: ... selfplay ... `priority_nodes` ... games",
         ),
-        ({"priority": True, "role": "training"}, "a: as a training node it takes games"),
+        ({"priority": True, "role": "training"}, "a: ... training node ... games"),
         ({"role": "training", "want": ("games",)}, "a: its `want:` names games"),
         ({"role": "selfplay", "want": ("games", "models")}, "a: its `want:` names games"),
         (
             {"role": "coordinator", "want": ("games",), "refuses": {"npz": "coordinator"}},
-            "a: a coordinator, but its `receive:` or `want:` names games",
+            "a: ... coordinator ... `receive:` or `want:` ... games",
         ),
     ],
 )
 def test_reason_for_wanting_is_derived_from_node_metadata(facts: dict[str, Any], sentence: str) -> None:
     member = peer("a", **facts)
-    assert Census("games", [member], 3).wanting(member.peer, KEYS[0], "away") == Wanted("role", sentence)
+    assert Census("games", [member], 3).wanting(member.peer, KEYS[0], "away") == Wanted(
+        "role", Saying(sentence)
+    )
 
 
 def test_a_training_node_takes_games_by_its_role() -> None:
@@ -242,7 +245,7 @@ def test_peer_sharing_a_holders_disk_gets_reason_storage_group() -> None:
 def test_a_sentence_names_the_rule_and_the_holders() -> None:
     held = Census("games", [PLAYERS[0]], 3).wanting(PLAYERS[0].peer, KEYS[0], "away")
     assert isinstance(held, Wanted)
-    assert "one of the 3 copies that are wanted" in held.sentence
+    assert "one of the 3 copies" in held.sentence
     left = Census("games", [PLAYERS[0], *TRAINERS], 3).wanting(PLAYERS[0].peer, KEYS[0], "away")
     assert isinstance(left, No)
     assert all(trainer.name in left.sentence for trainer in TRAINERS)

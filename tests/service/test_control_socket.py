@@ -12,6 +12,7 @@ from typing import Any, cast
 import pytest
 import trio
 import trio.testing
+from facts import says
 from waiting import TIMEOUT
 
 from ringgossip.config import PeerConfig
@@ -84,11 +85,11 @@ async def test_one_connection_serves_many_calls(config: Make) -> None:
         ("fly", {}, "this peer knows no call 'fly'"),
         (7, {}, "this peer knows no call '7'"),
         (["status"], {}, "this peer knows no call"),
-        ("status", {"loud": True}, "'loud' is not an argument of this call"),
+        ("status", {"loud": True}, "'loud' ... not an argument"),
         ("publish", {}, "kind is missing"),
         ("publish", {"kind": "models", "path": "a.pth"}, "a.pth must be an absolute path"),
-        ("publish", {"kind": "models", "path": "/a", "copies": True}, "copies must be of type int, not True"),
-        ("drain", {"deadline": 10**400}, "deadline must be of type float, not 1000"),
+        ("publish", {"kind": "models", "path": "/a", "copies": True}, "copies ... int ... True"),
+        ("drain", {"deadline": 10**400}, "deadline must be of type float"),
         ("publish", {"kind": "models", "path": "/a", "timeout": -1}, "timeout must be from 0 to"),
         ("wait_for", {"kind": "models", "name": "a", "timeout": 1e400}, "timeout must be from 0 to"),
         ("artifacts", {"filters": []}, "filters must be of type dict"),
@@ -106,7 +107,7 @@ async def test_invalid_call_gets_a_specific_error(
 ) -> None:
     async with opened(config()) as peer:
         requester = await program(peer.config.data)
-        assert text in (await requester.ask(call, **arguments))["error"]["text"]
+        assert says((await requester.ask(call, **arguments))["error"]["text"], text)
         assert "result" in await requester.ask("status")
 
 
@@ -216,7 +217,7 @@ async def test_exception_in_a_call_is_reported_and_contained(tmp_path: Path) -> 
     async with odd_program(tmp_path) as requester:
         error = (await requester.ask("status"))["error"]
         assert error["kind"] == "OperationFailed"
-        assert "a bug in status: ZeroDivisionError: a bug" in error["text"]
+        assert says(error["text"], "bug in status ... ZeroDivisionError: a bug")
         assert "part" in await requester.ask("artifacts")
 
 

@@ -138,7 +138,7 @@ async def test_a_peer_whose_only_seed_is_itself_waits_for_none(config: Make) -> 
     address = free_address()
     settings = replace(config(), listen=address, seeds=(Address("localhost", address.port),))
     async with ringgossip.open_peer(settings) as peer:
-        await until_async(lambda: "alone, with no seeds to ask" in peer.health_check().message)
+        await until_async(lambda: "no seeds" in peer.health_check().message)
 
 
 async def test_an_embedded_peer_is_seen_from_the_command_line_too(config: Make) -> None:

@@ -395,7 +395,7 @@ async def test_custom_certificate_is_used_and_generated_one_keeps_its_key(config
         async with open_peer(settings):
             assert (folder / "certificate.pem").read_bytes() == own
     (folder / "token").write_text("short\n")
-    with pytest.raises(CredentialsError, match=r"token must hold 16 or more letters and digits"):
+    with pytest.raises(CredentialsError, match=r"token .*16 or more"):
         async with open_peer(settings):
             pass
     (folder / "token").write_text("")

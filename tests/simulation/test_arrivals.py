@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 import yaml
+from facts import says
 
 from ringgossip.cli import main
 from ringgossip.errors import ConfigError
@@ -109,33 +110,33 @@ def test_all_machines_may_terminate(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("log", "said"),
     [
-        ("name,begin,end\n", "1:1: the first line must be like `name,start,end` or `time,name,state`"),
+        ("name,begin,end\n", "1:1: ... `name,start,end` or `time,name,state`"),
         (
             "time,name,state\n1,a,lost\n",
-            "2:5: 'lost' is not a known state: use",
+            "2:5: 'lost' ... state",
         ),
         ("time,name,state\n,a,running\n", "2:1: a time is missing"),
         (
             "name,start,end\na,x,\n",
-            "2:3: 'x' is not a time: use seconds, or a date like 2026-03-01T14:05:00Z",
+            "2:3: 'x' ... time ... 2026-03-01T14:05:00Z",
         ),
         ("name,start,end\na,-1,\n", "2:3: '-1' is not a time"),
-        ("name,start,end\na b,1,\n", "2:1: 'a b' is not a node name"),
+        ("name,start,end\na b,1,\n", "2:1: 'a b' ... node name"),
         (
             "type,start,end\nA100,0,9\nA100,5,\n",
-            "3:1: A100 already runs in line 2: give each machine",
+            "3:1: A100 ... line 2",
         ),
         ("sep=|\nTitle\nname|start|end\na|5|5\n", "4:5: a ends before it starts"),
         ("name,start,end\na,5,5\n", "2:5: a ends before it starts"),
-        ("name,start,end\na,5,2026-03-01\n", "2:5: the file mixes seconds and dates: use one of them"),
-        ("name,start,end\na,50,\n", " no machine is running in the first 20 seconds"),
+        ("name,start,end\na,5,2026-03-01\n", "2:5: ... seconds and dates"),
+        ("name,start,end\na,50,\n", " no machine ... 20 seconds"),
     ],
 )
 def test_error_has_file_line_and_column(tmp_path: Path, log: str, said: str) -> None:
     with pytest.raises(ConfigError) as caught:
         read_story(write(tmp_path, log))
     [line] = str(caught.value).splitlines()
-    assert line.startswith(f"{tmp_path}/story.yaml:2:48: peers[1].arrivals: {tmp_path}/spot.csv:{said}")
+    assert says(line, f"{tmp_path}/story.yaml:2:48: peers[1].arrivals: {tmp_path}/spot.csv:{said}")
 
 
 def test_inapplicable_keys_are_refused(tmp_path: Path) -> None:

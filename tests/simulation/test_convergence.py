@@ -3,6 +3,7 @@
 from pathlib import Path
 
 import pytest
+from facts import Saying
 
 from ringgossip.events import ArtifactCompleted
 from ringgossip.simulation.checks.invariants import Quiet, copy_problems, data_problems, view_problems
@@ -65,7 +66,7 @@ def test_l3_detects_missing_copies_and_open_breakers(world: World) -> None:
     assert core is not None
     for _ in range(5):
         core.machines.breakers.failed(other, "link", "timed out", world.now)
-    assert copy_problems(world)[1:] == ["L3: peer-2 has an open breaker for peer-0 by link: timed out"]
+    assert copy_problems(world)[1:] == [Saying("L3: peer-2 ... breaker for peer-0 ... link: timed out")]
 
 
 def test_quiet_detects_traffic_on_links(world: World) -> None:

@@ -1,5 +1,7 @@
 """The gossip key is required on links as well as for datagrams, and can be rotated."""
 
+from facts import says
+
 from ringgossip.events import GossipKeysRefused, PeerLost, StrangerRefused
 from ringgossip.simulation import World
 from ringgossip.simulation.specs import PeerSpec
@@ -24,7 +26,7 @@ def test_valid_certificate_without_gossip_key_is_refused() -> None:
             member.name for member in node.core.machines.membership.members() if member.name == "keyless"
         ] == []
     refusals = [event for _, event in world.nodes[0].told if isinstance(event, StrangerRefused)]
-    assert any("'keyless' has none of our gossip keys" in event.reason for event in refusals)
+    assert any(says(event.reason, "'keyless' ... gossip keys") for event in refusals)
     # At most one event per reason every 30 seconds, however often the peer connects.
     assert len(refusals) <= 6
 

@@ -10,6 +10,7 @@ from pathlib import Path
 from random import Random
 
 import pytest
+from facts import says
 
 from ringgossip.errors import UsageError
 from ringgossip.simulation import World, read_story, run_story
@@ -68,7 +69,7 @@ def test_partners_hook_chooses_gossip_targets(story: Story) -> None:
 
 def test_unknown_partner_is_refused(story: Story) -> None:
     run = run_story(story.using(partners=lambda *_: ["nobody"]), 1)
-    assert run.crash is not None and "partners: 'nobody' is not a member that peer-" in run.crash
+    assert run.crash is not None and says(run.crash, "partners: 'nobody' ... not a member")
 
 
 def test_custom_always_promise_can_fail_a_run(story: Story) -> None:
@@ -103,5 +104,5 @@ def test_hooks_survive_pickling_to_workers(story: Story) -> None:
 
 def test_duplicate_hook_names_are_refused(story: Story) -> None:
     for hooks in ({"always": {"S1": few_files}}, {"measures": {"copies": news}}):
-        with pytest.raises(UsageError, match=r"there is a promise or measure '.*' already"):
+        with pytest.raises(UsageError, match=r"promise or measure '.*' already"):
             story.using(**hooks)

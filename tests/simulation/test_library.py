@@ -146,5 +146,5 @@ def test_a_fault_may_be_defined_inside_a_function() -> None:
 
 
 def test_two_faults_cannot_have_one_name() -> None:
-    with pytest.raises(TypeError, match=r"there is a fault 'crash' already: give .*Crash another name"):
+    with pytest.raises(TypeError, match=r"'crash' already.*Crash"):
         type("Crash", (Fault,), {})

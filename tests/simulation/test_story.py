@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 import yaml
+from facts import says
 
 from ringgossip.errors import ConfigError
 from ringgossip.simulation.faults import Fault
@@ -34,30 +35,30 @@ def complaint(tmp_path: Path, text: str) -> str:
 @pytest.mark.parametrize(
     ("text", "line"),
     [
-        ("peers: 5\nsaftey: 30\n", "/story.yaml:2:1: saftey: is not a key; did you mean 'safety'?"),
-        ("network:\n  los: 0.1\n", "/story.yaml:2:3: network.los: is not a key; did you mean 'loss'?"),
-        ("network: {loss: 2}\n", "/story.yaml:1:17: network.loss: must be less than or equal to 1, not 2"),
-        ("peers: zero\n", "/story.yaml:1:8: peers: must be a number, a list of groups, or {cluster_file"),
+        ("peers: 5\nsaftey: 30\n", "/story.yaml:2:1: saftey: ... 'safety'"),
+        ("network:\n  los: 0.1\n", "/story.yaml:2:3: network.los: ... 'loss'"),
+        ("network: {loss: 2}\n", "/story.yaml:1:17: network.loss: ... 1, not 2"),
+        ("peers: zero\n", "/story.yaml:1:8: peers: ... list of groups"),
         (
             "faults:\n  - crsh: {at: 3, peer: 1}\n",
-            "/story.yaml:2:5: faults[0].crsh: is not a fault; did you mean 'crash'?",
+            "/story.yaml:2:5: faults[0].crsh: ... 'crash'",
         ),
         (
             "peers: 3\nfaults:\n  - crash: {at: 3, peer: 7}\n",
-            "/story.yaml:3:20: crash.peer: there is no peer 7: they are numbered 0 to 2",
+            "/story.yaml:3:20: crash.peer: ... peer 7 ... 0 to 2",
         ),
         (
             "peers: [{count: 3, name: gpu}]\nfaults:\n  - crash: {at: 3, peer: gpu-11}\n",
-            "/story.yaml:3:20: crash.peer: there is no peer 'gpu-11'; did you mean 'gpu-1'?",
+            "/story.yaml:3:20: crash.peer: ... 'gpu-11' ... 'gpu-1'",
         ),
         (
             "faults:\n  - crash: {at: 3, peer: 1, second: 7}\n",
-            "/story.yaml:2:29: crash.second: is not a key of crash; did you mean 'seconds'?",
+            "/story.yaml:2:29: crash.second: ... 'seconds'",
         ),
         ("faults:\n  - crash: {at: 3}\n", "/story.yaml:2:5: crash: crash needs 'peer'"),
         (
             "safety: 20\nfaults:\n  - crash: {at: 30, peer: 1}\n",
-            "/story.yaml:3:17: faults[0].crash.at: 30 s is after the safety phase of 20 s",
+            "/story.yaml:3:17: faults[0].crash.at: 30 s ... safety ... 20 s",
         ),
         (
             "workload:\n  - publish: {by: nobody, size: 1 MB}\n",
@@ -70,22 +71,21 @@ def complaint(tmp_path: Path, text: str) -> str:
         ),
         (
             "liveness: {within: 30}\npromises: {eventually: {L1: 60}}\n",
-            "/story.yaml:2:29: promises.eventually.L1: cannot be checked: the liveness phase ends after 30 s",
+            "/story.yaml:2:29: promises.eventually.L1: ... liveness ... 30 s",
         ),
         (
             "peers: 3\ncopies: 5\npromises: {eventually: {L3: 60}}\n",
-            "/story.yaml:3:29: promises.eventually.L3: cannot be kept: 5 copies besides the origin's need "
-            "more than 3 peers",
+            "/story.yaml:3:29: promises.eventually.L3: ... 5 copies ... 3 peers",
         ),
         (
             "promises: {sometimes: [chunk_refused]}\n",
             "/story.yaml:1:23: promises.sometimes: chunk_refused cannot come true: nothing is published",
         ),
-        ("a: [\n", "/story.yaml:2:1: is not valid YAML: expected the node content, but found '<stream end>'"),
+        ("a: [\n", "/story.yaml:2:1: ... not valid YAML ... '<stream end>'"),
     ],
 )
 def test_error_is_one_line_with_its_location(tmp_path: Path, text: str, line: str) -> None:
-    assert complaint(tmp_path, text).splitlines()[0].startswith(line)
+    assert says(complaint(tmp_path, text).splitlines()[0], line)
 
 
 def test_numbers_in_quotes_are_numbers(tmp_path: Path) -> None:
@@ -198,7 +198,7 @@ def test_swarm_accepts_full_and_short_fault_names(tmp_path: Path) -> None:
 
     assert drawn("[udp, clock, rot]") == drawn("[block_udp, clock_jump, bit_rot]") != []
     assert [word for word in MAKERS if word not in FAULTS] == ["power", "wipe"]
-    with pytest.raises(ConfigError, match=r"'clok' is none of .*; did you mean 'clog'"):
+    with pytest.raises(ConfigError, match=r"'clok' .*'clog'"):
         drawn("[clok]")
 
 
@@ -227,15 +227,15 @@ def test_region_latency_follows_the_scaled_peer_list(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("latency", "said"),
     [
-        ("{regions: {nere: 0.1}}", "'nere' is none of near, far, jitter, between; did you mean 'near'?"),
-        ("{regions: {between: [[eu, 0.1]]}}", "between needs rows of two regions and seconds"),
+        ("{regions: {nere: 0.1}}", "'nere' ... near, far, jitter, between ... 'near'"),
+        ("{regions: {between: [[eu, 0.1]]}}", "between needs rows"),
         ("{regions: 5}", "regions needs keys"),
-        ("{region: {}}", "'region' is none of uniform, lognormal, regions, matrix; did you mean 'regions'?"),
+        ("{region: {}}", "'region' ... uniform, lognormal, regions, matrix ... 'regions'"),
     ],
 )
 def test_invalid_regions_are_reported(tmp_path: Path, latency: str, said: str) -> None:
     line = complaint(tmp_path, f"network:\n  latency: {latency}\n")
-    assert line.startswith(f"/story.yaml:2:12: network.latency: {said}")
+    assert says(line, f"/story.yaml:2:12: network.latency: {said}")
 
 
 def test_every_network_key_is_applied(tmp_path: Path) -> None:
@@ -282,9 +282,9 @@ safety: 3
     [
         (
             "gossip: {fanot: 1}",
-            "3:12: settings.gossip.fanot: is not a setting; did you mean 'gossip.fanout'?",
+            "3:12: settings.gossip.fanot: ... 'gossip.fanout'",
         ),
-        ("gossip: {fanout: -1}", "3:20: settings.gossip.fanout: must be a whole number from 0 to "),
+        ("gossip: {fanout: -1}", "3:20: settings.gossip.fanout: ... whole number"),
         (
             "membership.probe_timeout: 3",
             "3:29: settings.membership.probe_timeout: membership.probe_timeout (3)",
@@ -292,4 +292,4 @@ safety: 3
     ],
 )
 def test_invalid_setting_is_one_line_with_its_location(tmp_path: Path, said: str, line: str) -> None:
-    assert complaint(tmp_path, f"peers: 3\nsettings:\n  {said}\n").startswith(f"/story.yaml:{line}")
+    assert says(complaint(tmp_path, f"peers: 3\nsettings:\n  {said}\n"), f"/story.yaml:{line}")

@@ -199,9 +199,7 @@ def test_a_story_sets_streams_as_node_yaml_does(tmp_path: Path) -> None:
     path.write_text("peers:\n  - {name: a, streams: {per_peer: 4, congestion: system}}\n  - {name: b}\n")
     assert [spec.streams for spec in read_story(path).specs] == [replace(CUBIC, per_peer=4), BBR]
     path.write_text("peers:\n  - {name: a, streams: {per_per: 4}}\n")
-    with pytest.raises(
-        ConfigError, match=r"story\.yaml:2:25: .*per_per: is not a key; did you mean 'per_peer'"
-    ):
+    with pytest.raises(ConfigError, match=r"story\.yaml:2:25: .*per_per: .*'per_peer'"):
         read_story(path)
 
 

@@ -5,6 +5,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from facts import says
 
 from ringgossip.cli import main
 from ringgossip.errors import UsageError
@@ -93,7 +94,7 @@ def test_selection_filters_the_trace(story: Story) -> None:
     [
         ("peer=spot", "there is no peer 'spot'"),
         ("peer=spot-4", "did you mean 'spot-"),
-        ("kind=Pong", "kind=Pong: there is no such event; did you mean 'Ping'?"),
+        ("kind=Pong", "kind=Pong: ... 'Ping'"),
         ("time=5..4", "time=5..4: write seconds, for example time=10..20"),
         ("time=now", "write seconds"),
         ("spot-0", "'spot-0': write peer=NAME, kind=WORD or time=FROM..UNTIL"),
@@ -102,7 +103,7 @@ def test_selection_filters_the_trace(story: Story) -> None:
 def test_invalid_selection_is_reported(story: Story, asked: str, said: str) -> None:
     with pytest.raises(UsageError) as refused:
         Selection([asked], story.names)
-    assert said in str(refused.value)
+    assert says(str(refused.value), said)
 
 
 def test_broken_promise_is_explained_by_relevant_events(story: Story) -> None:

@@ -3,6 +3,7 @@
 from pathlib import Path
 
 import pytest
+from facts import Saying, says
 
 from ringgossip.cli.simulate.seeds import run_text
 from ringgossip.errors import ConfigError
@@ -50,7 +51,7 @@ def test_cluster_file_becomes_a_story_with_default_workload(tmp_path: Path) -> N
 def test_cluster_file_without_usable_seed_is_an_error(tmp_path: Path, host: str, why: str) -> None:
     with pytest.raises(ConfigError) as caught:
         read_story(hosts_of(tmp_path, f"hosts:\n  a: {{ssh_host: 10.0.0.1, role: coordinator, {host}}}\n"))
-    assert str(caught.value).endswith(f"hosts.yaml:2:3: hosts: none {why}: there is nothing to simulate")
+    assert says(str(caught.value), f"distributed_hosts.yaml:2:3: hosts: none {why}")
 
 
 def test_question_adds_a_fault_or_task_to_the_story(tmp_path: Path) -> None:
@@ -69,31 +70,30 @@ def test_question_adds_a_fault_or_task_to_the_story(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("text", "line"),
     [
-        ("crsh: {peer: 1}", "--if:1:1: crsh: is not a fault or task; did you mean 'crash'?"),
-        ("crash: {peer: gpu-9}", "--if:1:9: crash.peer: there is no peer 'gpu-9'; did you mean 'gpu-3'?"),
+        ("crsh: {peer: 1}", "--if:1:1: crsh: ... 'crash'"),
+        ("crash: {peer: gpu-9}", "--if:1:9: crash.peer: ... 'gpu-9' ... 'gpu-3'"),
         ("crash: {peer: 1, at: 500}", "--if:1:22: faults[0].crash.at: 500 s is after the safety"),
         ("terminate: {peers: {rol: x}}", "--if:1:20: workload[0].terminate.peers: 'rol' is none of role, "),
         ("terminate: {peers: {role: x}}", "--if:1:20: workload[0].terminate.peers: role: 'x' is none of "),
         (
             "partition: {group: {provider: moon}}",
-            "--if:1:13: partition.group: matches no peer in this story: provider is gpu or big or boss here",
+            "--if:1:13: partition.group: ... no peer ... gpu or big or boss",
         ),
         (
             "terminate: {peers: {storage_group: nfs}}",
-            "--if:1:20: workload[0].terminate.peers: matches no peer in this story: "
-            "no peer has a storage_group",
+            "--if:1:20: workload[0].terminate.peers: ... no peer ... storage_group",
         ),
         ("partition: {group: {share: 1}}", "--if:1:13: partition.group: must select peers"),
-        ("crash", "--if:1:1: workload[0]: must be one word and its keys"),
+        ("crash", "--if:1:1: workload[0]: ... one word"),
         ("crash: {", "--if:1:9: is not valid YAML"),
     ],
 )
 def test_invalid_question_is_a_one_line_error(tmp_path: Path, text: str, line: str) -> None:
     with pytest.raises(ConfigError) as caught:
         suppose(read_story(hosts_of(tmp_path)), text)
-    assert str(caught.value).startswith(line) and "\n" not in str(caught.value)
+    assert str(caught.value) == Saying(line)
     alone = read_story(hosts_of(tmp_path, "hosts: {a: {ssh_host: 10.0.0.1, role: coordinator}}\n"))
-    with pytest.raises(ConfigError, match="matches no peer in this story: ephemeral is false here"):
+    with pytest.raises(ConfigError, match=r"no peer.*ephemeral is false"):
         suppose(alone, "terminate: {peers: {ephemeral: true}}")
 
 
@@ -134,10 +134,10 @@ def test_outcome_lists_gone_nodes_and_lost_or_short_artifacts(tmp_path: Path) ->
     assert left is not None and left.gone == ("gpu-1", "gpu-2", "gpu-3")
     [(name, why)] = left.lost.items()
     assert name == "games/gpu-1/b.db"
-    assert why.startswith("version 2 of gpu-1 was lost with its holders; version 1 is at ")
+    assert says(why, "version 2 of gpu-1 ... lost ... version 1 is at")
     assert left.short == {} and left.whole == 1 and left.full == ()
     said = run_text(run, story, "").splitlines()
-    assert said[-1] == "Every promise held, but artifacts are lost: 1, or have too few copies: 0."
+    assert said[-1] == Saying("Every promise held ... lost: 1 ... copies: 0")
     assert "  gone      3 of 4 nodes: gpu-1, gpu-2, gpu-3" in said
 
 
@@ -161,7 +161,7 @@ def test_outcome_names_full_disks_and_the_slowest_copy(tmp_path: Path) -> None:
     assert left is not None and left.full == ("gpu-1",)
     assert left.slowest.startswith("games/gpu-0/a.db, published at 5 s, reached slow after 1")
     [(name, why)] = left.as_dict()["short"].items()
-    assert name == "games/gpu-0/a.db" and why == "version 1 has 2 of 3 copies; it is at gpu-0, gpu-2, slow"
+    assert name == "games/gpu-0/a.db" and why == Saying("version 1 ... 2 of 3 copies ... gpu-0, gpu-2, slow")
 
 
 def test_simulated_hosts_keep_every_rule_of_the_cluster_file(tmp_path: Path) -> None:

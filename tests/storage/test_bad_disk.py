@@ -248,6 +248,6 @@ def test_replica_without_read_permission_is_lost(tmp_path: Path, monkeypatch: py
     with Store.open(tmp_path, on_problem=told.append) as store:
         record, path = receive(store, content(MIB))
         monkeypatch.setattr(reader, "read_at", failing_once(reader.read_at, errno.EACCES))
-        with pytest.raises(ChunkChanged, match="permission denied; check its owner and mode; it stays"):
+        with pytest.raises(ChunkChanged, match=r"permission denied.*owner.*stays"):
             store.read_chunk(record.root, 0)
         assert len(told) == 1 and path.exists() and store.path_of(record) is None

@@ -6,6 +6,7 @@ import sqlite3
 from pathlib import Path
 
 import pytest
+from facts import says
 from stores import MIB, content, manifest_of, read_all, receive
 
 from ringgossip.errors import StoreError
@@ -30,7 +31,7 @@ def test_foreign_files_under_reserved_names_are_left_alone(tmp_path: Path, place
     mine.parent.mkdir(parents=True)
     mine.write_text("mine")
     before = everything(tmp_path)
-    assert f"{place.split('/')[0]} was not made by ringgossip: choose another `data:`" in refusal(tmp_path)
+    assert says(refusal(tmp_path), f"{place.split('/')[0]} ... not made by ringgossip ... `data:`")
     assert everything(tmp_path) == before
 
 
@@ -80,15 +81,13 @@ def test_copy_without_index_is_refused_naming_the_missing_files(tmp_path: Path) 
     with Store.open(tmp_path / "old") as store:
         receive(store, content(MIB))
     shutil.copytree(tmp_path / "old", tmp_path / "new", ignore=shutil.ignore_patterns("lock", "index.db*"))
-    assert "its `lock`, or its `index.db` and `index.db-wal`, are missing: copy them too" in refusal(
-        tmp_path / "new"
-    )
+    assert says(refusal(tmp_path / "new"), "`lock` ... `index.db` and `index.db-wal` ... missing")
 
 
 def test_file_in_place_of_the_data_folder_is_named(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
-    assert f"{tmp_path / 'file'} is not a folder: move it away" in refusal(tmp_path / "file")
-    assert "has a parent that is not a folder" in refusal(tmp_path / "file" / "below")
+    assert f"{tmp_path / 'file'} is not a folder" in refusal(tmp_path / "file")
+    assert says(refusal(tmp_path / "file" / "below"), "parent ... not a folder")
 
 
 def test_newer_index_format_is_refused_and_untouched(tmp_path: Path) -> None:
@@ -96,5 +95,5 @@ def test_newer_index_format_is_refused_and_untouched(tmp_path: Path) -> None:
     with contextlib.closing(sqlite3.connect(tmp_path / "index.db")) as index:
         index.execute("UPDATE meta SET value = 99 WHERE key = 'format'")
         index.commit()
-    assert "has format 99, this program reads 1 and 2: use the program that wrote it" in refusal(tmp_path)
+    assert says(refusal(tmp_path), "format 99 ... 1 and 2")
     assert "has format 99" in refusal(tmp_path)

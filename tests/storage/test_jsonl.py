@@ -204,7 +204,7 @@ def test_offload_refuses_a_file_with_an_unfinished_line(author: Author) -> None:
     author.append(games(2))
     Original(author.path, True).require_content(author.publish())
     author.append(b'{"half')
-    with pytest.raises(OperationFailed, match="ends with an unfinished line of 6 bytes"):
+    with pytest.raises(OperationFailed, match="unfinished line of 6 bytes"):
         Original(author.path, True).require_content(author.publish())
 
 

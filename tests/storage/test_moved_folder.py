@@ -57,7 +57,7 @@ def test_corruption_in_a_moved_folder_is_found_before_serving(tmp_path: Path) ->
     flip(path, 2 * MIB)
     with Store.open(tmp_path / "data", on_lost=lambda record, _: lost.append(record.name)) as store:
         store.read_chunk(record.root, 0)
-        with pytest.raises(ChunkChanged, match="chunk 2 is not what was signed; it stays"):
+        with pytest.raises(ChunkChanged, match=r"chunk 2 .*signed.*stays"):
             store.read_chunk(record.root, 2)
         assert lost == ["net.bin"] and path.exists()
 

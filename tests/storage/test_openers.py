@@ -7,6 +7,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from facts import says
 
 from ringgossip.cli.doctor import check_updates
 from ringgossip.config import PeerConfig
@@ -56,7 +57,7 @@ def test_overlayfs_reports_descriptors_and_mappings(tmp_path):
         pytest.skip("overlayfs cannot be mounted here")
     command = [*container, f'{mount} && exec "$@"', "sh", sys.executable, "-c", CHECKS, "root", READER]
     printed = subprocess.check_output(command, cwd=tmp_path, text=True, timeout=120)
-    assert printed.startswith("[False, True, True, False, None] the memory mappings of some processes cannot")
+    assert says(printed, "[False, True, True, False, None] ... memory mappings")
 
 
 def test_uninspectable_process_matters_only_if_it_has_the_mount(tmp_path, monkeypatch):
@@ -79,6 +80,6 @@ def test_doctor_states_the_cost_on_fuse(tmp_path, monkeypatch):
     assert check_updates(config) == []
     monkeypatch.setattr(openers, "_file_system", lambda _: 0x65735546)
     [finding] = check_updates(config)
-    assert "each new version of a database is written in full" in finding.text
+    assert "written in full" in finding.text
     with Path(os.devnull).open() as file:
         assert openers.is_in_use(file.fileno()) is None

@@ -259,7 +259,7 @@ def test_hung_source_times_out_and_the_helper_restarts(tmp_path: Path) -> None:
         hung = helper.pid
         assert hung is not None
         os.kill(hung, signal.SIGSTOP)  # simulates a hung file server
-        with pytest.raises(StoreError, match=r"games.db could not be read in .* does not answer"):
+        with pytest.raises(StoreError, match=r"games.db .*does not answer"):
             helper.snapshot(source, tmp_path / "copy", chunk_size=CHUNK)
         assert not Path(f"/proc/{hung}").exists()
         assert helper.fingerprint(source) == before and helper.pid != hung

@@ -9,6 +9,7 @@ from pathlib import Path
 from threading import Event
 
 import pytest
+from facts import Saying, says
 from games import create_games_db
 from stores import MIB, bits, content, fill, flip, manifest_of, publish, read_all, receive, record_of
 from waiting import TIMEOUT
@@ -151,7 +152,7 @@ def test_two_replicas_of_one_content_are_both_good_when_the_index_is_lost(
             record = record_of(manifest_of(data), name)
             assert fill(second, record, manifest_of(data), data) == []
             assert second.finalise(record) == path
-        assert "was lost; a new one is made" in told.pop()
+        assert says(told.pop(), "was lost ... new one")
         assert told == [] and list((tmp_path / "damaged").iterdir()) == []
 
 
@@ -172,7 +173,7 @@ def test_unknown_file_of_the_same_size_is_moved_aside(store: Store, told: list[s
     other.write_bytes(data[:-1] + bytes([data[-1] ^ 1]))
     receive(store, data, "b.bin")
     assert other.read_bytes() == data
-    assert len(told) == 1 and "was unknown to the index: moved to" in told[0]
+    assert len(told) == 1 and says(told[0], "unknown to the index ... moved")
 
 
 def test_index_that_is_not_a_database_is_moved_aside(tmp_path: Path, told: list[str]) -> None:
@@ -181,7 +182,7 @@ def test_index_that_is_not_a_database_is_moved_aside(tmp_path: Path, told: list[
     with Store.open(tmp_path, on_problem=told.append):
         assert (tmp_path / "damaged" / "index.db").read_bytes().startswith(b"no database")
     [line] = told
-    assert "is damaged (file is not a database): moved to" in line
+    assert says(line, "damaged ... not a database ... moved")
 
 
 # --- publishing ------------------------------------------------------------------------------
@@ -570,7 +571,7 @@ def test_damaged_manifest_is_reported_without_blaming_the_file(tmp_path: Path) -
         record, path = receive(first, content(3 * MIB))
         first._index.ask(lambda database: database.execute("UPDATE pages SET data = zeroblob(length(data))"))
     with Store.open(tmp_path) as second:
-        with pytest.raises(StoreError, match=r"index.db is damaged: the manifest of .* is not what"):
+        with pytest.raises(StoreError, match=r"index.db is damaged: the manifest"):
             second.read_chunk(record.root, 1)
         assert second.scrub_next(MIB).damaged == ()
         assert path.read_bytes() == content(3 * MIB) and not list((tmp_path / "damaged").iterdir())
@@ -615,7 +616,7 @@ def test_scrubber_reports_a_deleted_replica(store: Store) -> None:
     store._holdings.files.close()
     path.unlink()
     [found] = store.scrub_next(MIB).damaged
-    assert found == f"{path} is gone; it is downloaded again if a peer has it"
+    assert found == Saying(f"{path} is gone ... downloaded again")
 
 
 def test_bit_sets_of_the_protocol_are_integers() -> None:

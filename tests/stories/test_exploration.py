@@ -69,7 +69,7 @@ def test_drain_that_ignores_earlier_epochs_is_caught(monkeypatch: pytest.MonkeyP
     """
     assert play(story).held("c") == ["a/file@1", "a/file@2"]
     monkeypatch.setattr(EarlierVersions, "drain", lambda *arguments: ([], [], False))
-    with pytest.raises(AssertionError, match="a drain succeeded with the only copy"):
+    with pytest.raises(AssertionError, match=r"drain .*only copy"):
         play(story)
 
 

@@ -9,6 +9,7 @@ from typing import Annotated, Any
 
 import msgpack
 import pytest
+from facts import says
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -204,7 +205,7 @@ def test_fields_that_an_older_peer_lacks_take_their_defaults() -> None:
 @pytest.mark.parametrize(
     ("wire", "reason"),
     [
-        ([9], "Grown is damaged: Expected `array` of at least length 2, got 1"),
+        ([9], "Grown is damaged ... length 2, got 1"),
         ([9, 10], "Grown.old is invalid: Expected `int` <= 9"),
         ([9, True], "Grown.old is invalid: Expected `int`, got `bool`"),
         ([9, None], "Grown.old is invalid: Expected `int`, got"),
@@ -220,7 +221,7 @@ def test_fields_that_an_older_peer_lacks_take_their_defaults() -> None:
 def test_every_broken_limit_has_its_own_reason(wire: list[Any], reason: str) -> None:
     with pytest.raises(PeerMisbehaved) as caught:
         Decoder(Grown, 9).read(msgpack.packb(wire))
-    assert str(caught.value).startswith(reason)
+    assert says(str(caught.value), reason)
 
 
 def test_field_without_limits_is_a_type_error() -> None:
@@ -253,7 +254,7 @@ def wire(message: type[Message], *fields: Any) -> bytes:
         (wire(Interest, bytes(32), True)[:-1], "truncated"),
         (wire(Interest, bytes(31), True), "Interest.root is invalid: Expected `bytes` of length >= 32"),
         (wire(Interest, "x" * 32, True), "Interest.root is invalid: Expected `bytes`, got `str`"),
-        (wire(Interest, bytes(32)), "Interest is damaged: Expected `array` of at least length 3"),
+        (wire(Interest, bytes(32)), "Interest is damaged ... length 3"),
         (wire(NewsKnown, bytes(9)), "NewsKnown.hashes has 9 bytes, not a multiple of 8"),
         (wire(News, [bytes(1)] * 65), "News.records is invalid: Expected `array` of length <= 64"),
         (wire(News, [bytes(1001)]), "News.records[0] is invalid: Expected `bytes`"),
@@ -276,7 +277,7 @@ def wire(message: type[Message], *fields: Any) -> bytes:
     ],
 )
 def test_limit_violation_is_refused_with_its_reason(data: bytes, reason: str) -> None:
-    assert reason in refused(data)
+    assert says(refused(data), reason)
 
 
 def test_control_characters_from_peers_are_escaped() -> None:

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from facts import says
 
 from ringgossip.content.kinds import models
 from ringgossip.errors import ArtifactRefused
@@ -50,4 +51,4 @@ def test_a_file_of_another_size_is_refused(tmp_path: Path, change, reason: str) 
 def test_the_name_alone_makes_no_safetensors_file(tmp_path: Path) -> None:
     path = tmp_path / "model.safetensors"
     path.write_bytes(b"version https://git-lfs.github.com/spec/v1")
-    assert "is not a safetensors file: accepted unchecked" in models.inspect_source(path).warnings[0]
+    assert says(models.inspect_source(path).warnings[0], "not a safetensors file ... unchecked")

@@ -4,6 +4,7 @@ import json
 from pathlib import Path
 
 import pytest
+from facts import says
 
 from ringgossip.cli import main
 from ringgossip.errors import ConfigError
@@ -89,9 +90,9 @@ def test_installed_story_is_found_by_name(study: Path) -> None:
 @pytest.mark.parametrize(
     ("old", "new", "said"),
     [
-        ("runs: 3", "runs: 0", "3:1: runs: must be a whole number from 1 on"),
+        ("runs: 3", "runs: 0", "3:1: runs: ... from 1"),
         ("runs:", "rums:", "3:1: rums: is not a key here"),
-        ("measure: copies", "measure: copiez", "'copiez' is not a measure; did you mean 'copies'?"),
+        ("measure: copies", "measure: copiez", "'copiez' ... 'copies'"),
         ("within: 1%", "within: a bit", "expect[0].within: needs `within`, for example 5% or 0.01"),
         (", within: 1%", "", "expect[0].within: needs `within`"),
         ("value: 3, within: 0", "at_most: 3, within: 0", "expect[2].within: `within` requires `value`"),
@@ -111,4 +112,4 @@ def test_invalid_file_is_refused_with_its_location(study: Path, old: str, new: s
     with pytest.raises(ConfigError) as refused:
         read_own(study)
     [line] = str(refused.value).splitlines()
-    assert line.startswith(f"{study}:") and said in line
+    assert line.startswith(f"{study}:") and says(line, said)

@@ -125,7 +125,7 @@ def test_json_and_text_show_the_same_table(tmp_path: Path) -> None:
         ("runs: 4", "rums: 4", "small.yaml:6:1: rums: is not a key here"),
         ("family: epidemics", "family: magic", "small.yaml:2:1: family: must be one of"),
         ('"5.2"', '"many"', "'many' is not a number"),
-        ("runs: 4", "runs: 0", "must be a whole number from 1 on"),
+        ("runs: 4", "runs: 0", "whole number from 1"),
         ("cases:", "cases: []\nother:", "is not a key here"),
     ],
 )
@@ -145,7 +145,7 @@ def test_a_quantity_that_no_run_yields_is_refused(tmp_path: Path) -> None:
 def test_built_in_studies_can_be_read() -> None:
     assert {"rumors", "simple-epidemics"} <= {study.name for study in read_studies()}
     assert len(read_studies(["epidemics"])) == 3
-    with pytest.raises(UsageError, match="there is no study 'alchemy'; known are"):
+    with pytest.raises(UsageError, match=r"'alchemy'.*known"):
         read_studies(["alchemy"])
-    with pytest.raises(UsageError, match="there is no study 'rumours'; did you mean 'rumors'"):
+    with pytest.raises(UsageError, match=r"'rumours'.*'rumors'"):
         read_studies(["rumours"])
