@@ -5,11 +5,11 @@ signals, and the README's examples, start a new interpreter instead.
 """
 
 import multiprocessing
+import multiprocessing.connection
 import os
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
@@ -55,11 +55,10 @@ class Forked:
             return self._process.exitcode
 
     def wait(self, timeout: float = TIMEOUT) -> int:
-        deadline = time.monotonic() + timeout
-        while (code := self.poll()) is None:
-            if time.monotonic() > deadline:
-                raise subprocess.TimeoutExpired(self._arguments, timeout)
-            time.sleep(0.005)
+        if self.poll() is None:
+            multiprocessing.connection.wait([self._process.sentinel], timeout)
+        if (code := self.poll()) is None:
+            raise subprocess.TimeoutExpired(self._arguments, timeout)
         return code
 
     def kill(self) -> None:
