@@ -61,8 +61,8 @@ class Artifact(_ArtifactFields, LikeDataclass):
 
     def as_dict(self) -> dict[str, Any]:
         """Return the artifact as JSON-compatible data."""
-        plain = {**self._asdict(), "metadata": dict(self.metadata), "holders": list(self.holders)}
-        return plain | {name: getattr(self, name) for name in _ATTRIBUTES}
+        fields = {**self._asdict(), "metadata": dict(self.metadata), "holders": list(self.holders)}
+        return fields | {name: getattr(self, name) for name in _ATTRIBUTES}
 
     def matches(self, filters: Mapping[str, object]) -> bool:
         """Return whether the artifact passes all `filters`: fields, or conditions on metadata.
@@ -322,7 +322,7 @@ class Member(Result):
         """The member's node metadata. What an older peer does not report has its default."""
         from ringgossip.identity.member import MemberFacts
 
-        plain = {name: self[name] for name in MemberFacts.__match_args__ if name in self}
+        fields = {name: self[name] for name in MemberFacts.__match_args__ if name in self}
         converted: dict[str, Any] = {
             "addresses": tuple(map(Address.parse, self["addresses"])),
             "state": self["status"],
@@ -330,7 +330,7 @@ class Member(Result):
             "wants": None if self["wants"] is None else tuple(self["wants"]),
             "abilities": frozenset(self.get("abilities", ())),
         }
-        return MemberFacts(**plain | converted)
+        return MemberFacts(**fields | converted)
 
 
 class BreakerShape(Result):

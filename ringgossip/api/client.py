@@ -56,7 +56,7 @@ class Client(Verbs):
 
     def __init__(self, data: str | os.PathLike[str], *, patience: float = SILENCE) -> None:
         self._data = os.path.abspath(data)  # noqa: PTH100 - pathlib alone costs a fifth of the import
-        self._patience = patience
+        self._silence_timeout = patience
         self._idle: list[Connection] = []
         self._about: dict[str, str] = {}  # extra fields sent with every call
 
@@ -73,13 +73,13 @@ class Client(Verbs):
         try:
             given = {"opening": True} if opening else {}
             connection.send({"call": "listen", "with": given, **self._about})
-            message = connection.receive(self._patience)
+            message = connection.receive(self._silence_timeout)
             if "error" in message:
                 raise unpack_error(message["error"])
         except BaseException:
             connection.close()
             raise
-        return Listener(connection, timeout, self._patience)
+        return Listener(connection, timeout, self._silence_timeout)
 
     @property
     def name(self) -> str:
@@ -119,7 +119,7 @@ class Client(Verbs):
     # --- pickling ------------------------------------------------------------------------
 
     def __getstate__(self) -> dict[str, Any]:
-        return {"data": self._data, "patience": self._patience}
+        return {"data": self._data, "patience": self._silence_timeout}
 
     def __setstate__(self, state: Mapping[str, Any]) -> None:
         self.__init__(state["data"], patience=state["patience"])  # type: ignore[misc]
@@ -130,7 +130,7 @@ class Client(Verbs):
         conversation = self.converse(call)
         try:
             while True:
-                next(conversation).wait(self._patience)
+                next(conversation).wait(self._silence_timeout)
         except StopIteration as done:
             return done.value
         finally:
@@ -190,7 +190,7 @@ class Listener:
     def __init__(self, connection: "Connection", timeout: float | None, patience: float) -> None:
         self._connection = connection
         self._timeout = timeout
-        self._patience = patience
+        self._silence_timeout = patience
         self._waiting: list[Event] = []
         self._closed = False
         self.explain: Callable[[Broken], PeerGone] = lambda error: error  # may add why the peer has ended
@@ -201,7 +201,9 @@ class Listener:
     def __next__(self) -> "Event":
         end = None if self._timeout is None else time.monotonic() + self._timeout
         while (event := self.next_here()) is None:
-            left = self._patience if end is None else min(self._patience, end - time.monotonic())
+            left = (
+                self._silence_timeout if end is None else min(self._silence_timeout, end - time.monotonic())
+            )
             if left <= 0:
                 raise StopIteration
             try:

@@ -88,17 +88,17 @@ class Connection:
             raise Broken(f"the peer on {self._data} has ended")
         self._lines.feed(data)
 
-    def wait(self, patience: float | None) -> None:
-        """Wait until the socket is readable; raise `TimedOut` after `patience` seconds."""
+    def wait(self, timeout: float | None) -> None:
+        """Wait until the socket is readable; raise `TimedOut` after `timeout` seconds."""
         poll = select.poll()
         poll.register(self._socket, select.POLLIN)
-        if not poll.poll(None if patience is None else patience * 1000):
-            raise TimedOut(f"the peer on {self._data} has not answered for {patience:g} s: is it paused?")
+        if not poll.poll(None if timeout is None else timeout * 1000):
+            raise TimedOut(f"the peer on {self._data} has not answered for {timeout:g} s: is it paused?")
 
-    def receive(self, patience: float | None) -> dict[str, Any]:
-        """Return the next message; raise `TimedOut` after `patience` seconds, or `PeerGone` at EOF."""
+    def receive(self, timeout: float | None) -> dict[str, Any]:
+        """Return the next message; raise `TimedOut` after `timeout` seconds, or `PeerGone` at EOF."""
         while (message := self.message()) is None:
-            self.wait(patience)
+            self.wait(timeout)
             self.fill()
         return message
 

@@ -100,11 +100,11 @@ class Index:
         orders = [one for one in listing(self.backend, layout.ORDERS) if _ORDER_KEY.fullmatch(one.key)]
         members = [one for one in listing(self.backend, layout.MEMBERS) if 0 < one.size <= _MAX_SMALL]
         requests += 2 + len(orders) // PAGE + len(members) // PAGE
-        cards = self._read_members(members)
+        metas = self._read_members(members)
         self._heads = heads
         latest = sorted(heads.values(), key=lambda stored: -stored.modified)
         found = tuple(Head(one.entry, bases[one.key_hash], marks[one.key_hash]) for one in latest)
-        return Scanned(found, self._read_orders(orders), cards, requests, readable)
+        return Scanned(found, self._read_orders(orders), metas, requests, readable)
 
     def _retry(self, key_hash: bytes, key: str) -> bool:
         """Stop skipping an artifact's versions if their object can be read again; return whether it can."""
@@ -160,13 +160,13 @@ class Index:
         return tuple(self._members.values())
 
     def announce(self, job: Announce, name: str) -> None:
-        """Write the orders that the last scan did not find intact, and our card unless it is empty."""
+        """Write the orders that the last scan did not find intact, and our metadata unless it is empty."""
         for order in job.orders:
             if (key := _order_key(order)) not in self._intact_orders:
                 self.put(key, order)
                 self._intact_orders.add(key)
-        if job.card:
-            self.put(f"{layout.MEMBERS}/{name}", layout.pack_member(job.card, job.certificate))
+        if job.meta:
+            self.put(f"{layout.MEMBERS}/{name}", layout.pack_member(job.meta, job.certificate))
 
     def put(self, key: str, *data: bytes) -> None:
         """Write an object that is in memory."""

@@ -183,12 +183,12 @@ def unpack_description(data: bytes) -> tuple[Description, int]:
     raise PeerMisbehaved("it has an unknown format")
 
 
-def pack_member(card: bytes, certificate: bytes) -> bytes:
+def pack_member(meta: bytes, certificate: bytes) -> bytes:
     """Return the content of a member object."""
-    return len(card).to_bytes(2) + card + certificate
+    return len(meta).to_bytes(2) + meta + certificate
 
 
 def unpack_member(data: bytes) -> tuple[bytes, bytes]:
-    """Split a member object into card and certificate, neither of which is checked here."""
+    """Split a member object into node metadata and certificate, neither of which is checked here."""
     end = 2 + int.from_bytes(data[:2])
     return data[2:end], data[end:]

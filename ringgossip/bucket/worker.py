@@ -123,7 +123,7 @@ class Worker:
             case Announce():
                 self._index.announce(job, self._name)
                 script = Path(__file__).with_name(layout.SCRIPT).read_bytes()
-                if job.card and self._index.backend.size(layout.SCRIPT) != len(
+                if job.meta and self._index.backend.size(layout.SCRIPT) != len(
                     script
                 ):  # or another release's
                     self._index.put(layout.SCRIPT, script)

@@ -54,9 +54,9 @@ def table(
     widths = [max(len(row[column]) for row in cells) for column in range(len(head))]
     terminal = shutil.get_terminal_size((0, 0)).columns
     for name, shorter in (shorten or {}).items():
-        column, over = head.index(name), sum(widths) + 2 * len(widths) - 2 - terminal
-        if terminal and over > 0:
-            room = max(widths[column] - over, _MIN_WIDTH)
+        column, excess = head.index(name), sum(widths) + 2 * len(widths) - 2 - terminal
+        if terminal and excess > 0:
+            room = max(widths[column] - excess, _MIN_WIDTH)
             for row in cells[1:]:
                 row[column] = row[column] if len(row[column]) <= room else shorter(row[column], room)
             widths[column] = max(len(row[column]) for row in cells)

@@ -36,7 +36,7 @@ POLL_SECONDS: Final = 2.0  # interval for checking the collected files and retry
 # The scan for changed rows runs at most 10 % of the time, and once per `COMPARE_SECONDS` per source.
 _COMPARE_PAUSE_FACTOR: Final = 9.0
 COMPARE_SECONDS: Final = 60.0
-_OURS: Final = "collected/"  # key in `troubles` for errors that are not a source's
+_OURS: Final = "collected/"  # key in `errors` for errors that are not a source's
 _UNSEEN_SECONDS: Final = 20.0  # how long a new database is bulk-loaded before readers see it
 _REPORT_SECONDS: Final = 0.25
 _MAX_BACKOFF: Final = 60.0
@@ -256,15 +256,15 @@ class Collecting:
             for reason, count in each.reasons(here).items():
                 left_out[reason] = left_out.get(reason, 0) + count
         names = sorted({name for each in progress for name in each.targets()})
-        troubles = {key: each.reason for (_, key), each in self._failures.items() if each.reason}
+        errors = {key: each.reason for (_, key), each in self._failures.items() if each.reason}
         if self._folder_error:
-            troubles[_OURS] = self._folder_error
+            errors[_OURS] = self._folder_error
         databases = []
         for name in names:
             try:
                 databases.append(Collected(self._folder / f"{name}.db").as_dict())
             except (OperationFailed, sqlite3.Error) as error:
-                troubles.setdefault(_OURS, describe(error))
+                errors.setdefault(_OURS, describe(error))
                 self._worked = True  # Retry with the next report.
         skipped = (
             {"source": key, "game_id": id_, "reason": reason}
@@ -284,7 +284,7 @@ class Collecting:
             },
             "paused": self._paused,
             "behind": behind,
-            "troubles": troubles,
+            "troubles": errors,
         }
         if report != self._last_report:
             _send(report)

@@ -147,7 +147,7 @@ def board_stem(board: str) -> str:
 
 
 def pick(
-    told: Mapping[str, Any] | None,
+    status: Mapping[str, Any] | None,
     board_type: str | None = None,
     num_players: int | None = None,
     table: str = "games",
@@ -158,9 +158,9 @@ def pick(
     Raises `OperationFailed` if the peer does not collect, and `UsageError` if the values name no database.
     """
     values = [board_type, num_players] if table == "games" else list(by)
-    if not told or not told["enabled"]:
+    if not status or not status["enabled"]:
         raise OperationFailed("this peer collects no games: write `collect: true` in its node.yaml")
     name = database_name(table, values)
     if not name:
         raise UsageError("no such collected database: give for example board_type='hex8', num_players=2")
-    return Collected(Path(told["folder"], f"{name}.db"))
+    return Collected(Path(status["folder"], f"{name}.db"))

@@ -53,17 +53,15 @@ async def readable(connection: _HasDescriptor, timeout: float = inf) -> bool:
     return ready.done()
 
 
-async def converse(client: Client, call: Call, patience: float = inf) -> Any:
-    """Make a call without blocking the loop; raise `TimedOut` after `patience` seconds of silence."""
+async def converse(client: Client, call: Call, timeout: float = inf) -> Any:
+    """Make a call without blocking the loop; raise `TimedOut` after `timeout` seconds of silence."""
     conversation = client.converse(call)
     try:
         while True:
             connection = next(conversation)
             # Check once more: the program itself may have blocked its loop for that long.
-            if not await readable(connection, patience) and not await readable(connection, 1.0):
-                raise TimedOut(
-                    f"the peer on {client.data} has not answered for {patience:g} s: is it paused?"
-                )
+            if not await readable(connection, timeout) and not await readable(connection, 1.0):
+                raise TimedOut(f"the peer on {client.data} has not answered for {timeout:g} s: is it paused?")
     except StopIteration as done:
         return done.value
     finally:

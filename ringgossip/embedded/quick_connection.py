@@ -58,11 +58,11 @@ class QuickConnection(Connection):
         code = ctypes.get_errno()
         raise BlockingIOError if code in (errno.EAGAIN, errno.EINTR) else OSError(code, os.strerror(code))
 
-    def wait(self, patience: float | None) -> None:
+    def wait(self, timeout: float | None) -> None:
         # An answer may arrive in several parts; they share one time budget.
         left = self._hold_gil_until - monotonic()
         if left > 0:
             answer = _PollFd(self.fileno(), _POLLIN, 0)
             if _libc.poll(ctypes.byref(answer), 1, ceil(1000 * left)) > 0:
                 return
-        super().wait(patience)
+        super().wait(timeout)

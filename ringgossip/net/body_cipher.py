@@ -58,14 +58,14 @@ def quickest_cipher() -> bytes:
 
 def _seconds(cipher: Cipher) -> float:
     """Encrypt and decrypt a test body; return the time that encryption took."""
-    plain, opened = memoryview(bytes(_TRIAL_BYTES)), memoryview(bytearray(b"x" * _TRIAL_BYTES))
+    plaintext, opened = memoryview(bytes(_TRIAL_BYTES)), memoryview(bytearray(b"x" * _TRIAL_BYTES))
     sealed = memoryview(bytearray(_TRIAL_BYTES + TAG_BYTES))
     sealer, opener = BodySealer(bytes(KEY_BYTES), cipher), BodyOpener(bytes(KEY_BYTES), cipher)
     opener.read_head(sealer.head(Head(0, 0, _TRIAL_BYTES, _TRIAL_BYTES)))
     start = time.perf_counter()
-    sealer.seal(plain, sealed)
+    sealer.seal(plaintext, sealed)
     seconds = time.perf_counter() - start
-    if not opener.open(sealed, opened) or opened != plain:
+    if not opener.open(sealed, opened) or opened != plaintext:
         raise ValueError("the cipher failed its self-test")
     return seconds
 
@@ -86,13 +86,13 @@ class BodySealer:
         """Return an encrypted header."""
         counter = self._next + self._next % 2  # Headers use even counters, even after one with no payload.
         self._next = counter + 1
-        plain = _SEGMENT_HEAD.pack(*head) if self._segmented else _BODY_HEAD.pack(*head[:3])
-        return _COUNTER.pack(counter) + self._aead.encrypt(_nonce(counter), plain, None)
+        plaintext = _SEGMENT_HEAD.pack(*head) if self._segmented else _BODY_HEAD.pack(*head[:3])
+        return _COUNTER.pack(counter) + self._aead.encrypt(_nonce(counter), plaintext, None)
 
-    def seal(self, plain: memoryview, sealed: memoryview) -> None:
+    def seal(self, plaintext: memoryview, sealed: memoryview) -> None:
         """Encrypt the last header's payload into `sealed`, which is `TAG_BYTES` longer."""
         self._next += 1
-        self._aead.encrypt_into(_nonce(self._next - 1), plain, None, sealed)
+        self._aead.encrypt_into(_nonce(self._next - 1), plaintext, None, sealed)
 
 
 class BodyOpener:
@@ -110,10 +110,10 @@ class BodyOpener:
         if not self._next <= counter < _MAX_COUNTER:
             raise PeerMisbehaved("a chunk was replayed")
         try:
-            plain = self._aead.decrypt(_nonce(counter), data[_COUNTER.size :], None)
+            plaintext = self._aead.decrypt(_nonce(counter), data[_COUNTER.size :], None)
         except InvalidTag:
             raise PeerMisbehaved("the head of a body is damaged") from None
-        fields = self._format.unpack(plain)
+        fields = self._format.unpack(plaintext)
         head = Head(*fields) if self._format is _SEGMENT_HEAD else Head(*fields)._replace(length=fields[2])
         if head.total > MAX_BODY_BYTES:
             raise PeerMisbehaved(f"body of {head.total} bytes, at most {MAX_BODY_BYTES} are allowed")
@@ -122,10 +122,10 @@ class BodyOpener:
         self._next = counter + 2
         return head
 
-    def open(self, sealed: memoryview, plain: memoryview) -> bool:
-        """Decrypt the last header's payload into `plain`; return False if authentication fails."""
+    def open(self, sealed: memoryview, plaintext: memoryview) -> bool:
+        """Decrypt the last header's payload into `plaintext`; return False if authentication fails."""
         try:
-            self._aead.decrypt_into(_nonce(self._next - 1), sealed, None, plain)
+            self._aead.decrypt_into(_nonce(self._next - 1), sealed, None, plaintext)
         except InvalidTag:
             return False
         return True

@@ -199,7 +199,7 @@ class BulkChannel:
     def _now(self) -> float:
         return time.perf_counter() + self._clock_offset
 
-    def _plain_buffer(self, length: int) -> memoryview:
+    def _plaintext_buffer(self, length: int) -> memoryview:
         """Wait for a buffer of at least this length; the caller gives it back to `_plaintext`."""
         buffer = self._plaintext.take_blocking(length, lambda: self._closed)
         if buffer is None:
@@ -300,9 +300,9 @@ class BulkChannel:
                 self._finished(body, began)
 
     def _seal_whole(self, body: Body, connection: BulkConnection) -> None:
-        plain = self._plain_buffer(body.length)
+        plaintext = self._plaintext_buffer(body.length)
         try:
-            data = self._outbox.read(body, plain[: body.length])
+            data = self._outbox.read(body, plaintext[: body.length])
             if body.problem is not None:
                 return
             head = Head(body.chunk.request, body.chunk.index, body.length, body.length)
@@ -311,7 +311,7 @@ class BulkChannel:
             assert body.buffer is not None
             connection.seal(head, data, body.buffer)
         finally:
-            self._plaintext.give(plain)
+            self._plaintext.give(plaintext)
 
     def _note_sent(
         self, entry: OpenBody, offset: int, length: int, connection: BulkConnection, whole: bool = False
@@ -485,14 +485,14 @@ class BulkChannel:
             sealed = buffer[: head.total + TAG_BYTES]
             connection.read_whole(sealed)
             connection.arriving_since, ended = None, self._now()
-            plain = self._plain_buffer(head.total)
+            plaintext = self._plaintext_buffer(head.total)
             try:
-                verdict = self._inbox.verify(head, connection.open(sealed, plain[: head.total]))
+                verdict = self._inbox.verify(head, connection.open(sealed, plaintext[: head.total]))
                 # The body matches no request that this thread knows, so pass it to trio's thread to decide.
                 if verdict is None:
-                    buffer[: head.total], kept = plain[: head.total], True
+                    buffer[: head.total], kept = plaintext[: head.total], True
             finally:
-                self._plaintext.give(plain)
+                self._plaintext.give(plaintext)
         finally:
             if not kept:
                 self._inbox.give_back(buffer)

@@ -94,11 +94,11 @@ class BulkConnection:
             with self._sending:
                 limit_unsent(self.socket, amount)
 
-    def seal(self, head: Head, plain: memoryview, buffer: memoryview) -> None:
+    def seal(self, head: Head, plaintext: memoryview, buffer: memoryview) -> None:
         """Encrypt a payload into `buffer`, and make it `unsent`."""
         sealed = buffer[: head.length + TAG_BYTES]
         first = self.sealer.head(head)
-        self.sealer.seal(plain, sealed)
+        self.sealer.seal(plaintext, sealed)
         self.unsent = [memoryview(first), sealed]
 
     def push(self, wait: bool) -> bool:
@@ -144,13 +144,13 @@ class BulkConnection:
         while done < len(sealed):
             done += self._receive(sealed[done:], socket.MSG_WAITALL)
 
-    def open(self, sealed: memoryview, plain: memoryview) -> memoryview:
-        """Decrypt the payload into `plain`, and return that."""
+    def open(self, sealed: memoryview, plaintext: memoryview) -> memoryview:
+        """Decrypt the payload into `plaintext`, and return that."""
         self._head = None
-        if not self.opener.open(sealed, plain):
+        if not self.opener.open(sealed, plaintext):
             # As with TLS, corruption in transit ends the connection and is not held against the peer.
             raise OSError("a chunk was damaged on its way")
-        return plain
+        return plaintext
 
     def _wake_for(self, count: int) -> None:
         if count != self._low_water:

@@ -205,7 +205,7 @@ class Links:
         self._budget = StreamBudget(streams or Streams())
         self._dials = trio.CapacityLimiter(MAX_DIALS)
         self.bridges = Relays(host, self.current, self._accept_relayed, nursery)
-        self._starved_told = -math.inf
+        self._starvation_logged_at = -math.inf
         self._rest: trio.CancelScope | None = None  # the idle sleep of `watch`
         self._framed: tuple[Message, bytes] | None = None
 
@@ -215,9 +215,11 @@ class Links:
         """Open a link; the core gets `link_opened` or `dial_failed`."""
         self._nursery.start_soon(self._contained, effect.address, self._dial, effect)
 
-    async def _contained(self, address: Address, work: Callable[..., Awaitable[None]], *told: object) -> None:
+    async def _contained(
+        self, address: Address, work: Callable[..., Awaitable[None]], *arguments: object
+    ) -> None:
         try:
-            await work(*told)
+            await work(*arguments)
         except Exception as error:
             self._host.contain(f"a connection with {address}", error)
 
@@ -318,8 +320,8 @@ class Links:
         """Report, at most every 30 s, that accepting fails for lack of descriptors or memory."""
         self._host.count("links_not_accepted")
         now = trio.current_time()
-        if now >= self._starved_told + _STARVED_LOG_INTERVAL:
-            self._starved_told = now
+        if now >= self._starvation_logged_at + _STARVED_LOG_INTERVAL:
+            self._starvation_logged_at = now
             what = (error.strerror or str(error)).lower()
             reason = f"no link can be accepted: {what}; raise ulimit -n, or close what else is open"
             self._host.perform([Tell(StorageTrouble(reason))])
@@ -535,9 +537,9 @@ class Links:
         try:
             reason = await link.run()
         finally:
-            told = self._links.pop(number, None) is not None
+            was_open = self._links.pop(number, None) is not None
             self._uncurrent(link)
-        if told:
+        if was_open:
             self._host.perform(self._host.core.link_broken(number, reason, trio.current_time()))
 
     def _uncurrent(self, link: Link) -> None:

@@ -50,7 +50,7 @@ class Collector:
     def __init__(self, settings: Collect, engine: Engine) -> None:
         self._settings = settings
         self._engine = engine
-        self._told: dict[str, Any] = {}
+        self._progress: dict[str, Any] = {}
         self._reading = ""  # the source that the process is reading
         self._fatal = ""  # the fatal error that the process reported, if any
         self._crash = ""  # why the last process exited; cleared when its successor has caught up
@@ -62,29 +62,29 @@ class Collector:
         return {
             "enabled": self._settings.enabled,
             "folder": str(self._engine.store.data / FOLDER),
-            "games": sum(each["games"] for each in self._told.get("databases", ())),
+            "games": sum(each["games"] for each in self._progress.get("databases", ())),
             "databases": [],
             "left_out": {},
             "refused": {},
             "paused": "",
             "behind": 0,
             "skipped": [],
-            **self._told,
-            "troubles": self._troubles(),
+            **self._progress,
+            "troubles": self._errors(),
         }
 
-    def _troubles(self) -> dict[str, str]:
+    def _errors(self) -> dict[str, str]:
         quarantined = {key: why for key, (_, why) in self._quarantined.items()}
         crash = {"the collecting process": self._crash} if self._crash else {}
-        return {**crash, **self._told.get("troubles", {}), **quarantined, **self._unreadable}
+        return {**crash, **self._progress.get("troubles", {}), **quarantined, **self._unreadable}
 
     def problems(self) -> list[problems.Problem]:
         """Return why games are not being collected."""
-        if self._told.get("paused"):
-            text, remedy = str(self._told["paused"]), "free space, or lower `collect: {min_free_bytes}`"
-        elif troubles := self._troubles():
-            what, why = next(iter(troubles.items()))
-            more = f" (and {len(troubles) - 1} more)" if len(troubles) > 1 else ""
+        if self._progress.get("paused"):
+            text, remedy = str(self._progress["paused"]), "free space, or lower `collect: {min_free_bytes}`"
+        elif errors := self._errors():
+            what, why = next(iter(errors.items()))
+            more = f" (and {len(errors) - 1} more)" if len(errors) > 1 else ""
             text, remedy = f"collecting fails: {what}: {why}{more}", "`ringgossip collected` names all causes"
         else:
             return []
@@ -106,11 +106,13 @@ class Collector:
                 for name, record in self._databases():
                     if store.path_of(record) is not None:
                         continue
-                    work = partial(store.make_whole, record, lambda: not ended.is_set())
+                    work = partial(store.expand_delta, record, lambda: not ended.is_set())
                     try:
                         await self._engine.pools.copiers.call(work)
                     except OperationFailed as problem:
-                        self._engine.trouble(f"the games of {record.name} are not collected yet: {problem}")
+                        self._engine.report_storage_error(
+                            f"the games of {record.name} are not collected yet: {problem}"
+                        )
                         unreadable[f"{record.origin}/{name}"] = str(problem)
                 self._unreadable = unreadable
                 await trio.sleep(_RETRY_SECONDS)
@@ -242,11 +244,11 @@ class Collector:
         )
 
     def _take_report(self, report: dict[str, Any]) -> None:
-        before, self._told = self._told, report
+        before, self._progress = self._progress, report
         if not report["behind"]:
             self._crash = ""
         if report["paused"] and not before.get("paused"):
-            self._engine.trouble(report["paused"])
+            self._engine.report_storage_error(report["paused"])
         for source, reason in report["troubles"].items():
             if before.get("troubles", {}).get(source) != reason:
                 log.warning("collecting fails: %s: %s", source, reason)

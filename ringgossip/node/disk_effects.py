@@ -51,7 +51,7 @@ from ringgossip.protocol.core import (
 from ringgossip.protocol.peer import PeerCore
 from ringgossip.protocol.replicas.retention import pledge_answers
 from ringgossip.protocol.upload.compression import answers_to
-from ringgossip.storage.disk import trouble
+from ringgossip.storage.disk import store_error
 from ringgossip.storage.store import ChunkMissing, Store
 from ringgossip.wire.messages import Busy, NoChunks, Page, Placed, Records
 
@@ -78,7 +78,7 @@ class DiskHost(Protocol):
 def explain(error: Exception) -> str:
     """Describe an error in one line; use the exception's type name if it has no message."""
     if isinstance(error, OSError):
-        error = trouble(error, f"{error.filename or 'a file of the peer'} cannot be used")
+        error = store_error(error, f"{error.filename or 'a file of the peer'} cannot be used")
     text = " ".join(str(error).split())
     return text or type(error).__name__
 
@@ -170,7 +170,7 @@ class DiskEffects:
         def failed(error: Exception) -> None:
             self._writing = False
             what = f"{len(batch)} records and {len(certificates)} certificates"
-            self._trouble(f"{what} are not on disk: {explain(error)}")
+            self._report_error(f"{what} are not on disk: {explain(error)}")
             # The core retries the records. The certificates wait for the next write, to avoid a busy loop.
             self._unkept = certificates + self._unkept
             for record in batch:
@@ -184,7 +184,7 @@ class DiskEffects:
         """Store ended records so that the core can drop them from memory."""
 
         def failed(error: Exception) -> None:
-            self._trouble(f"{len(effect.entries)} ended records stay in memory: {explain(error)}")
+            self._report_error(f"{len(effect.entries)} ended records stay in memory: {explain(error)}")
             self._perform(self._host.core.records_archived(None, _now()))
 
         self._pools.index.submit(
@@ -249,7 +249,7 @@ class DiskEffects:
 
         def failed(error: Exception) -> None:
             if not isinstance(error, ChunkMissing):
-                self._trouble(explain(error))  # only for our own log: the error may reveal local paths
+                self._report_error(explain(error))  # only for our own log: the error may reveal local paths
             answer([Send(peer, NoChunks(request, root, (), "no such page here"), LINK)])
 
         self._pools.readers.submit(read, found, failed)
@@ -316,7 +316,7 @@ class DiskEffects:
                 progressed(0, left)
 
         def failed(error: Exception) -> None:
-            self._trouble(explain(error))
+            self._report_error(explain(error))
             ended(None)
 
         self._pools.copiers.submit(copy, ended, failed)
@@ -410,7 +410,7 @@ class DiskEffects:
         record = effect.record
 
         def answer(path: str | None, reason: str) -> None:
-            self._perform(self._host.core.looked(record, path, reason, _now()))
+            self._perform(self._host.core.location_checked(record, path, reason, _now()))
 
         self._pools.shared.submit(
             lambda: self._shared.verify(record, effect.place),
@@ -443,9 +443,9 @@ class DiskEffects:
         self._host.perform(effects)
 
     def _failed(self, error: Exception) -> None:
-        self._trouble(explain(error))
+        self._report_error(explain(error))
 
-    def _trouble(self, reason: str) -> None:
+    def _report_error(self, reason: str) -> None:
         self._perform(self._error_effects(reason))
 
     def _error_effects(self, reason: str) -> list[Effect]:

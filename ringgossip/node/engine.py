@@ -383,7 +383,7 @@ class Engine:
             lambda: self.perform(self._core.copy_lost(record, reason, trio.current_time(), deleted))
         )
 
-    def trouble(self, reason: str) -> None:
+    def report_storage_error(self, reason: str) -> None:
         """Emit a `StorageTrouble` event. Thread-safe."""
         self._mailbox.post(lambda: self.perform([Tell(StorageTrouble(reason))]))
 
@@ -444,7 +444,7 @@ class Engine:
         self.pools.index.submit(
             lambda: keep_keys(text, order, self.store.data),
             lambda _: None,
-            lambda error: self.trouble(f"the new gossip key cannot be saved: {error}"),
+            lambda error: self.report_storage_error(f"the new gossip key cannot be saved: {error}"),
         )
 
     def _tell(self, effect: Tell) -> None:

@@ -116,7 +116,7 @@ class Housekeeping:
             try:
                 use = await self._workers.call(self._store.disk_use)
                 self._host.perform(self._disk_changed(use, trio.current_time()))
-                reason = await self._workers.call(self._store.trouble)
+                reason = await self._workers.call(self._store.why_unwritable)
             except OperationFailed as error:  # no worker thread could be started
                 reason = str(error)
             if reason is not None:
@@ -132,13 +132,13 @@ class Housekeeping:
             # Reread the wall clock each time: the machine may suspend, and clocks get set.
             not_after = self._host.core.query.extended(self._certificate).not_after
             left, now = not_after - time.time(), trio.current_time()
-            over = left <= 0
+            has_expired = left <= 0
             found = expiry(self._certificate, left, self._credentials)
-            if found and (over != was_over or now >= warned_at + _WARN_INTERVAL):
-                warned_at, was_over = now, over
+            if found and (has_expired != was_over or now >= warned_at + _WARN_INTERVAL):
+                warned_at, was_over = now, has_expired
                 self._host.perform([Tell(CertificateExpires(not_after, found.message))])
             await trio.sleep(
-                CERTIFICATE_INTERVAL if over else min(CERTIFICATE_INTERVAL, left + _STARTUP_DELAY)
+                CERTIFICATE_INTERVAL if has_expired else min(CERTIFICATE_INTERVAL, left + _STARTUP_DELAY)
             )
 
 

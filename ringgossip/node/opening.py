@@ -51,16 +51,16 @@ class _StoreReports:
 
     def __init__(self) -> None:
         self._engine: Engine | None = None
-        self._troubles: list[str] = []
+        self._errors: list[str] = []
         self._lost: list[tuple[Record, str]] = []
         self._lock = Lock()
 
-    def trouble(self, reason: str) -> None:
+    def report_storage_error(self, reason: str) -> None:
         with self._lock:
             if self._engine is None:
-                self._troubles.append(reason)
+                self._errors.append(reason)
                 return
-        self._engine.trouble(reason)
+        self._engine.report_storage_error(reason)
 
     def lost(self, record: Record, reason: str) -> None:
         with self._lock:
@@ -80,8 +80,8 @@ class _StoreReports:
         """Emit the storage errors found during startup, once the caller has had time to start listening."""
         await trio.sleep(_STARTUP_DELAY)
         if self._engine is not None:
-            for reason in self._troubles:
-                self._engine.trouble(reason)
+            for reason in self._errors:
+                self._engine.report_storage_error(reason)
 
 
 @asynccontextmanager
@@ -118,7 +118,7 @@ async def _opened(config: PeerConfig | str | Path, embedded: bool) -> AsyncItera
                 # Members of a storage group read our files in place.
                 shared=settings.storage_group is not None,
                 whole=settings.collect.enabled or (settings.bucket is not None and settings.bucket.prune),
-                on_problem=reports.trouble,
+                on_problem=reports.report_storage_error,
                 on_lost=reports.lost,
             )
         )

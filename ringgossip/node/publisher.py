@@ -174,16 +174,16 @@ class Publisher:
     @contextmanager
     def _queue_for(self, keys: list[tuple[str, str]]) -> Iterator[list[trio.Event]]:
         """Join the queues of these names; yield the events of the earlier publications to wait for."""
-        over = trio.Event()
+        finished = trio.Event()
         earlier = [turn for key in keys for turn in self._turns.get(key, ())]
         for key in keys:
-            self._turns.setdefault(key, []).append(over)
+            self._turns.setdefault(key, []).append(finished)
         try:
             yield earlier
         finally:
-            over.set()
+            finished.set()
             for key in keys:
-                self._turns[key].remove(over)
+                self._turns[key].remove(finished)
                 if not self._turns[key]:
                     del self._turns[key]
 

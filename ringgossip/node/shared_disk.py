@@ -15,7 +15,7 @@ from ringgossip.content.chunks import hash_stream
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record
 from ringgossip.errors import ArtifactRefused, StoreError
-from ringgossip.storage.disk import Handle, Signature, trouble
+from ringgossip.storage.disk import Handle, Signature, store_error
 from ringgossip.storage.folders import FolderFiles, combine_signatures, folder_signature, list_folder
 
 _MAX_VERIFIED = 50_000  # cache size; an evicted file is verified again
@@ -50,7 +50,7 @@ class SharedDisk:
             with Handle(os.open(path, _OPEN)) as fd:
                 self._verify_file(record, path, fd)
         except OSError as problem:
-            raise trouble(problem, f"{path} cannot be read") from None
+            raise store_error(problem, f"{path} cannot be read") from None
         return path
 
     def _verify_folder(self, record: Record, path: Path) -> None:

@@ -64,7 +64,7 @@ class _Outcomes:
     failures: int = 0
     last_completed: float | None = None
     missing_since: float | None = None
-    last_trouble: str | None = None
+    last_storage_error: str | None = None
 
     def note(self, event: Event, now: float) -> None:
         """Count an event."""
@@ -75,7 +75,7 @@ class _Outcomes:
             case ArtifactRejected() | TransferStalled():
                 self.failures += 1
             case StorageTrouble():
-                self.last_trouble = event.reason
+                self.last_storage_error = event.reason
 
     def missing_seconds(self, missing: int, now: float) -> float:
         """Record the number of `missing` artifacts; return for how long it has been above zero."""
@@ -188,7 +188,7 @@ class Monitor:
                 breaker.peer: breaker.reason for breaker in self.breakers() if breaker.route == BY_BULK
             },
             "pinned": [key.text for key in core.query.pins()],
-            "trouble": outcomes.last_trouble,
+            "trouble": outcomes.last_storage_error,
             # The problems as sentences, without the one that is the verdict.
             "warnings": [one.message for one in problems[health.status != HEALTHY :] if one.severity != NOTE],
             "awaits_seeds": self.other_seeds > 0 and len(core.query.members()) == 1,

@@ -44,7 +44,7 @@ BUCKETS = (0.1, 0.3, 1.0, 3.0, 10.0, 30.0, 100.0, 300.0, 1000.0, 3000.0)
 
 
 @dataclass(frozen=True, slots=True)
-class Told:
+class Noted:
     """A problem's description, and when it was reported (monotonic time)."""
 
     text: str
@@ -84,11 +84,11 @@ class Tally:
         self.outcomes: dict[str, bool] = {}  # recent downloads, by artifact; True if completed
         self.proofs: deque[bool] = deque(maxlen=_RECENT)  # True: verified artifact; False: bad chunk or file
         self.last_completed: float | None = None
-        self.stalled: dict[str, Told] = {}
-        self.storage: Told | None = None
-        self.strangers: dict[str, Told] = {}  # why a handshake was refused, by address; newest last
-        self.keys: Told | None = None  # the last member that accepted none of our gossip keys
-        self._deferred: dict[str, tuple[Told, float]] = {}  # path -> (latest reason, first deferred at)
+        self.stalled: dict[str, Noted] = {}
+        self.storage: Noted | None = None
+        self.strangers: dict[str, Noted] = {}  # why a handshake was refused, by address; newest last
+        self.keys: Noted | None = None  # the last member that accepted none of our gossip keys
+        self._deferred: dict[str, tuple[Noted, float]] = {}  # path -> (latest reason, first deferred at)
         self.bad_chunks: Counter[str] = Counter()
         self._began: dict[str, float] = {}
         self._sizes: dict[str, int] = {}
@@ -116,7 +116,7 @@ class Tally:
                 self.stalled.pop(event.artifact, None)
             case TransferStalled():
                 self._failed(event.artifact, counts=self._stall_cause(event.artifact) is Stall.FAILURE)
-                _keep(self.stalled, event.artifact, Told(event.reason, now))
+                _keep(self.stalled, event.artifact, Noted(event.reason, now))
             case CopyConfirmed():
                 self._count(self.operations, (_kind(event.artifact), event.holder, SENT), 1)
                 size = self._sizes.get(event.artifact, 0)
@@ -127,11 +127,11 @@ class Tally:
                 if len(self.bad_chunks) < _MAX_LABELS:
                     self.bad_chunks[event.name] += 1
             case StorageTrouble():
-                self.storage = Told(event.reason, now)
+                self.storage = Noted(event.reason, now)
             case StrangerRefused(addresses=1):
-                _keep(self.strangers, event.address, Told(event.reason, now))
+                _keep(self.strangers, event.address, Noted(event.reason, now))
             case GossipKeysRefused():
-                self.keys = Told(event.name, now)
+                self.keys = Noted(event.name, now)
             case SnapshotDeferred():
                 self._note_deferred(event, now)
 
@@ -159,7 +159,7 @@ class Tally:
             return
         again = before is not None and now - before[0].at <= _DEFERRED
         since = before[1] if before is not None and again else now
-        self._deferred[event.path] = (Told(event.reason, now), since)
+        self._deferred[event.path] = (Noted(event.reason, now), since)
 
     def deferral(self) -> tuple[str, float] | None:
         """Return (reason, since when) for the snapshot deferred the longest; None if none is deferred."""

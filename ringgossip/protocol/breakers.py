@@ -62,7 +62,7 @@ class Breakers:
             return min(breaker.until, breaker.failed_at + longest)
         return breaker.tried_at + self._settings.trial
 
-    def troubled(self, peer: PeerId, route: str) -> bool:
+    def has_failures(self, peer: PeerId, route: str) -> bool:
         """Return whether this route has recorded failures; only then must a success be reported."""
         return bool(self._breakers) and (peer, route) in self._breakers
 

@@ -280,7 +280,7 @@ class Abandon:
 class Finalise:
     """Sync the file, check its structure for its kind, rename it into place, and sync the folder.
 
-    With `keep_predecessor`, the previously visible version is kept and pinned as `name@sequence`.
+    With `keep_predecessor`, the previously visible version is kept as `name@sequence`.
     """
 
     record: Record
@@ -290,7 +290,7 @@ class Finalise:
 
 @frozen
 class Drop:
-    """Delete a superseded version that no peer is pulling; never a user's file or a pinned one."""
+    """Delete a superseded version that no peer is pulling; never a user's file or a predecessor."""
 
     record: Record
 
@@ -565,8 +565,8 @@ class RouteWorked:
 
 
 @frozen
-class CardChanged:
-    """The node metadata (`Card`) of a member, possibly this node, changed."""
+class MetadataChanged:
+    """The node metadata of a member, possibly this node, changed."""
 
     peer: PeerId
 
@@ -678,7 +678,7 @@ class BucketNeeded:
 
 @frozen
 class BucketRead:
-    """Unverified certificates, orders, records and (card, certificate) pairs were read from the bucket."""
+    """Unverified certificates, orders, records and (metadata, certificate) pairs were read from the bucket."""
 
     certificates: tuple[bytes, ...]
     records: tuple[Record, ...]
@@ -713,7 +713,7 @@ Notice = (
     | MemberReached
     | RouteFailed
     | RouteWorked
-    | CardChanged
+    | MetadataChanged
     | WantChanged
     | OlderVersionKnown
     | HeartbeatReceived
@@ -841,5 +841,5 @@ class Restored:
         KeyStep.END,
     )  # the last key rotation order, and the step reached
     disk: DiskUse | None = None  # usage at startup; None if unknown
-    unpinned: frozenset[Record] = frozenset()  # older `holdings` that are kept only as history
+    history: frozenset[Record] = frozenset()  # older `holdings` that are kept only as history
     archive: ArchiveStore | None = None  # the ended records that `records` leaves out

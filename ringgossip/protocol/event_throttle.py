@@ -20,23 +20,23 @@ class EventThrottle:
 
     def __init__(self, pause: float = 30.0) -> None:
         self._pause = pause
-        self._told: dict[tuple[str, str], float] = {}
+        self._emitted_at: dict[tuple[str, str], float] = {}
 
     def tell(self, subject: str, event: Event, now: float) -> list[Effect | Notice]:
         """Emit `event`, unless one of its type was emitted recently for this subject."""
         key = (subject, type(event).__name__)
-        last = self._told.get(key)
+        last = self._emitted_at.get(key)
         if last is not None and now < last + self._pause:
             return []
-        if len(self._told) >= _MAX_SUBJECTS:
+        if len(self._emitted_at) >= _MAX_SUBJECTS:
             # A flood from many addresses: evict the oldest entry, so that both the table and the log stay
             # bounded.
-            oldest = next(iter(self._told))
-            if now < self._told[oldest] + 1.0:
+            oldest = next(iter(self._emitted_at))
+            if now < self._emitted_at[oldest] + 1.0:
                 return []
-            del self._told[oldest]
-        self._told.pop(key, None)
-        self._told[key] = now
+            del self._emitted_at[oldest]
+        self._emitted_at.pop(key, None)
+        self._emitted_at[key] = now
         return [Tell(event)]
 
 

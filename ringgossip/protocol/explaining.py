@@ -392,5 +392,8 @@ class Waiting:
 
 def _waits(pull: Pull) -> bool:
     return (
-        pull.phase in ASKING and not pull.asked and not pull.copying and (pull.stall_told or not pull.holders)
+        pull.phase in ASKING
+        and not pull.asked
+        and not pull.copying
+        and (pull.stall_reported or not pull.holders)
     )

@@ -35,7 +35,7 @@ class Lag:
         return self.slack / 4
 
     @property
-    def patience(self) -> float:
+    def extra_timeout(self) -> float:
         """Extra seconds to allow for a chunk, since the peers on its route may batch too."""
         return 4 * self.slack
 

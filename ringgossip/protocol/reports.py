@@ -107,7 +107,7 @@ class Reports:
 
     # --- polling ----------------------------------------------------------------------------------
 
-    def look(self, now: float) -> Out:
+    def poll(self, now: float) -> Out:
         """Poll all members for the overview, unless that was done very recently."""
         linked = self._dialing.peers()
         if self.awaited() and now < self._asked_at + REPORT_TIMEOUT:
@@ -335,9 +335,9 @@ class Reports:
 
     def _arriving(self, pull: Pull) -> Arriving:
         """Summarize one download. A stalled one shows no sources and a rate of 0."""
-        givers = [] if pull.stall_told else [peer for peer, chunks in pull.holders.items() if chunks]
+        givers = [] if pull.stall_reported else [peer for peer, chunks in pull.holders.items() if chunks]
         names = sorted(map(self._membership.name_of, givers))
-        rate = 0 if pull.stall_told else round(pull.meter.rate)
+        rate = 0 if pull.stall_reported else round(pull.meter.rate)
         return pull.record.key.text, pull.bytes_done(), pull.record.size, rate, tuple(names[:_MAX_GIVERS])
 
 

@@ -35,7 +35,7 @@ class Range(NamedTuple):
 _LONG = 3650 * 86_400.0
 Seconds = Annotated[float, Range(0.001, _LONG, "seconds")]
 Pause = Annotated[float, Range(0.0, _LONG, "seconds")]  # a duration in seconds that may be 0
-Patience = Annotated[float, Range(0.001, math.inf, "seconds")]  # a timeout in seconds that may be infinite
+Timeout = Annotated[float, Range(0.001, math.inf, "seconds")]  # a timeout in seconds that may be infinite
 Share = Annotated[float, Range(0.0, 1.0)]
 Factor = Annotated[float, Range(0.0, 1e6)]
 Count = Annotated[int, Range(1, 10**9)]
@@ -56,7 +56,7 @@ class MembershipSettings:
     nack_after: Share = 0.8  # fraction of the timeout; a later nack would reach the requester too late
     # A wakeup this late means that this node was stalled, so missing acks are not held against anyone.
     # `never` gives plain SWIM behaviour.
-    stalled_after: Patience = 2.0
+    stalled_after: Timeout = 2.0
     probe_stagger: Share = 1.0  # fraction of an interval over which start times spread; 0: lockstep
 
     # Suspicion: Lifeguard's alpha, beta and k, with memberlist's values.

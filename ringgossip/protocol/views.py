@@ -117,7 +117,7 @@ class Views:
         views = []
         for pull in self._transfer.pulls():
             sources = tuple(sorted(self._name_of(peer) for peer, chunks in pull.holders.items() if chunks))
-            done, rate = pull.bytes_done(), 0.0 if pull.stall_told else pull.meter.rate
+            done, rate = pull.bytes_done(), 0.0 if pull.stall_reported else pull.meter.rate
             views.append(
                 TransferView(
                     pull.record.key.text,

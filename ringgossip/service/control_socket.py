@@ -59,7 +59,7 @@ class _Connection:
     scope: trio.CancelScope
     lines: Lines
     busy: bool = False
-    patience: float = _SEND_TIMEOUT  # send timeout in seconds
+    timeout: float = _SEND_TIMEOUT  # send timeout in seconds
 
 
 class _Server:
@@ -142,7 +142,7 @@ class _Server:
         """Exempt an attached program's connection from the connection limit and the send timeout."""
         self._connections.pop(connection, None)
         self._apart[connection] = program
-        connection.patience = math.inf
+        connection.timeout = math.inf
 
     async def _answer(self, connection: _Connection, request: Mapping[str, Any]) -> None:
         talk = _Talk(connection)
@@ -186,7 +186,7 @@ class _Talk(Conversation):
             try:
                 # Shielded, because a partial line would corrupt the stream. `stop` aborts the send by closing
                 # the socket.
-                with trio.fail_after(self._connection.patience) as scope:
+                with trio.fail_after(self._connection.timeout) as scope:
                     scope.shield = True
                     await self._connection.stream.send_all(pack(message))
             except (trio.BrokenResourceError, trio.ClosedResourceError, trio.TooSlowError):

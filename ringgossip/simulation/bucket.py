@@ -194,7 +194,7 @@ class BucketJobs:
         if record.root not in self._disk.partials:
             return Failed(Cause.LOCAL, "it is no longer received")
         for index in bits_of(job.chunks):
-            if (trouble := self._disk.write(record.root, index)) is not None:
-                return Failed(Cause.LOCAL, trouble)
+            if (write_error := self._disk.write(record.root, index)) is not None:
+                return Failed(Cause.LOCAL, write_error)
         self._effects.sync_soon()
         return None

@@ -41,7 +41,7 @@ class World(world.World):
             super().run(min(until, self._next_check) - self.now)
             if self.now >= self._next_check:
                 for checks in self._periodic:
-                    checks.look()
+                    checks.check()
                 self._next_check = self.now + self._check_interval
         if not seconds:
             super().run(0.0)

@@ -16,7 +16,7 @@ from ringgossip.errors import UsageError
 from ringgossip.simulation.checks.invariants import MAKES_TRUE
 from ringgossip.simulation.faults import Fault
 from ringgossip.simulation.faults.plans import plan_text
-from ringgossip.simulation.kernel import FAULT, KIND_NAMES, NOBODY, TOLD, VERB, Trace, TraceLine
+from ringgossip.simulation.kernel import EVENT, FAULT, KIND_NAMES, NOBODY, VERB, Trace, TraceLine
 from ringgossip.simulation.stories.running import Progress, Promise, Run, run_story
 from ringgossip.simulation.stories.schema import files_of, read_story
 from ringgossip.simulation.stories.story import EVENT_NAMES, Story
@@ -116,7 +116,7 @@ class Concerning(Trace):
         self._owners = {names.index(name): name for name in peers}
         self._peers, self._until = peers, until
         self._others = [*artifacts, *(f"{word}(" for word in words)]
-        self._told_only = bool(words)
+        self._events_only = bool(words)
         self._last: deque[TraceLine] = deque(maxlen=most)
         self._faults: deque[TraceLine] = deque(maxlen=most)
 
@@ -125,7 +125,7 @@ class Concerning(Trace):
         return (
             when <= self._until
             and (owner == NOBODY or not self._owners or owner in self._owners)
-            and (kind in (TOLD, FAULT, VERB) or not self._told_only)
+            and (kind in (EVENT, FAULT, VERB) or not self._events_only)
         )
 
     def append(self, line: TraceLine) -> None:
@@ -186,7 +186,7 @@ def explain(story: Story, seed: int, name: str, progress: Progress | None = None
 def _named(run: Run, promise: Promise, names: Sequence[str]) -> tuple[list[str], list[str], list[str]]:
     """Return the peers, the artifacts and the events that a promise is about."""
     if promise.kind == "eventually" and promise.passed:
-        return [], [], [event.__name__ for event, told in MAKES_TRUE.items() if promise.name in told]
+        return [], [], [event.__name__ for event, promises in MAKES_TRUE.items() if promise.name in promises]
     if promise.name in EVENT_NAMES or promise.name in _COUNTS:
         return [], [], [_COUNTS.get(promise.name, promise.name)]
     detail = promise.detail.partition("; faults then: ")[0]

@@ -41,7 +41,7 @@ class Holding:
     record: Record
     path: str
     of_user: bool
-    pinned: bool = False
+    is_predecessor: bool = False
     synced: bool = False  # True once the copy is synced to disk, so that it survives a crash.
     is_source: bool = False  # It was published here, not downloaded.
     unlinked: bool = (
@@ -82,7 +82,7 @@ class Disk:
     lost: dict[tuple[ArtifactKey, int], None] = field(default_factory=dict)  # copies lost to faults
     tearing: bool = False  # The next crash leaves torn (partly written) chunks.
     lying: bool = False  # Syncs report success but do nothing.
-    trouble: str | None = None  # Every write fails with this reason while it is set.
+    write_error: str | None = None  # Every write fails with this reason while it is set.
     unreadable: bool = False  # Every read fails while this is set.
     false_chunks: float = 0.0  # The fraction of chunks that a Byzantine peer serves with wrong bytes.
     boots: int = 0
@@ -121,7 +121,7 @@ class Disk:
             tuple((key, flag, sequence) for (key, flag), sequence in self.flags.items()),
             self.spent,
             keys=self.keys,
-            unpinned=frozenset(holding.record for holding in held if not holding.pinned),
+            history=frozenset(holding.record for holding in held if not holding.is_predecessor),
             archive=self,
         )
 
@@ -219,11 +219,11 @@ class Disk:
         if not record.withdrawn and (staged := self.unstage(record.root, record.name)) is not None:
             newest = self.holdings.get((key, self.newest(key)))
             if newest is not None and not newest.of_user and why_shrunk(newest.record, record):
-                newest.pinned = True
+                newest.is_predecessor = True
             unlinked = staged[1] and self.user_files.get(staged[0]) != record.root
             self._hold(Holding(record, *staged, is_source=True, unlinked=unlinked))
         elif not record.withdrawn and same:
-            self._hold(replace(same[-1], record=record, pinned=False, synced=False))
+            self._hold(replace(same[-1], record=record, is_predecessor=False, synced=False))
         self.sync()
 
     def archive(self, record: Record, entry: Entry) -> bool:
@@ -276,8 +276,8 @@ class Disk:
 
     def reserve(self, record: Record) -> str | None:
         """Reserve space for a whole file. Return the reason on failure, otherwise None."""
-        if self.trouble is not None:
-            return self.trouble
+        if self.write_error is not None:
+            return self.write_error
         capacity = self.times.capacity
         if capacity is not None and self.used + record.size > capacity:
             return "no space left on the disk"
@@ -320,7 +320,7 @@ class Disk:
         """Copy chunks from other files in the store. Return bitmaps of the copied and the failed chunks."""
         partial = self.partials.get(root)
         copied = failed = 0
-        if partial is None or self.trouble is not None:
+        if partial is None or self.write_error is not None:
             return 0, copying
         for index in range(partial.manifest.chunk_count):
             if copying >> index & 1:
@@ -336,8 +336,8 @@ class Disk:
     def write(self, root: bytes, index: int) -> str | None:
         """Write one verified chunk. Return the reason on failure, otherwise None."""
         partial = self.partials.get(root)
-        if self.trouble is not None:
-            return self.trouble
+        if self.write_error is not None:
+            return self.write_error
         if partial is None:
             return "the partial file was closed"
         partial.have |= 1 << index
@@ -354,8 +354,8 @@ class Disk:
         self, record: Record, keep_predecessor: bool, as_predecessor: bool = False
     ) -> tuple[str | None, str]:
         """Make a complete version visible and sync it. Return (path, "") or (None, reason)."""
-        if self.trouble is not None:
-            return None, self.trouble
+        if self.write_error is not None:
+            return None, self.write_error
         partial = self.partials.get(record.root)
         if partial is None and self._holding_of(record.root) is None:
             return None, "there is no such file in progress"
@@ -374,7 +374,7 @@ class Disk:
         as_predecessor |= any(is_overtaken(record, one) for one in held)
         if keep_predecessor:
             self._pin_newest(record.key)
-        self._hold(Holding(record, path, of_user=False, pinned=as_predecessor))
+        self._hold(Holding(record, path, of_user=False, is_predecessor=as_predecessor))
         self.sync()
         return path, ""
 
@@ -382,7 +382,7 @@ class Disk:
 
     def _pin_newest(self, key: ArtifactKey) -> None:
         if (newest := self.holdings.get((key, self.newest(key)))) is not None:
-            newest.pinned = True
+            newest.is_predecessor = True
 
     def _hold(self, holding: Holding) -> None:
         record = holding.record

@@ -58,7 +58,17 @@ Change = Finalise | Drop | Evict | Published  # A copy comes or goes, or one of 
 class DiskEffects:
     """Performs the disk effects of one peer's core."""
 
-    __slots__ = ("_before", "_core", "_give", "_index", "_kernel", "_look", "_sync_due", "disk", "signer")
+    __slots__ = (
+        "_before",
+        "_check_shared_copy",
+        "_core",
+        "_give",
+        "_index",
+        "_kernel",
+        "_sync_due",
+        "disk",
+        "signer",
+    )
 
     def __init__(
         self,
@@ -70,12 +80,12 @@ class DiskEffects:
         core: Callable[[], PeerCore],
         give: Callable[..., None],
         before: Callable[[Change], None],
-        look: Callable[[CheckLocation], str],
+        check_copy: Callable[[CheckLocation], str],
     ) -> None:
         """`core` returns the running core, and `give` delivers an input to it.
 
-        `before` is called before a copy is added or removed, and before our own record is announced. `look`
-        checks another peer's file on shared
+        `before` is called before a copy is added or removed, and before our own record is announced.
+        `check_copy` checks another peer's file on shared
         storage, and returns why it is unusable or "".
         """
         self.disk = disk
@@ -85,7 +95,7 @@ class DiskEffects:
         self._core = core
         self._give = give
         self._before = before
-        self._look = look
+        self._check_shared_copy = check_copy
         self._sync_due = False
 
     def perform(self, effect: Effect) -> None:
@@ -111,7 +121,7 @@ class DiskEffects:
 
     def _sync(self) -> None:
         self._sync_due = False
-        if self.disk.trouble is None:
+        if self.disk.write_error is None:
             self.disk.sync()
 
     # --- the index --------------------------------------------------------------------------
@@ -131,8 +141,8 @@ class DiskEffects:
             return
 
         def answer(now: float) -> list[Effect]:
-            if disk.trouble is not None:
-                return self._core().persist_failed(record, disk.trouble, now)
+            if disk.write_error is not None:
+                return self._core().persist_failed(record, disk.write_error, now)
             disk.put_record(record, ours=True)
             effects = self._core().record_persisted(record, now)
             answers = (one for one in effects if isinstance(one, Published) and one.record == record)
@@ -143,7 +153,7 @@ class DiskEffects:
 
     def _archive(self, effect: ArchiveRecords) -> None:
         def answer(now: float) -> list[Effect]:
-            if self.disk.trouble is not None:
+            if self.disk.write_error is not None:
                 return self._core().records_archived(None, now)
             stored = [record for record, entry in effect.entries if self.disk.archive(record, entry)]
             self.sync_soon()
@@ -236,7 +246,7 @@ class DiskEffects:
         disk, record = self.disk, effect.record
         if isinstance(effect, Drop):
             disk.keep_spare(record, ours=record.signer == self.signer.certificate.peer_id)
-        elif disk.trouble is None:
+        elif disk.write_error is None:
             disk.sync()  # The index commits in order, so an eviction is as durable as the removal.
         disk.drop(record)
 
@@ -293,9 +303,9 @@ class DiskEffects:
         record = effect.record
 
         def answer(now: float) -> list[Effect]:
-            reason = self._look(effect)
+            reason = self._check_shared_copy(effect)
             path = None if reason else f"/shared/{effect.place}"
-            return self._core().looked(record, path, reason, now)
+            return self._core().location_checked(record, path, reason, now)
 
         rate = self.disk.times.bytes_per_second
         self.later(_READY_SECONDS + (record.size / rate if rate else 0.0), answer)
@@ -407,9 +417,9 @@ class Bodies:
         return []
 
     def _written(self, peer: PeerId, body: AcceptBody, now: float) -> list[Effect]:
-        trouble = self._store.disk.write(body.root, body.index)
-        if trouble is not None:
-            return self._core().chunk_unstored(peer, body.request, body.root, body.index, trouble, now)
+        write_error = self._store.disk.write(body.root, body.index)
+        if write_error is not None:
+            return self._core().chunk_unstored(peer, body.request, body.root, body.index, write_error, now)
         self._store.sync_soon()
         return self._core().chunk_stored(peer, body.request, body.root, body.index, body.length, now)
 

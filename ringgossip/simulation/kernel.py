@@ -23,7 +23,7 @@ ANY_BOOT = -1  # For events that survive a restart of their owner, such as a pac
 NOBODY = 0xFFFFFFFF  # The owner of events that belong to no peer.
 
 # Kinds of events, for the run's hash and its trace.
-ALARM, DATAGRAM, STREAM, DISK, FAULT, VERB, TOLD, OTHER = range(8)
+ALARM, DATAGRAM, STREAM, DISK, FAULT, VERB, EVENT, OTHER = range(8)
 KIND_NAMES = ("alarm", "datagram", "stream", "disk", "fault", "verb", "told", "other")
 
 # A calendar queue (Brown 1988, "Calendar queues: a fast O(1) priority queue"): events are sorted only when

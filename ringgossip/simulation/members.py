@@ -33,7 +33,7 @@ from ringgossip.protocol.core import (
     Tell,
 )
 from ringgossip.protocol.membership.membership import Member, Membership
-from ringgossip.protocol.membership.node_metadata import Card, MemberFacts
+from ringgossip.protocol.membership.node_metadata import MemberFacts, NodeMetadata
 from ringgossip.protocol.peer.queries import MemberQueries
 from ringgossip.protocol.settings import ProtocolSettings
 from ringgossip.simulation.node import Node
@@ -102,8 +102,8 @@ class MembersCore:
     def change_facts(self, facts: MemberFacts, now: float) -> Out:
         return self._settle(self.membership.change_facts(facts, now), now)
 
-    def acquaint(self, cards: tuple[Card, ...], now: float) -> None:
-        self.membership.acquaint(cards)
+    def acquaint(self, metas: tuple[NodeMetadata, ...], now: float) -> None:
+        self.membership.acquaint(metas)
 
     def preload_certificates(self, source: object) -> None:
         """Do nothing: certificates come straight from the authority."""
@@ -128,7 +128,7 @@ class MembersCore:
             return self._settle(out, now)
         if replaced:
             out += self.membership.link_broken(peer, now)
-        out.append(Send(peer, Hello(PROTOCOL_VERSION, *self._hello, self.membership.own_card), LINK))
+        out.append(Send(peer, Hello(PROTOCOL_VERSION, *self._hello, self.membership.own_meta), LINK))
         return self._settle(out + self.membership.link_opened(peer, address, now), now)
 
     def link_measured(self, peer: PeerId, rtt: float, now: float) -> None:
@@ -155,7 +155,7 @@ class MembersCore:
             out = self.membership.receive(message, sender, source, now)
         elif kind is Hello:
             self.dialing.greeted(sender)
-            out = self.membership.card_heard(message.card, sender, now)  # type: ignore[attr-defined]
+            out = self.membership.meta_heard(message.meta, sender, now)  # type: ignore[attr-defined]
         elif kind is DialMe:
             out = self.dialing.need(sender, now)
         else:

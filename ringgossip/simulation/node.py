@@ -43,7 +43,7 @@ from ringgossip.protocol.peer import PeerCore
 from ringgossip.simulation.bucket import BucketJobs, SimulatedBucket
 from ringgossip.simulation.disk import Disk
 from ringgossip.simulation.disk_effects import DISK_EFFECTS, Bodies, Change, DiskEffects
-from ringgossip.simulation.kernel import ALARM, OTHER, STREAM, TOLD, Clock, Kernel
+from ringgossip.simulation.kernel import ALARM, EVENT, OTHER, STREAM, Clock, Kernel
 from ringgossip.simulation.kernel import DATAGRAM as DATAGRAM_EVENT
 from ringgossip.simulation.net.links import CURRENT, Body, BrokenLimit, End, Links, Packet, Presence, Wire
 from ringgossip.simulation.net.network import Network
@@ -85,7 +85,7 @@ class Shared:
     checks: Observer | None = None
     lies: bool = False  # A Byzantine peer exists, so malformed messages are expected.
     published: Callable[["Node", Published | PublishRefused], None] = lambda node, answer: None
-    look: Callable[["Node", Record, str], str] = lambda node, record, place: "nothing is there"
+    check_copy: Callable[["Node", Record, str], str] = lambda node, record, place: "nothing is there"
     bucket: SimulatedBucket = field(init=False)
 
     def __post_init__(self) -> None:
@@ -116,6 +116,7 @@ class Node:
         "disk",
         "disk_effects",
         "ended_keys",
+        "events",
         "home",
         "index",
         "kernel",
@@ -129,7 +130,6 @@ class Node:
         "signer",
         "stopped",
         "stranger",
-        "told",
     )  # fmt: skip
 
     def __init__(self, index: int, address: Address, signer: FakeSigner, disk: Disk, shared: Shared) -> None:
@@ -153,7 +153,7 @@ class Node:
         self.catching = False
         self.caught: list[Packet] = []  # packets that a Byzantine peer may replay
         self.clock = Clock(self.kernel)
-        self.told: list[tuple[float, Event]] = []
+        self.events: list[tuple[float, Event]] = []
         self.answers: dict[int, Any] = {}
         self.awaited: dict[int, Callable[[Any], None]] = {}  # by ticket: what to call with the answer
         self._inbox: deque[tuple[Callable[..., list[Effect]], tuple[Any, ...]]] = deque()
@@ -171,7 +171,7 @@ class Node:
             core=self._running,
             give=self.give,
             before=self._before,
-            look=self._look,
+            check_copy=self._check_shared_copy,
         )
         self.bodies = Bodies(self.disk_effects, shared.links, self._current, self._running)
 
@@ -492,8 +492,8 @@ class Node:
     def _knocked(self, effect: Knock, found: bool) -> None:
         if self.core is not None:
             reason = "" if found else "nobody answers"
-            told = (effect.peer, effect.request, reason, int(self.clock.wall()))
-            self.give(STREAM, 9, self.core.knocked, *told)
+            events = (effect.peer, effect.request, reason, int(self.clock.wall()))
+            self.give(STREAM, 9, self.core.knocked, *events)
 
     def _close_link(self, effect: CloseLink) -> None:
         for peer, ends in self._current.items():
@@ -533,8 +533,8 @@ class Node:
         self.disk.keys = (effect.order, effect.step)
 
     def _tell(self, effect: Tell) -> None:
-        self.told.append((self.kernel.now, effect.event))
-        self.kernel.note(self.index, TOLD, 0, repr(effect.event))
+        self.events.append((self.kernel.now, effect.event))
+        self.kernel.note(self.index, EVENT, 0, repr(effect.event))
 
     def _stop(self, effect: Stop) -> None:
         self.stopped = effect.reason
@@ -559,8 +559,8 @@ class Node:
         if self.shared.checks is not None:
             self.shared.checks.before(self, effect)
 
-    def _look(self, effect: CheckLocation) -> str:
-        return self.shared.look(self, effect.record, effect.place)
+    def _check_shared_copy(self, effect: CheckLocation) -> str:
+        return self.shared.check_copy(self, effect.record, effect.place)
 
 
 def _nothing(node: Node, effect: DiscardBody) -> None:

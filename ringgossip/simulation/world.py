@@ -29,7 +29,7 @@ from ringgossip.identity.certificate import NodeCertificate
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.core import Choose, Draft, Published, PublishRefused
 from ringgossip.protocol.membership.member_table import STATE_NAMES
-from ringgossip.protocol.membership.node_metadata import COMPRESSION, MemberFacts, our_abilities, read_card
+from ringgossip.protocol.membership.node_metadata import COMPRESSION, MemberFacts, our_abilities, read_meta
 from ringgossip.protocol.peer import PeerCore
 from ringgossip.protocol.policy.eligibility import DiskUse
 from ringgossip.protocol.settings import ProtocolSettings, RuleSettings
@@ -161,7 +161,7 @@ class World:
         checks = self.checks if check else None
         self._shared = Shared(self.kernel, self.network, self.links, Wire(wire == "real"), cluster, checks)
         self._shared.published = self._published
-        self._shared.look = self._look
+        self._shared.check_copy = self._check_shared_copy
         self._contents: dict[tuple[int, str, str], tuple[int, Manifest]] = {}
         self.games: dict[bytes, frozenset[int]] = {}  # the games of each database, by content
         self.before_boot: list[Callable[[Node], None]] = []  # called whenever a peer is about to start
@@ -501,7 +501,7 @@ class World:
             core = node.core
             node.give(VERB, 0, lambda now: core.new_gossip_key(order.packed, now)[1])
 
-    def _look(self, node: Node, record: Record, place: str) -> str:
+    def _check_shared_copy(self, node: Node, record: Record, place: str) -> str:
         """Check a peer's copy on shared storage. Return why it is unusable, or "" if it is usable."""
         name, _, path = place.partition("/")
         group = self.specs[node.index].storage_group
@@ -571,9 +571,9 @@ class World:
 def acquaint(nodes: Sequence[Node]) -> None:
     """Give all running peers each other's metadata and certificates; they still have to open links."""
     running = [(node, core) for node in nodes if (core := node.core) is not None]
-    cards = tuple(read_card(core.query.own_card()) for _, core in running)
+    metas = tuple(read_meta(core.query.own_meta()) for _, core in running)
     certificates, first = [node.certificate for node, _ in running], None
     for node, core in running:
         core.preload_certificates(first or certificates)
-        core.acquaint(cards, node.clock())
+        core.acquaint(metas, node.clock())
         first = first or core

@@ -175,7 +175,7 @@ def _close(fd: AnyFile) -> None:
         fd.close()
 
 
-def trouble(problem: OSError, doing: str) -> StoreError:
+def store_error(problem: OSError, doing: str) -> StoreError:
     """Convert an `OSError` to a `StoreError` with a one-line message that starts with `doing`."""
     match problem.errno:
         case errno.ENOSPC:

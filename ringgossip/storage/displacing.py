@@ -12,7 +12,7 @@ from ringgossip.content.record import Record
 from ringgossip.storage.disk import remove, sync_folder
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.places import Place, PlaceKind
-from ringgossip.storage.sqlite_files import remove_sidecars
+from ringgossip.storage.sqlite_files import remove_journals
 
 
 def make_way(holdings: Holdings, record: Record) -> None:
@@ -38,7 +38,7 @@ def _move(holdings: Holdings, record: Record, place: Place) -> None:
     before, after = place.path, layout.displaced_path(record)
     with holdings.renaming, contextlib.suppress(FileNotFoundError):
         if before != after:
-            remove_sidecars(holdings.copies.sidecars(record, before))
+            remove_journals(holdings.copies.sidecars(record, before))
             before.rename(after)
             place.path, place.kind = after, PlaceKind.KEPT
             holdings.files.reopen(place)

@@ -63,7 +63,7 @@ from ringgossip.storage.index import Pending
 from ringgossip.storage.openers import is_in_use
 
 MAX_OPEN: Final = 16  # open files per folder
-MAX_PINNED: Final = 64  # A folder with more files than this is not kept open as a whole.
+MAX_HELD_OPEN: Final = 64  # A folder with more files than this is not kept open as a whole.
 MAX_FSYNCS: Final = 32  # Above this many files and folders, one syncfs is cheaper than fsyncs.
 _MAX_READER_CHECKS: Final = 64  # Maximum number of files that `is_read` checks for open readers.
 _READ: Final = os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC | os.O_NOCTTY | os.O_NOFOLLOW
@@ -81,22 +81,22 @@ class FolderFiles:
         self._flags = flags
         self._open: OrderedDict[int, Handle[int]] = OrderedDict()
         self._lock = RLock()
-        self.pinned = 0  # how many files `pin` has opened
+        self.held_open = 0  # how many files `hold_open` has opened
         self._written: set[int] = set()  # Numbers of the files written since the last sync.
         # Numbers of the files that are hard links to an older version's files, and so must not be modified.
         self.linked: set[int] = set()
 
-    def pin(self, limit: int) -> "FolderFiles":
+    def hold_open(self, limit: int) -> "FolderFiles":
         """Open all files, unless there are more than `limit`, so that they stay readable if deleted."""
         numbers = [number for number, entry in enumerate(self.listing.entries) if entry.size]
-        if len(numbers) <= min(limit, MAX_PINNED):
-            self.pinned = len(numbers)
+        if len(numbers) <= min(limit, MAX_HELD_OPEN):
+            self.held_open = len(numbers)
             try:
                 for number in numbers:
                     self._open[number] = self._opened(number)
             except OSError:  # Reads will open the files one at a time and report the error.
                 self.close()
-                self.pinned = 0
+                self.held_open = 0
         return self
 
     def read_at(self, view: memoryview, offset: int) -> int:
@@ -145,7 +145,9 @@ class FolderFiles:
     def _path_of_small(self, number: int) -> str | None:
         """Return the path of a small file that is opened per access; None if its handle is cached."""
         entry = self.listing.entries[number]
-        return self._below + entry.path if entry.size < self.listing.chunk_size and not self.pinned else None
+        return (
+            self._below + entry.path if entry.size < self.listing.chunk_size and not self.held_open else None
+        )
 
     def _mode(self, number: int) -> int:
         return 0o777 if self.listing.entries[number].executable else 0o666

@@ -27,7 +27,7 @@ from ringgossip.kinds import KINDS
 from ringgossip.storage import tables
 from ringgossip.storage.delivery.appending import Chunks, append
 from ringgossip.storage.delivery.contents import Content
-from ringgossip.storage.disk import Signature, remove, set_mtime, trouble
+from ringgossip.storage.disk import Signature, remove, set_mtime, store_error
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.partial import Partial, Prefix
 from ringgossip.storage.places import Place, PlaceKind
@@ -46,7 +46,11 @@ def _extendable(holdings: Holdings, record: Record) -> Place | None:
         return None
     place, *older = holdings.table.versions(record.key)
     # Appended bytes are written twice, so a file that more than doubles is cheaper to copy.
-    if place.kind is not PlaceKind.REPLICA or place.pinned or not place.size < record.size <= 2 * place.size:
+    if (
+        place.kind is not PlaceKind.REPLICA
+        or place.predecessors
+        or not place.size < record.size <= 2 * place.size
+    ):
         return None
     if place.chunk_size != record.chunk_size or not holdings.reader.is_unchanged(place):
         return None
@@ -98,7 +102,7 @@ def extend(holdings: Holdings, record: Record, partial: Partial) -> Place | None
                 os.link(path, link, follow_symlinks=False)
                 old.path, old.kind = link, PlaceKind.PREFIX
         except OSError as problem:
-            log.info("%s is copied: %s", path, trouble(problem, "it cannot be extended in place"))
+            log.info("%s is copied: %s", path, store_error(problem, "it cannot be extended in place"))
             return None
         try:
             append(fd, chunks, old.size)
@@ -114,7 +118,7 @@ def extend(holdings: Holdings, record: Record, partial: Partial) -> Place | None
                 remove(path if old.forgotten else link)
                 _cut_back(fd, old.signature)
             if isinstance(problem, OSError):
-                raise trouble(problem, f"{path} cannot be extended") from None
+                raise store_error(problem, f"{path} cannot be extended") from None
             raise
     return new
 

@@ -18,7 +18,7 @@ from typing import IO, Final
 from ringgossip._base.processes import close_in_children
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import StoreError
-from ringgossip.storage.disk import NoRoom, free_bytes, sync_folder, trouble
+from ringgossip.storage.disk import NoRoom, free_bytes, store_error, sync_folder
 from ringgossip.storage.folders import remove_all
 from ringgossip.storage.index import is_index
 
@@ -66,7 +66,7 @@ class Layout:
         except NotADirectoryError:
             raise StoreError(f"{data} has a parent that is not a folder: choose another `data:`") from None
         except OSError as problem:
-            raise trouble(problem, f"the data folder {data} cannot be used") from None
+            raise store_error(problem, f"the data folder {data} cannot be used") from None
         self._prefix = f"{self.data}".rstrip("/") + "/"
         # A download needs its paths a dozen times, and building a `Path` is slow.
         self.replica_path = lru_cache(_PATHS)(self._replica_path)
@@ -88,7 +88,7 @@ class Layout:
         try:
             fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
         except OSError as problem:
-            raise trouble(problem, f"{path} cannot be opened") from None
+            raise store_error(problem, f"{path} cannot be opened") from None
         file = os.fdopen(fd, "r+b", buffering=0)
         try:
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -99,7 +99,7 @@ class Layout:
             raise StoreError(f"{self.data} is in use by {who}: stop it, or choose another `data:`") from None
         except OSError as problem:
             file.close()
-            raise trouble(problem, f"{path} cannot be locked") from None
+            raise store_error(problem, f"{path} cannot be locked") from None
         close_in_children(file)
         with contextlib.suppress(OSError):
             # The pid only improves the error above; a full disk must not prevent startup.

@@ -19,7 +19,7 @@ from typing import Final
 from ringgossip.content.folders import Listing
 from ringgossip.content.record import ArtifactKey
 from ringgossip.storage import tables
-from ringgossip.storage.disk import trouble
+from ringgossip.storage.disk import store_error
 from ringgossip.storage.folders import FolderFiles, remove_all
 from ringgossip.storage.index import Index
 from ringgossip.storage.layout import Layout
@@ -101,7 +101,7 @@ class OldFolders:
             if link.is_symlink() and not link.exists():
                 link.unlink()
         except OSError as problem:
-            self._on_problem(str(trouble(problem, f"{path} cannot be deleted")))
+            self._on_problem(str(store_error(problem, f"{path} cannot be deleted")))
             return
         self._layout.remove_empty(path.parent)
         self._index.call(partial(tables.drop_old_folder, path=self._layout.shown(path)))

@@ -18,7 +18,7 @@ from ringgossip.content.record import Record
 from ringgossip.errors import OperationFailed, UsageError
 from ringgossip.storage.disk import Signature
 from ringgossip.storage.openers import has_leases, refuses_lease
-from ringgossip.storage.sqlite_files import SIDECARS
+from ringgossip.storage.sqlite_files import JOURNAL_SUFFIXES
 
 _PROC = Path("/proc")
 
@@ -29,7 +29,7 @@ class Original:
     def __init__(self, path: Path, is_database: bool) -> None:
         """Record the current state; raise `UsageError` if the path cannot be offloaded."""
         self.path = path
-        self._sidecars = [Path(f"{path}{suffix}") for suffix in SIDECARS] if is_database else []
+        self._journals = [Path(f"{path}{suffix}") for suffix in JOURNAL_SUFFIXES] if is_database else []
         try:
             self.is_folder = stat.S_ISDIR(path.lstat().st_mode)
             self._files = self._scan()
@@ -48,8 +48,8 @@ class Original:
             if not stat.S_ISREG(status.st_mode):
                 raise UsageError(f"{path} is a symbolic link or a special file: offload only regular files")
             found[path] = Signature.of(status)
-        for path in self._sidecars:
-            # Readers create empty sidecars and write the -shm. SQLite run by root also chowns them.
+        for path in self._journals:
+            # Readers create empty journals and write the -shm. SQLite run by root also chowns them.
             with contextlib.suppress(FileNotFoundError):
                 if not path.name.endswith("-shm") and (status := path.stat()).st_size:
                     found[path] = Signature.of(status).without_ctime()
@@ -91,7 +91,7 @@ class Original:
         """Delete exactly the files that were checked, after checking them once more."""
         self.require_unused()
         try:
-            for path in (*self._files, *self._sidecars):
+            for path in (*self._files, *self._journals):
                 path.unlink(missing_ok=True)
             for folder, _, _ in os.walk(self.path, topdown=False) if self.is_folder else ():
                 Path(folder).rmdir()

@@ -35,8 +35,8 @@ from ringgossip.storage.disk import (
     read_at,
     set_mtime,
     set_room_aside,
+    store_error,
     sync_data,
-    trouble,
     write_at,
     write_changed,
     written_ranges,
@@ -135,7 +135,7 @@ class Partial:
         try:
             fd = os.open(path, flags, 0o666) if basis is None else basis.fd
         except OSError as problem:
-            raise trouble(problem, f"{path} cannot be created") from None
+            raise store_error(problem, f"{path} cannot be created") from None
         self._handle: Handle[AnyFile] = Handle(fd)
         try:
             found = os.fstat(fd)
@@ -159,7 +159,7 @@ class Partial:
                 self._claim_unsynced(fd)
         except OSError as problem:
             self._handle.close()
-            raise trouble(problem, f"{path} cannot be created") from None
+            raise store_error(problem, f"{path} cannot be created") from None
         except StoreError:
             # The caller retries, and each attempt would leak a descriptor.
             self._handle.close()
@@ -190,7 +190,7 @@ class Partial:
             self._handle = Handle(self.folder)
             self.inode = Signature.of(path.lstat()).inode
         except OSError as problem:
-            raise trouble(problem, f"{path} cannot be created") from None
+            raise store_error(problem, f"{path} cannot be created") from None
         self.moved = bool(there) and known is not None and known.row.inode != self.inode
         self._resume(there)
 
@@ -248,7 +248,7 @@ class Partial:
                 assert isinstance(fd, int)
                 return os.pread(fd, self.length(index), index * self.record.chunk_size)
         except OSError as problem:
-            raise trouble(problem, f"{self.path} cannot be read") from None
+            raise store_error(problem, f"{self.path} cannot be read") from None
 
     def write(self, index: int, view: memoryview, old: bytes | None = None) -> None:
         """Write a verified chunk over `old`; raises `StoreError` on a disk error."""
@@ -266,7 +266,7 @@ class Partial:
                     write_at(fd, view, index * self.record.chunk_size)
                 self.note_written((index,), len(view))
         except OSError as problem:
-            raise trouble(problem, f"{self.record.key.text} cannot be written") from None
+            raise store_error(problem, f"{self.record.key.text} cannot be written") from None
 
     def fill(self, first: int, count: int, write: Callable[[AnyFile, int, int], None]) -> bool:
         """Call `write(fd, offset, length)` to store unverified chunks; False if one is already written.
@@ -285,7 +285,7 @@ class Partial:
             with self._handle as fd:
                 return read_at(fd, view, index * self.record.chunk_size)
         except OSError as problem:
-            raise trouble(problem, f"{self.path} cannot be read") from None
+            raise store_error(problem, f"{self.path} cannot be read") from None
 
     def note_written(self, indices: tuple[int, ...] | range | list[int], length: int) -> None:
         """Mark verified chunks, `length` bytes in total, as written. Raises `OSError`."""
@@ -331,7 +331,7 @@ class Partial:
             with handle as fd:
                 got = read_at(fd, view, index * self.record.chunk_size)
         except OSError as problem:
-            raise trouble(problem, f"{self.path} cannot be read") from None
+            raise store_error(problem, f"{self.path} cannot be read") from None
         if got < len(view):
             raise StoreError(f"{self.path} was cut short")
         if unhashed and hash_bytes(view) != self.manifest.chunk_hash(index):
@@ -345,7 +345,7 @@ class Partial:
             with self._prefix.file as source, self._handle as fd:
                 copy_range(source, 0, self.span(0, self._prefix.chunks), fd, 0)
         except OSError as problem:
-            raise trouble(problem, f"{self.record.key.text} cannot be written") from None
+            raise store_error(problem, f"{self.record.key.text} cannot be written") from None
         with self._lock:
             self.borrowed = 0
 
@@ -363,7 +363,7 @@ class Partial:
                     self._unhashed = self.have
                 self.signature = folder_signature(self.path, self.folder.files.listing)
         except OSError as problem:
-            raise trouble(problem, f"{self.record.key.text} cannot be written") from None
+            raise store_error(problem, f"{self.record.key.text} cannot be written") from None
 
     def verify(self) -> None:
         """Hash the chunks that this process has not hashed, or that another program may have changed.
@@ -438,7 +438,7 @@ class Partial:
                     fd.sync(names=names)
         except OSError as problem:
             self._failed = True
-            raise trouble(problem, f"{name} cannot be synced") from None
+            raise store_error(problem, f"{name} cannot be synced") from None
 
     def close(self) -> None:
         """Close the file when its last reader is done."""

@@ -57,7 +57,7 @@ class Place:
     signature: Signature
     root: bytes
     chunk_size: int
-    pinned: set[Record] = field(default_factory=set)  # those of `records` that are kept predecessors
+    predecessors: set[Record] = field(default_factory=set)  # those of `records` that are kept predecessors
     records: list[Record] = field(default_factory=list)
     verified: BitSet | None = None
     own: BitSet | None = None
@@ -137,7 +137,7 @@ class Place:
                 there = folder_signature(self.path, self.listing)
                 if there is None or not there.same_file(self.signature):
                     raise ChunkChanged(f"{self.path} was changed or replaced")
-                self.descriptors = max(1, files.pin(descriptor_limit() // _SHARE).pinned)
+                self.descriptors = max(1, files.hold_open(descriptor_limit() // _SHARE).held_open)
             return Handle(files)
         flags = os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK
         fd = os.open(self.path, flags if self.kind is PlaceKind.USER else flags | os.O_NOFOLLOW)

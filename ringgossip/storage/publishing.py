@@ -44,8 +44,8 @@ from ringgossip.storage.disk import (
     open_inside,
     place_inside,
     remove,
+    store_error,
     sync_folder,
-    trouble,
 )
 from ringgossip.storage.folders import (
     FolderFiles,
@@ -162,7 +162,7 @@ class Publishing:
                 self._waiting[key] = _Waiting(place, str(path), users, overwritten, taken.sample)
                 stale = [self._waiting.popitem(last=False)[1] for _ in range(len(self._waiting) - _PENDING)]
         except OSError as problem:
-            raise trouble(problem, f"{path} cannot be prepared") from None
+            raise store_error(problem, f"{path} cannot be prepared") from None
         finally:
             with self._lock:
                 self._in_hand.pop(get_ident(), None)
@@ -246,7 +246,7 @@ class Publishing:
         if place is None:
             return None
         if kept is not None:
-            self.holdings.table.pin(kept)
+            self.holdings.table.keep_as_predecessor(kept)
         self.holdings.table.link(record, place)
         if waiting is not None and waiting.overwritten:
             self._written_over.append(record)
@@ -431,7 +431,7 @@ class Publishing:
             if copy is not None:
                 os.close(copy)
             remove(path)
-            raise trouble(problem, f"{path} cannot be created") from None
+            raise store_error(problem, f"{path} cannot be created") from None
         self._cloneless.add(device)
         os.close(copy)
         remove(path)
@@ -447,7 +447,7 @@ class Publishing:
             signature = Signature.of(os.fstat(fd))
         except OSError as problem:
             _clear(temporary, path)
-            raise trouble(problem, f"{path} cannot be kept") from None
+            raise store_error(problem, f"{path} cannot be kept") from None
         finally:
             os.close(fd)
         return Place(PlaceKind.CLONE, path, signature, manifest.root, manifest.chunk_size)
@@ -642,14 +642,14 @@ class Publishing:
         if not self._expanding.acquire(blocking=False):
             return
         try:
-            for record in self.holdings.table.pinned_deltas():
+            for record in self.holdings.table.predecessor_deltas():
                 # On a tight disk the delta stays: it can still be served, and the next call retries.
                 if self.live.space.stays_plenty(record.size):
-                    self.make_whole(record, wanted)
+                    self.expand_delta(record, wanted)
         finally:
             self._expanding.release()
 
-    def make_whole(self, record: Record, wanted: Callable[[], bool]) -> None:
+    def expand_delta(self, record: Record, wanted: Callable[[], bool]) -> None:
         """Replace a version's delta file by a full file; give up once `wanted()` returns False."""
         changes = self.holdings.table.version(record)
         if changes is None or changes.kind is not PlaceKind.CHANGES:
@@ -728,7 +728,7 @@ def _clear(*paths: Path) -> None:
 def _unreadable(path: Path, problem: OSError) -> ArtifactRefused | StoreError:
     """Classify a read error: `StoreError` (retried) if it is transient, otherwise `ArtifactRefused`."""
     if problem.errno in (*PASSING, errno.EIO):
-        return trouble(problem, f"{path} cannot be read now")
+        return store_error(problem, f"{path} cannot be read now")
     return ArtifactRefused(f"{path} cannot be read: {problem.strerror}")
 
 

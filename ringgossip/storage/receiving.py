@@ -46,8 +46,8 @@ from ringgossip.storage.disk import (
     remove,
     rename_into,
     set_mtime,
+    store_error,
     sync_folder,
-    trouble,
 )
 from ringgossip.storage.displacing import make_way
 from ringgossip.storage.folders import OlderFolder, folder_signature, rename_folder, set_mtimes
@@ -62,7 +62,7 @@ from ringgossip.storage.places import Place, PlaceKind
 from ringgossip.storage.reuse import Reuse, twin
 from ringgossip.storage.snapshots.keeping import thin_superseded
 from ringgossip.storage.spares import IdleFile, Spares
-from ringgossip.storage.sqlite_files import remove_sidecars
+from ringgossip.storage.sqlite_files import remove_journals
 
 _MIN_DELTA_RATIO = 4  # An estimate: deltas this many times smaller justify keeping the previous version.
 
@@ -133,7 +133,7 @@ class Receiving:
                 lambda _: self._spares.evict(record) or self._holdings.old_folders.delete_due(at_once=True),
             )
         except OSError as problem:
-            raise trouble(problem, f"{self._layout.data} cannot be checked for free space") from None
+            raise store_error(problem, f"{self._layout.data} cannot be checked for free space") from None
         return self._holdings.manifests.get(record.root, stale=True)
 
     def older(self, record: Record) -> Manifest | None:
@@ -323,7 +323,7 @@ class Receiving:
         try:
             make_way(self._holdings, record)
         except OSError as problem:
-            raise trouble(problem, f"{record.key.text} cannot be made visible") from None
+            raise store_error(problem, f"{record.key.text} cannot be made visible") from None
         held = self._same_content(record)
         if held is not None and as_predecessor:
             return self._add_predecessor(record, held)
@@ -375,10 +375,10 @@ class Receiving:
         try:
             place, before = yield from self._make_visible(record, partial, folders, as_predecessor)
         except OSError as problem:
-            raise trouble(problem, f"{record.key.text} cannot be made visible") from None
+            raise store_error(problem, f"{record.key.text} cannot be made visible") from None
         place.patched = partial.patched
         if as_predecessor:
-            place.pinned.add(record)
+            place.predecessors.add(record)
         yield from self._commit(record, place, before)
         for other in [] if before is None else list(before.records):
             if other.sequence == record.sequence:
@@ -400,18 +400,18 @@ class Receiving:
             self._holdings.damage.repaired(record)
 
     def _keep_visible(self, record: Record) -> None:
-        """Pin the visible version in the index before it is replaced, so that a crash cannot drop it."""
+        """Index the visible version as a predecessor before it is replaced, so that a crash keeps it."""
         before = self._holdings.table.before(record)
         place = None if before is None else self._holdings.table.version(before)
         if before is not None and place is not None and place.kind not in (PlaceKind.USER, PlaceKind.CLONE):
             self._index.ask(lambda database: tables.pin_holding(database, before))
-            self._holdings.table.pin(before)
+            self._holdings.table.keep_as_predecessor(before)
 
     def _add_predecessor(self, record: Record, place: Place) -> Path:
         """Hold a kept predecessor in the file of another version that has the same content."""
-        row = replace(self._holdings.copies.row(record, place), pinned=True)
+        row = replace(self._holdings.copies.row(record, place), is_predecessor=True)
         self._index.ask(lambda database: tables.put_holding(database, row))
-        place.pinned.add(record)
+        place.predecessors.add(record)
         self._holdings.table.link(record, place)
         self.abandon(record.root, keep=False)
         return place.path
@@ -439,9 +439,9 @@ class Receiving:
         signature = partial.signature  # A reader may write to the file as soon as it is visible.
         assert signature is not None
         sidecars = self._holdings.copies.sidecars(record, path)
-        remove_sidecars(sidecars)
+        remove_journals(sidecars)
         rename_into(folder, path.name, partial.path)
-        remove_sidecars(sidecars)  # A reader of the old file may have created new ones meanwhile.
+        remove_journals(sidecars)  # A reader of the old file may have created new ones meanwhile.
         found = Signature.of(os.stat(path.name, dir_fd=folder, follow_symlinks=False))
         yield
         folders.sync(folder)
@@ -463,7 +463,7 @@ class Receiving:
             if other.path == path:
                 # The origin signed two contents for one sequence; all peers pick the same one.
                 for held in list(other.records):
-                    self._holdings.copies.drop(held, pinned=True)
+                    self._holdings.copies.drop(held, force=True)
         with self._layout.replica_folder(*record.key, create=True) as (folder, _):
             self._holdings.old_folders.delete(path)  # An earlier copy of this version may await deletion.
             listing = partial.folder.files.listing
@@ -501,7 +501,7 @@ class Receiving:
         before = next((other for other in others if other.kind is PlaceKind.REPLICA), None)
         if before is not None:
             before.kind = PlaceKind.KEPT
-        place.kind, place.pinned = PlaceKind.REPLICA, set()
+        place.kind, place.predecessors = PlaceKind.REPLICA, set()
         return before
 
     def point_symlink(self, record: Record, place: Place) -> None:
@@ -544,7 +544,7 @@ class Receiving:
             try:
                 shown = self._make_visible_again(record, place)
             except OSError as problem:
-                raise trouble(problem, f"{record.key.text} cannot be made visible") from None
+                raise store_error(problem, f"{record.key.text} cannot be made visible") from None
         if place.kind is PlaceKind.REPLICA and record.life.modified_ns:
             with self._holdings.reader.touching(self._holdings.table.versions(record.key)):
                 if place.listing is None:
@@ -555,7 +555,7 @@ class Receiving:
         before = [
             held
             for held in place.records
-            if held.key == record.key and held.sequence < record.sequence and held not in place.pinned
+            if held.key == record.key and held.sequence < record.sequence and held not in place.predecessors
         ]
         # Earlier versions stay as history and share this file, until the core drops them.
         if record.life.versions > 1:
@@ -588,13 +588,13 @@ class Receiving:
         path = self._layout.replica_path(*record.key)
         with self._layout.replica_folder(*record.key, create=True) as (folder, base):
             before = self._retire_visible(record, lambda: None, path, folder, base)
-            remove_sidecars(
+            remove_journals(
                 self._holdings.copies.sidecars(record, path)
                 + self._holdings.copies.sidecars(record, place.path)
             )
             with self._holdings.renaming:
                 os.rename(place.path, base, dst_dir_fd=folder)
-                place.path, place.kind, place.pinned = path, PlaceKind.REPLICA, set()
+                place.path, place.kind, place.predecessors = path, PlaceKind.REPLICA, set()
             sync_folder(folder)
         return before
 

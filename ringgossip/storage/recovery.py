@@ -31,7 +31,7 @@ from ringgossip.storage.sources import is_given_up
 # --- at startup -----------------------------------------------------------------------------------
 # A copy is accepted if its size, mtime and inode match the index. After the data folder was moved or
 # restored, mtime and inode differ. Such a copy is accepted as `unsure`: `Scrubber` hashes it soon, and until
-# then each chunk is hashed before it is sent. Superseded versions that are neither pinned nor kept as history
+# then each chunk is hashed before it is sent. Superseded versions that are neither predecessors nor history
 # are dropped; peers that were downloading them switch to the newer one. Crash leftovers in our private
 # folders are deleted. For a folder, every file is checked.
 
@@ -74,7 +74,7 @@ def restore(holdings: Holdings, receiving: Receiving, on_problem: Callable[[str]
         },
         flags=ask(tables.flags),
         spent=ask(tables.spent),
-        unpinned=history,
+        history=history,
     )
 
 
@@ -93,8 +93,8 @@ def _finish_renames(holdings: Holdings) -> None:
             if found is not None and found.inode == row.inode and found.size == row.record.size:
                 kind = PlaceKind.REPLICA if kept is None or row.record.is_folder else PlaceKind.KEPT
                 # A late database may be an earlier epoch. If it is not, comparing its games removes it.
-                pinned = kind is PlaceKind.KEPT and is_database(row.record)
-                held = tables.HoldingRow(row.record, kind.value, layout.shown(path), found, pinned)
+                is_predecessor = kind is PlaceKind.KEPT and is_database(row.record)
+                held = tables.HoldingRow(row.record, kind.value, layout.shown(path), found, is_predecessor)
 
                 def work(database: sqlite3.Connection, held: tables.HoldingRow = held) -> None:
                     tables.drop_partial(database, held.record.root)
@@ -123,8 +123,8 @@ def _restore_copies(holdings: Holdings, on_problem: Callable[[str], None]) -> fr
         if place is None:
             lost.append(row)
             continue
-        if row.pinned:
-            place.pinned.add(row.record)
+        if row.is_predecessor:
+            place.predecessors.add(row.record)
         if layout.shown(place.path) != row.path:
             moved = holdings.copies.row(row.record, place)
             holdings.index.call(lambda database, moved=moved: tables.put_holding(database, moved))  # type: ignore[misc]
@@ -146,7 +146,7 @@ def _restore_copies(holdings: Holdings, on_problem: Callable[[str], None]) -> fr
             continue
         older = holdings.table.version(row.record)
         received = older is not None and older.kind in (PlaceKind.REPLICA, PlaceKind.KEPT)
-        if received and not row.pinned and last.life.versions > 1:
+        if received and not row.is_predecessor and last.life.versions > 1:
             history.append(row.record)  # The core drops those in excess of `life.versions`.
         # Until the newest version is verified, the older one may be the only intact copy.
         elif place is not None and not place.unsure:
@@ -173,7 +173,7 @@ def _quarantine(
         kind = PlaceKind.KEPT
     signature = row.signature._replace(size=record.size)
     at[path] = place = Place(kind, path, signature, record.root, record.chunk_size)
-    place.pinned = {record} if row.pinned else set()
+    place.predecessors = {record} if row.is_predecessor else set()
     place.listing = holdings.copies.listing(record)
     outcome = holdings.damage.quarantine(place, [record])
     if row.signature.size != DAMAGED_SIZE:

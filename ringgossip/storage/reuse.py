@@ -32,7 +32,7 @@ from ringgossip.storage.disk import (
     copy_range,
     prefetch,
     read_at,
-    trouble,
+    store_error,
     write_at,
 )
 from ringgossip.storage.folders import ArrivingFolder
@@ -230,7 +230,7 @@ class Reuse:
         """
         done, failed = list[int](), list[int]()
         most = _REPORT_BYTES // self._partial.record.chunk_size
-        told = monotonic()
+        reported_at = monotonic()
         buffer = memoryview(bytearray(self._piece))
         pieces = self._update(buffer) if self._partial.is_update else self._copy_and_verify(buffer)
         with closing(self), closing(pieces):
@@ -239,9 +239,9 @@ class Reuse:
                     self.orphan_inode = None
                 done += good
                 failed += bad
-                if len(done) >= most or monotonic() - told >= _REPORT_SECONDS:
+                if len(done) >= most or monotonic() - reported_at >= _REPORT_SECONDS:
                     yield set_of(done), set_of(failed)
-                    done, failed, told = [], [], monotonic()
+                    done, failed, reported_at = [], [], monotonic()
             if done or failed:
                 yield set_of(done), set_of(failed)
 
@@ -307,7 +307,7 @@ class Reuse:
                 for one in range(start, start + count):
                     self._fill(run, one, 1, buffer)
         except OSError as problem:
-            raise trouble(problem, f"{self._partial.record.key.text} cannot be written") from None
+            raise store_error(problem, f"{self._partial.record.key.text} cannot be written") from None
 
     def _fill(self, run: Run, start: int, count: int, buffer: memoryview) -> bool:
         partial, first = self._partial, run.first + start

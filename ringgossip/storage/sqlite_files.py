@@ -1,6 +1,6 @@
 """What a reader's SQLite does to a database file that it opens read-write.
 
-`PRAGMA journal_mode=WAL` rewrites three fields of the header, and no data. SQLite also puts sidecar files
+`PRAGMA journal_mode=WAL` rewrites three fields of the header, and no data. SQLite also puts journals
 beside the database. It finds them by name, so it would apply an old `-wal` or `-journal` to a new version.
 
 Source: SQLite's file format, sections 1.3, 3 and 4; "How To Corrupt An SQLite Database File", section 1.4.
@@ -16,7 +16,7 @@ from ringgossip.storage.disk import remove
 from ringgossip.storage.openers import is_sole_opener
 
 HEADER_BYTES: Final = 100
-SIDECARS: Final = ("-wal", "-shm", "-journal")
+JOURNAL_SUFFIXES: Final = ("-wal", "-shm", "-journal")
 _NEWEST_MINOR: Final = 80  # highest minor version of SQLite 3 to try; far ahead of today's
 _MAGIC: Final = b"SQLite format 3\0"
 # The header bytes that a change of journal mode rewrites: the read and write format versions, the change
@@ -50,17 +50,17 @@ def headers_before_switch(start: memoryview) -> Iterator[bytes]:
                 yield bytes(header[:96]) + (3_000_000 + 1000 * minor + patch).to_bytes(4)
 
 
-def remove_sidecars(sidecars: Iterable[Path]) -> None:
-    """Delete sidecars; a connection that has them open keeps working. Raises `OSError`."""
-    for path in sidecars:
+def remove_journals(journals: Iterable[Path]) -> None:
+    """Delete journals; a connection that has them open keeps working. Raises `OSError`."""
+    for path in journals:
         if not path.is_dir():  # A folder with this name may contain other artifacts.
             remove(path)
 
 
-def discard_abandoned_writes(sidecars: Iterable[Path]) -> None:
-    """Delete the sidecars of an intact copy if they hold data and no process has them open."""
+def discard_abandoned_writes(journals: Iterable[Path]) -> None:
+    """Delete the journals of an intact copy if they hold data and no process has them open."""
     with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
-        present = [path for path in sidecars if path.is_file()]
+        present = [path for path in journals if path.is_file()]
         files = [stack.enter_context(path.open("rb", buffering=0)).fileno() for path in present]
         if any(os.fstat(fd).st_size for fd in files) and all(map(is_sole_opener, files)):
-            remove_sidecars(present)
+            remove_journals(present)

@@ -38,7 +38,7 @@ from ringgossip.storage.disk import (
     in_step,
     only,
     remove,
-    trouble,
+    store_error,
 )
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.index import Index, IndexBroken, IndexDamaged
@@ -94,7 +94,7 @@ class Store:
         self._publishing = Publishing(self._holdings, live)
         self._is_open = False
         self._receiving = Receiving(
-            self._holdings, self._space, self._spares, on_problem, self._make_predecessors_whole, not shared
+            self._holdings, self._space, self._spares, on_problem, self._expand_predecessors, not shared
         )
         self._scrubber = Scrubber(self._holdings)
         self._boot, self._boot_written = 0, True
@@ -106,7 +106,7 @@ class Store:
         except BaseException as problem:
             self._receiving.close()
             if isinstance(problem, OSError):
-                raise trouble(problem, f"{layout.data} cannot be scanned") from None
+                raise store_error(problem, f"{layout.data} cannot be scanned") from None
             raise
 
     @classmethod
@@ -179,7 +179,9 @@ class Store:
     def next_boot(self, wall_seconds: int) -> int:
         """Return a boot number higher than any earlier one; it is persisted unless the disk is full."""
         self._boot, self._boot_written = max(self._index.ask(tables.last_boot) + 1, wall_seconds), False
-        with contextlib.suppress(NoRoom):  # The wall clock suffices for now; `trouble` retries the write.
+        with contextlib.suppress(
+            NoRoom
+        ):  # The wall clock suffices for now; `why_unwritable` retries the write.
             self._write_boot()
         return self._boot
 
@@ -259,18 +261,18 @@ class Store:
         """After `persist`: copy sources that their writer overwrites, and expand our kept predecessors."""
         if self._space.is_plenty():
             self._publishing.keep_copies()
-        self._make_predecessors_whole()
+        self._expand_predecessors()
 
-    def _make_predecessors_whole(self) -> None:
+    def _expand_predecessors(self) -> None:
         if self._is_open:
             self._publishing.make_predecessors_whole(lambda: self._is_open)
 
-    def make_whole(self, record: Record, wanted: Callable[[], bool] = lambda: True) -> None:
+    def expand_delta(self, record: Record, wanted: Callable[[], bool] = lambda: True) -> None:
         """Expand our delta snapshot to a full file for `path_of`; stops once `wanted()` is False.
 
         Raises `StoreError`, for example if the disk is full; the version is then unchanged.
         """
-        self._publishing.make_whole(record, wanted)
+        self._publishing.expand_delta(record, wanted)
 
     def discard(self, prepared: Prepared) -> None:
         """Release a prepared source that will not be signed, because it was refused or is unchanged."""
@@ -447,10 +449,10 @@ class Store:
         self._receiving.abandon(root, keep)
 
     def drop(self, record: Record, superseded: bool = False, evicted: bool = False) -> bool:
-        """Delete a version; return False if it is pinned or not stored. A user's file is never deleted.
+        """Delete a version; return False for a predecessor or an unknown one. Users' files stay.
 
         With `superseded`, our own version stays on disk as a delta base until the next one is superseded.
-        With `evicted` (by the `keep` policy), it is deleted even if pinned, and no spare or delta base is
+        With `evicted` (by the `keep` policy), a predecessor is deleted too, and no spare or delta base is
         kept.
         """
         place = self._holdings.table.version(record)
@@ -459,7 +461,7 @@ class Store:
         if superseded and record.store == self.restored.store and not received:
             self._holdings.copies.keep_previous(record, self._space.is_plenty())
         if evicted:
-            dropped = self._holdings.copies.drop(record, pinned=True)
+            dropped = self._holdings.copies.drop(record, force=True)
         else:
             dropped = self._holdings.copies.drop(record, self._spares.keep)
         if not self._holdings.table.versions(record.key):
@@ -487,7 +489,7 @@ class Store:
         try:
             self._holdings.damage.give_up_repair(record, keep)
         except OSError as problem:
-            raise trouble(problem, f"the damaged copy of {record.key.text} cannot be removed") from None
+            raise store_error(problem, f"the damaged copy of {record.key.text} cannot be removed") from None
 
     def unsure(self) -> tuple[int, int]:
         """Return how many changed, moved or restored copies are still to be hashed, and their bytes."""
@@ -563,7 +565,7 @@ class Store:
             self._receiving.point_symlink(record, place)
         return None if place is None else place.path
 
-    def trouble(self) -> str | None:
+    def why_unwritable(self) -> str | None:
         """Probe the disk; return why the store cannot be written and what to do, or None if it can."""
         data = self._layout.data
         if self._is_gone():
@@ -577,7 +579,7 @@ class Store:
         except OSError as problem:
             with contextlib.suppress(OSError):
                 remove(probe)
-            return str(trouble(problem, f"{data} cannot be written"))
+            return str(store_error(problem, f"{data} cannot be written"))
         except StoreError as problem:
             return str(problem)
         return None

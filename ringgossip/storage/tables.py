@@ -88,7 +88,7 @@ class HoldingRow:
     place: str
     path: str
     signature: Signature
-    pinned: bool
+    is_predecessor: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -243,7 +243,7 @@ def put_holding(database: sqlite3.Connection, row: HoldingRow) -> None:
     """Store a copy's row and its record."""
     database.execute(
         "INSERT OR REPLACE INTO holdings VALUES(?, ?, ?, ?, ?, ?, ?, ?, ?)",
-        (row.record.hash, row.record.root, row.place, row.path, *row.signature, row.pinned),
+        (row.record.hash, row.record.root, row.place, row.path, *row.signature, row.is_predecessor),
     )
     put_record(database, row.record)
 
@@ -271,12 +271,12 @@ def holdings(database: sqlite3.Connection) -> Iterator[HoldingRow]:
     """Yield every copy whose record is here, older versions first."""
     query = """SELECT packed, place, path, size, mtime, ctime, inode, pinned
                FROM holdings JOIN records ON hash = record ORDER BY sequence"""
-    for packed, place, path, size, mtime, ctime, inode, pinned in database.execute(query):
+    for packed, place, path, size, mtime, ctime, inode, is_predecessor in database.execute(query):
         try:
             record = unpack_record(packed)
         except PeerMisbehaved:
             continue
-        yield HoldingRow(record, place, path, Signature(size, mtime, ctime, inode), bool(pinned))
+        yield HoldingRow(record, place, path, Signature(size, mtime, ctime, inode), bool(is_predecessor))
 
 
 def put_changes(database: sqlite3.Connection, row: ChangesRow) -> None:

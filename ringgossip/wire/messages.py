@@ -2,7 +2,7 @@
 
 A message is a frozen dataclass, encoded as the msgpack array `[tag, field, ...]`. Fields are int, float,
 bool, str, bytes, tuples of these, or `None` if optional. `codec` enforces the limits in the annotations.
-Lists of hashes are sent as concatenated bytes. Records, node metadata (`Card`) and certificates are sent
+Lists of hashes are sent as concatenated bytes. Records, node metadata and certificates are sent
 exactly as their author encoded them.
 
 To extend the protocol, give a new message a new tag, and append a new field with a default. Never reuse a
@@ -15,13 +15,13 @@ from ringgossip._base.frozen import frozen
 from ringgossip.identity.extension import MAX_EXTENSION_BYTES
 from ringgossip.identity.keyring import MAX_ORDER_BYTES
 from ringgossip.wire.fields import Bytes as Bytes
-from ringgossip.wire.fields import Card as Card
 from ringgossip.wire.fields import Certificate as Certificate
 from ringgossip.wire.fields import Count as Count
 from ringgossip.wire.fields import Hash as Hash
 from ringgossip.wire.fields import Indices as Indices
 from ringgossip.wire.fields import Items as Items
 from ringgossip.wire.fields import Message as Message
+from ringgossip.wire.fields import NodeMetadata as NodeMetadata
 from ringgossip.wire.fields import Packed as Packed
 from ringgossip.wire.fields import Peer as Peer
 from ringgossip.wire.fields import Request as Request
@@ -49,7 +49,7 @@ class Hello(Message):
     version: Annotated[int, Whole(2**16)]
     boot: Count
     nonce: Short
-    card: Card
+    meta: NodeMetadata
 
 
 @frozen
@@ -126,7 +126,7 @@ class Gossip(Message):
     """Membership gossip: state updates, changed node metadata, and certificates of new members."""
 
     updates: Updates
-    cards: Annotated[tuple[Card, ...], Items(64)]
+    metas: Annotated[tuple[NodeMetadata, ...], Items(64)]
     certificates: Annotated[tuple[Certificate, ...], Items(64)]
 
 
@@ -157,7 +157,7 @@ class CardsWanted(Message):
 class Cards(Message):
     """Node metadata and certificates that the receiver lacks, and states that are newer than its own."""
 
-    cards: Annotated[tuple[Card, ...], Items(100)]
+    metas: Annotated[tuple[NodeMetadata, ...], Items(100)]
     certificates: Annotated[tuple[Certificate, ...], Items(100)]
     states: Annotated[bytes, Bytes(25 * 5000, multiple=25)]
 

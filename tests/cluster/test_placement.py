@@ -84,12 +84,12 @@ def nodes(shared_cluster: Cluster) -> Iterator[dict[str, Node]]:
 
 
 def _agree(nodes: dict[str, Node]) -> bool:
-    cards = [{m["name"]: m["refuses"] for m in node.client.members()} for node in nodes.values()]
+    metas = [{m["name"]: m["refuses"] for m in node.client.members()} for node in nodes.values()]
     return all(
-        card == cards[0]
-        and card["full-1"] == dict.fromkeys(("games", "npz", "files"), "disk")
-        and len(card) == len(nodes)
-        for card in cards
+        meta == metas[0]
+        and meta["full-1"] == dict.fromkeys(("games", "npz", "files"), "disk")
+        and len(meta) == len(nodes)
+        for meta in metas
     )
 
 

@@ -133,7 +133,7 @@ def rows(report: SyncReport) -> dict[tuple[str, str], str]:
 
 def told(world: World, index: int, kind: type) -> list[Any]:
     """Return the events of this type that peer `index` emitted, in order."""
-    return [event for _, event in world.nodes[index].told if isinstance(event, kind)]
+    return [event for _, event in world.nodes[index].events if isinstance(event, kind)]
 
 
 def holders(world: World, kind: str, origin: str, name: str, sequence: int = 1) -> set[str]:

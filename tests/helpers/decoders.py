@@ -54,7 +54,7 @@ def decoders(folder: Path) -> dict[str, Decoder]:
     from ringgossip.identity.keyring import KeyOrder, KeyRing
     from ringgossip.identity.readers import Reader
     from ringgossip.identity.tokens import join, make_token, read_token
-    from ringgossip.protocol.membership.node_metadata import read_card
+    from ringgossip.protocol.membership.node_metadata import read_meta
     from ringgossip.wire.codec import FrameReader, decode, pack_frame
     from ringgossip.wire.control import pack, unpack, unpack_error
 
@@ -122,7 +122,7 @@ def decoders(folder: Path) -> dict[str, Decoder]:
             decode, PeerMisbehaved, tuple(map(bytes.fromhex, json.loads(GOLDEN.read_text()).values()))
         ),
         "frames": Decoder(read_frames, PeerMisbehaved, (pack_frame(b"one") + pack_frame(b"x" * 3000),)),
-        "card": Decoder(read_card, PeerMisbehaved, (card_of("alice").packed,)),
+        "card": Decoder(read_meta, PeerMisbehaved, (card_of("alice").packed,)),
         "record": Decoder(lambda data: unpack_record(data).metadata, PeerMisbehaved, (record.packed,)),
         "certificate": Decoder(NodeCertificate.parse, PeerMisbehaved, (alice.certificate.der, joined.der)),
         "grant": Decoder(Grant.parse, PeerMisbehaved, (token.grant.der,)),

@@ -17,7 +17,6 @@ from ringgossip.identity import Address, PeerId
 from ringgossip.identity.certificate import NodeCertificate
 from ringgossip.protocol.core import (
     DATAGRAM,
-    CardChanged,
     CertificateReceived,
     Dial,
     HeartbeatReceived,
@@ -25,6 +24,7 @@ from ringgossip.protocol.core import (
     MemberDown,
     MemberReached,
     MemberUp,
+    MetadataChanged,
     NeedCertificate,
     NeedLink,
     Send,
@@ -34,7 +34,7 @@ from ringgossip.protocol.core import (
 from ringgossip.protocol.membership.gossip import NO_ROOT, PULSE
 from ringgossip.protocol.membership.member_table import Standing
 from ringgossip.protocol.membership.membership import Membership
-from ringgossip.protocol.membership.node_metadata import Card, MemberFacts, make_card, read_card
+from ringgossip.protocol.membership.node_metadata import MemberFacts, NodeMetadata, make_meta, read_meta
 from ringgossip.protocol.settings import ProtocolSettings
 from ringgossip.wire.codec import decode, encode
 from ringgossip.wire.messages import MAX_DATAGRAM_PLAINTEXT, Gossip, Hello, Message
@@ -74,21 +74,21 @@ def card_of(
     nonce: bytes | None = None,
     generation: int = 1,
     **facts: Any,
-) -> Card:
-    """Return node metadata (`Card`) signed by the named peer."""
+) -> NodeMetadata:
+    """Return node metadata (`NodeMetadata`) signed by the named peer."""
     signer = FreeSigner(certificate(name, generation))
     said = MemberFacts(**{"addresses": (Address(f"{name}.example", 7946),), **facts})
-    return make_card(signer, CLUSTER, said, boot, nonce or name.encode().ljust(8, b"."), version)
+    return make_meta(signer, CLUSTER, said, boot, nonce or name.encode().ljust(8, b"."), version)
 
 
-def pulse_of(card: Card, incarnation: int = 0, digest: int = 0, root: bytes = bytes(8)) -> bytes:
-    return PULSE.pack(card.boot, incarnation, card.version, digest, root)
+def pulse_of(meta: NodeMetadata, incarnation: int = 0, digest: int = 0, root: bytes = bytes(8)) -> bytes:
+    return PULSE.pack(meta.boot, incarnation, meta.version, digest, root)
 
 
 def update_of(
-    card: Card, incarnation: int, state: int, accuser: bytes = b"mia.", boot: int | None = None
+    meta: NodeMetadata, incarnation: int, state: int, accuser: bytes = b"mia.", boot: int | None = None
 ) -> bytes:
-    standing = Standing(card, incarnation, state).pack(accuser)
+    standing = Standing(meta, incarnation, state).pack(accuser)
     return standing if boot is None else standing[:8] + boot.to_bytes(8, "big") + standing[16:]
 
 
@@ -108,32 +108,32 @@ class Lab:
             settings.membership, settings.gossip, Random(7), self.certificates.get,
             catalog_root=lambda: self.catalog_root,
         )  # fmt: skip
-        self.cards: dict[str, Card] = {}
+        self.metas: dict[str, NodeMetadata] = {}
         self.machine.start(0.0)
         for name in names:
             self.meet(card_of(name), 0.0)
 
     @property
-    def card(self) -> Card:
-        return read_card(self.machine.own_card)
+    def meta(self) -> NodeMetadata:
+        return read_meta(self.machine.own_meta)
 
-    def meet(self, card: Card, now: float, generation: int = 1) -> list[Any]:
-        found = certificate(card.name, generation)
+    def meet(self, meta: NodeMetadata, now: float, generation: int = 1) -> list[Any]:
+        found = certificate(meta.name, generation)
         self.certificates[found.peer_id] = found
-        self.cards[card.name] = card
-        return self.machine.card_heard(card.packed, card.peer, now)
+        self.metas[meta.name] = meta
+        return self.machine.meta_heard(meta.packed, meta.peer, now)
 
     def hear(
-        self, message: Message, sender: Card, now: float, source: Address | int | None = None
+        self, message: Message, sender: NodeMetadata, now: float, source: Address | int | None = None
     ) -> list[Any]:
         where: Any = source if source is not None else sender.facts.addresses[0]
         return self.machine.receive(message, sender.peer, where, now)
 
     def gossip(self, *updates: bytes, now: float, sender: str = "bob") -> list[Any]:
-        return self.hear(Gossip(b"".join(updates), (), ()), self.cards[sender], now)
+        return self.hear(Gossip(b"".join(updates), (), ()), self.metas[sender], now)
 
     def state(self, name: str) -> str:
-        member = self.machine.member(self.cards[name].peer)
+        member = self.machine.member(self.metas[name].peer)
         return member.state if member else "unknown"
 
     def run(self, until: float) -> list[tuple[float, Any]]:
@@ -330,7 +330,7 @@ class MemberNetwork:
                     node.pulses.append((peer, root))
                 case NeedCertificate(signer, from_peer):
                     self._fetch_certificate(node, signer, from_peer)
-                case CardChanged() | MemberReached():
+                case MetadataChanged() | MemberReached():
                     pass
                 case CertificateReceived(found):
                     node.certificates[found.peer_id] = found
@@ -391,7 +391,7 @@ class MemberNetwork:
 
     def _opened(self, node: Node, other: Node, address: Address) -> None:
         node.certificates.setdefault(other.peer, other.certificate)
-        self._say(node, other.peer, Hello(1, node.boot, node.nonce, node.machine.own_card))
+        self._say(node, other.peer, Hello(1, node.boot, node.nonce, node.machine.own_meta))
         self._perform(node, node.machine.certificate_arrived(other.certificate, self.now))
         self._perform(node, node.machine.link_opened(other.peer, address, self.now))
 
@@ -414,7 +414,7 @@ class MemberNetwork:
         if target.up and target.life == life and node.number in target.links:
             message = decode(packed)
             if isinstance(message, Hello):
-                effects = target.machine.card_heard(message.card, node.peer, self.now)
+                effects = target.machine.meta_heard(message.meta, node.peer, self.now)
             else:
                 assert isinstance(message, Message)
                 effects = target.machine.receive(message, node.peer, LinkId(node.number), self.now)

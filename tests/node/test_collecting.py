@@ -89,8 +89,8 @@ async def test_no_space_to_expand_a_delta_is_reported_and_retried(config, tmp_pa
     async with open_runtime_peer(config(collects=False), embedded=False) as peer:
         await publish_twice_and_rotate(peer, tmp_path / "games.db")
     monkeypatch.setattr("ringgossip.node.collecting._RETRY_SECONDS", 0.1)
-    make_whole = Store.make_whole
-    monkeypatch.setattr(Store, "make_whole", no_room)
+    expand_delta = Store.expand_delta
+    monkeypatch.setattr(Store, "expand_delta", no_room)
     async with open_runtime_peer(config(collects=True), embedded=False) as peer:
         with trio.fail_after(TIMEOUT):
             async with peer.listen(opening=True) as events:
@@ -98,5 +98,5 @@ async def test_no_space_to_expand_a_delta_is_reported_and_retried(config, tmp_pa
                     if isinstance(event, StorageTrouble) and "games.db" in event.reason:
                         break
         assert event.reason == Saying("games.db ... not collected ... no room")
-        monkeypatch.setattr(Store, "make_whole", make_whole)
+        monkeypatch.setattr(Store, "expand_delta", expand_delta)
         assert await collected(peer) == PUBLISHED

@@ -87,8 +87,8 @@ class Requester:
 
     async def _ask(self, server: Peer, message: Any, key: Any) -> Any:
         to = server._engine.core.me
-        self._engine.perform(self._engine.core.look(trio.current_time()))
-        await until_async(lambda: to in self._engine.core.query.linked_peers(), "a link")
+        self._engine.perform(self._engine.core.poll_reports(trio.current_time()))
+        await until_async(lambda: to in self._engine.core.machines.dialing.peers(), "a link")
         self._answers.pop(key, None)
         self._engine.perform([Send(to, message, LINK)])
         return await until_async(lambda: self._answers.get(key), f"an answer to {message}")

@@ -106,7 +106,7 @@ def test_copies_are_checked_once_per_interval(
     world.crash(1)
     world.publish(0, "npz", "x.npz", size=1000)
     world.run(3.2 * cycle + 10.0)
-    (told,) = [at for at, event in world.nodes[0].told if isinstance(event, CopiesMissing)]
+    (told,) = [at for at, event in world.nodes[0].events if isinstance(event, CopiesMissing)]
     assert 2 * cycle <= told <= 3.2 * cycle + 10.0, "after two cycles with too few copies"
 
 

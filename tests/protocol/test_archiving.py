@@ -60,10 +60,10 @@ def test_records_stay_in_memory_while_the_disk_fails() -> None:
     world = cluster(want=("npz",))
     world.withdraw(0, "models", KEY.name)
     world.run(3.0)
-    world.nodes[1].disk.trouble = "the disk is full"
+    world.nodes[1].disk.write_error = "the disk is full"
     world.run(100.0)
     assert not len(catalog(world, 1).archive)
-    world.nodes[1].disk.trouble = None
+    world.nodes[1].disk.write_error = None
     world.run(100.0)
     assert len(catalog(world, 1).archive) == 1
 

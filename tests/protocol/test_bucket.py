@@ -151,8 +151,10 @@ def test_token_node_cannot_vouch_for_a_drain_or_an_offload() -> None:
     assert "(bucket)" in receipt(world, 0, record) and drain(world, 0, 5.0).below
     act(world, 0, lambda m, now: m.bucket.verify(record, now))
     world.run(5.0)
-    query = core(world, 0).query
-    assert not query.is_verified_in_bucket(record, world.now) and not query.bucket_takes("models")
+    machines = core(world, 0).machines
+    assert not machines.bucket.is_verified(record, world.now) and not machines.placement.bucket.takes_offload(
+        "models"
+    )
 
 
 def test_token_node_is_not_believed_about_a_kind_that_an_enrolled_node_handles() -> None:
@@ -349,7 +351,7 @@ def test_node_without_keys_lists_and_gets_an_older_version() -> None:
     node, peer = world.nodes[1], core(world, 1)
     act(world, node.index, lambda m, now: m.history.request(first.key, now))
     world.run(2.0)
-    assert peer.query.available_versions(first.key)[-1] == (first, [BUCKET])
+    assert peer.machines.history.available(first.key)[-1] == (first, [BUCKET])
     for _ in range(20):
         act(world, node.index, lambda m, now: m.history.fetch(first, now))
         world.run(1.0)

@@ -51,7 +51,7 @@ def test_new_data_folder_starts_an_epoch_also_after_it_has_amended_the_old_versi
     world.nodes[0].give(3, 0, core(world, 0).pin, 0, KEY, True)
     world.run(5.0)
     assert EPOCH in batch(world, 200).metadata
-    assert first.root in {record.root for record in core(world, 1).query.pinned_predecessors()}
+    assert first.root in {record.root for record in core(world, 1).machines.versions.predecessors()}
 
 
 def test_offload_refuses_a_file_that_is_not_the_published_version():
@@ -77,7 +77,7 @@ def test_earlier_epoch_is_copied_up_to_copies_and_to_a_late_collector_only():
     world.crash(4)
     world.restart(4)
     world.run(30.0)
-    assert first in core(world, 4).query.pinned_predecessors()
+    assert first in core(world, 4).machines.versions.predecessors()
 
 
 def test_earlier_epoch_ends_seconds_after_its_own_last_version():

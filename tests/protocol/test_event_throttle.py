@@ -27,7 +27,7 @@ def test_a_flood_from_many_subjects_is_bounded_in_memory_and_in_the_log() -> Non
     for number in range(20_000):
         event = PeerProtocolError(str(number), "x")
         told += len(troubles.tell(str(number), event, number / 1000))
-    assert len(troubles._told) <= 256
+    assert len(troubles._emitted_at) <= 256
     assert told < 256 * 22
 
 

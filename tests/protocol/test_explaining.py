@@ -204,7 +204,7 @@ def test_why_not_here_gives_a_short_reason() -> None:
     def said(peer: int) -> str:
         record = core(world, peer).machines.catalog.latest("models", "a")
         assert record is not None
-        return core(world, peer).query.why_not_here(record, world.now)
+        return core(world, peer).machines.explainer.why_not_here(record, world.now)
 
     assert said(OTHER).startswith("other does not take it: only ")
     assert says(said(HEAD), "head does not take ... coordinator ... `receive:`")

@@ -30,7 +30,7 @@ def test_all_members_rotate_keys_without_losing_a_peer() -> None:
     world.run(70.0)
     assert keys(world) == [(1, True)] * 8
     assert everybody_is_there(world)
-    assert not [event for node in world.nodes for _, event in node.told if isinstance(event, PeerLost)]
+    assert not [event for node in world.nodes for _, event in node.events if isinstance(event, PeerLost)]
 
 
 def test_crashed_or_partitioned_node_learns_the_key_on_return() -> None:

@@ -22,7 +22,7 @@ def accusations_heard_by_bob(buddy: bool) -> int:
     sent = [effect for _, effect in lab.run(4.9) if isinstance(effect, Send)]
     assert lab.state("bob") == "suspect"
     packed = [each.message.updates for each in sent if isinstance(each.message, Ping | Gossip)]
-    return sum(update[0] == lab.cards["bob"].key and update[3] == SUSPECT
+    return sum(update[0] == lab.metas["bob"].key and update[3] == SUSPECT
                for updates in packed for update in read_updates(updates))  # fmt: skip
 
 

@@ -41,7 +41,7 @@ from ringgossip.protocol.membership.member_table import (
     SUSPECT,
     read_updates,
 )
-from ringgossip.protocol.membership.node_metadata import MemberFacts, read_card
+from ringgossip.protocol.membership.node_metadata import MemberFacts, read_meta
 from ringgossip.protocol.membership.push_pull import pages
 from ringgossip.protocol.settings import GossipSettings, MembershipSettings, ProtocolSettings
 from ringgossip.wire.messages import (
@@ -77,9 +77,9 @@ def first_ping(lab: Lab, until: float = 1.01) -> tuple[float, Send]:
 
 def test_ping_is_acked_to_its_source_with_our_heartbeat() -> None:
     lab = Lab("bob")
-    bob = lab.cards["bob"]
+    bob = lab.metas["bob"]
     digest = int.from_bytes(lab.machine.state_digest, "big")
-    ping = Ping(3, lab.card.key, pulse_of(bob, digest=digest), b"")
+    ping = Ping(3, lab.meta.key, pulse_of(bob, digest=digest), b"")
     [answer] = lab.hear(ping, bob, 0.9, source=Address("bob.example", 7946))
     assert (answer.to, answer.lane, answer.message.number) == (Address("bob.example", 7946), DATAGRAM, 3)
     assert PULSE.unpack(answer.message.pulse) == (1000, 0, 1, digest, bytes(8))
@@ -89,22 +89,22 @@ def test_ping_is_acked_to_its_source_with_our_heartbeat() -> None:
 
 def test_ping_for_another_member_is_ignored() -> None:
     lab = Lab("bob")
-    assert lab.hear(Ping(3, b"somebody", pulse_of(lab.cards["bob"]), b""), lab.cards["bob"], 0.1) == []
+    assert lab.hear(Ping(3, b"somebody", pulse_of(lab.metas["bob"]), b""), lab.metas["bob"], 0.1) == []
 
 
 def test_catalog_root_is_piggybacked_on_pings_and_acks() -> None:
     lab = Lab("bob")
-    bob = lab.cards["bob"]
+    bob = lab.metas["bob"]
     lab.catalog_root = b"our root" + bytes(24)
     lab.machine.catalog_changed()
-    out = lab.hear(Ping(3, lab.card.key, pulse_of(bob, root=b"his root"), b""), bob, 0.1)
+    out = lab.hear(Ping(3, lab.meta.key, pulse_of(bob, root=b"his root"), b""), bob, 0.1)
     assert HeartbeatReceived(bob.peer, b"his root") in out
     assert PULSE.unpack(messages(out, Ack)[0].pulse)[4] == b"our root"
 
 
 def test_ping_from_unknown_member_is_acked_and_metadata_requested() -> None:
     lab = Lab()
-    out = lab.hear(Ping(3, lab.card.key, pulse_of(card_of("dave")), b""), card_of("dave"), 0.1)
+    out = lab.hear(Ping(3, lab.meta.key, pulse_of(card_of("dave")), b""), card_of("dave"), 0.1)
     assert messages(out, CardsWanted) == [CardsWanted(b"", card_of("dave").key)]
     assert len(messages(out, Ack)) == 1
 
@@ -112,7 +112,7 @@ def test_ping_from_unknown_member_is_acked_and_metadata_requested() -> None:
 def test_a_silent_member_is_probed_by_link_and_through_others_before_it_is_suspected() -> None:
     lab = Lab("bob", "carol", "dave", "erin", settings=QUIET)
     at, ping = first_ping(lab)
-    target = next(card for card in lab.cards.values() if card.facts.addresses[0] == ping.to)
+    target = next(meta for meta in lab.metas.values() if meta.facts.addresses[0] == ping.to)
     history = lab.run(at + 0.99)
     asked = [(when, e) for when, e in history if isinstance(e, Send) and isinstance(e.message, PingRequest)]
     assert [when - at for when, _ in asked] == pytest.approx([0.5] * 3)
@@ -129,15 +129,15 @@ def test_suspect_is_notified_first() -> None:
     accusations = [m for m in messages(out, Gossip) if read_updates(m.updates)[0][3] == SUSPECT]
     assert accusations
     pings = [m for m in messages(out, Ping) if m.updates]
-    assert read_updates(pings[-1].updates)[0][:4] == (lab.cards["bob"].key, 1000, 0, SUSPECT)
+    assert read_updates(pings[-1].updates)[0][:4] == (lab.metas["bob"].key, 1000, 0, SUSPECT)
 
 
 @pytest.mark.parametrize("how", ["ack", "vouch"])
 def test_direct_or_indirect_ack_prevents_suspicion(how: str) -> None:
     lab = Lab("bob", "carol", settings=QUIET)
     at, ping = first_ping(lab)
-    target = next(card for card in lab.cards.values() if card.facts.addresses[0] == ping.to)
-    other = next(card for card in lab.cards.values() if card is not target)
+    target = next(meta for meta in lab.metas.values() if meta.facts.addresses[0] == ping.to)
+    other = next(meta for meta in lab.metas.values() if meta is not target)
     lab.run(at + 0.6)
     if how == "ack":
         lab.hear(Ack(ping.message.number, pulse_of(target), b""), target, at + 0.7)
@@ -150,7 +150,7 @@ def test_direct_or_indirect_ack_prevents_suspicion(how: str) -> None:
 
 def test_indirect_prober_nacks_at_80_percent_of_the_timeout() -> None:
     lab = Lab("bob", "carol")
-    bob, carol = lab.cards["bob"], lab.cards["carol"]
+    bob, carol = lab.metas["bob"], lab.metas["carol"]
     out = lab.hear(PingRequest(77, carol.key), bob, 0.01)
     [ping] = messages(out, Ping)
     nacks = [(at, e) for at, e in lab.run(0.5) if isinstance(e, Send) and isinstance(e.message, Nack)]
@@ -174,7 +174,7 @@ def test_nacks_preserve_local_health() -> None:
     at, ping = first_ping(lab)
     for effect in [e for _, e in lab.run(at + 0.6)]:
         if isinstance(effect, Send) and isinstance(effect.message, PingRequest):
-            helper = next(card for card in lab.cards.values() if card.facts.addresses[0] == effect.to)
+            helper = next(meta for meta in lab.metas.values() if meta.facts.addresses[0] == effect.to)
             lab.hear(Nack(ping.message.number), helper, at + 0.9)
     lab.run(at + 1.01)
     assert lab.machine.health == 0
@@ -190,14 +190,14 @@ def test_local_stall_causes_no_suspicion() -> None:
 def test_a_member_at_a_new_address_is_answered_and_probed_there() -> None:
     lab = Lab("bob", settings=QUIET)
     elsewhere = Address("198.51.100.9", 4242)
-    lab.hear(Ping(3, lab.card.key, pulse_of(lab.cards["bob"]), b""), lab.cards["bob"], 0.1, source=elsewhere)
-    assert lab.machine.addresses(lab.cards["bob"].peer) == [elsewhere, Address("bob.example", 7946)]
+    lab.hear(Ping(3, lab.meta.key, pulse_of(lab.metas["bob"]), b""), lab.metas["bob"], 0.1, source=elsewhere)
+    assert lab.machine.addresses(lab.metas["bob"].peer) == [elsewhere, Address("bob.example", 7946)]
     assert first_ping(lab)[1].to == elsewhere
 
 
 def test_blocked_datagrams_fall_back_to_link_and_are_reported_once() -> None:
     lab = Lab("bob", settings=QUIET)
-    bob = lab.cards["bob"]
+    bob = lab.metas["bob"]
     lab.machine.link_opened(bob.peer, bob.facts.addresses[0], 0.0)
     events, at = [], 0.0
     while at < 20.0:
@@ -212,7 +212,7 @@ def test_blocked_datagrams_fall_back_to_link_and_are_reported_once() -> None:
 
 def test_link_ack_after_a_pause_is_not_reported_as_blocked_datagrams() -> None:
     lab = Lab("bob", settings=QUIET)
-    bob = lab.cards["bob"]
+    bob = lab.metas["bob"]
     address = bob.facts.addresses[0]
     lab.machine.link_opened(bob.peer, address, 0.0)
     events, at = [], 0.0
@@ -232,7 +232,7 @@ def test_link_ack_after_a_pause_is_not_reported_as_blocked_datagrams() -> None:
 def test_broken_link_triggers_immediate_probe() -> None:
     lab = Lab("bob", "carol", settings=QUIET)
     at, ping = first_ping(lab)
-    target = next(card for card in lab.cards.values() if card.facts.addresses[0] == ping.to)
+    target = next(meta for meta in lab.metas.values() if meta.facts.addresses[0] == ping.to)
     lab.hear(Ack(ping.message.number, pulse_of(target), b""), target, at + 0.01)
     lab.machine.link_broken(target.peer, at + 0.3)
     when, again = first_ping(lab, at + 0.31)
@@ -260,9 +260,9 @@ def test_member_lifecycle_emits_events() -> None:
 
 def test_silent_suspect_is_declared_dead_at_the_timeout() -> None:
     lab = Lab("bob", "carol", "dave", "erin", "fred", settings=QUIET)
-    lab.gossip(update_of(lab.cards["carol"], 0, SUSPECT, b"one."), now=0.001)
+    lab.gossip(update_of(lab.metas["carol"], 0, SUSPECT, b"one."), now=0.001)
     for accuser in (b"two.", b"tre.", b"for."):
-        lab.gossip(update_of(lab.cards["carol"], 0, SUSPECT, accuser), now=0.002)
+        lab.gossip(update_of(lab.metas["carol"], 0, SUSPECT, accuser), now=0.002)
     history = lab.run(4.2)
     lost = [(at, e.event) for at, e in history if isinstance(e, Tell) and isinstance(e.event, PeerLost)]
     assert lost[0] == (pytest.approx(4.001), PeerLost("carol"))
@@ -271,7 +271,7 @@ def test_silent_suspect_is_declared_dead_at_the_timeout() -> None:
 def test_members_requested_timeout_delays_its_death() -> None:
     lab = Lab("bob", settings=QUIET)
     lab.meet(card_of("carol", patience=15.0), 0.0)
-    lab.gossip(update_of(lab.cards["carol"], 0, SUSPECT), now=0.001)
+    lab.gossip(update_of(lab.metas["carol"], 0, SUSPECT), now=0.001)
     history = lab.run(15.9)
     assert lab.state("carol") == "suspect"
     warnings = [at for at, e in history if messages([e], Gossip) and e.to == Address("carol.example", 7946)]
@@ -282,7 +282,7 @@ def test_members_requested_timeout_delays_its_death() -> None:
 
 def test_gossiped_boot_number_triggers_metadata_request() -> None:
     lab = Lab("bob", "carol")
-    carol = lab.cards["carol"]
+    carol = lab.metas["carol"]
     out = lab.gossip(update_of(carol, 0, DEAD, boot=2**63), now=1.0)
     assert lab.state("carol") == "alive"
     assert messages(out, CardsWanted) == [CardsWanted(carol.key, b"")]
@@ -292,11 +292,11 @@ def test_gossiped_boot_number_triggers_metadata_request() -> None:
 
 def test_boot_number_in_member_list_is_not_trusted() -> None:
     lab = Lab("bob", "carol")
-    carol = lab.cards["carol"]
+    carol = lab.metas["carol"]
     for boot in (2**63, 999):
         entry = update_of(carol, 5, LEFT, bytes(4), boot=boot)
-        lab.hear(Cards((), (), entry), lab.cards["bob"], 1.0, source=5)
-        lab.hear(MembersPage(carol.key, carol.key, entry), lab.cards["bob"], 1.0, source=5)
+        lab.hear(Cards((), (), entry), lab.metas["bob"], 1.0, source=5)
+        lab.hear(MembersPage(carol.key, carol.key, entry), lab.metas["bob"], 1.0, source=5)
     assert lab.state("carol") == "alive"
 
 
@@ -304,25 +304,25 @@ def test_metadata_of_an_older_boot_is_ignored() -> None:
     lab = Lab("bob")
     lab.meet(card_of("carol", boot=2000, nonce=b"new life"), 1.0)
     assert lab.meet(card_of("carol", boot=1999, version=9), 2.0) == []
-    member = lab.machine.member(lab.cards["carol"].peer)
+    member = lab.machine.member(lab.metas["carol"].peer)
     assert member is not None and member.boot == 2000
 
 
 def test_suspicion_is_refuted_to_the_sender_immediately() -> None:
     lab = Lab("bob")
-    out = lab.gossip(update_of(lab.card, 0, SUSPECT), now=1.0)
+    out = lab.gossip(update_of(lab.meta, 0, SUSPECT), now=1.0)
     [answer] = messages(out, Gossip)
-    assert read_updates(answer.updates)[0][:4] == (lab.card.key, 1000, 1, ALIVE)
+    assert read_updates(answer.updates)[0][:4] == (lab.meta.key, 1000, 1, ALIVE)
     assert lab.machine.health == 1
-    [again] = messages(lab.gossip(update_of(lab.card, 0, DEAD), now=1.1), Gossip)
+    [again] = messages(lab.gossip(update_of(lab.meta, 0, DEAD), now=1.1), Gossip)
     assert again == answer
     assert lab.machine.health == 1
 
 
 def test_incarnation_overflow_increments_boot_number() -> None:
     lab = Lab("bob")
-    lab.gossip(update_of(lab.card, MAX_INCARNATION, DEAD), now=1.0)
-    assert (lab.card.boot, lab.card.version) == (1001, 2)
+    lab.gossip(update_of(lab.meta, MAX_INCARNATION, DEAD), now=1.0)
+    assert (lab.meta.boot, lab.meta.version) == (1001, 2)
     member = lab.machine.member(lab.machine.me)
     assert member is not None and (member.state, member.incarnation) == ("alive", 0)
     other = Lab("bob")
@@ -334,19 +334,19 @@ def test_incarnation_overflow_increments_boot_number() -> None:
 
 def test_ack_notifies_a_member_that_it_is_considered_dead() -> None:
     lab = Lab("bob", "carol")
-    carol = lab.cards["carol"]
+    carol = lab.metas["carol"]
     lab.gossip(update_of(carol, 0, SUSPECT), now=0.0)
     lab.gossip(update_of(carol, 0, DEAD), now=1.0)
-    [ack] = messages(lab.hear(Ping(3, lab.card.key, pulse_of(carol), b""), carol, 2.0), Ack)
+    [ack] = messages(lab.hear(Ping(3, lab.meta.key, pulse_of(carol), b""), carol, 2.0), Ack)
     assert read_updates(ack.updates)[0][:4] == (carol.key, 1000, 0, DEAD)
-    out = lab.hear(Ping(4, lab.card.key, pulse_of(carol, 1), b""), carol, 2.1)
+    out = lab.hear(Ping(4, lab.meta.key, pulse_of(carol, 1), b""), carol, 2.1)
     assert told(out) == [PeerRecovered("carol")]
 
 
 def test_gossiped_death_of_live_member_only_causes_suspicion() -> None:
     """The sender may have been across a partition, so the member is notified and can refute."""
     lab = Lab("bob", "carol")
-    carol = lab.cards["carol"]
+    carol = lab.metas["carol"]
     out = lab.gossip(update_of(carol, 0, DEAD), now=1.0)
     assert told(out) == [PeerSuspected("carol")]
     [warning] = messages(out, Gossip)
@@ -362,7 +362,7 @@ def test_gossiped_death_of_live_member_only_causes_suspicion() -> None:
 
 def test_deaths_queued_during_local_stall_are_ignored() -> None:
     lab = Lab("bob", "carol", "dave")
-    carol, dave = lab.cards["carol"], lab.cards["dave"]
+    carol, dave = lab.metas["carol"], lab.metas["dave"]
     lab.gossip(update_of(carol, 0, SUSPECT), update_of(dave, 0, SUSPECT), now=0.5)
     lab.run(3.5)
     # The suspicion timeouts passed long ago, and the driver may read the socket before calling `wake`.
@@ -376,10 +376,10 @@ def test_deaths_queued_during_local_stall_are_ignored() -> None:
 
 def test_suspect_gets_a_grace_interval_after_local_stall() -> None:
     lab = Lab("bob", settings=QUIET)
-    lab.gossip(update_of(lab.cards["bob"], 0, SUSPECT), now=0.001)
+    lab.gossip(update_of(lab.metas["bob"], 0, SUSPECT), now=0.001)
     died = next(at for at, e in lab.run(60.0) if told([e]) == [PeerLost("bob")])
     lab = Lab("bob", settings=QUIET)
-    lab.gossip(update_of(lab.cards["bob"], 0, SUSPECT), now=0.001)
+    lab.gossip(update_of(lab.metas["bob"], 0, SUSPECT), now=0.001)
     lab.run(died - 0.02)
     back = died + 30.0
     assert told(lab.machine.wake(back)) == []
@@ -389,7 +389,7 @@ def test_suspect_gets_a_grace_interval_after_local_stall() -> None:
 
 def test_dead_members_are_pinged_at_a_bounded_rate_with_their_state() -> None:
     lab = Lab("bob", settings=QUIET)
-    bob = lab.cards["bob"]
+    bob = lab.metas["bob"]
     lab.gossip(update_of(bob, 0, SUSPECT), now=0.001)
     lab.gossip(update_of(bob, 0, DEAD), now=1.001)
     visits = [(at, e) for at, e in lab.run(60.0) if isinstance(e, Send) and isinstance(e.message, Ping)]
@@ -399,7 +399,7 @@ def test_dead_members_are_pinged_at_a_bounded_rate_with_their_state() -> None:
 
 def test_tombstones_stay_for_a_day() -> None:
     lab = Lab("bob", "carol", settings=QUIET)
-    lab.gossip(update_of(lab.cards["carol"], 0, LEFT), update_of(lab.cards["bob"], 0, LEFT), now=10.0)
+    lab.gossip(update_of(lab.metas["carol"], 0, LEFT), update_of(lab.metas["bob"], 0, LEFT), now=10.0)
     lab.run(86_400.0)
     assert lab.state("carol") == "left"
     lab.run(86_411.0)
@@ -441,7 +441,7 @@ def test_a_clone_that_answers_at_its_address_stops_the_older() -> None:
     lab = Lab("bob")
     clone = card_of("alice", boot=1005, nonce=b"clone...")
     where = clone.facts.addresses[0]
-    out = lab.hear(Gossip(b"", (clone.packed,), ()), lab.cards["bob"], 1.0)
+    out = lab.hear(Gossip(b"", (clone.packed,), ()), lab.metas["bob"], 1.0)
     [challenge] = messages(out, Ping)
     out = lab.hear(Ack(challenge.number, pulse_of(clone), b""), clone, 1.1, source=where)
     assert told(out) == [ClonedIdentity(str(where))]
@@ -454,19 +454,19 @@ def test_a_clone_met_on_a_link_stops_the_older_at_once_and_not_the_newer() -> No
     lab = Lab("bob")
     newer = card_of("alice", boot=1005, nonce=b"clone...")
     older = card_of("alice", boot=995, nonce=b"clone...")
-    assert lab.machine.card_heard(older.packed, lab.machine.me, 1.0) == []
-    out = lab.machine.card_heard(newer.packed, lab.machine.me, 2.0)
+    assert lab.machine.meta_heard(older.packed, lab.machine.me, 1.0) == []
+    out = lab.machine.meta_heard(newer.packed, lab.machine.me, 2.0)
     assert any(isinstance(item, Stop) for item in out)
 
 
 def test_earlier_boot_is_superseded_once_and_a_second_conflict_is_a_clone() -> None:
     lab = Lab("bob", settings=QUIET)
     former = card_of("alice", boot=5000, nonce=b"former..")
-    lab.hear(Gossip(b"", (former.packed,), ()), lab.cards["bob"], 1.0)
+    lab.hear(Gossip(b"", (former.packed,), ()), lab.metas["bob"], 1.0)
     lab.run(2.1)
-    assert lab.card.boot == 5001
+    assert lab.meta.boot == 5001
     clone = card_of("alice", boot=5002, nonce=b"former..")
-    out = lab.hear(Gossip(b"", (clone.packed,), ()), lab.cards["bob"], 3.0)
+    out = lab.hear(Gossip(b"", (clone.packed,), ()), lab.metas["bob"], 3.0)
     assert any(isinstance(item, Stop) for item in out)
 
 
@@ -474,8 +474,8 @@ def test_forged_clone_is_ignored() -> None:
     lab = Lab("bob")
     clone = card_of("alice", boot=1005, nonce=b"clone...")
     forged = bytes(64) + clone.packed[64:]
-    assert lab.hear(Gossip(b"", (forged,), ()), lab.cards["bob"], 1.0) == []
-    assert lab.machine.card_heard(forged, lab.machine.me, 1.0) == []
+    assert lab.hear(Gossip(b"", (forged,), ()), lab.metas["bob"], 1.0) == []
+    assert lab.machine.meta_heard(forged, lab.machine.me, 1.0) == []
 
 
 # --- joining, lists, leaving -----------------------------------------------------------------------
@@ -521,43 +521,43 @@ def test_a_seed_that_is_known_or_is_ourselves_is_dialled_no_more() -> None:
     assert dialled[:2] == [Dial(ours, None), Dial(alice.address, None)]
     assert bob.machine.seed_answered(ours, bob.machine.me)
     bob.certificates[alice.peer] = alice.certificate
-    bob.machine.card_heard(alice.machine.own_card, alice.peer, 1.0)
+    bob.machine.meta_heard(alice.machine.own_meta, alice.peer, 1.0)
     assert bob.machine._seeds_due(10.0) == []
     assert bob.machine._seeds.next_wakeup() == NEVER
 
 
 def test_joiner_sends_its_list_and_receives_missing_members() -> None:
     seed, joiner = Lab("bob", "carol"), card_of("dave")
-    carol = seed.cards["carol"]
+    carol = seed.metas["carol"]
     seed.gossip(update_of(carol, 2, SUSPECT), now=-0.5)
     seed.gossip(update_of(carol, 2, DEAD), now=0.5)
     seed.meet(joiner, 1.0)
     page = MembersPage(bytes(8), b"\xff" * 8, b"")
-    [cards] = messages(seed.hear(page, joiner, 1.1, source=5), Cards)
-    assert len(cards.cards) == len(cards.states) // 25 == 4
+    [metas] = messages(seed.hear(page, joiner, 1.1, source=5), Cards)
+    assert len(metas.metas) == len(metas.states) // 25 == 4
     late = Lab()
-    late.certificates.update({card.peer: certificate(card.name) for card in seed.cards.values()})
-    late.hear(cards, seed.cards["bob"], 2.0, source=5)
+    late.certificates.update({meta.peer: certificate(meta.name) for meta in seed.metas.values()})
+    late.hear(metas, seed.metas["bob"], 2.0, source=5)
     states = {member.name: member.state for member in late.machine.members()}
     assert states == {"alice": "alive", "bob": "alive", "carol": "dead", "dave": "alive"}
 
 
 def test_death_in_stale_list_causes_suspicion_and_notifies_the_member() -> None:
     lab = Lab("bob", "carol")
-    carol = lab.cards["carol"]
+    carol = lab.metas["carol"]
     entry = update_of(carol, 0, DEAD, (1).to_bytes(4, "big"))
-    out = lab.hear(MembersPage(carol.key, carol.key, entry), lab.cards["bob"], 1.0, source=5)
+    out = lab.hear(MembersPage(carol.key, carol.key, entry), lab.metas["bob"], 1.0, source=5)
     assert told(out) == [PeerSuspected("carol")]
     assert [item.to for item in out if isinstance(item, Send)] == [carol.facts.addresses[0]]
 
 
 def test_persistent_digest_mismatch_triggers_rate_limited_sync() -> None:
     lab = Lab("bob", settings=QUIET)
-    bob = lab.cards["bob"]
+    bob = lab.metas["bob"]
     pages = []
     for tick in range(50):
         now = 5.0 + tick / 10
-        out = lab.hear(Ping(tick, lab.card.key, pulse_of(bob, digest=1), b""), bob, now)
+        out = lab.hear(Ping(tick, lab.meta.key, pulse_of(bob, digest=1), b""), bob, now)
         pages += [now] * len(messages(out, MembersPage))
     assert len(pages) == 5
     assert pages[0] == pytest.approx(5.65, abs=0.1)
@@ -565,21 +565,21 @@ def test_persistent_digest_mismatch_triggers_rate_limited_sync() -> None:
 
 def test_leaving_node_notifies_all_and_goes_silent() -> None:
     lab = Lab("bob", "carol", settings=QUIET)
-    lab.machine.link_opened(lab.cards["bob"].peer, lab.cards["bob"].facts.addresses[0], 0.1)
+    lab.machine.link_opened(lab.metas["bob"].peer, lab.metas["bob"].facts.addresses[0], 0.1)
     out = lab.machine.leave(1.0)
     assert [read_updates(message.updates)[0][3] for message in messages(out, Gossip)] == [LEFT] * 3
     assert lab.machine.next_wakeup() == NEVER
-    assert lab.hear(Ping(3, lab.card.key, pulse_of(lab.cards["bob"]), b""), lab.cards["bob"], 2.0) == []
+    assert lab.hear(Ping(3, lab.meta.key, pulse_of(lab.metas["bob"]), b""), lab.metas["bob"], 2.0) == []
 
 
 def test_changed_metadata_is_gossiped_with_a_new_version() -> None:
     lab = Lab("bob")
     before = lab.machine.state_digest
-    lab.machine.change_facts(MemberFacts(lab.card.facts.addresses, training=True), 1.0)
-    assert (lab.card.version, lab.card.facts.training) == (2, True)
+    lab.machine.change_facts(MemberFacts(lab.meta.facts.addresses, training=True), 1.0)
+    assert (lab.meta.version, lab.meta.facts.training) == (2, True)
     assert lab.machine.state_digest != before
     out = [e for _, e in lab.run(1.2)]
-    assert any(lab.machine.own_card in message.cards for message in messages(out, Gossip))
+    assert any(lab.machine.own_meta in message.metas for message in messages(out, Gossip))
     with pytest.raises(UsageError):
         lab.machine.change_facts(MemberFacts((), role="r" * 2000), 2.0)
 
@@ -587,8 +587,8 @@ def test_changed_metadata_is_gossiped_with_a_new_version() -> None:
 def test_member_views_are_immutable_and_include_self() -> None:
     lab = Lab("bob")
     assert [member.name for member in lab.machine.members()] == ["alice", "bob"]
-    assert lab.machine.alive() == (lab.machine.me, lab.cards["bob"].peer)
-    assert lab.machine.peer_named("bob") == lab.cards["bob"].peer
+    assert lab.machine.alive() == (lab.machine.me, lab.metas["bob"].peer)
+    assert lab.machine.peer_named("bob") == lab.metas["bob"].peer
     assert lab.machine.peer_named("nobody") is None
     with pytest.raises(AttributeError):
         lab.machine.members()[0].state = "dead"  # type: ignore[misc]
@@ -599,7 +599,7 @@ def test_member_list_is_bounded() -> None:
     for number in range(6):
         lab.meet(card_of(f"peer-{number}"), 1.0)
     assert len(lab.machine.members()) == 4
-    lab.gossip(update_of(lab.cards["peer-0"], 0, LEFT), now=2.0, sender="peer-1")
+    lab.gossip(update_of(lab.metas["peer-0"], 0, LEFT), now=2.0, sender="peer-1")
     lab.meet(card_of("peer-9"), 3.0)
     assert lab.machine.peer_named("peer-9") is not None
 
@@ -607,27 +607,27 @@ def test_member_list_is_bounded() -> None:
 def test_metadata_is_gossiped_until_several_members_confirm_the_digest() -> None:
     names = ("bob", "carol", "dave", "eve", "frank")
     lab = Lab(*names)
-    waiting = len(lab.machine._broadcaster.cards)
+    waiting = len(lab.machine._broadcaster.metas)
     digest = lab.machine._member_table.digest
 
     def shows_our_digest(name: str) -> None:
-        card = lab.cards[name]
-        lab.hear(Ping(3, lab.card.key, pulse_of(card, digest=digest), b""), card, 0.1)
+        meta = lab.metas[name]
+        lab.hear(Ping(3, lab.meta.key, pulse_of(meta, digest=digest), b""), meta, 0.1)
 
     for _ in range(20):  # one member is not enough: it could just echo our digest
         shows_our_digest("bob")
-    assert len(lab.machine._broadcaster.cards) == waiting > 0
+    assert len(lab.machine._broadcaster.metas) == waiting > 0
     for name in names:
         shows_our_digest(name)
-    assert len(lab.machine._broadcaster.cards) == 0
+    assert len(lab.machine._broadcaster.metas) == 0
 
 
 def test_list_reply_by_datagram_is_truncated_during_mass_join() -> None:
     def answered(*names: str) -> int:
         lab, page = Lab("bob", *names), pages(Lab("bob").machine._member_table, False, None)[0]
-        out = lab.hear(page, lab.cards["bob"], 0.1)
+        out = lab.hear(page, lab.metas["bob"], 0.1)
         said = [effect.message for effect in out if isinstance(effect, Send)]
-        return sum(len(message.cards) for message in said if isinstance(message, Cards))
+        return sum(len(message.metas) for message in said if isinstance(message, Cards))
 
     assert answered(*(f"n{number}" for number in range(5))) == 5
     assert answered(*(f"n{number}" for number in range(30))) == 8
@@ -646,14 +646,14 @@ def test_gossip_slows_down_during_mass_join() -> None:
 def test_hearing_metadata_reduces_retransmits_even_after_cache_eviction() -> None:
     lab = Lab("bob", "carol", "dave")
     lab.machine._broadcaster._heard_too = 3
-    carol, told = lab.cards["carol"], lab.machine._broadcaster.cards.waiting
+    carol, told = lab.metas["carol"], lab.machine._broadcaster.metas.waiting
     assert told[carol.key] == 0
     for times, teller in ((3, "bob"), (6, "dave")):
-        read_card.cache_clear()  # as if the cache had overflowed
-        lab.hear(Gossip(b"", (carol.packed,), ()), lab.cards[teller], 0.1)
+        read_meta.cache_clear()  # as if the cache had overflowed
+        lab.hear(Gossip(b"", (carol.packed,), ()), lab.metas[teller], 0.1)
         assert told.get(carol.key, times) == times
     for _ in range(3):
-        lab.hear(Gossip(b"", (carol.packed,), ()), lab.cards["bob"], 0.1)
+        lab.hear(Gossip(b"", (carol.packed,), ()), lab.metas["bob"], 0.1)
     assert carol.key not in told
 
 
@@ -669,7 +669,7 @@ def test_poor_local_health_lengthens_probe_timeout() -> None:
 def test_member_is_probed_at_its_observed_address() -> None:
     lab, elsewhere = Lab("bob", settings=QUIET), Address("nat.example", 40_000)
     _, ping = first_ping(lab)
-    bob = lab.cards["bob"]
+    bob = lab.metas["bob"]
     lab.machine._routes.answered(lab.machine._table[bob.key], elsewhere, 1.0)
     assert lab.machine._routes.address(lab.machine._table[bob.key]) == elsewhere != ping.to
     lab.machine._routes.heard_from(lab.machine._table[bob.key], bob.facts.addresses[0], 2.0)

@@ -27,8 +27,8 @@ def believed(*statements: tuple[int, int]) -> tuple[str, int]:
     """Return carol's (state, incarnation) after applying the (incarnation, state) updates in order."""
     lab = Lab("bob", "carol", settings=BELIEVING)
     for at, (incarnation, state) in enumerate(statements):
-        lab.gossip(update_of(lab.cards["carol"], incarnation, state), now=0.001 * (at + 1))
-    member = lab.machine.member(lab.cards["carol"].peer)
+        lab.gossip(update_of(lab.metas["carol"], incarnation, state), now=0.001 * (at + 1))
+    member = lab.machine.member(lab.metas["carol"].peer)
     assert member is not None
     return member.state, member.incarnation
 

@@ -13,7 +13,7 @@ from ringgossip.errors import PeerMisbehaved, UsageError
 from ringgossip.events import PeerProtocolError
 from ringgossip.identity import Address
 from ringgossip.protocol.core import NeedCertificate, Tell
-from ringgossip.protocol.membership.node_metadata import MAX_BOOT, MemberFacts, fault_of, make_card, read_card
+from ringgossip.protocol.membership.node_metadata import MAX_BOOT, MemberFacts, fault_of, make_meta, read_meta
 from ringgossip.wire.messages import Gossip
 
 SIGNER = FreeSigner(certificate("carol"))
@@ -24,33 +24,33 @@ FACTS = MemberFacts(
 
 
 def test_metadata_round_trip() -> None:
-    card = make_card(SIGNER, CLUSTER, FACTS, 17, b"n" * 8, 3)
-    assert (card.name, card.peer, card.boot, card.version) == ("carol", SIGNER.certificate.peer_id, 17, 3)
-    assert read_card(bytes(card.packed)).facts == FACTS
-    assert fault_of(card, SIGNER.certificate, SIGNER, CLUSTER) is None
+    meta = make_meta(SIGNER, CLUSTER, FACTS, 17, b"n" * 8, 3)
+    assert (meta.name, meta.peer, meta.boot, meta.version) == ("carol", SIGNER.certificate.peer_id, 17, 3)
+    assert read_meta(bytes(meta.packed)).facts == FACTS
+    assert fault_of(meta, SIGNER.certificate, SIGNER, CLUSTER) is None
 
 
 def test_metadata_is_bound_to_one_member_and_cluster() -> None:
-    card = make_card(SIGNER, CLUSTER, FACTS, 17, b"n" * 8, 3)
-    assert "certificate" in (fault_of(card, certificate("dave"), SIGNER, CLUSTER) or "")
-    assert "signed" in (fault_of(card, SIGNER.certificate, SIGNER, "other") or "")
-    changed = read_card(card.packed.replace(b"training", b"selfplay"))
+    meta = make_meta(SIGNER, CLUSTER, FACTS, 17, b"n" * 8, 3)
+    assert "certificate" in (fault_of(meta, certificate("dave"), SIGNER, CLUSTER) or "")
+    assert "signed" in (fault_of(meta, SIGNER.certificate, SIGNER, "other") or "")
+    changed = read_meta(meta.packed.replace(b"training", b"selfplay"))
     assert "signed" in (fault_of(changed, SIGNER.certificate, SIGNER, CLUSTER) or "")
 
 
 def test_unknown_fields_are_ignored_but_signed() -> None:
-    card = make_card(SIGNER, CLUSTER, FACTS, 17, b"n" * 8, 3)
-    body = msgpack.packb([*msgpack.unpackb(card.packed[64:]), ["a word", "kind:maps"], "a host", "more"])
-    newer = read_card(SIGNER.sign(b"ringgossip card 1\0" + CLUSTER.encode() + b"\0" + body) + body)
+    meta = make_meta(SIGNER, CLUSTER, FACTS, 17, b"n" * 8, 3)
+    body = msgpack.packb([*msgpack.unpackb(meta.packed[64:]), ["a word", "kind:maps"], "a host", "more"])
+    newer = read_meta(SIGNER.sign(b"ringgossip card 1\0" + CLUSTER.encode() + b"\0" + body) + body)
     assert newer.facts == replace(FACTS, abilities=frozenset({"a word", "kind:maps"}), host="a host")
     assert fault_of(newer, SIGNER.certificate, SIGNER, CLUSTER) is None
 
 
 def test_metadata_without_abilities_keeps_the_original_format() -> None:
     def fields(facts: MemberFacts) -> list[object]:
-        card = make_card(SIGNER, CLUSTER, facts, 17, b"n" * 8, 3)
-        assert card.facts == facts
-        return msgpack.unpackb(card.packed[64:])
+        meta = make_meta(SIGNER, CLUSTER, facts, 17, b"n" * 8, 3)
+        assert meta.facts == facts
+        return msgpack.unpackb(meta.packed[64:])
 
     able = replace(FACTS, abilities=frozenset({"b", "a"}), refuses=(("npz", "disk"), ("maps", "excluded")))
     assert len(fields(FACTS)) == 19
@@ -62,9 +62,9 @@ def test_metadata_without_abilities_keeps_the_original_format() -> None:
 def test_oversized_or_invalid_metadata_is_a_usage_error() -> None:
     many = tuple(Address("h" * 250, port) for port in range(5))
     with pytest.raises(UsageError, match="at most 1200"):
-        make_card(SIGNER, CLUSTER, MemberFacts(many), 1, b"n" * 8, 1)
+        make_meta(SIGNER, CLUSTER, MemberFacts(many), 1, b"n" * 8, 1)
     with pytest.raises(UsageError, match="refuse"):
-        make_card(SIGNER, CLUSTER, MemberFacts((), disk_used=1.5), 1, b"n" * 8, 1)
+        make_meta(SIGNER, CLUSTER, MemberFacts((), disk_used=1.5), 1, b"n" * 8, 1)
 
 
 @pytest.mark.parametrize(
@@ -74,20 +74,20 @@ def test_oversized_or_invalid_metadata_is_a_usage_error() -> None:
      (11, 1.1), (11, float("nan")), (13, float("inf")), (13, -1.0), (13, 1)],
 )  # fmt: skip
 def test_invalid_field_is_refused(field: int, value: object) -> None:
-    fields = msgpack.unpackb(make_card(SIGNER, CLUSTER, FACTS, 17, b"n" * 8, 3).packed[64:])
+    fields = msgpack.unpackb(make_meta(SIGNER, CLUSTER, FACTS, 17, b"n" * 8, 3).packed[64:])
     fields[field] = value
     with pytest.raises(PeerMisbehaved):
-        read_card(bytes(64) + msgpack.packb(fields))
+        read_meta(bytes(64) + msgpack.packb(fields))
 
 
 @given(st.binary(max_size=1300))
 def test_random_bytes_are_refused(data: bytes) -> None:
     with pytest.raises(PeerMisbehaved):
-        read_card(data)
+        read_meta(data)
 
 
 def test_requested_timeout_is_capped_at_a_minute() -> None:
-    assert make_card(SIGNER, CLUSTER, MemberFacts((), patience=900.0), 1, b"n" * 8, 1).facts.patience == 60.0
+    assert make_meta(SIGNER, CLUSTER, MemberFacts((), patience=900.0), 1, b"n" * 8, 1).facts.patience == 60.0
 
 
 def test_forged_metadata_is_ignored_and_reported_once() -> None:
@@ -95,9 +95,9 @@ def test_forged_metadata_is_ignored_and_reported_once() -> None:
     carol = card_of("carol", version=2)
     forged = carol.packed[:64] + carol.packed[64:].replace(b"selfplay", b"training")
     message = Gossip(b"", (forged,), ())
-    [told] = lab.hear(message, lab.cards["bob"], 1.0)
+    [told] = lab.hear(message, lab.metas["bob"], 1.0)
     assert told == Tell(PeerProtocolError("bob", Saying("'carol' ... not signed")))
-    assert lab.hear(message, lab.cards["bob"], 2.0) == []
+    assert lab.hear(message, lab.metas["bob"], 2.0) == []
     member = lab.machine.member(carol.peer)
     assert member is not None and member.facts.role == "selfplay"
 
@@ -105,8 +105,8 @@ def test_forged_metadata_is_ignored_and_reported_once() -> None:
 def test_metadata_waits_for_its_certificate() -> None:
     lab = Lab("bob")
     dave = card_of("dave")
-    assert lab.hear(Gossip(b"", (dave.packed,), ()), lab.cards["bob"], 1.0) == [
-        NeedCertificate(dave.peer, lab.cards["bob"].peer)
+    assert lab.hear(Gossip(b"", (dave.packed,), ()), lab.metas["bob"], 1.0) == [
+        NeedCertificate(dave.peer, lab.metas["bob"].peer)
     ]
     assert lab.machine.member(dave.peer) is None
     lab.machine.certificate_arrived(certificate("dave"), 1.5)
@@ -116,12 +116,12 @@ def test_metadata_waits_for_its_certificate() -> None:
 def test_certificate_may_accompany_new_members_metadata() -> None:
     lab = Lab("bob")
     dave = card_of("dave")
-    lab.hear(Gossip(b"", (dave.packed,), (certificate("dave").der,)), lab.cards["bob"], 1.0)
+    lab.hear(Gossip(b"", (dave.packed,), (certificate("dave").der,)), lab.metas["bob"], 1.0)
     assert lab.machine.member(dave.peer) is not None
 
 
 def test_a_certificate_of_another_authority_is_refused() -> None:
     lab = Lab("bob")
-    out = lab.hear(Gossip(b"", (card_of("dave").packed,), (b"forged dave 1",)), lab.cards["bob"], 1.0)
+    out = lab.hear(Gossip(b"", (card_of("dave").packed,), (b"forged dave 1",)), lab.metas["bob"], 1.0)
     assert any(isinstance(item, Tell) and isinstance(item.event, PeerProtocolError) for item in out)
     assert lab.machine.member(card_of("dave").peer) is None

@@ -23,7 +23,7 @@ from ringgossip.events import (
 )
 from ringgossip.identity import PeerId
 from ringgossip.protocol.membership.member_table import DEAD, LEFT, MAX_INCARNATION, STATE_NAMES
-from ringgossip.protocol.membership.node_metadata import MemberFacts, read_card
+from ringgossip.protocol.membership.node_metadata import MemberFacts, read_meta
 from ringgossip.wire.messages import Gossip
 
 Belief = tuple[int, int, int]
@@ -198,8 +198,8 @@ def test_false_death_at_max_incarnation_is_refuted_quickly() -> None:
     def slander(state: int) -> None:
         view = net.nodes[0].machine.member(victim.peer)
         assert view is not None
-        card = read_card(victim.machine.own_card)
-        lie = Gossip(update_of(card, MAX_INCARNATION, state, boot=view.boot), (), ())
+        meta = read_meta(victim.machine.own_meta)
+        lie = Gossip(update_of(meta, MAX_INCARNATION, state, boot=view.boot), (), ())
         for node in net.running():
             if node not in (victim, liar):
                 net._perform(node, node.machine.receive(lie, liar.peer, liar.address, net.now))

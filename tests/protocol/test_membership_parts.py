@@ -14,8 +14,8 @@ from ringgossip.protocol.core import NEVER
 from ringgossip.protocol.membership.failure_detector import LocalHealth
 from ringgossip.protocol.membership.gossip import Broadcaster, BroadcastQueue
 from ringgossip.protocol.membership.member_table import ALIVE, DEAD, SUSPECT, MemberTable, standing_of
-from ringgossip.protocol.membership.node_metadata import MAX_CARD_BYTES
-from ringgossip.protocol.membership.push_pull import DATAGRAM_ROOM, compare, pack_cards, pages
+from ringgossip.protocol.membership.node_metadata import MAX_META_BYTES
+from ringgossip.protocol.membership.push_pull import DATAGRAM_ROOM, compare, pack_metas, pages
 from ringgossip.protocol.timers import Deadlines
 from ringgossip.wire.codec import encode
 from ringgossip.wire.messages import MAX_DATAGRAM_PLAINTEXT
@@ -110,11 +110,11 @@ def test_each_member_is_probed_once_per_round_including_newcomers() -> None:
 
 
 def test_bulk_fill_equals_adding_members_one_by_one() -> None:
-    cards = tuple(card_of(name) for name in ("me", "ann", "bob"))
-    filled, met = MemberTable(cards[0], 5000), MemberTable(cards[0], 5000)
-    filled.fill(cards)
-    for card in cards:
-        met.put(standing_of(card, 0, ALIVE), 0.0)
+    metas = tuple(card_of(name) for name in ("me", "ann", "bob"))
+    filled, met = MemberTable(metas[0], 5000), MemberTable(metas[0], 5000)
+    filled.fill(metas)
+    for meta in metas:
+        met.put(standing_of(meta, 0, ALIVE), 0.0)
     assert (filled.by_key, filled.names, filled.digest, filled.live) == (
         met.by_key, met.names, met.digest, met.live,
     )  # fmt: skip
@@ -132,7 +132,7 @@ def test_ring_digest_and_count_follow_the_table(changes: list[tuple[int, int]]) 
         assert member_table.live == len(live)
         digest = 0
         for key in live:
-            digest ^= member_table.by_key[key].card.fingerprint
+            digest ^= member_table.by_key[key].meta.fingerprint
         assert member_table.digest == digest
         assert set(member_table.fallen) == set(member_table.by_key) - set(live)
 
@@ -167,7 +167,7 @@ def test_page_comparison_finds_all_differences(common: int, ours: int, theirs: i
     better, strangers = [], []
     for page in pages(yours, False, None):
         found = compare(page, mine, None)
-        better += [standing.card.name for standing, _, _ in found.better]
+        better += [standing.meta.name for standing, _, _ in found.better]
         strangers += found.strangers
     assert sorted(better) == sorted(f"mine-{number}" for number in range(ours))
     assert sorted(strangers) == sorted(card_of(f"yours-{number}").key for number in range(theirs))
@@ -179,28 +179,28 @@ def test_metadata_and_certificates_are_packed_into_datagrams_with_states() -> No
         for n in range(9)
     ]
     found.append((standing_of(card_of("big"), 0, ALIVE), b"b" * 1100, b"c" * 1000))
-    messages = list(pack_cards(found, DATAGRAM_ROOM))
+    messages = list(pack_metas(found, DATAGRAM_ROOM))
     assert all(len(encode(message)) <= MAX_DATAGRAM_PLAINTEXT for message in messages)
-    assert sum(len(message.cards) for message in messages) == 10
+    assert sum(len(message.metas) for message in messages) == 10
     assert sum(len(message.certificates) for message in messages) == 10
-    assert all(len(m.states) == 25 * len(m.cards) for m in messages)
+    assert all(len(m.states) == 25 * len(m.metas) for m in messages)
 
 
 def test_oversized_metadata_is_sent_in_its_own_message() -> None:
     big, small = standing_of(card_of("big"), 0, ALIVE), standing_of(card_of("small"), 0, ALIVE)
-    messages = list(pack_cards([(big, b"b" * 1200, b""), (small, b"s" * 100, b"")], DATAGRAM_ROOM))
-    assert [message.cards for message in messages] == [(b"b" * 1200,), (b"s" * 100,)]
+    messages = list(pack_metas([(big, b"b" * 1200, b""), (small, b"s" * 100, b"")], DATAGRAM_ROOM))
+    assert [message.metas for message in messages] == [(b"b" * 1200,), (b"s" * 100,)]
     assert all(len(encode(message)) <= MAX_PLAINTEXT_BYTES for message in messages)
 
 
 def test_oversized_metadata_is_still_gossiped() -> None:
     hosts = [f"{number}.{'w' * 20}.{'x' * 60}.{'y' * 60}.{'z' * 60}" for number in range(5)]
-    card = card_of("gpu", addresses=tuple(Address(host, 7946) for host in hosts))
-    assert MAX_DATAGRAM_PLAINTEXT < len(card.packed) <= MAX_CARD_BYTES
+    meta = card_of("gpu", addresses=tuple(Address(host, 7946) for host in hosts))
+    assert MAX_DATAGRAM_PLAINTEXT < len(meta.packed) <= MAX_META_BYTES
     broadcaster = Broadcaster(table_of(3), standing_of(card_of("me"), 0, ALIVE), factor=3)
-    broadcaster.introduce(card, b"c" * 250)
+    broadcaster.introduce(meta, b"c" * 250)
     told = broadcaster.gossip()
-    assert told is not None and told.cards == (card.packed,)
+    assert told is not None and told.metas == (meta.packed,)
     assert len(encode(told)) <= MAX_PLAINTEXT_BYTES
 
 

@@ -7,7 +7,7 @@ from member_network import card_of, pulse_of
 
 from ringgossip.protocol.membership.gossip import PULSE, Broadcaster
 from ringgossip.protocol.membership.member_table import ALIVE, SUSPECT, MemberTable, standing_of
-from ringgossip.protocol.membership.node_metadata import JOINED, TOKENS, Card
+from ringgossip.protocol.membership.node_metadata import JOINED, TOKENS, NodeMetadata
 from ringgossip.protocol.membership.push_pull import compare, pages
 from ringgossip.protocol.membership.routes import Routes
 
@@ -15,10 +15,10 @@ NEW, OLD = card_of("new", abilities=frozenset({TOKENS})), card_of("old")
 SPOT = card_of("spot", abilities=frozenset({TOKENS, JOINED}))
 
 
-def table_of(me: Card, *others: Card) -> MemberTable:
+def table_of(me: NodeMetadata, *others: NodeMetadata) -> MemberTable:
     member_table = MemberTable(me, 100)
-    for card in others:
-        member_table.put(standing_of(card, 0, ALIVE), 0.0)
+    for meta in others:
+        member_table.put(standing_of(meta, 0, ALIVE), 0.0)
     return member_table
 
 
@@ -54,10 +54,10 @@ def test_token_node_updates_go_only_to_capable_members(broadcaster: Broadcaster)
         b"",
     )
     broadcaster.introduce(NEW, b"")
-    assert broadcaster.gossip(old).cards == (NEW.packed,)  # type: ignore[union-attr]
+    assert broadcaster.gossip(old).metas == (NEW.packed,)  # type: ignore[union-attr]
     told = broadcaster.gossip(spot)
     assert told is not None
-    assert (set(told.cards), told.certificates) == ({NEW.packed, SPOT.packed}, (b"certificate",))
+    assert (set(told.metas), told.certificates) == ({NEW.packed, SPOT.packed}, (b"certificate",))
     assert told.updates[:8] == broadcaster.ping(1, spot).updates[:8] == SPOT.key
 
 

@@ -119,8 +119,8 @@ def test_lost_node_is_a_problem_unless_it_is_ephemeral() -> None:
     world = world_of(PeerSpec("a"), PeerSpec("b"), PeerSpec("spot", ephemeral=True))
     world.crash(1)
     world.crash(2)
-    world.run_until(lambda: sum(node.state == "dead" for node in look(world, 0).nodes) == 2, 120.0)
-    assert [(one.code, names) for one, names in problems_of(look(world, 0).nodes).items()] == [
+    world.run_until(lambda: sum(node.state == "dead" for node in poll(world, 0).nodes) == 2, 120.0)
+    assert [(one.code, names) for one, names in problems_of(poll(world, 0).nodes).items()] == [
         ("node_lost", ["b"])
     ]
 
@@ -133,9 +133,9 @@ def test_target_that_the_cluster_is_too_small_for_is_a_note() -> None:
         assert [one[:2] for one in core(world, 0).query.problems(world.now)] == expected
 
 
-def look(world: World, requester: int) -> Overview:
+def poll(world: World, requester: int) -> Overview:
     peer = core(world, requester)
-    world.nodes[requester].give(3, 0, peer.look)
+    world.nodes[requester].give(3, 0, peer.poll_reports)
     world.run(0.5)
     return overview(peer.machines.membership.members(), peer.machines.reports, world.now)
 
@@ -150,10 +150,10 @@ def test_any_member_sees_other_nodes_transfers() -> None:
     )
     world.publish(0, "models", "a.pth", size=20_000_000)
     world.run(4.0)
-    seen = look(world, 2)
+    seen = poll(world, 2)
     assert seen.verdict.startswith("4 nodes, 2 hold everything; taker lacks ")
     assert " of models, arriving from giver, " in seen.verdict
     assert " s left; old cannot report" in seen.verdict
-    assert world.run_until(lambda: look(world, 2).mood == "good", 60.0) is not None
+    assert world.run_until(lambda: poll(world, 2).mood == "good", 60.0) is not None
     world.crash(0)
-    assert world.run_until(lambda: "giver is lost" in look(world, 2).verdict, 60.0) is not None
+    assert world.run_until(lambda: "giver is lost" in poll(world, 2).verdict, 60.0) is not None

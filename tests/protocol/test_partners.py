@@ -8,7 +8,14 @@ from candidates import peer
 
 from ringgossip.identity import PeerId
 from ringgossip.protocol.policy.eligibility import Candidate
-from ringgossip.protocol.policy.weights import Turns, is_pushed, patience, plan_for, push_targets, sample
+from ringgossip.protocol.policy.weights import (
+    Turns,
+    is_pushed,
+    max_missed_draws,
+    plan_for,
+    push_targets,
+    sample,
+)
 from ringgossip.strategies import NEVER, PLANS, Plan
 
 WEIGHTS = {"light": 1.0, "double": 2.0, "heavy": 5.0}
@@ -65,7 +72,7 @@ class Unlucky(Random):
 def test_wait_is_bounded_with_worst_case_randomness(others: int, count: int) -> None:
     weights = {"light": 1.0, **{f"heavy-{index}": 120.0 for index in range(others)}}
     turns, rng = Turns[str](), Unlucky()
-    bound = patience(1.0, sum(weights.values()), count) + len(weights) // count + 1
+    bound = max_missed_draws(1.0, sum(weights.values()), count) + len(weights) // count + 1
     waited = longest = 0
     for _ in range(3 * bound):
         waited = 0 if "light" in turns.draw(weights, count, rng) else waited + 1

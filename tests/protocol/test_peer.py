@@ -91,7 +91,7 @@ def published(world: World, index: int, size: int = MB) -> ArtifactKey:
 
 
 def told(world: World, index: int, kind: type) -> list[object]:
-    return [event for _, event in world.nodes[index].told if isinstance(event, kind)]
+    return [event for _, event in world.nodes[index].events if isinstance(event, kind)]
 
 
 def signed_by(world: World, index: int, manifest: Manifest, name: str, **changes: Any) -> Record:

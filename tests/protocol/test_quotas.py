@@ -82,7 +82,9 @@ def test_requested_version_that_does_not_fit_is_explained_by_the_quota() -> None
     record = hub.query.record(ArtifactKey("games", "one", "a.db"))
     ask(world, HUB, record)
     world.run(8.0)
-    assert held(world) == [] and "quota.bytes_per_origin" in hub.query.why_not_here(record, world.now)
+    assert held(world) == [] and "quota.bytes_per_origin" in hub.machines.explainer.why_not_here(
+        record, world.now
+    )
 
 
 def test_new_version_counts_only_its_growth_and_a_smaller_one_makes_room() -> None:

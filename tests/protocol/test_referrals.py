@@ -139,7 +139,7 @@ def test_downloader_returns_to_holder_after_no_or_repeatedly_slow_progress(came,
     for count in came:
         for _ in range(count):
             pull.stored(pull.have.count, 1, referral.until)
-        search.look(pull, referral.until)
+        search.add_holders(pull, referral.until)
     assert referral.in_vain == goes_back
 
 

@@ -235,4 +235,4 @@ def test_excess_silent_holders_are_queried_a_few_per_round(
     asked = [[word.to for word in words(alice.machine.wake(alice.machine.next_wakeup()))] for _ in range(40)]
     assert max(map(len, asked)) <= 2
     assert {each[0] for each in asked if each} == {BOB, MALLORY}
-    assert len(alice.machine._told) == 1
+    assert len(alice.machine._reported) == 1

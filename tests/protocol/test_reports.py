@@ -16,10 +16,10 @@ from ringgossip.wire.messages import Report
 EVERYTHING = RuleSettings(want=tuple(KINDS))
 
 
-def look(world: World, requester: int = 0) -> dict[str, Report]:
+def poll(world: World, requester: int = 0) -> dict[str, Report]:
     """Request reports from all members and return those that the requester has afterwards."""
     node = world.nodes[requester]
-    node.give(3, 0, core(world, requester).look)
+    node.give(3, 0, core(world, requester).poll_reports)
     world.run(0.5)
     known = core(world, requester).machines.reports.known(world.now)
     return {
@@ -31,7 +31,7 @@ def test_reports_list_holdings_and_transfers() -> None:
     world = world_of(*[PeerSpec(f"p{n}", rules=EVERYTHING, up=1e6, down=1e6) for n in range(3)])
     world.publish(1, "models", "a.pth", size=8_000_000)
     world.run(3.0)
-    found = look(world)
+    found = poll(world)
     assert set(found) == {"p0", "p1", "p2"}
     assert found["p1"].held == (("models", 1, 8_000_000),) and found["p1"].lacked == ()
     assert found["p1"].sending > 100_000 and found["p1"].sent > 0
@@ -40,13 +40,13 @@ def test_reports_list_holdings_and_transfers() -> None:
         [(artifact, done, total, rate, givers)] = found[name].arriving
         assert (kind, count, artifact, total) == ("models", 1, "models/p1/a.pth", 8_000_000)
         assert 0 < done < total and abs(total - done - left) < 2_000_000 and rate > 0 and "p1" in givers
-    assert world.run_until(lambda: not any(report.lacked for report in look(world).values()), 60.0)
-    assert found["p1"].held == look(world)["p2"].held
+    assert world.run_until(lambda: not any(report.lacked for report in poll(world).values()), 60.0)
+    assert found["p1"].held == poll(world)["p2"].held
 
 
 def test_reports_are_sent_only_on_request() -> None:
     world = world_of(*[PeerSpec(f"p{n}") for n in range(3)])
-    look(world, 1)
+    poll(world, 1)
     assert [len(core(world, n).machines.reports.known(world.now)) for n in range(3)] == [1, 3, 1]
 
 
@@ -55,7 +55,7 @@ def test_replies_are_awaited_except_from_silent_members() -> None:
     reports, node = core(world, 0).machines.reports, world.nodes[0]
 
     def ask(seconds: float = 1.5) -> bool:
-        node.give(3, 0, core(world, 0).look)
+        node.give(3, 0, core(world, 0).poll_reports)
         waits = reports.awaited()
         world.run(seconds)
         return waits
@@ -68,19 +68,19 @@ def test_replies_are_awaited_except_from_silent_members() -> None:
 
 def test_crashed_member_is_not_awaited() -> None:
     world = world_of(*[PeerSpec(f"p{n}") for n in range(3)])
-    assert core(world, 0).machines.reports.look(world.now), "and nobody sends it"
+    assert core(world, 0).machines.reports.poll(world.now), "and nobody sends it"
     world.crash(2)
     world.run(1.1)
-    look(world)
+    poll(world)
     assert not core(world, 0).machines.reports.awaited()
 
 
 def test_lost_request_is_repeated() -> None:
     world = world_of(*[PeerSpec(f"p{n}") for n in range(2)])
     reports = core(world, 0).machines.reports
-    assert reports.look(world.now), "and nobody sends it"
+    assert reports.poll(world.now), "and nobody sends it"
     world.run(1.1)
-    look(world)
+    poll(world)
     assert not reports.awaited() and len(reports.known(world.now)) == 2
 
 
@@ -94,7 +94,7 @@ def test_reports_between_nat_peers_are_relayed() -> None:
     world.publish(0, "models", "a.pth", size=100_000)
     world.run(10.0)
     for requester in (2, 3):
-        found = look(world, requester)
+        found = poll(world, requester)
         assert set(found) == {"open", "also", "left", "right"}
         assert all(report.held == (("models", 1, 100_000),) for report in found.values())
         assert not any(report.of for report in found.values())
@@ -110,20 +110,20 @@ def test_problems_are_reported_worst_first_and_truncated() -> None:
     world = world_of(*[PeerSpec(f"p{n}") for n in range(3)])
     core(world, 1).report([STRAY, FULL], {"pinned": 2})
     core(world, 2).report([STRAY._replace(text="\udcff" + "\u00fc" * 1000)] * 100, {})
-    found = look(world)
+    found = poll(world)
     assert (found["p1"].problems, found["p1"].figures) == ((FULL, STRAY), (("pinned", 2),))
     assert (found["p1"].trouble, found["p2"].trouble) == (FULL.message, "")
     assert [len(text.encode()) for _, _, text, *_ in found["p2"].problems] == [500] * 12
     core(world, 1).report([], {})
     world.run(2.0)
-    assert look(world)["p1"].problems == ()
+    assert poll(world)["p1"].problems == ()
 
 
 def test_member_without_the_ability_gets_and_gives_only_a_sentence(monkeypatch: pytest.MonkeyPatch) -> None:
     world = world_of(PeerSpec("p0"), PeerSpec("p1"))
     core(world, 1).report([FULL], {"pinned": 2})
     monkeypatch.setattr("ringgossip.protocol.reports.PROBLEMS", "an ability that both lack")
-    report = look(world)["p1"]
+    report = poll(world)["p1"]
     [(code, severity, text, *_)] = report.problems
     assert (code, severity, text, report.figures) == ("plain_text", "warning", FULL.message, ())
     # The same report from a current release has passed through an older relay.
@@ -152,10 +152,10 @@ def test_old_member_lacks_only_what_has_not_expired(monkeypatch: pytest.MonkeyPa
 
 def test_stale_report_is_dropped() -> None:
     world = world_of(*[PeerSpec(f"p{n}") for n in range(3)])
-    assert set(look(world)) == {"p0", "p1", "p2"}
+    assert set(poll(world)) == {"p0", "p1", "p2"}
     world.crash(2)
     world.run(STALE + 1.0)
-    assert set(look(world)) == {"p0", "p1"}
+    assert set(poll(world)) == {"p0", "p1"}
 
 
 def test_the_last_day_is_kept_by_the_hour() -> None:

@@ -9,7 +9,7 @@ from ringgossip.protocol.download.sources import Ask, Source
 
 COUNT = 20
 SEED, BOB, CAROL = peer(1), peer(2), peer(3)
-PAUSE, PATIENCE, ASKED_OF = 1.0, 5.0, 3
+PAUSE, OVERDUE_FACTOR, ASKED_OF = 1.0, 5.0, 3
 
 
 def a_pull(*asked: tuple[float, dict[int, float]]) -> tuple[Pull, list[Source]]:
@@ -27,7 +27,7 @@ def a_pull(*asked: tuple[float, dict[int, float]]) -> tuple[Pull, list[Source]]:
 
 
 def late(pull: Pull, sources: list[Source], now: float) -> LateChunks:
-    return find_late_chunks(pull, sources, now, PAUSE, PATIENCE, ASKED_OF)
+    return find_late_chunks(pull, sources, now, PAUSE, OVERDUE_FACTOR, ASKED_OF)
 
 
 def test_queued_chunk_is_late_sooner_than_started_chunk() -> None:

@@ -196,11 +196,11 @@ def test_training_signal_is_forwarded_and_raises_weight_until_completed() -> Non
 @pytest.mark.parametrize("told_of", [True, False])
 def test_node_recovered_signal_retries_downloads_that_failed_on_disk(told_of: bool) -> None:
     world = world_of(PeerSpec("n0"), PeerSpec("n1", role="training"))
-    world.nodes[1].disk.trouble = "no space left on the disk"
+    world.nodes[1].disk.write_error = "no space left on the disk"
     for number in range(5):
         world.publish(0, "games", f"{number}.db", size=300 * KB)
     world.run(120.0)
-    world.nodes[1].disk.trouble = None
+    world.nodes[1].disk.write_error = None
     if told_of:
         world.nodes[0].give(3, 0, core(world, 0).signal, signal("NODE_RECOVERED", {"node_id": "n1"}))
     world.run(2.0)
@@ -326,13 +326,13 @@ def test_request_priority_survives_restart() -> None:
     world = world_of(*quiet(2))
     world.publish(0, "games", "games.db", size=300 * KB)
     world.run(3.0)
-    world.nodes[1].disk.trouble = "no space left on the disk"
+    world.nodes[1].disk.write_error = "no space left on the disk"
     world.nodes[1].give(
         3, 0, core(world, 1).sync, 7,
         SyncRequest(data_type="games", targets=("n1",), priority="critical"),
     )  # fmt: skip
     world.run(1.0)
-    world.nodes[1].disk.trouble = None
+    world.nodes[1].disk.write_error = None
     world.crash(1)
     world.restart(1)
     world.run(0.1)
@@ -344,16 +344,16 @@ def test_disk_error_backoff_survives_restart() -> None:
     world = world_of(*quiet(2))
     world.publish(0, "games", "games.db", size=300 * KB)
     world.run(3.0)
-    world.nodes[1].disk.trouble = "no space left on the disk"
+    world.nodes[1].disk.write_error = "no space left on the disk"
     world.nodes[1].give(3, 0, core(world, 1).sync, 7, SyncRequest(data_type="games", targets=("n1",)))
     world.run(70.0)
     key = ArtifactKey("games", "n0", "games.db")
     tries = core(world, 1).machines.transfer.backlog.backoff.tries(key)
     assert tries >= 4
-    world.nodes[1].disk.trouble = None
+    world.nodes[1].disk.write_error = None
     world.crash(1)
     world.restart(1)
-    at, world.nodes[1].told[:] = world.now, []
+    at, world.nodes[1].events[:] = world.now, []
     took = world.run_until(lambda: world.nodes[1].disk.holds(key, 1), 120.0)
     step = 5.0 * 2 ** (tries - 1)
     assert took is not None and 0.5 * step <= took <= step + 2.0, (took, tries, at)

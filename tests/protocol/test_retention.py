@@ -126,7 +126,7 @@ def test_a_copy_that_was_deleted_unnoticed_is_not_pledged() -> None:
     world = keepers(None, Keep(kind="models", newest=1), None)
     fill(world, 2)
     world.crash(0)
-    world.nodes[2].disk.trouble = "the disk is full"
+    world.nodes[2].disk.write_error = "the disk is full"
     world.nodes[2].disk.lose(
         next(one for one in core(world, 2).machines.versions.all_visible() if one.name == "0.pth")
     )
@@ -147,11 +147,11 @@ def test_pledging_and_evicting_are_mutually_exclusive() -> None:
         return [isinstance(effect, SendPledges) for effect in out]
 
     assert answer() == [True]
-    peer.machines.retention._look_at = now
+    peer.machines.retention._scan_at = now
     peer.machines.retention.wake(now)
     assert entry[:32] not in peer.machines.retention._leaving, "it pledged to keep it"
     peer.machines.guard._pledges.clear()
-    peer.machines.retention._look_at = now
+    peer.machines.retention._scan_at = now
     peer.machines.retention.wake(now)
     assert answer() == [False]
 

@@ -73,12 +73,12 @@ def test_members_are_persisted_once_and_removed_once_when_retired() -> None:
     assert strict(world) == [True] * 3
     node = world.nodes[0]
     assert node.core is not None
-    assert node.core.machines.name_hiding.look(node.clock.wall()) == []
+    assert node.core.machines.name_hiding.recheck(node.clock.wall()) == []
     world.retire("peer-2", by=0)
     world.run(5)
     peer = node.core.machines.membership.peer_named("peer-2")
     assert peer is not None  # still in the member list
-    [forgotten] = node.core.machines.name_hiding.look(node.clock.wall())
+    [forgotten] = node.core.machines.name_hiding.recheck(node.clock.wall())
     assert isinstance(forgotten, Remember) and forgotten.sequence == 0
-    assert node.core.machines.name_hiding.look(node.clock.wall()) == []
+    assert node.core.machines.name_hiding.recheck(node.clock.wall()) == []
     assert node.core.query.hides_names()

@@ -133,7 +133,7 @@ def test_full_disk_stops_games_but_not_models_until_space_is_free() -> None:
     node = world.nodes[1]
     node.give(3, 0, core(world, "train-2").disk_changed, full)
     world.run(2.0)
-    told = [event for _, event in node.told if isinstance(event, ReceivingChanged)]
+    told = [event for _, event in node.events if isinstance(event, ReceivingChanged)]
     assert [(event.kind, event.code) for event in told] == [
         (kind, "disk") for kind in KINDS if kind != "models"
     ]

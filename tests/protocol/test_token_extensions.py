@@ -73,7 +73,7 @@ def test_older_member_gets_no_order_and_cannot_make_the_node_leave() -> None:
         node.clock.wall_offset += 9 * DAY  # A week after the original end, older releases declare it left.
     world.run(300)
     assert [counts_spot(world, index) for index in range(3)] == [True, True, False]
-    assert not [event for _, event in world.nodes[0].told if isinstance(event, PeerLeft)]
+    assert not [event for _, event in world.nodes[0].events if isinstance(event, PeerLeft)]
 
 
 def test_table_is_bounded_and_keeps_the_orders_that_end_last(monkeypatch) -> None:

@@ -119,7 +119,7 @@ def test_s2_detects_dropping_newest_or_pinned_version() -> None:
     court.broken("S2", lambda: court.checks.before_drop(court.bob, record_of(1)))
     hold(court.bob.disk, record_of(2))
     court.checks.before_drop(court.bob, record_of(1))
-    court.bob.disk.holdings[record_of(1).key, 1].pinned = True
+    court.bob.disk.holdings[record_of(1).key, 1].is_predecessor = True
     court.broken("S2", lambda: court.checks.before_drop(court.bob, record_of(1)))
 
 

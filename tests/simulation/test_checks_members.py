@@ -73,7 +73,7 @@ def test_s7_detects_unauthenticated_member() -> None:
     checks = MemberChecks(world, world.checks)
     world.start()
     world.run(10.0)
-    checks.look()
+    checks.check()
     assert world.counter("strangers_refused") > 0
     broken("S7", lambda: checks.rose(world.nodes[0], PeerRecovered("foreign")))
     told = ArtifactAnnounced("models/foreign/x.pth", 1, 100)
@@ -81,7 +81,7 @@ def test_s7_detects_unauthenticated_member() -> None:
     checks.announced(world.nodes[2], told)
     world.nodes[1].stranger = True  # an accepted member now belongs to another cluster
     checks._looked_at.clear()
-    broken("S7", checks.look)
+    broken("S7", checks.check)
 
 
 def test_s7_detects_unbounded_refusal_events(world: World) -> None:
@@ -104,19 +104,19 @@ def test_s5_detects_too_many_queued_chunks(world: World, monkeypatch: pytest.Mon
 
 def test_s5_detects_excess_bytes_in_flight_and_datagrams(world: World) -> None:
     checks = BoundChecks(world, world.checks)
-    checks.look()
+    checks.check()
     checks.in_flight(world.nodes[0], 64 * 2**20)
     broken("S5", lambda: checks.in_flight(world.nodes[0], 200 * 2**20))
     world.network.packets_sent[1] += 100_000
-    broken("S5", checks.look)
+    broken("S5", checks.check)
 
 
 def test_s5_detects_table_over_its_limit(world: World) -> None:
     checks, core = BoundChecks(world, world.checks), world.nodes[0].core
     assert core is not None
-    table: dict[Any, Any] = core.machines.event_throttle._told
+    table: dict[Any, Any] = core.machines.event_throttle._emitted_at
     table.update({(str(number), "x"): 0.0 for number in range(300)})
-    broken("S5", checks.look)
+    broken("S5", checks.check)
 
 
 def test_quiet_detects_chunks_and_excess_datagrams(world: World) -> None:

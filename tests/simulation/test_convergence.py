@@ -103,6 +103,6 @@ def test_settle_time_is_independent_of_poll_interval(step: float) -> None:
     began = world.now
     world.restart(3)
     took = world.settle(60.0, step)
-    told = [entry for node in world.nodes for entry in node.told]
+    told = [entry for node in world.nodes for entry in node.events]
     completed = [at for at, event in told if isinstance(event, ArtifactCompleted)]
     assert took == pytest.approx(max(completed) - began) and 0.01 < took < 0.25  # before the first poll

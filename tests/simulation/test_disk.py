@@ -193,15 +193,17 @@ def test_full_disk_refuses_reservations_until_space_is_released() -> None:
 
 
 @pytest.mark.parametrize("trouble", ["no space left on the disk", "input/output error"])
-def test_failing_disk_refuses_writes_and_keeps_data(trouble: str) -> None:
+def test_failing_disk_refuses_writes_and_keeps_data(write_error: str) -> None:
     disk = Disk(DiskTimes())
     manifest = content()
     record = record_of(manifest)
     disk.begin(record, manifest)
     disk.write(record.root, 0)
-    disk.trouble = trouble
-    assert disk.reserve(record) == disk.write(record.root, 1) == disk.finalise(record, False)[1] == trouble
-    disk.trouble = None
+    disk.write_error = write_error
+    assert (
+        disk.reserve(record) == disk.write(record.root, 1) == disk.finalise(record, False)[1] == write_error
+    )
+    disk.write_error = None
     assert disk.begin(record, manifest)[0] == 1
 
 

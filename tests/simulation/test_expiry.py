@@ -33,7 +33,7 @@ def told(world: World, kind: type[Event], since: float = 0.0) -> list[Event]:
     return [
         event
         for node in world.nodes[:4]
-        for at, event in node.told
+        for at, event in node.events
         if at >= since and isinstance(event, kind)
     ]
 
@@ -58,7 +58,7 @@ def test_expiry_by_one_clock_excludes_locally_without_flapping() -> None:
     assert states(world) == ["alive", "left", "alive", "alive"]
     for kind in (PeerLost, PeerRecovered, PeerSuspected):
         assert told(world, kind, began) == []
-    refused = [event.reason for _, event in world.nodes[1].told if isinstance(event, StrangerRefused)]
+    refused = [event.reason for _, event in world.nodes[1].events if isinstance(event, StrangerRefused)]
     assert "the certificate of 'peer-4' has expired (is a clock wrong?): enroll it again" in refused
     assert len(refused) <= 60  # at most one event per 30 seconds for each refusal reason
 

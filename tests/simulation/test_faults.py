@@ -57,7 +57,7 @@ def begin(world: World, word: str, **keys: Any) -> None:
 
 
 def told(world: World, peer: int, kind: type[Event]) -> list[Event]:
-    return [event for _, event in world.nodes[peer].told if isinstance(event, kind)]
+    return [event for _, event in world.nodes[peer].events if isinstance(event, kind)]
 
 
 def passes(world: World) -> set[tuple[int, int]]:
@@ -260,7 +260,7 @@ def test_overlapping_faults_keep_their_own_durations() -> None:
         disk = node.disk
         weather = (network.weather.loss, network.weather.duplication)
         line = world.carrier._up[0].rate  # type: ignore[attr-defined]
-        state = [node.paused, node.service, disk.trouble is not None, disk.unreadable, disk.times.sync]
+        state = [node.paused, node.service, disk.write_error is not None, disk.unreadable, disk.times.sync]
         return [*state, network.udp_blocked[0], weather, line, round(node.clock._drift, 3)]
 
     usual = seen()
@@ -310,7 +310,7 @@ def test_peer_moved_without_restart_is_found() -> None:
     assert world.run_until(lambda: all(node.disk.holdings for node in world.nodes), 20.0) is not None
     world.run(20.0)
     assert not world.problems()
-    assert not [event for node in world.nodes for _, event in node.told if isinstance(event, PeerLost)]
+    assert not [event for node in world.nodes for _, event in node.events if isinstance(event, PeerLost)]
     world.crash(1)
     world.restart(1)
     assert world.run_until(lambda: not world.problems(), 20.0) is not None
@@ -383,9 +383,9 @@ def test_paused_process_handles_its_backlog_on_resume() -> None:
     world = running(3)
     node = world.nodes[1]
     begin(world, "pause", peer=1, seconds=5.0)
-    sent, heard = world.network.packets_sent[1], len(node.told)
+    sent, heard = world.network.packets_sent[1], len(node.events)
     world.run(4.9)
-    assert world.network.packets_sent[1] == sent and len(node.told) == heard and len(node._inbox) > 3
+    assert world.network.packets_sent[1] == sent and len(node.events) == heard and len(node._inbox) > 3
     world.run(0.2)
     assert not node._inbox and world.network.packets_sent[1] > sent
 
@@ -463,10 +463,10 @@ def test_disk_trouble_fails_writes_and_optionally_reads() -> None:
     begin(world, "disk_trouble", peer=1, reason="input/output error", seconds=6.0)
     begin(world, "disk_trouble", peer=0, reads=True, seconds=3.0)
     disks = [node.disk for node in world.nodes]
-    assert [disk.trouble is not None for disk in disks] == [True, True, False]
+    assert [disk.write_error is not None for disk in disks] == [True, True, False]
     assert [disk.unreadable for disk in disks] == [True, False, False]
     world.run(3.5)
-    assert disks[0].trouble is None and not disks[0].unreadable
+    assert disks[0].write_error is None and not disks[0].unreadable
     begin(world, "disk_trouble", peer=0, reads=True, seconds=4.0)
     world.publish(2, "models", "best.pth", size=2 * MB)
     world.run(1.0)

@@ -17,7 +17,7 @@ def test_valid_certificate_without_gossip_key_is_refused() -> None:
     assert keyless is not None
     assert [member.name for member in keyless.machines.membership.members()] == ["keyless"]
     assert len(keyless.machines.catalog) == 0
-    told = [event for _, event in world.nodes[4].told if isinstance(event, GossipKeysRefused)]
+    told = [event for _, event in world.nodes[4].events if isinstance(event, GossipKeysRefused)]
     assert {event.name for event in told} == {"peer-0", "peer-1"}
     assert "accepts none of our gossip keys" in told[0].reason
     for node in world.nodes[:4]:
@@ -25,7 +25,7 @@ def test_valid_certificate_without_gossip_key_is_refused() -> None:
         assert [
             member.name for member in node.core.machines.membership.members() if member.name == "keyless"
         ] == []
-    refusals = [event for _, event in world.nodes[0].told if isinstance(event, StrangerRefused)]
+    refusals = [event for _, event in world.nodes[0].events if isinstance(event, StrangerRefused)]
     assert any(says(event.reason, "'keyless' ... gossip keys") for event in refusals)
     # At most one event per reason every 30 seconds, however often the peer connects.
     assert len(refusals) <= 6
@@ -50,5 +50,7 @@ def test_three_step_key_rotation_causes_no_disruption() -> None:
 
     for keys in ([old, new], [new, old], [new]):
         step(keys)
-    assert not [event for node in world.nodes for _, event in node.told if isinstance(event, PeerLost)]
-    assert not [event for node in world.nodes for _, event in node.told if isinstance(event, StrangerRefused)]
+    assert not [event for node in world.nodes for _, event in node.events if isinstance(event, PeerLost)]
+    assert not [
+        event for node in world.nodes for _, event in node.events if isinstance(event, StrangerRefused)
+    ]

@@ -34,7 +34,7 @@ def test_unbounded_table_is_detected_during_run() -> None:
     world = running()
     core = world.nodes[1].core
     assert core is not None
-    core.machines.event_throttle._told.update({(str(number), "x"): 0.0 for number in range(300)})  # type: ignore[misc]
+    core.machines.event_throttle._emitted_at.update({(str(number), "x"): 0.0 for number in range(300)})  # type: ignore[misc]
     with pytest.raises(PromiseBroken, match=r"S5 is broken at .* peer-1: has 300 reported errors"):
         world.run(1.0)
 
@@ -77,8 +77,8 @@ def test_checks_do_not_change_the_run() -> None:
 @pytest.mark.parametrize("checks", [MemberChecks, BoundChecks, RuleChecks])
 def test_story_repeats_checks(checks: type, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     looks: list[float] = []
-    look = checks.look  # type: ignore[attr-defined]
-    monkeypatch.setattr(checks, "look", lambda one: looks.append(one._world.now) or look(one))  # type: ignore[func-returns-value]
+    check = checks.check  # type: ignore[attr-defined]
+    monkeypatch.setattr(checks, "check", lambda one: looks.append(one._world.now) or check(one))  # type: ignore[func-returns-value]
     (tmp_path / "story.yaml").write_text("peers: 3\nsafety: 6\n")
     assert run_story(read_story(tmp_path / "story.yaml"), 1).passed
     assert len(looks) >= 12 and max(b - a for a, b in pairwise(looks)) <= 0.5

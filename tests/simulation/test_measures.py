@@ -143,7 +143,7 @@ def test_publication_without_surviving_holder_is_lost() -> None:
 
 def test_ratios_compare_the_medians_of_the_same_publications() -> None:
     world = cluster()
-    world.nodes[1].told.append((1.0, TrainingStarted("p-1")))
+    world.nodes[1].events.append((1.0, TrainingStarted("p-1")))
     copies = [Copy(AT + at, peer, NAME, 1, MB) for peer, at in ((1, 1.0), (2, 4.0), (3, 6.0))]
     # 1 s on the training peer; 4 s and 6 s on the others, with a median of 5 s.
     expect(figures(world, History(copies)), training_ratio=0.2)

@@ -314,7 +314,7 @@ def the_dead_come_back(patch: pytest.MonkeyPatch) -> None:
     """Within one incarnation, the latest update wins instead of the most severe state."""
 
     def is_overridden_by(standing: Standing, boot: int, incarnation: int, state: int) -> bool:
-        here = (standing.card.boot, standing.incarnation)
+        here = (standing.meta.boot, standing.incarnation)
         return (boot, incarnation) > here or ((boot, incarnation) == here and state != standing.state)
 
     patch.setattr(Standing, "is_overridden_by", is_overridden_by)

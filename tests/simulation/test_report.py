@@ -226,7 +226,7 @@ def test_suspicion_is_false_only_for_running_reachable_member() -> None:
     samples.take(world)
     world.run(20.0)
     members.suspected(world.nodes[0], PeerSuspected("peer-3"))
-    world.nodes[0].told.append((world.now, PeerSuspected("peer-3")))
+    world.nodes[0].events.append((world.now, PeerSuspected("peer-3")))
     samples.take(world)
     seen = collect(world, samples, world.now, members.false_alarms).seen
     suspected = {one.about: one.false for one in seen if one.what == "suspected" and one.by == "peer-0"}

@@ -252,7 +252,7 @@ def test_delta_becomes_a_full_file_without_the_source(
         record = two_versions(store, source)
         body = read_all(store, record)
         source.unlink()
-        store.make_whole(record)
+        store.expand_delta(record)
         path = store.path_of(record)
         assert path is not None and path.read_bytes() == body
         assert list(path.parent.iterdir()) == [path]
@@ -272,14 +272,14 @@ def test_failed_make_whole_leaves_the_delta_intact(
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     if why == "not wanted":
-        store.make_whole(record, iter([True, True, False]).__next__)
+        store.expand_delta(record, iter([True, True, False]).__next__)
     else:
         if why == "no room":
             monkeypatch.setattr(store._space, "min_free_bytes", 2**60)
         else:
             monkeypatch.setattr("ringgossip.storage.snapshots.keeping.write_at", full)
         with pytest.raises(NoRoom):
-            store.make_whole(record)
+            store.expand_delta(record)
     assert store.path_of(record) is None and snapshots(store) == before
     assert_whole(store, record, tmp_path)
 
@@ -291,7 +291,7 @@ def test_delta_is_kept_until_the_full_file_is_indexed(
         record = two_versions(store, source)
         monkeypatch.setattr(store._holdings.copies, "recognise", lambda _: sys.exit())
         with pytest.raises(SystemExit):
-            store.make_whole(record)
+            store.expand_delta(record)
     with opened() as store:
         assert store.path_of(record) is None and len(snapshots(store)) == 2
         assert_whole(store, record, tmp_path)
@@ -302,7 +302,7 @@ def test_delta_reused_by_an_unsigned_version_survives_make_whole(
 ) -> None:
     second = two_versions(store, source)
     assert not store.prepare("games", source, "games.db").read
-    store.make_whole(second)
+    store.expand_delta(second)
     same = {name: getattr(second, name) for name in ("kind", "size", "root", "metadata", "store")}
     third = record_of(Manifest(0, second.chunk_size, b""), "games.db", 3, **same)
     store.persist(third)

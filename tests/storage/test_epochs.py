@@ -187,7 +187,7 @@ def test_author_keeps_a_delta_predecessor_as_a_whole_database(
             assert store.path_of(kept) is not None
     monkeypatch.setattr(partial, "TIDY_SECONDS", 0.01)
     with Store.open(data, changes_from=0, helper=Large) as store:
-        assert store.restored.holdings == (kept, versions[-1]) and not store.restored.unpinned
+        assert store.restored.holdings == (kept, versions[-1]) and not store.restored.history
         whole = until(lambda: store.path_of(kept), "the whole file")
         assert whole.read_bytes() == content == read_all(store, kept)
         assert store.drop(kept, evicted=True) and not whole.exists()
@@ -224,7 +224,7 @@ def test_late_predecessor_is_restored_as_one(
         if case == "before the newest":
             newest, visible = receive(store, new, "g.db", 2, kind="games")
     with Store.open(tmp_path / "data") as store:
-        assert store.restored.holdings == (late, newest) and not store.restored.unpinned
+        assert store.restored.holdings == (late, newest) and not store.restored.history
         assert visible.read_bytes() == new
         receive(store, make(tmp_path / "next.db", [3]).read_bytes(), "g.db", 3, kind="games")
         assert store.drop(newest) and read_all(store, late) == old
@@ -240,4 +240,4 @@ def test_earlier_epoch_that_is_overtaken_while_it_is_finalised_is_restored_as_a_
         newest, _ = receive(store, new, "g.db", 2, kind="games", metadata={"jsonl_epoch": 2})
         store.finalise(late)
     with Store.open(tmp_path / "data") as store:
-        assert store.restored.holdings == (late, newest) and not store.restored.unpinned
+        assert store.restored.holdings == (late, newest) and not store.restored.history

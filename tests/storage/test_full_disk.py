@@ -136,9 +136,9 @@ def test_store_opens_on_a_full_disk_and_reports_failed_writes(tmp_path: Path) ->
                 for number in range(3000):
                     store.persist(record_of(manifest_of(b"x"), f"n{number}"))
             number = store.next_boot(5)
-            assert "disk is full; free some space" in (store.trouble() or "")
+            assert "disk is full; free some space" in (store.why_unwritable() or "")
             (disk / "ballast").unlink()
-            assert store.trouble() is None
+            assert store.why_unwritable() is None
         with Store.open(disk / "data", min_free_bytes=0) as store:
             assert store.next_boot(5) == number + 1
 

@@ -393,8 +393,8 @@ def test_wal_reset_during_the_copy_is_copied_again(tmp_path: Path, monkeypatch: 
             wal.write_bytes(wal_of(restarts.to_bytes(8, "big"), 1))
 
     monkeypatch.setattr(snapshot_source, "copy_range", restarted_meanwhile)
-    assert snapshot_source._copy_sidecar(wal, copy)
+    assert snapshot_source._copy_journal(wal, copy)
     assert copy.read_bytes() == wal.read_bytes()
     restarts = 1000
     with pytest.raises(snapshot_source.Again, match="faster than it can be copied"):
-        snapshot_source._copy_sidecar(wal, copy)
+        snapshot_source._copy_journal(wal, copy)

@@ -69,7 +69,7 @@ class Taken:
         self._world = world
         self._names = {node.certificate.peer_id: node.name for node in world.nodes}
         world.checks.watch(AcceptBody, self._accepted)
-        world.checks.watch(Tell, self._told)
+        world.checks.watch(Tell, self._on_event)
 
     def _accepted(self, node: Node, effect: AcceptBody) -> None:
         if node.index == 0:
@@ -78,7 +78,7 @@ class Taken:
             self.longest[name] = max(self.longest.get(name, 0.0), now - self._last.get(name, now))
             self._last[name] = now
 
-    def _told(self, node: Node, effect: Tell) -> None:
+    def _on_event(self, node: Node, effect: Tell) -> None:
         if node.index == 0 and isinstance(effect.event, ArtifactCompleted):
             self.whole.append(ArtifactKey.parse(effect.event.artifact))
 

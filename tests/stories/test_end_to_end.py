@@ -34,7 +34,7 @@ def test_publication_reaches_all_peers() -> None:
     assert took is not None, world.problems()
     assert holders(world, world.publications[ticket].key, 1) == [0, 1, 2, 3, 4]
     for node in world.nodes[1:]:
-        assert [type(event) for _, event in node.told].count(ArtifactCompleted) == 1
+        assert [type(event) for _, event in node.events].count(ArtifactCompleted) == 1
 
 
 def test_next_version_transfers_only_deltas() -> None:
@@ -69,7 +69,7 @@ def test_partitioned_halves_progress_and_converge_after_healing() -> None:
     world.run(20.0)
     assert holders(world, world.publications[one].key, 1) == [0, 1]
     assert holders(world, world.publications[two].key, 1) == [2, 3, 4]
-    assert any(isinstance(event, PeerLost) for _, event in world.nodes[0].told)
+    assert any(isinstance(event, PeerLost) for _, event in world.nodes[0].events)
     took = world.settle(20.0)
     assert took is not None, world.problems()
 
@@ -91,7 +91,7 @@ def test_a_peer_that_dies_in_the_middle_of_a_transfer_resumes_it(machine: bool) 
     world.restart(3)
     assert world.settle(120.0) is not None, world.problems()
     # No synced chunk is fetched twice.
-    started = [event for _, event in world.nodes[3].told if isinstance(event, TransferStarted)]
+    started = [event for _, event in world.nodes[3].events if isinstance(event, TransferStarted)]
     assert [event.missing for event in started] == [39, 39 - kept]
 
 

@@ -411,11 +411,11 @@ class Story:
         collector = self._nodes[-1]
         games = collector.client.collected("hex8", 2)
 
-        def look() -> Check:
+        def verify() -> Check:
             return all_games_once(games.path, catalogs([collector]), collector.name, published)
 
-        wait_until(lambda: look().passed, _COLLECTED_SECONDS, 0.25)
-        check = look()
+        wait_until(lambda: verify().passed, _COLLECTED_SECONDS, 0.25)
+        check = verify()
         self._say(f"{collector.name} collects: {check.detail}")
         return check
 

@@ -99,17 +99,17 @@ def check_crc(file: BinaryIO, member: Member) -> None:
             continue
         try:
             while piece and produced <= member.size:
-                plain = inflate.decompress(piece, STEP_BYTES)
-                crc, produced = zlib.crc32(plain, crc), produced + len(plain)
+                inflated = inflate.decompress(piece, STEP_BYTES)
+                crc, produced = zlib.crc32(inflated, crc), produced + len(inflated)
                 piece = inflate.unconsumed_tail
         except zlib.error as problem:
             raise ArtifactRefused(f"member {member.name!r} is damaged: {problem}") from None
     while inflate is not None and not inflate.eof and produced <= member.size:
         # zlib may still hold buffered output after it has consumed all input.
-        plain = inflate.decompress(b"", STEP_BYTES)
-        if not plain:
+        inflated = inflate.decompress(b"", STEP_BYTES)
+        if not inflated:
             raise ArtifactRefused(f"member {member.name!r} is cut short")
-        crc, produced = zlib.crc32(plain, crc), produced + len(plain)
+        crc, produced = zlib.crc32(inflated, crc), produced + len(inflated)
     if produced != member.size:
         raise ArtifactRefused(f"member {member.name!r} does not have the {member.size} bytes it states")
     if crc != member.crc:

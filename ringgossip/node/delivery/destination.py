@@ -50,7 +50,7 @@ from ringgossip.storage.delivery.folder import (
 )
 from ringgossip.storage.delivery.ledger import Entry
 from ringgossip.storage.delivery.staging import LANES
-from ringgossip.storage.disk import ChunkMissing, trouble
+from ringgossip.storage.disk import ChunkMissing, store_error
 
 SWEEP_SECONDS = 5.0
 _SWEEP_PATHS: Final = 250
@@ -418,7 +418,7 @@ class Destination:
         elif isinstance(error, OSError | OperationFailed):
             if isinstance(error, SourceChanged):
                 await self._engine.copies.verify(error.record, math.inf)  # starts a repair if it is damaged
-            why = trouble(error, "it cannot be written") if isinstance(error, OSError) else error
+            why = store_error(error, "it cannot be written") if isinstance(error, OSError) else error
             # A version is often superseded while it is being copied, which is no problem yet.
             if before.failures or not isinstance(error, SourceChanged | ChunkMissing):
                 self._report(slot.path, str(why))

@@ -21,7 +21,7 @@ from ringgossip.node.sharing.skipped import MAX_SKIPPED
 from ringgossip.storage.disk import Signature
 from ringgossip.storage.openers import has_leases, refuses_lease
 
-_SIDECARS = ("-wal", "-shm", "-journal")
+_JOURNAL_SUFFIXES = ("-wal", "-shm", "-journal")
 # A rename sets the entry's ctime and its parent's mtime one after the other, from a clock that ticks every 1
 # to 10 ms. Timestamps this close together are taken to come from the same rename.
 CLOCK_TICK_NS: Final = 10_000_000
@@ -88,7 +88,7 @@ def scan_folder(
                 if entry.is_dir(follow_symlinks=False):
                     pending.append(name)
                     continue
-            matches = not entry.name.endswith(_SIDECARS) and selection.matches(name)
+            matches = not entry.name.endswith(_JOURNAL_SUFFIXES) and selection.matches(name)
             if not matches and not entry.is_symlink():
                 continue
             if is_delivered is not None and entry.is_symlink() and is_delivered(top / name):

@@ -48,11 +48,11 @@ class MembershipVerbs:
         core = self._engine.core
         self._monitor.report()
         if not self._engine.closed:
-            self._engine.perform(core.look(trio.current_time()))
+            self._engine.perform(core.poll_reports(trio.current_time()))
             with trio.move_on_after(REPORT_TIMEOUT):
                 while core.query.reports_awaited() and not self._engine.closed:
                     await trio.sleep(_REPORTS_POLL)
-                    self._engine.perform(core.look(trio.current_time()))
+                    self._engine.perform(core.poll_reports(trio.current_time()))
         return overview_to_json(core, trio.current_time()) | {"bucket": self._engine.bucket.to_json()}
 
     async def reachability(self, timeout: float = 8.0) -> list[dict[str, Any]]:

@@ -68,7 +68,7 @@ class Auditor:
         elif now >= self._search_at:
             self._search_at = now + _DRAIN_POLL
             if not self._for_drain and self._access.reading.works:
-                self._for_drain.extend((*self._versions.all_visible(), *self._versions.pinned()))
+                self._for_drain.extend((*self._versions.all_visible(), *self._versions.predecessors()))
         while self._for_drain and len(self._draining) < _DRAIN_AUDITS and self._access.reading.works:
             held = self._for_drain.popleft()
             newest = self._catalog.get(held.key)

@@ -188,10 +188,10 @@ class Discovery:
         member = self._membership.member(self._membership.me)
         addresses = () if member is None else member.facts.addresses
         is_due = addresses != self._announced[0] or now >= self._announced[1] + _ANNOUNCE_INTERVAL
-        card = self._membership.own_card if is_due or not self._access.writing.works else b""
-        if card:
+        meta = self._membership.own_meta if is_due or not self._access.writing.works else b""
+        if meta:
             self._announced = addresses, now
-        return self._access.run(Announce(card, self._signer.certificate.der, tuple(self._orders())), now)
+        return self._access.run(Announce(meta, self._signer.certificate.der, tuple(self._orders())), now)
 
     # --- records ----------------------------------------------------------------------------------
 

@@ -27,7 +27,7 @@ class ListNames:
 class Announce:
     """Store our signed node metadata with its certificate, and these orders. The result is None."""
 
-    card: bytes
+    meta: bytes
     certificate: bytes
     orders: tuple[bytes, ...]
 
@@ -136,7 +136,7 @@ class Scanned:
 
     heads: tuple[Head, ...]  # the most recently written first
     orders: tuple[bytes, ...]
-    members: tuple[tuple[bytes, bytes], ...]  # (card, certificate), the most recently written first
+    members: tuple[tuple[bytes, bytes], ...]  # (metadata, certificate), the most recently written first
     requests: int
     readable: tuple[bytes, ...] = ()  # key hashes of the artifacts whose unreadable object can be read again
 

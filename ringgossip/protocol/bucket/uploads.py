@@ -110,7 +110,7 @@ class Uploads:
         key_hash = record.key.hash
         if self._placement.leaving:  # Not for other nodes' new versions, or a drain might never end.
             urgent = urgent or record.origin == self._name or key_hash in self._discovery.damaged
-        is_ours = record.origin == self._name or bool(self._versions.pinned_of(record.key))
+        is_ours = record.origin == self._name or bool(self._versions.predecessors_of(record.key))
         if not self._holders.can_write(record.kind):
             self._forget(record.key)
         elif urgent or is_ours or self._is_writer() or key_hash in self._pending:
@@ -250,7 +250,7 @@ class Uploads:
         """Return a version that we hold for its games, and that the bucket is not known to have."""
         if not KINDS[newest.kind].live:
             return None
-        held, visible = self._versions.pinned_of(newest.key), self._versions.visible(newest.key)
+        held, visible = self._versions.predecessors_of(newest.key), self._versions.visible(newest.key)
         held += [visible] if visible is not None and why_shrunk(visible, newest) else []
         lacking = (one for one in held if not self._contents.has_exactly(one))
         return next((one for one in lacking if one.sequence > newest.life.since), None)
@@ -270,7 +270,7 @@ class Uploads:
             return lacking
         after = max(self._contents.sequence(lacking.key), lacking.life.since)
         visible = self._versions.visible(lacking.key)
-        kept = self._versions.pinned_of(lacking.key) if KINDS[lacking.kind].live else []
+        kept = self._versions.predecessors_of(lacking.key) if KINDS[lacking.kind].live else []
         held = [
             one for one in (*kept, visible) if one is not None and (one.sequence > after or one == lacking)
         ]
@@ -395,7 +395,7 @@ class Uploads:
             self._pending[key_hash].is_urgent = False
         previous = self._contents.newest.get(key_hash, b"")
         repair = key_hash in self._discovery.damaged
-        kept = tuple(one.sequence for one in self._versions.pinned_of(record.key))
+        kept = tuple(one.sequence for one in self._versions.predecessors_of(record.key))
         return self._run(Upload(record, certificate.der, previous, repair, kept, is_urgent=is_urgent), now)
 
     def _prune(self, key_hash: bytes, now: float) -> Out:

@@ -23,8 +23,8 @@ def rollback_draft(ticket: int, target: Record, current: Record, own: Record | N
     metadata.pop(ROLLBACK_OVER, None)
     metadata[ROLLBACK_OF] = f"{target.origin}@{target.sequence}"
     if own is not None:
-        over = own.metadata.get(ROLLBACK_OVER) if is_rollback(own) else _prefix(own.root)
-        metadata |= {} if over is None else {ROLLBACK_OVER: over}
+        replaced = own.metadata.get(ROLLBACK_OVER) if is_rollback(own) else _prefix(own.root)
+        metadata |= {} if replaced is None else {ROLLBACK_OVER: replaced}
     # Keep the current retention settings: with the defaults, holders would delete the older versions that the
     # next rollback needs.
     terms = current.life

@@ -37,11 +37,11 @@ class _Rumor:
     set: str  # name of the catalog set that the record belongs to
     useless: int = 0
     rounds: int = 0
-    told: int = 0  # sends in this round
+    sends: int = 0  # sends in this round
     known: int = 0  # "already known" replies in this round
     # Peers known to have the record: they sent it to us, or we sent it to them over a link.
     knows: dict[PeerId, None] = field(default_factory=dict)
-    untold: bool = False  # published here, and its initial broadcast is pending
+    unsent: bool = False  # published here, and its initial broadcast is pending
 
 
 class _Batch:
@@ -125,7 +125,7 @@ class Rumors:
             rumor.knows[but] = None
         wide = self._settings.wide
         if but is None and wide:
-            rumor.untold = True
+            rumor.unsent = True
             if self._forwarded:
                 return []
             self._forwarded += 1
@@ -145,7 +145,7 @@ class Rumors:
 
     def _broadcast_own(self) -> Out:
         """Send the initial broadcast of our own new records."""
-        fresh = [rumor for rumor in self._hot.values() if rumor.untold]
+        fresh = [rumor for rumor in self._hot.values() if rumor.unsent]
         if not fresh:
             return []
         packed_rumors = _Batch(fresh)
@@ -153,7 +153,7 @@ class Rumors:
         for peer in self._partners(self._settings.wide):
             out += self._send(peer, packed_rumors)
         for rumor in fresh:
-            rumor.untold = False
+            rumor.unsent = False
             rumor.rounds += 1
         return out
 
@@ -208,17 +208,17 @@ class Rumors:
         if not self._hot:
             return []
         for rumor in self._hot.values():
-            rumor.told += 1
+            rumor.sends += 1
         return self._send(peer, _Batch(list(self._hot.values())))
 
     def _judge_round(self) -> None:
         """Reset the counter of each rumor that was new to a peer this round; count the others as useless."""
         for prefix, rumor in list(self._hot.items()):
-            if rumor.known < rumor.told:
+            if rumor.known < rumor.sends:
                 rumor.useless = 0
-            elif rumor.told:
+            elif rumor.sends:
                 self._useless(prefix)
-            rumor.told = rumor.known = 0
+            rumor.sends = rumor.known = 0
 
     def _useless(self, prefix: bytes) -> None:
         rumor = self._hot.get(prefix)
@@ -249,7 +249,7 @@ class Rumors:
             self._judge_round()
         if not self._hot:
             return []
-        hot = [rumor for rumor in self._hot.values() if not rumor.untold]
+        hot = [rumor for rumor in self._hot.values() if not rumor.unsent]
         out = self._broadcast_own()
         packed_rumors = _Batch(hot)
         for peer in self._partners(self._settings.fanout) if hot else ():
@@ -262,7 +262,7 @@ class Rumors:
             out += sends
             if sends:
                 for rumor in news:
-                    rumor.told += 1
+                    rumor.sends += 1
         for prefix, rumor in list(self._hot.items()):
             rumor.rounds += 1
             if rumor.rounds >= self._settings.most_rounds:

@@ -105,7 +105,9 @@ class Deferrals:
         rank, first = self._rules.rank(record), self._queue.first_rank(record.kind)
         if first is not None and first <= rank:
             return True
-        ours = (pull for pull in self._pulls.values() if pull.record.size <= SMALL and not pull.stall_told)
+        ours = (
+            pull for pull in self._pulls.values() if pull.record.size <= SMALL and not pull.stall_reported
+        )
         of_that_time = wait.since + self._seconds / 2
         if any(pull.rank <= rank and pull.started_at <= of_that_time for pull in ours):
             return True

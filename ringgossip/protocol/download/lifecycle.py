@@ -159,24 +159,24 @@ class Lifecycle:
         """Delete the partial files of these roots, except those of active downloads."""
         return [Abandon(root, keep=False) for root in roots if root not in self._slots.by_root]
 
-    def leave_unserved(self, pull: Pull, now: float, patience: float) -> Out:
+    def leave_unserved(self, pull: Pull, now: float, timeout: float) -> Out:
         """Switch to the waiting newer version if no peer serves the missing part of this one."""
         if pull.newer is None or pull.phase not in ASKING or pull.copying:
             return []
         waited = now - pull.last_progress
-        # Abandon the older version after `patience` seconds without progress if no peer offers it, or after
+        # Abandon the older version after `timeout` seconds without progress if no peer offers it, or after
         # `silence` seconds even if one does.
-        if (waited < patience or pull.offered()) and waited < self._settings.silence:
+        if (waited < timeout or pull.offered()) and waited < self._settings.silence:
             return []
         return self.drop(pull, keep=True, now=now)
 
-    def park_if_unserved(self, pull: Pull, now: float, patience: float) -> Out:
-        """Free the slot and space of a pull that no peer serves; after `patience` if others are queued."""
+    def park_if_unserved(self, pull: Pull, now: float, timeout: float) -> Out:
+        """Free the slot and space of a pull that no peer serves; after `timeout` if others are queued."""
         if pull.phase not in ASKING or pull.asked or pull.pages_asked or pull.copying or pull.newer:
             return []
         record = pull.record
         excluded = self._supply.exclusions(self._supply.holders(record), record)
-        if now < pull.last_progress + (patience if self._backlog.queue or excluded else STALLED):
+        if now < pull.last_progress + (timeout if self._backlog.queue or excluded else STALLED):
             return []
         for peer, chunks in pull.holders.items():
             useful = chunks & pull.needed if pull.verified else pull.takes_pages_from(peer)

@@ -71,7 +71,7 @@ class Phases:
             return self._prepare(pull, pull.builder.build())
         pull.phase = Phase.MANIFEST
         out = self._search.tell(pull)
-        return out + self._search.look(pull, now) + self._scheduler.fill(now)
+        return out + self._search.add_holders(pull, now) + self._scheduler.fill(now)
 
     def reserve_refused(self, root: bytes, reason: str, now: float) -> Out:
         """Handle a failed space reservation by scheduling a retry."""
@@ -159,7 +159,7 @@ class Phases:
         if pull.complete:
             pull.phase = Phase.FINISHING
             return [self._finalising(pull.record), *self._scheduler.fill(now)]
-        return self._search.look(pull, now) + self._scheduler.fill(now)
+        return self._search.add_holders(pull, now) + self._scheduler.fill(now)
 
     def finalised(self, record: Record, now: float) -> Out:
         """Free the slot of a version that is now visible."""

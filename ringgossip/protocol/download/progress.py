@@ -24,7 +24,7 @@ class Progress:
         return [
             pull.record.key.text
             for pull in self._slots.by_root.values()
-            if pull.phase is Phase.PULLING and pull.bytes_received and not pull.stall_told
+            if pull.phase is Phase.PULLING and pull.bytes_received and not pull.stall_reported
         ]
 
     def missing(self) -> int:
@@ -40,7 +40,7 @@ class Progress:
         if (
             self._backlog.queue
             and self._slots.by_root
-            and all(pull.stall_told for pull in self._slots.by_root.values())
+            and all(pull.stall_reported for pull in self._slots.by_root.values())
         ):
             return len(self._backlog.queue), next(iter(self._slots.by_root.values()))
         return None
@@ -99,7 +99,7 @@ class Progress:
             return f"It could not be stored here ({refusal[1]}); {again}."
         if (importer := self._backlog.deferrals.importer_of(key)) is not None:
             return f"It comes from {self._supply.name_of(importer)}, which fetches it for this zone."
-        pulls = [pull for pull in self._slots.by_root.values() if not pull.stall_told]
+        pulls = [pull for pull in self._slots.by_root.values() if not pull.stall_reported]
         before = [*(pull.record for pull in pulls), *self._backlog.queue.before(key)]
         size = record.size + sum(each.size for each in before) - sum(pull.bytes_done() for pull in pulls)
         turn = f"after {files_text(each.kind for each in before)}" if before else "next"

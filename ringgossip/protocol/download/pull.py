@@ -92,7 +92,7 @@ class Pull:
     # verified.
     holders: dict[PeerId, int] = field(default_factory=dict)
     # The peers that we sent an `Interest` message to; None if this download is not announced.
-    told: dict[PeerId, None] | None = None
+    contacted: dict[PeerId, None] | None = None
     reach: int = 0  # how many neighbours get our `Interest`, besides known holders
     expected: Sequence[PeerId] = ()  # other peers expected to download it under the rules, sorted
     referrals: dict[PeerId, Referral] = field(default_factory=dict)  # by the holder that redirected us
@@ -102,7 +102,7 @@ class Pull:
     search_at: float = -NEVER  # when to search for more holders
     last_progress: float = 0.0
     asked_last: float = -NEVER
-    stall_told: bool = False
+    stall_reported: bool = False
     bytes_received: int = 0  # counted as uncompressed chunks
     bytes_spared: int = 0  # the part of `bytes_received` that compression and deltas saved
     bytes_wasted: int = 0  # bytes that arrived although their request was cancelled
@@ -200,7 +200,7 @@ class Pull:
             self.needed = without(self.needed, bit)
             self.copying = without(self.copying, bit)
         self.last_progress = now
-        self.stall_told = False
+        self.stall_reported = False
         self.bytes_received += amount
         self.meter.add(amount, now)
         return True

@@ -82,7 +82,7 @@ class Replies:
             pull.set_holder(peer, ALL)
             return self._has_more(source, pull, now)
         pull.search_at = now
-        return self._search.look(pull, now)
+        return self._search.add_holders(pull, now)
 
     def _heard_have(self, giver: Source, message: Have, now: float) -> Out:
         pull = self._slots.by_root.get(message.root)
@@ -175,7 +175,7 @@ class Replies:
             return self._scheduler.fill(now)
         if message.reason == EXCLUDED_FROM + pull.record.kind:
             if pull.record.kind in giver.withheld and pull.awaits_top_page:
-                pull.stall_told = True  # Report the exclusion once, not at every retry.
+                pull.stall_reported = True  # Report the exclusion once, not at every retry.
             giver.withheld[pull.record.kind] = now + _WITHHELD
         pull.remove_from_holder(giver.peer, message.indices)
         if message.others:

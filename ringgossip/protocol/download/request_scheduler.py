@@ -82,7 +82,7 @@ class RequestScheduler:
         self._strikes: dict[PeerId, int] = {}  # disconnected peer -> number of wrong chunks it sent
         self._limits: dict[ArtifactKey, TokenBucket] = {}  # per-artifact rate limits set by the user
         self._request = 0
-        self._looked_at = self._look_at = -NEVER  # last and next scan for chunks to hedge
+        self._scanned_at = self._scan_at = -NEVER  # last and next scan for chunks to hedge
         self._found_late: dict[bytes, LateChunks] = {}  # per-round cache, by root
         self._working: dict[bytes, int] = {}  # per-round cache: root -> active partial holders
         self.ask_at = NEVER  # when a bucket or an overdue chunk allows the next request
@@ -440,32 +440,32 @@ class RequestScheduler:
         others 2.1 s.
         """
         settings, pause = self._settings, self._pause(pull)
-        if now >= self._look_at:
+        if now >= self._scan_at:
             # The scan visits every outstanding chunk, so all idle sources share one periodic scan.
-            self._looked_at, self._look_at = now, now + max(pause, settings.look_at_least)
+            self._scanned_at, self._scan_at = now, now + max(pause, settings.look_at_least)
         if not pull.asked:
             return []
-        if source.looked_at.get(pull.root) == self._looked_at:
-            self.ask_at = min(self.ask_at, self._look_at)
+        if source.scanned_at.get(pull.root) == self._scanned_at:
+            self.ask_at = min(self.ask_at, self._scan_at)
             return []
-        if self._looked_at not in source.looked_at.values():
-            source.looked_at.clear()
-        source.looked_at[pull.root] = self._looked_at
+        if self._scanned_at not in source.scanned_at.values():
+            source.scanned_at.clear()
+        source.scanned_at[pull.root] = self._scanned_at
         found = self._found_late.get(pull.root)
         if found is None:
-            patience = self._late_after(pull, settings.second_ask)
+            timeout = self._late_after(pull, settings.second_ask)
             # A chunk that is barely slower than usual is probably in transit, and a hedge would duplicate it.
             # On a bulk connection, we learn that a chunk has begun only when it is complete.
             queued = 2 * pull.delay + pull.usual
             if pull.bytes_twice <= _MAX_DUPLICATES * pull.bytes_received:
                 queued = min(queued, settings.very_late if pull.bytes_twice else settings.second_ask)
-            queued = max(pause, queued) + 2 * self._lag.patience
-            found = find_late_chunks(pull, self.engaged.values(), now, queued, patience, settings.asked_of)
+            queued = max(pause, queued) + 2 * self._lag.extra_timeout
+            found = find_late_chunks(pull, self.engaged.values(), now, queued, timeout, settings.asked_of)
             self._found_late[pull.root] = found
         # Scan again when the next chunk becomes late. New requests and announcements can move the scan
         # forward (`_scan_by`).
-        self._look_at = min(self._look_at, max(now + pause, found.due))
-        self.ask_at = min(self.ask_at, self._look_at)
+        self._scan_at = min(self._scan_at, max(now + pause, found.due))
+        self.ask_at = min(self.ask_at, self._scan_at)
         if few := found.of(holding, found.overdue):
             order = sorted((pull.asked.get(index, 0), self._rng.getrandbits(16), index) for index in few)
             return found.take([index for _, _, index in order[:limit]])
@@ -481,13 +481,13 @@ class RequestScheduler:
 
     def schedule_hedge_scan(self, pull: Pull, now: float) -> None:
         """Schedule a hedging scan after the usual pause, because a peer announced more chunks."""
-        self._scan_by(max(now, self._looked_at + self._pause(pull)))
+        self._scan_by(max(now, self._scanned_at + self._pause(pull)))
 
     def _scan_by(self, when: float) -> None:
         """Move the next hedging scan forward to `when`, and the wakeup too if it waits for that scan."""
-        if when < self._look_at:
-            self.ask_at = when if self.ask_at == self._look_at else self.ask_at
-            self._look_at = when
+        if when < self._scan_at:
+            self.ask_at = when if self.ask_at == self._scan_at else self.ask_at
+            self._scan_at = when
 
     def _late_after(self, pull: Pull, least: float) -> float:
         """Return the seconds that a chunk may be in transit before it counts as late.
@@ -495,7 +495,7 @@ class RequestScheduler:
         The timeout is relative to other chunks: if all are slow, our own link is the bottleneck and hedging
         would only add load. Source: Dean and Barroso 2013, "The tail at scale".
         """
-        return max(least, 2 * (pull.usual or self._settings.very_late)) + self._lag.patience
+        return max(least, 2 * (pull.usual or self._settings.very_late)) + self._lag.extra_timeout
 
     def _send_ask(self, source: Source, pull: Pull, indices: list[int], now: float) -> Out:
         self._request = self._request % (2**32 - 1) + 1
@@ -550,8 +550,8 @@ class RequestScheduler:
     def answered(self, source: Source) -> Out:
         """Record that a source answered a request."""
         source.answered_once = True
-        troubled = self._breakers.troubled(source.peer, BY_ASKING)
-        return [RouteWorked(source.peer, BY_ASKING)] if troubled else []
+        has_failures = self._breakers.has_failures(source.peer, BY_ASKING)
+        return [RouteWorked(source.peer, BY_ASKING)] if has_failures else []
 
     def cancel_others(self, root: bytes, index: int) -> Out:
         """Cancel all remaining requests for a chunk that is now stored."""
@@ -616,11 +616,11 @@ class RequestScheduler:
                 if others:
                     self.give_back(source, ask)
                 continue
-            patience = self._late_after(pull, self._settings.silence)
+            timeout = self._late_after(pull, self._settings.silence)
             movable = [
                 index
                 for index in ask.waiting
-                if now >= ask.begun.get(index, -NEVER) + patience
+                if now >= ask.begun.get(index, -NEVER) + timeout
                 and any(kept == ALL or kept >> index & 1 for kept in others)
             ]
             if movable:
@@ -672,12 +672,12 @@ class LateChunks:
 
 
 def find_late_chunks(
-    pull: Pull, sources: Iterable[Source], now: float, queued_for: float, patience: float, asked_of: int
+    pull: Pull, sources: Iterable[Source], now: float, queued_for: float, timeout: float, asked_of: int
 ) -> LateChunks:
     """Find the chunks to hedge.
 
     These are chunks queued for `queued_for` seconds at fewer than `asked_of` sources, and chunks in transit
-    for `patience` seconds from a single source.
+    for `timeout` seconds from a single source.
     """
     begun, queued = dict[int, float](), dict[int, float]()
     for source in sources:
@@ -695,8 +695,8 @@ def find_late_chunks(
                 overdue[index] = None
     for index, at in begun.items():
         if asked.get(index) == 1:
-            due = min(due, at + patience)
-            if now >= at + patience:
+            due = min(due, at + timeout)
+            if now >= at + timeout:
                 slow[index] = at
     return LateChunks(overdue, slow, due)
 

@@ -46,7 +46,7 @@ class Slots:
         self._ranks[pull.rank] -= 1
         self._tiny -= pull.record.size <= TINY_BYTES
         self._active[pull.record.kind] -= 1
-        self._stalled -= pull.stall_told and self._stalled > 0
+        self._stalled -= pull.stall_reported and self._stalled > 0
 
     def set_rank(self, pull: Pull, rank: int) -> None:
         """Change a download's priority."""
@@ -56,7 +56,7 @@ class Slots:
 
     def count_stalled(self) -> None:
         """Count the stalled downloads again."""
-        self._stalled = sum(pull.stall_told for pull in self.by_root.values())
+        self._stalled = sum(pull.stall_reported for pull in self.by_root.values())
 
     def has_room(self, kind: str) -> bool:
         """Return whether a download of this kind may start."""

@@ -82,7 +82,7 @@ class Source:
     bucket: TokenBucket = field(default_factory=lambda: TokenBucket(None, 0.0))
     # Cancelled and refunded chunks that may still arrive: (request, chunk) -> root.
     cancelled: dict[tuple[int, int], bytes] = field(default_factory=dict)
-    looked_at: dict[bytes, float] = field(default_factory=dict)  # root -> time of its last hedging scan
+    scanned_at: dict[bytes, float] = field(default_factory=dict)  # root -> time of its last hedging scan
     taken: float = 0.0  # virtual time for fair queueing: bytes requested, divided by weight
     _good: int = 0
     _busy_from: float = -NEVER  # when it last went from idle to having requests
@@ -237,17 +237,17 @@ class HolderSearch:
         settings = self._settings
         if pull.count < settings.swarm_chunks:
             return []
-        if pull.told is None:
-            pull.told = {}
+        if pull.contacted is None:
+            pull.contacted = {}
             out = self._announce(pull, [peer for peer in self._holders(pull.record) if peer in self._sources])
             return out + self._reach(pull, settings.neighbours if pull.count >= settings.swarm_at_once else 0)
         # On the second call the manifest is verified: have the partial holders resend their chunk sets.
-        return self._announce(pull, [peer for peer in pull.told if pull.holders.get(peer) == 0])
+        return self._announce(pull, [peer for peer in pull.contacted if pull.holders.get(peer) == 0])
 
     def _reach(self, pull: Pull, count: int) -> Out:
         """Send `Interest` to `count` linked neighbours, preferring those expected to download it too."""
-        told, sources = pull.told, self._sources
-        if told is None or count <= pull.reach:
+        contacted, sources = pull.contacted, self._sources
+        if contacted is None or count <= pull.reach:
             return []
         pull.reach = count
         pull.expected = pull.expected or sorted(set(self._pullers(pull.record)) - {self._me})
@@ -259,21 +259,21 @@ class HolderSearch:
     def _needed_reach(self, pull: Pull, now: float) -> int:
         """Return how many neighbours a download needs: more if it is starved or slow."""
         settings = self._settings
-        if self._is_starved(pull, now) or pull.usual >= settings.second_ask + self._lag.patience:
+        if self._is_starved(pull, now) or pull.usual >= settings.second_ask + self._lag.extra_timeout:
             return max(settings.neighbours, min(2 * pull.reach, len(self._sources)))
         return settings.neighbours
 
     def _is_starved(self, pull: Pull, now: float) -> bool:
-        return now >= pull.last_progress + self._settings.swarm_after + self._lag.patience
+        return now >= pull.last_progress + self._settings.swarm_after + self._lag.extra_timeout
 
     def is_welcome(self, pull: Pull, peer: PeerId) -> bool:
         """Return whether to use another complete holder; not if the download has enough holders."""
-        known = peer in pull.holders or peer in (pull.told or ())
+        known = peer in pull.holders or peer in (pull.contacted or ())
         return known or not pull.reach or len(pull.holders) <= pull.reach or self._is_inside(peer)
 
     def _announce(self, pull: Pull, peers: list[PeerId]) -> Out:
-        assert pull.told is not None
-        pull.told.update(dict.fromkeys(peers))
+        assert pull.contacted is not None
+        pull.contacted.update(dict.fromkeys(peers))
         return [Send(peer, Interest(pull.root, True), LINK) for peer in peers]
 
     def ask_others(self, pull: Pull, giver: PeerId, peers: list[PeerId], now: float) -> Out:
@@ -282,20 +282,22 @@ class HolderSearch:
         referral.others = peers
         if referral.until == NEVER:
             self._wait_for_others(pull, referral, now)
-        if pull.told is None:
-            pull.told = {}
+        if pull.contacted is None:
+            pull.contacted = {}
         # Neighbours will have the chunks soon, and a link used for one chunk costs more than the chunk.
         # In a zone they will not: these chunks are ours to import.
         is_imported = pull.stripes is not None and not self._is_inside(giver)
         return self._invite(pull, peers) if is_imported or pull.count < self._settings.swarm_at_once else []
 
     def _invite(self, pull: Pull, peers: Iterable[PeerId]) -> Out:
-        told = pull.told or {}
-        return self._announce(pull, [peer for peer in peers if peer in self._sources and peer not in told])
+        contacted = pull.contacted or {}
+        return self._announce(
+            pull, [peer for peer in peers if peer in self._sources and peer not in contacted]
+        )
 
     def _wait_for_others(self, pull: Pull, referral: Referral, now: float) -> None:
         linked = pull.partial_holders > 1 or any(peer in self._sources for peer in referral.others)
-        referral.until = now + (_REFERRED if linked else _REFERRED_BLINDLY) + self._lag.patience
+        referral.until = now + (_REFERRED if linked else _REFERRED_BLINDLY) + self._lag.extra_timeout
         referral.had = pull.have.count
         pull.search_at = min(pull.search_at, referral.until)
 
@@ -320,16 +322,16 @@ class HolderSearch:
 
     def withdraw_interest(self, pull: Pull) -> Out:
         """Withdraw our `Interest` from every peer that has it."""
-        told, pull.told = pull.told or {}, None
-        return [Send(peer, Interest(pull.root, False), LINK) for peer in told]
+        contacted, pull.contacted = pull.contacted or {}, None
+        return [Send(peer, Interest(pull.root, False), LINK) for peer in contacted]
 
-    def look(self, pull: Pull, now: float) -> Out:
+    def add_holders(self, pull: Pull, now: float) -> Out:
         """Add linked holders to the download, and request links to a few unlinked ones."""
         if pull.phase not in ASKING or now < pull.search_at:
             return []
         out: Out = []
         pull.search_at = now + self._settings.look_interval
-        if pull.told is not None and pull.reach < len(self._sources):
+        if pull.contacted is not None and pull.reach < len(self._sources):
             more_at = pull.started_at + self._settings.swarm_after
             if now >= more_at:
                 # The download is taking a while, so exchanging chunks with other downloaders pays off.
@@ -349,7 +351,7 @@ class HolderSearch:
             else:
                 strangers.append(peer)
         if neighbours := self._review(pull, now):
-            pull.told = pull.told or {}
+            pull.contacted = pull.contacted or {}
             out += self._announce(pull, [peer for peer in neighbours if peer in self._sources])
             out += [NeedLink(peer) for peer in neighbours if peer not in self._sources]
         for _ in range(min(self._settings.new_links, len(strangers))):

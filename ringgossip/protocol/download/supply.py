@@ -110,9 +110,9 @@ class Supply:
 
     def report_stall(self, pull: Pull) -> Out:
         """Emit `TransferStalled` with its cause, once per stall."""
-        if pull.stall_told or (pull.from_bucket and pull.copying):  # The bucket has its own timeouts.
+        if pull.stall_reported or (pull.from_bucket and pull.copying):  # The bucket has its own timeouts.
             return []
-        pull.stall_told = True
+        pull.stall_reported = True
         return [Tell(TransferStalled(pull.record.key.text, pull.record.sequence, self._why_stalled(pull)))]
 
     def _why_stalled(self, pull: Pull) -> str:

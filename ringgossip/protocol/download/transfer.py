@@ -146,7 +146,7 @@ class Transfer:
             newest = pull.newer or pull.record
             if record != pull.record and record.sequence >= newest.sequence:
                 pull.newer = record
-                return self._lifecycle.leave_unserved(pull, now, patience=self._settings.look_interval)
+                return self._lifecycle.leave_unserved(pull, now, timeout=self._settings.look_interval)
             # If the download's priority rose, sources that serve only critical requests may now be usable.
             return self.scheduler.fill(now) if pull.rank < before else []
         waiting = self.backlog.queue.get(record.key)
@@ -229,8 +229,8 @@ class Transfer:
         out: Out = []
         for pull in self._slots.by_root.values():
             holds = peer in self._supply.holders(pull.record)
-            if pull.told is not None and (holds or len(pull.told) <= pull.reach):
-                pull.told[peer] = None
+            if pull.contacted is not None and (holds or len(pull.contacted) <= pull.reach):
+                pull.contacted[peer] = None
                 out.append(Send(peer, Interest(pull.root, True), LINK))
             if holds:
                 pull.set_holder(peer, ALL)
@@ -250,10 +250,10 @@ class Transfer:
         self.scheduler.link_broken(peer)
         for pull in list(self._slots.by_root.values()):
             pull.drop_holder(peer)
-            if pull.told is not None:
-                pull.told.pop(peer, None)
+            if pull.contacted is not None:
+                pull.contacted.pop(peer, None)
             pull.search_at = now
-            out += self._search.look(pull, now)
+            out += self._search.add_holders(pull, now)
         return out + self.scheduler.fill(now)
 
     def heard(self, peer: PeerId, now: float) -> None:
@@ -291,15 +291,15 @@ class Transfer:
         for record in self._deferrals.take_due(now):
             self.backlog.enqueue(record, now)
         out += self.backlog.check_sources(now)
-        patience = self._settings.look_interval
+        timeout = self._settings.look_interval
         for pull in list(self._slots.by_root.values()):
             if self._slots.by_root.get(pull.root) is pull:
-                out += self._lifecycle.park_if_unserved(
-                    pull, now, patience
-                ) or self._lifecycle.leave_unserved(pull, now, patience)
+                out += self._lifecycle.park_if_unserved(pull, now, timeout) or self._lifecycle.leave_unserved(
+                    pull, now, timeout
+                )
             if self._slots.by_root.get(pull.root) is not pull:
                 continue
-            out += self._search.look(pull, now)
+            out += self._search.add_holders(pull, now)
             if pull.phase in ASKING and now > pull.last_progress + STALLED:
                 out += self._supply.report_stall(pull)
         self._slots.count_stalled()

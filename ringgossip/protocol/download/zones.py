@@ -143,18 +143,18 @@ class Zones:
         pull.search_at = min(pull.search_at, stripes.until)
         if record.size <= SMALL:
             return []
-        told = pull.told or {}
+        contacted = pull.contacted or {}
         near = nearest(self._me, filter(self._rules.is_inside, self._sources), self._settings.neighbours)
         needed = (
             []
             if self._inside(pull, now) == ALL
             else [peer for peer in (*able, *unlinked) if peer != self._me]
         )
-        if is_young or any(peer not in told and peer not in unlinked for peer in needed):
+        if is_young or any(peer not in contacted and peer not in unlinked for peer in needed):
             pull.search_at = min(pull.search_at, now + wait / 4)
         # A repeated `Interest` shows whether an importer has begun, before its first chunk has arrived.
         again = [peer for peer in needed if peer not in pull.holders]
-        return list(dict.fromkeys([*again, *(peer for peer in (*needed, *near) if peer not in told)]))
+        return list(dict.fromkeys([*again, *(peer for peer in (*needed, *near) if peer not in contacted)]))
 
     def _is_worth_dialling(self, peer: PeerId) -> bool:
         is_down = self._suspected(peer) or self._rules.is_remembered(peer)

@@ -228,7 +228,7 @@ class Prober:
         standing = self._member_table.by_key[key]
         number = self.next_number()
         self.due = now + settings.probe_timeout * slower
-        probe = self._probe = _Probe(key, standing.card.boot, number, self.due)
+        probe = self._probe = _Probe(key, standing.meta.boot, number, self.due)
         sends: Out = [*self._routes.probe(standing, self._broadcaster.ping(number, standing))]
         if not sends or self._routes.is_indirect(key):
             # No direct route: probe indirectly now, and again at the timeout, when half a period remains.
@@ -253,9 +253,9 @@ class Prober:
         ping = self._broadcaster.ping(probe.number, standing)
         out: Out = []
         if probe.key in self._routes.linked:
-            out.append(Send(standing.card.peer, ping, LINK))
+            out.append(Send(standing.meta.peer, ping, LINK))
         else:
-            out.append(NeedLink(standing.card.peer))
+            out.append(NeedLink(standing.meta.peer))
         out += [Send(address, ping, DATAGRAM) for address in self._routes.datagram_addresses(standing)[1:3]]
         request = PingRequest(probe.number, probe.key)
         for index, key in enumerate(self._helpers(probe.key)):
@@ -289,11 +289,11 @@ class Prober:
         standing = self._member_table.by_key.get(key)
         if probe is None or probe.key != key or probe.timeout_at < NEVER or standing is None:
             return []
-        return [Send(standing.card.peer, self._broadcaster.ping(probe.number, standing), LINK)]
+        return [Send(standing.meta.peer, self._broadcaster.ping(probe.number, standing), LINK)]
 
     def _give_up(self, probe: _Probe) -> Standing | None:
         standing = self._member_table.by_key.get(probe.key)
-        if standing is not None and standing.card.boot != probe.boot:
+        if standing is not None and standing.meta.boot != probe.boot:
             return None  # The target restarted, so the process that we pinged could not answer.
         if probe.direct:
             self._health.note(max(0, probe.asked - probe.nacks) if probe.asked else 1)
@@ -343,7 +343,7 @@ class Prober:
         ping = self._broadcaster.ping(number, standing)
         out: Out = [*self._routes.send(standing, ping)]
         if request.target in self._routes.linked:
-            out.append(Send(standing.card.peer, ping, LINK))
+            out.append(Send(standing.meta.peer, ping, LINK))
         return out
 
     def relay_ack(self, number: int, key: bytes, pulse: bytes) -> Out:

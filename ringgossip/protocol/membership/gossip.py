@@ -2,7 +2,7 @@
 
 Each broadcast is sent a bounded number of times to a few random members: on arrival, then once per interval.
 A newer broadcast about the same member replaces it. Pings and acks piggyback state updates too. A gossip
-datagram carries both state updates and node metadata (`Card`); while both are queued, each is limited to its
+datagram carries both state updates and node metadata; while both are queued, each is limited to its
 share of the datagram. Broadcasts are serialized once and then concatenated.
 
 Broadcasts about token nodes have their own queues, because they go only to members with the `tokens` ability.
@@ -24,7 +24,7 @@ from ringgossip.protocol.membership.member_table import (
     MemberTable,
     Standing,
 )
-from ringgossip.protocol.membership.node_metadata import Card
+from ringgossip.protocol.membership.node_metadata import NodeMetadata
 from ringgossip.protocol.membership.routes import Routes
 from ringgossip.protocol.settings import GossipSettings
 from ringgossip.wire.messages import MAX_DATAGRAM_PLAINTEXT, Ack, Gossip, Ping
@@ -47,54 +47,54 @@ _MASS_JOIN_PAUSE = 2.5  # gossip intervals between rounds during a mass join
 class BroadcastQueue(Generic[Item]):
     """A broadcast queue with at most one entry per member. O(1) per entry put or taken."""
 
-    __slots__ = ("_told", "waiting")
+    __slots__ = ("_sent", "waiting")
 
     def __init__(self) -> None:
         # The queued broadcasts, grouped by transmit count: item n holds those sent n times.
-        self._told: list[dict[bytes, tuple[int, Item]]] = []
+        self._sent: list[dict[bytes, tuple[int, Item]]] = []
         self.waiting: dict[bytes, int] = {}  # member key -> transmit count
 
     def __len__(self) -> int:
         return len(self.waiting)
 
     @property
-    def untold(self) -> int:
+    def unsent(self) -> int:
         """The number of broadcasts that have never been sent."""
-        return len(self._told[0]) if self._told else 0
+        return len(self._sent[0]) if self._sent else 0
 
     def put(self, key: bytes, size: int, item: Item) -> None:
         """Queue a broadcast of `size` bytes about a member, replacing any earlier one."""
         self.discard(key)
         self.waiting[key] = 0
-        if not self._told:
-            self._told.append({})
-        self._told[0][key] = (size, item)
+        if not self._sent:
+            self._sent.append({})
+        self._sent[0][key] = (size, item)
 
     def discard(self, key: bytes) -> None:
         """Drop the queued broadcast about a member, if any."""
         times = self.waiting.pop(key, None)
         if times is not None:
-            del self._told[times][key]
+            del self._sent[times][key]
 
     def known(self, key: bytes, times: int, limit: int) -> None:
         """Add `times` to a broadcast's transmit count, because a peer is spreading it too."""
         before = self.waiting.get(key)
         if before is None:
             return
-        entry = self._told[before].pop(key)
+        entry = self._sent[before].pop(key)
         after = before + times
         if after >= limit:
             del self.waiting[key]
             return
-        while after >= len(self._told):
-            self._told.append({})
-        self._told[after][key] = entry
+        while after >= len(self._sent):
+            self._sent.append({})
+        self._sent[after][key] = entry
         self.waiting[key] = after
 
     def take(self, room: int, limit: int) -> list[Item]:
         """Return up to `room` bytes of broadcasts, least sent first; drop each after `limit` sends."""
         taken: list[tuple[int, bytes, tuple[int, Item]]] = []
-        for times, level in enumerate(self._told):
+        for times, level in enumerate(self._sent):
             while level:
                 key, entry = level.popitem()
                 if entry[0] > room:
@@ -107,9 +107,9 @@ class BroadcastQueue(Generic[Item]):
             if times >= limit:
                 del self.waiting[key]
                 continue
-            if times == len(self._told):
-                self._told.append({})
-            self._told[times][key] = entry
+            if times == len(self._sent):
+                self._sent.append({})
+            self._sent[times][key] = entry
             self.waiting[key] = times
         return [entry[1] for _, _, entry in taken]
 
@@ -120,7 +120,7 @@ class Broadcaster:
     __slots__ = (
         "_factor",
         "_heard_too",
-        "_joined_cards",
+        "_joined_metas",
         "_joined_updates",
         "_limit_of",
         "_member_table",
@@ -129,8 +129,8 @@ class Broadcaster:
         "_root",
         "_updates",
         "buddy",
-        "cards",
         "me",
+        "metas",
         "tag",
     )  # fmt: skip
 
@@ -151,15 +151,15 @@ class Broadcaster:
         self.buddy = buddy
         self.me = me
         self._root = root  # the catalog root
-        self.tag = me.card.key[:4]
+        self.tag = me.meta.key[:4]
         self._member_table = member_table
         self._factor = factor
         self._heard_too = heard_too
         self._updates: BroadcastQueue[bytes] = BroadcastQueue()
         # Node metadata broadcasts have their own queue, because they are large.
-        self.cards: BroadcastQueue[tuple[bytes, bytes]] = BroadcastQueue()
+        self.metas: BroadcastQueue[tuple[bytes, bytes]] = BroadcastQueue()
         self._joined_updates: BroadcastQueue[bytes] = BroadcastQueue()
-        self._joined_cards: BroadcastQueue[tuple[bytes, bytes]] = BroadcastQueue()
+        self._joined_metas: BroadcastQueue[tuple[bytes, bytes]] = BroadcastQueue()
         self._pulse: bytes | None = None
         self._old_pulse: bytes | None = None
         self._limit_of = (0, 0)
@@ -176,7 +176,7 @@ class Broadcaster:
             pulse = self._pulse = self._pack_pulse(self._member_table.digest)
         return pulse
 
-    def _pulse_for(self, to: Card | None) -> bytes:
+    def _pulse_for(self, to: NodeMetadata | None) -> bytes:
         """Return our heartbeat, with the member-list digest that this peer expects."""
         if to is not None and to.hears_of_joined:
             return self._pulse or self.pulse
@@ -186,59 +186,59 @@ class Broadcaster:
 
     def _pack_pulse(self, digest: int) -> bytes:
         me = self.me
-        return PULSE.pack(me.card.boot, me.incarnation, me.card.version, digest, self._root())
+        return PULSE.pack(me.meta.boot, me.incarnation, me.meta.version, digest, self._root())
 
     # --- broadcasts -------------------------------------------------------------------------------
 
     def tell(self, standing: Standing, accuser: bytes) -> None:
         """Queue a broadcast of a member's current state."""
-        queue = self._joined_updates if standing.card.joined else self._updates
-        queue.put(standing.card.key, UPDATE_BYTES, standing.pack(accuser))
+        queue = self._joined_updates if standing.meta.joined else self._updates
+        queue.put(standing.meta.key, UPDATE_BYTES, standing.pack(accuser))
 
-    def introduce(self, card: Card, certificate: bytes) -> None:
+    def introduce(self, meta: NodeMetadata, certificate: bytes) -> None:
         """Queue a broadcast of a member's metadata. Pass `certificate` if the member is new."""
-        size = len(card.packed) + len(certificate) + 6
+        size = len(meta.packed) + len(certificate) + 6
         if size > _ROOM:
             # Too large for one datagram: send the metadata without the certificate.
-            size, certificate = min(len(card.packed) + 3, _ROOM), b""
-        queue = self._joined_cards if card.joined else self.cards
-        queue.put(card.key, size, (card.packed, certificate))
+            size, certificate = min(len(meta.packed) + 3, _ROOM), b""
+        queue = self._joined_metas if meta.joined else self.metas
+        queue.put(meta.key, size, (meta.packed, certificate))
 
     def forget(self, key: bytes) -> None:
         """Drop all queued broadcasts about this member."""
         for queue in (self._updates, self._joined_updates):
             queue.discard(key)
-        for cards in (self.cards, self._joined_cards):
-            cards.discard(key)
+        for metas in (self.metas, self._joined_metas):
+            metas.discard(key)
 
-    def card_known(self, key: bytes) -> None:
+    def meta_known(self, key: bytes) -> None:
         """Count a duplicate of this member's metadata toward its transmit limit."""
-        self.cards.known(key, self._heard_too, self._limit)
-        self._joined_cards.known(key, self._heard_too, self._limit)
+        self.metas.known(key, self._heard_too, self._limit)
+        self._joined_metas.known(key, self._heard_too, self._limit)
 
     def beginning_known(self, key: bytes) -> None:
         """Count a duplicate of this member's first "alive" update toward its transmit limit."""
         self._updates.known(key, self._heard_too, self._limit)
         self._joined_updates.known(key, self._heard_too, self._limit)
 
-    def cards_known(self) -> None:
+    def metas_known(self) -> None:
         """Drop the queued metadata of enrolled members, because other members already have it."""
-        self.cards = BroadcastQueue()
+        self.metas = BroadcastQueue()
 
     @property
     def has_news(self) -> bool:
         """Whether any broadcast is queued."""
         return bool(
             self._updates.waiting
-            or self.cards.waiting
+            or self.metas.waiting
             or self._joined_updates.waiting
-            or self._joined_cards.waiting
+            or self._joined_metas.waiting
         )
 
     @property
-    def untold(self) -> int:
+    def unsent(self) -> int:
         """The number of metadata broadcasts that have never been sent."""
-        return self.cards.untold
+        return self.metas.unsent
 
     @property
     def _limit(self) -> int:
@@ -278,30 +278,30 @@ class Broadcaster:
     def ping(self, number: int, to: Standing) -> Ping:
         """Return a ping for `to`, with piggybacked updates."""
         updates = b"" if self._is_silent(to) else self.updates(to)
-        return Ping(number, to.card.key, self._pulse_for(to.card), updates)
+        return Ping(number, to.meta.key, self._pulse_for(to.meta), updates)
 
     def ack(self, number: int, to: Standing | None) -> Ack:
         """Return the ack for ping `number`, with piggybacked updates."""
         updates = b"" if self._is_silent(to) else self.updates(to)
-        return Ack(number, self._pulse_for(None if to is None else to.card), updates)
+        return Ack(number, self._pulse_for(None if to is None else to.meta), updates)
 
     def gossip(self, to: Standing | None = None) -> Gossip | None:
         """Return the next gossip message for this member, or None if nothing is queued."""
-        joined = bool(self._joined_cards.waiting) and _supports_tokens(to)
-        updates = self._take_updates(to, _UPDATES_SHARE if joined or self.cards.waiting else _ROOM)
+        joined = bool(self._joined_metas.waiting) and _supports_tokens(to)
+        updates = self._take_updates(to, _UPDATES_SHARE if joined or self.metas.waiting else _ROOM)
         room = _ROOM - len(updates)
-        taken = self.cards.take(room, self._limit) if self.cards.waiting else []
+        taken = self.metas.take(room, self._limit) if self.metas.waiting else []
         if joined:
-            room -= sum(len(card) + len(certificate) + 6 for card, certificate in taken)
-            taken += self._joined_cards.take(room, self._limit)
-        cards = tuple(card for card, _ in taken)
+            room -= sum(len(meta) + len(certificate) + 6 for meta, certificate in taken)
+            taken += self._joined_metas.take(room, self._limit)
+        metas = tuple(meta for meta, _ in taken)
         certificates = tuple(certificate for _, certificate in taken if certificate)
-        return Gossip(updates, cards, certificates) if updates or cards else None
+        return Gossip(updates, metas, certificates) if updates or metas else None
 
 
 def _supports_tokens(to: Standing | None) -> bool:
     """Return whether this member supports token nodes; an unknown member is assumed not to."""
-    return to is not None and to.card.hears_of_joined
+    return to is not None and to.meta.hears_of_joined
 
 
 class Gossiper:
@@ -388,7 +388,7 @@ class Gossiper:
         return out
 
     def _is_mass_join(self) -> bool:
-        return self._settings.forward and self._broadcaster.untold >= _MASS_JOIN
+        return self._settings.forward and self._broadcaster.unsent >= _MASS_JOIN
 
     def _pause(self) -> float:
         return self._settings.interval * (_MASS_JOIN_PAUSE if self._is_mass_join() else 1.0)

@@ -1,4 +1,4 @@
-"""The local node: its metadata (`Card`), its incarnation, and clone detection.
+"""The local node: its metadata (`NodeMetadata`), its incarnation, and clone detection.
 
 Only this node raises its own incarnation, to refute a claim that it is not alive. If a false claim uses the
 maximum incarnation, the boot number is raised instead.
@@ -25,7 +25,13 @@ from ringgossip.protocol.membership.member_table import (
     Standing,
     standing_of,
 )
-from ringgossip.protocol.membership.node_metadata import MAX_BOOT, Card, MemberFacts, fault_of, make_card
+from ringgossip.protocol.membership.node_metadata import (
+    MAX_BOOT,
+    MemberFacts,
+    NodeMetadata,
+    fault_of,
+    make_meta,
+)
 from ringgossip.protocol.timers import Deadlines
 from ringgossip.wire.messages import Ping
 
@@ -65,7 +71,7 @@ class LocalNode:
         self._health = health
         self._deadlines = deadlines
         self._next_number = next_number
-        self._rival: Card | None = None  # newer metadata with our key that we did not create
+        self._rival: NodeMetadata | None = None  # newer metadata with our key that we did not create
         self._outbid: bytes | None = None  # nonce of the last `_rival` whose boot number we exceeded
         self.dirty = False  # set when this node's state changes or a broadcast is queued
 
@@ -75,9 +81,9 @@ class LocalNode:
         return self._broadcaster.me
 
     @property
-    def card(self) -> Card:
+    def meta(self) -> NodeMetadata:
         """This node's current metadata."""
-        return self._broadcaster.me.card
+        return self._broadcaster.me.meta
 
     def _become(self, standing: Standing, now: float) -> None:
         self._member_table.put(standing, now)
@@ -87,73 +93,73 @@ class LocalNode:
 
     def change_facts(self, facts: MemberFacts, now: float) -> None:
         """Sign and broadcast new metadata; raise `UsageError` if it is invalid or too large."""
-        if facts != self.card.facts:
-            self._new_card(facts, self.card.boot, self.standing.incarnation, now)
+        if facts != self.meta.facts:
+            self._new_meta(facts, self.meta.boot, self.standing.incarnation, now)
 
-    def _new_card(self, facts: MemberFacts, boot: int, incarnation: int, now: float) -> None:
-        old = self.card
-        card = make_card(self._signer, self._cluster, facts, boot, old.nonce, old.version + 1)
-        self._become(standing_of(card, incarnation, ALIVE), now)
-        self._broadcaster.introduce(card, b"")
+    def _new_meta(self, facts: MemberFacts, boot: int, incarnation: int, now: float) -> None:
+        old = self.meta
+        meta = make_meta(self._signer, self._cluster, facts, boot, old.nonce, old.version + 1)
+        self._become(standing_of(meta, incarnation, ALIVE), now)
+        self._broadcaster.introduce(meta, b"")
 
     def leave(self, now: float) -> None:
         """Mark this node as left and queue the broadcast."""
-        self._become(standing_of(self.card, self.standing.incarnation, LEFT), now)
+        self._become(standing_of(self.meta, self.standing.incarnation, LEFT), now)
         self._broadcaster.tell(self.standing, NOBODY)
 
     def hear(self, boot: int, incarnation: int, state: int, now: float) -> bool:
         """Refute an update that overrides our own state; return whether it was refuted."""
         me = self.standing
-        if not me.is_overridden_by(boot, incarnation, state) or boot != me.card.boot or me.state == LEFT:
+        if not me.is_overridden_by(boot, incarnation, state) or boot != me.meta.boot or me.state == LEFT:
             return False
         if incarnation >= MAX_INCARNATION:
             if boot >= MAX_BOOT:
                 return False
-            self._new_card(me.card.facts, boot + 1, 0, now)
+            self._new_meta(me.meta.facts, boot + 1, 0, now)
         else:
-            self._become(standing_of(me.card, incarnation + 1, ALIVE), now)
+            self._become(standing_of(me.meta, incarnation + 1, ALIVE), now)
             self._broadcaster.tell(self.standing, NOBODY)
         self._health.note(1)
         return True
 
     # --- clones -------------------------------------------------------------------------
 
-    def meet(self, card: Card, live_at: str | None, now: float) -> Out:
+    def meet(self, meta: NodeMetadata, live_at: str | None, now: float) -> Out:
         """Handle received metadata that has our key.
 
         `live_at` is the sender's address if the sender itself holds our key, which proves that it is a clone.
         """
-        mine = self.card
-        if card.nonce == mine.nonce or card.age <= mine.age:
+        mine = self.meta
+        if meta.nonce == mine.nonce or meta.age <= mine.age:
             return []
-        if fault_of(card, self._signer.certificate, self._signer, self._cluster) is not None:
+        if fault_of(meta, self._signer.certificate, self._signer, self._cluster) is not None:
             return []
         if live_at is not None:
             return self._give_way(live_at)
-        if card.nonce == self._outbid:
-            return self._give_way(", ".join(str(address) for address in card.facts.addresses[:2]))
+        if meta.nonce == self._outbid:
+            return self._give_way(", ".join(str(address) for address in meta.facts.addresses[:2]))
         if self._rival is None:
             self._deadlines.set(("challenge", 0), now + _CHALLENGE_SECONDS)
-        if self._rival is None or card.age > self._rival.age:
-            self._rival = card
-        ping = Ping(self._next_number(), card.key, self._broadcaster.pulse, b"")
-        return [Send(address, ping, DATAGRAM) for address in card.facts.addresses[:3]]
+        if self._rival is None or meta.age > self._rival.age:
+            self._rival = meta
+        ping = Ping(self._next_number(), meta.key, self._broadcaster.pulse, b"")
+        return [Send(address, ping, DATAGRAM) for address in meta.facts.addresses[:3]]
 
     def answered(self, boot: int, source: Address) -> Out:
         """Handle a message sent with our key: stop if it comes from the newer rival."""
-        if self._rival is not None and boot == self._rival.boot > self.card.boot:
+        if self._rival is not None and boot == self._rival.boot > self.meta.boot:
             return self._give_way(str(source))
         return []
 
     def challenge_over(self, now: float) -> Out:
         """Outbid the rival's boot number: it did not answer, so it was our own previous run."""
         rival, self._rival = self._rival, None
-        if rival is None or rival.boot < self.card.boot:
+        if rival is None or rival.boot < self.meta.boot:
             return []
         self._outbid = rival.nonce
         if rival.boot >= MAX_BOOT:
             return [Stop("the boot numbers of this node have run out: enroll it again")]
-        self._new_card(self.card.facts, rival.boot + 1, 0, now)
+        self._new_meta(self.meta.facts, rival.boot + 1, 0, now)
         return []
 
     def _give_way(self, where: str) -> Out:

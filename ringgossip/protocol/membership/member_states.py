@@ -24,13 +24,13 @@ from ringgossip.identity import PeerId
 from ringgossip.identity.certificate import NodeCertificate, expired
 from ringgossip.protocol.core import (
     NEVER,
-    CardChanged,
     CertificateReceived,
     Draw,
     LimitHit,
     MemberDown,
     MemberReached,
     MemberUp,
+    MetadataChanged,
     NeedCertificate,
     Out,
     Signer,
@@ -49,7 +49,7 @@ from ringgossip.protocol.membership.member_table import (
     Standing,
     standing_of,
 )
-from ringgossip.protocol.membership.node_metadata import Card, fault_of
+from ringgossip.protocol.membership.node_metadata import NodeMetadata, fault_of
 from ringgossip.protocol.membership.routes import Routes
 from ringgossip.protocol.membership.token_admission import TOO_MANY
 from ringgossip.protocol.settings import MembershipSettings
@@ -57,7 +57,7 @@ from ringgossip.protocol.timers import Deadlines
 
 Statement = tuple[int, int, int]  # boot, incarnation, state
 
-_MAX_PARKED = 256  # node metadata (`Card`) entries waiting for a certificate
+_MAX_PARKED = 256  # node metadata (`NodeMetadata`) entries waiting for a certificate
 _MAX_LEARNED = 512  # certificates received by gossip
 # On average `_WARNERS` members warn a suspect again, `_WARNING` probe intervals before its timeout.
 _WARNERS = 8
@@ -130,7 +130,7 @@ class MemberStates:
         self._suspicions: dict[bytes, Suspicion] = {}
         # Members whose name another node took over: member key -> the new owner's generation.
         self._superseded: dict[bytes, int] = {}
-        self._backoff: dict[PeerId, tuple[Card, Statement | None, Origin]] = {}
+        self._backoff: dict[PeerId, tuple[NodeMetadata, Statement | None, Origin]] = {}
         self._learned: dict[PeerId, NodeCertificate] = {}
         self._read: dict[bytes, None] = {}  # DER certificates already parsed
         self._complained_at = -NEVER
@@ -144,10 +144,10 @@ class MemberStates:
     def hear(self, standing: Standing, statement: Statement, accuser: bytes, now: float) -> Out:
         """Apply an update about a member's current boot. A newer boot requires signed metadata."""
         boot, incarnation, state = statement
-        if boot != standing.card.boot:
+        if boot != standing.meta.boot:
             return []
         if standing.is_overridden_by(boot, incarnation, state):
-            return self._believe(standing_of(standing.card, incarnation, state), now, accuser)
+            return self._believe(standing_of(standing.meta, incarnation, state), now, accuser)
         if state == SUSPECT and standing.state == SUSPECT and incarnation == standing.incarnation:
             return self._confirm(standing, accuser, now)
         return []
@@ -155,10 +155,10 @@ class MemberStates:
     def suspect(self, standing: Standing, now: float) -> Out:
         """Suspect a member that failed our own probe."""
         incarnation = standing.incarnation
-        return self.hear(standing, (standing.card.boot, incarnation, SUSPECT), self._broadcaster.tag, now)
+        return self.hear(standing, (standing.meta.boot, incarnation, SUSPECT), self._broadcaster.tag, now)
 
     def _confirm(self, standing: Standing, accuser: bytes, now: float) -> Out:
-        key = standing.card.key
+        key = standing.meta.key
         suspicion = self._suspicions.get(key)
         if suspicion is not None and suspicion.confirm(accuser):
             self._set_deadline(key, suspicion.deadline, now)
@@ -173,7 +173,7 @@ class MemberStates:
         if standing is None or standing.state != SUSPECT:
             return []
         return self._believe(
-            standing_of(standing.card, standing.incarnation, DEAD), now, self._broadcaster.tag
+            standing_of(standing.meta, standing.incarnation, DEAD), now, self._broadcaster.tag
         )
 
     def suspected_since(self, key: bytes) -> float:
@@ -190,8 +190,8 @@ class MemberStates:
             self._set_deadline(key, suspicion.deadline, -NEVER)
 
     def _believe(self, new: Standing, now: float, accuser: bytes = NOBODY, spread: bool = True) -> Out:
-        card = new.card
-        key = card.key
+        meta = new.meta
+        key = meta.key
         if key in self._superseded and new.state != LEFT:
             return []
         old = self._member_table.by_key.get(key)
@@ -212,8 +212,8 @@ class MemberStates:
             self._broadcaster.tell(new, accuser)
         # A muted member was already reported as down.
         out = self._consequences(old, new) if key not in self._member_table.muted else []
-        if old is not None and old.card is not card and old.card.facts != card.facts:
-            out.append(CardChanged(card.peer))
+        if old is not None and old.meta is not meta and old.meta.facts != meta.facts:
+            out.append(MetadataChanged(meta.peer))
         return out
 
     def conclude(self, new: Standing, now: float) -> Out:
@@ -223,9 +223,9 @@ class MemberStates:
     def _start_suspicion(self, standing: Standing, accuser: bytes, now: float) -> None:
         members = self._member_table.live
         needed = self._settings.confirmations if members - 2 >= self._settings.confirmations else 0
-        span = suspicion_span(self._settings, members, standing.card.facts.patience)
+        span = suspicion_span(self._settings, members, standing.meta.facts.patience)
         suspicion = Suspicion(accuser, now, *span, needed)
-        key = standing.card.key
+        key = standing.meta.key
         self._suspicions[key] = suspicion
         if self._rng.random() * members < _WARNERS and self._settings.buddy:
             self._deadlines.set(("warning", key), suspicion.deadline)
@@ -240,20 +240,20 @@ class MemberStates:
 
     def _consequences(self, old: Standing | None, new: Standing) -> Out:
         """Return the application events and internal notices for a state change."""
-        card = new.card
-        peer, name = card.peer, card.name
+        meta = new.meta
+        peer, name = meta.peer, meta.name
         lives = new.state < DEAD
         lived = old is not None and old.state < DEAD
         if old is None:
-            return [Tell(PeerJoined(name, self._address(new))), MemberUp(peer, card.boot)] if lives else []
+            return [Tell(PeerJoined(name, self._address(new))), MemberUp(peer, meta.boot)] if lives else []
         # Detect a restart by the nonce. The boot number also rises when a member runs out of incarnations.
-        if old.card.nonce != card.nonce and lives:
-            return [Tell(PeerRestarted(name, self._address(new))), MemberUp(peer, card.boot)]
+        if old.meta.nonce != meta.nonce and lives:
+            return [Tell(PeerRestarted(name, self._address(new))), MemberUp(peer, meta.boot)]
         if lives and not lived:
-            return [Tell(PeerRecovered(name)), MemberUp(peer, card.boot)]
+            return [Tell(PeerRecovered(name)), MemberUp(peer, meta.boot)]
         if lived and not lives:
-            if card.key in self._superseded:
-                event: Event = NameTakenOver(name, self._superseded[card.key])
+            if meta.key in self._superseded:
+                event: Event = NameTakenOver(name, self._superseded[meta.key])
             else:
                 event = PeerLeft(name) if new.state == LEFT else PeerLost(name)
             return [Tell(event), MemberDown(peer, left=new.state == LEFT)]
@@ -269,66 +269,66 @@ class MemberStates:
 
     # --- node metadata ----------------------------------------------------------------------------
 
-    def admit(self, card: Card, stated: Statement | None, origin: Origin, now: float) -> Out:
+    def admit(self, meta: NodeMetadata, stated: Statement | None, origin: Origin, now: float) -> Out:
         """Verify and store a member's metadata if it is newer than ours.
 
         `stated` is the member's state according to the sender. It is adopted if the boot is new to us.
         """
-        known = self._member_table.by_key.get(card.key)
-        if known is not None and (known.card.peer != card.peer or card.age <= known.card.age):
+        known = self._member_table.by_key.get(meta.key)
+        if known is not None and (known.meta.peer != meta.peer or meta.age <= known.meta.age):
             return []
-        certificate = self.certificate_of(card.peer)
+        certificate = self.certificate_of(meta.peer)
         if certificate is None:
-            return self._park(card, stated, origin)
-        fault = fault_of(card, certificate, self._signer, self._cluster)
+            return self._park(meta, stated, origin)
+        fault = fault_of(meta, certificate, self._signer, self._cluster)
         if fault is not None:
             return self.complain(origin.peer, fault, now)
-        if known is None and not self._member_table.has_room(card.joined):
+        if known is None and not self._member_table.has_room(meta.joined):
             return [] if certificate.grant is None else [LimitHit(certificate.grant.token, TOO_MANY)]
-        over = self.wall is not None and expired(certificate, self.wall)
-        if known is None and (over or self.ended(certificate) is not None):
-            self._member_table.mute(card.key)
-        out = self._settle_name(card, certificate, now)
-        if card.key in self._superseded:
-            new = standing_of(card, 0, LEFT)
-        elif known is not None and known.card.boot == card.boot and known.card.nonce == card.nonce:
-            new = standing_of(card, known.incarnation, known.state)
-        elif stated is not None and stated[0] == card.boot:
-            new = standing_of(card, stated[1], stated[2])
+        has_expired = self.wall is not None and expired(certificate, self.wall)
+        if known is None and (has_expired or self.ended(certificate) is not None):
+            self._member_table.mute(meta.key)
+        out = self._settle_name(meta, certificate, now)
+        if meta.key in self._superseded:
+            new = standing_of(meta, 0, LEFT)
+        elif known is not None and known.meta.boot == meta.boot and known.meta.nonce == meta.nonce:
+            new = standing_of(meta, known.incarnation, known.state)
+        elif stated is not None and stated[0] == meta.boot:
+            new = standing_of(meta, stated[1], stated[2])
         else:
-            new = standing_of(card, 0, ALIVE)
-        if known is None or known.state >= DEAD or known.card.boot != card.boot:
-            self._routes.introduced(card.key, origin.peer[:8])
-        same = known is not None and known.card.boot == card.boot and known.state == new.state
+            new = standing_of(meta, 0, ALIVE)
+        if known is None or known.state >= DEAD or known.meta.boot != meta.boot:
+            self._routes.introduced(meta.key, origin.peer[:8])
+        same = known is not None and known.meta.boot == meta.boot and known.state == new.state
         out += self._believe(new, now, spread=origin.spread and not same)
         if origin.spread:
-            self._broadcaster.introduce(card, b"" if known is not None else certificate.der)
+            self._broadcaster.introduce(meta, b"" if known is not None else certificate.der)
             self.dirty = True
         return out
 
-    def _settle_name(self, card: Card, certificate: NodeCertificate, now: float) -> Out:
+    def _settle_name(self, meta: NodeMetadata, certificate: NodeCertificate, now: float) -> Out:
         """Resolve a name conflict: the higher generation wins, and a tie goes to the larger peer id."""
         table = self._member_table.by_key
-        rival_key = self._member_table.names.get(card.name)
-        if rival_key is None or rival_key == card.key:
+        rival_key = self._member_table.names.get(meta.name)
+        if rival_key is None or rival_key == meta.key:
             return []
         rival = table[rival_key]
-        theirs = self._generation(rival.card.peer)
-        if (certificate.generation, card.peer) < (theirs, rival.card.peer):
-            self._superseded[card.key] = theirs
+        theirs = self._generation(rival.meta.peer)
+        if (certificate.generation, meta.peer) < (theirs, rival.meta.peer):
+            self._superseded[meta.key] = theirs
             return []
-        self._member_table.name(card.name, card.key)
+        self._member_table.name(meta.name, meta.key)
         if rival_key == self._member_table.me:
             self.dirty = True
             return [
-                Tell(NameTakenOver(card.name, certificate.generation)),
+                Tell(NameTakenOver(meta.name, certificate.generation)),
                 Stop(
-                    f"the name {card.name!r} was enrolled again (generation {certificate.generation}) and "
+                    f"the name {meta.name!r} was enrolled again (generation {certificate.generation}) and "
                     "runs elsewhere; this node's credentials are out of date"
                 ),
             ]
         self._superseded[rival_key] = certificate.generation
-        return self._believe(standing_of(rival.card, rival.incarnation, LEFT), now, spread=False)
+        return self._believe(standing_of(rival.meta, rival.incarnation, LEFT), now, spread=False)
 
     def _generation(self, peer: PeerId) -> int:
         if peer[:8] == self._member_table.me:
@@ -336,12 +336,12 @@ class MemberStates:
         certificate = self.certificate_of(peer)
         return certificate.generation if certificate is not None else 0
 
-    def _park(self, card: Card, stated: Statement | None, origin: Origin) -> Out:
-        self._backoff.pop(card.peer, None)
+    def _park(self, meta: NodeMetadata, stated: Statement | None, origin: Origin) -> Out:
+        self._backoff.pop(meta.peer, None)
         if len(self._backoff) >= _MAX_PARKED:
             del self._backoff[next(iter(self._backoff))]
-        self._backoff[card.peer] = (card, stated, origin)
-        return [NeedCertificate(card.peer, origin.peer)]
+        self._backoff[meta.peer] = (meta, stated, origin)
+        return [NeedCertificate(meta.peer, origin.peer)]
 
     # --- certificates ---------------------------------------------------------------------
 
@@ -390,7 +390,7 @@ class MemberStates:
             return []
         self._complained_at = now
         standing = self._member_table.by_key.get(peer[:8])
-        name = standing.card.name if standing is not None else peer.hex()[:12]
+        name = standing.meta.name if standing is not None else peer.hex()[:12]
         return [Tell(PeerProtocolError(name, reason))]
 
     # --- tombstones -------------------------------------------------------------------------------
@@ -430,14 +430,14 @@ class Expiry:
     def clock_read(self, wall: int, now: float) -> Out:
         """Record the wall-clock time, in Unix seconds, and recheck all certificates."""
         self._states.wall = wall
-        return self.look(now)
+        return self.recheck(now)
 
-    def look(self, now: float) -> Out:
+    def recheck(self, now: float) -> Out:
         """Recheck every member's certificate, and mute or unmute the member accordingly."""
         member_table, wall = self._member_table, self._states.wall
         out: Out = []
         for key, standing in list(member_table.by_key.items()):
-            certificate = self._states.certificate_of(standing.card.peer)
+            certificate = self._states.certificate_of(standing.meta.peer)
             if key == member_table.me or certificate is None:
                 continue
             ended = self._states.ended(certificate)
@@ -450,29 +450,29 @@ class Expiry:
                 out += self._mute(standing, ended)
             agreed = wall is not None and wall > certificate.not_after + LENIENT
             if (agreed or (fresh and ended is not None)) and standing.state < DEAD:
-                out += self._states.conclude(standing_of(standing.card, standing.incarnation, LEFT), now)
+                out += self._states.conclude(standing_of(standing.meta, standing.incarnation, LEFT), now)
         return out
 
     def _mute(self, standing: Standing, ended: NodeCertificate | None) -> Out:
-        card = standing.card
-        self._member_table.mute(card.key)
+        meta = standing.meta
+        self._member_table.mute(meta.key)
         self._states.dirty = True
         if standing.state >= DEAD:
             return []
         if ended is not None:
-            event = PeerLeft(card.name) if ended.retires else NameTakenOver(card.name, ended.generation)
-            return [Tell(event), MemberDown(card.peer, left=True)]
+            event = PeerLeft(meta.name) if ended.retires else NameTakenOver(meta.name, ended.generation)
+            return [Tell(event), MemberDown(meta.peer, left=True)]
         place = next(iter(self._routes.addresses(standing)), None)
-        certificate = self._states.certificate_of(card.peer)
+        certificate = self._states.certificate_of(meta.peer)
         remedy = "" if certificate is None else f": {certificate.renewal}"
-        reason = f"the certificate of {card.name!r} has expired (is a clock wrong?){remedy}"
+        reason = f"the certificate of {meta.name!r} has expired (is a clock wrong?){remedy}"
         refused = StrangerRefused("" if place is None else str(place), reason)
-        return [Tell(refused), MemberDown(card.peer, left=True)]
+        return [Tell(refused), MemberDown(meta.peer, left=True)]
 
     def _unmute(self, standing: Standing) -> Out:
-        card = standing.card
-        self._member_table.unmute(card.key)
+        meta = standing.meta
+        self._member_table.unmute(meta.key)
         self._states.dirty = True
         return (
-            [Tell(PeerRecovered(card.name)), MemberUp(card.peer, card.boot)] if standing.state < DEAD else []
+            [Tell(PeerRecovered(meta.name)), MemberUp(meta.peer, meta.boot)] if standing.state < DEAD else []
         )

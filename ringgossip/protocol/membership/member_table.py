@@ -7,7 +7,7 @@ overridden state never returns. Only the member itself raises its incarnation, w
 This differs from SWIM in one rule. In SWIM, "dead" overrides every "alive", so a member wrongly declared dead
 must rejoin under another name. Here it refutes "dead" like a suspicion, which heals partitions.
 
-Updates are O(1), except for deaths. A member costs about 100 bytes per table, because node metadata (`Card`)
+Updates are O(1), except for deaths. A member costs about 100 bytes per table, because node metadata
 and `Standing` objects are shared between tables.
 
 Source: SWIM (Das et al. 2002), section 4.2.
@@ -24,7 +24,7 @@ from ringgossip.identity.certificate import NodeCertificate, expired
 from ringgossip.identity.member import Member
 from ringgossip.protocol import flag_rows
 from ringgossip.protocol.core import Draw, Out
-from ringgossip.protocol.membership.node_metadata import Card
+from ringgossip.protocol.membership.node_metadata import NodeMetadata
 
 # --- the table --------------------------------------------------------------------------------
 
@@ -48,41 +48,41 @@ Update = tuple[bytes, int, int, int, bytes]
 class Standing:
     """A member's metadata, incarnation and state. Treated as immutable, so that tables can share it."""
 
-    __slots__ = ("card", "incarnation", "member", "state")
+    __slots__ = ("incarnation", "member", "meta", "state")
 
-    def __init__(self, card: Card, incarnation: int, state: int) -> None:
-        self.card = card
+    def __init__(self, meta: NodeMetadata, incarnation: int, state: int) -> None:
+        self.meta = meta
         self.incarnation = incarnation
         self.state = state
         self.member: Member | None = None  # cached `Member` view for other state machines
 
     def as_member(self, state: int) -> Member:
         """Return a `Member` view with the given state."""
-        card = self.card
-        return Member(card.peer, card.name, STATE_NAMES[state], card.boot, self.incarnation, card.facts)
+        meta = self.meta
+        return Member(meta.peer, meta.name, STATE_NAMES[state], meta.boot, self.incarnation, meta.facts)
 
     def pack(self, accuser: bytes = NOBODY) -> bytes:
         """Serialize as a gossip update."""
-        card = self.card
-        return _HEAD.pack(card.key, card.boot, self.incarnation, self.state) + accuser
+        meta = self.meta
+        return _HEAD.pack(meta.key, meta.boot, self.incarnation, self.state) + accuser
 
     def list_entry(self) -> bytes:
         """Serialize as a member-list entry for push-pull sync."""
-        return self.pack(self.card.version.to_bytes(4, "big"))
+        return self.pack(self.meta.version.to_bytes(4, "big"))
 
     def has_begun(self, boot: int) -> bool:
         """Return whether the member is alive in this boot and has never had to refute."""
-        return self.state == ALIVE and self.incarnation == 0 and self.card.boot == boot
+        return self.state == ALIVE and self.incarnation == 0 and self.meta.boot == boot
 
     def is_overridden_by(self, boot: int, incarnation: int, state: int) -> bool:
         """Return whether an update takes precedence over this state."""
-        return (boot, incarnation, state) > (self.card.boot, self.incarnation, self.state)
+        return (boot, incarnation, state) > (self.meta.boot, self.incarnation, self.state)
 
 
 @lru_cache(maxsize=4096)
-def standing_of(card: Card, incarnation: int, state: int) -> Standing:
+def standing_of(meta: NodeMetadata, incarnation: int, state: int) -> Standing:
     """Return a cached, shared `Standing` with these values."""
-    return Standing(card, incarnation, state)
+    return Standing(meta, incarnation, state)
 
 
 def read_updates(packed: bytes) -> list[Update]:
@@ -96,11 +96,11 @@ def draw_below(rng: Draw, bound: int) -> int:
 
 
 @lru_cache(maxsize=2)
-def _shared_table(cards: tuple[Card, ...]) -> tuple[dict[bytes, Standing], dict[str, bytes], int]:
-    """Return the table, names and digest with all `cards` alive; cached for a simulated cluster."""
-    table = {card.key: standing_of(card, 0, ALIVE) for card in cards}
-    names = {card.name: card.key for card in cards}
-    return table, names, reduce(lambda digest, card: digest ^ card.fingerprint, cards, 0)
+def _shared_table(metas: tuple[NodeMetadata, ...]) -> tuple[dict[bytes, Standing], dict[str, bytes], int]:
+    """Return the table, names and digest with all `metas` alive; cached for a simulated cluster."""
+    table = {meta.key: standing_of(meta, 0, ALIVE) for meta in metas}
+    names = {meta.name: meta.key for meta in metas}
+    return table, names, reduce(lambda digest, meta: digest ^ meta.fingerprint, metas, 0)
 
 
 class MemberTable:
@@ -121,7 +121,7 @@ class MemberTable:
         "names",
     )  # fmt: skip
 
-    def __init__(self, me: Card, most: int) -> None:
+    def __init__(self, me: NodeMetadata, most: int) -> None:
         self.me = me.key
         self.most = most
         self.by_key: dict[bytes, Standing] = {me.key: standing_of(me, 0, ALIVE)}
@@ -138,18 +138,18 @@ class MemberTable:
 
     def put(self, standing: Standing, now: float) -> None:
         """Add a member or replace its state. The caller has checked that `standing` is newer."""
-        card = standing.card
-        key = card.key
+        meta = standing.meta
+        key = meta.key
         old = self.by_key.get(key)
         was = old is not None and old.state < DEAD
         is_ = standing.state < DEAD
         self.by_key[key] = standing
-        if old is None or old.card.name != card.name:
-            self._writable_names().setdefault(card.name, key)
+        if old is None or old.meta.name != meta.name:
+            self._writable_names().setdefault(meta.name, key)
         if was and old is not None:
-            self._mark(old.card)
+            self._mark(old.meta)
         if is_:
-            self._mark(card)
+            self._mark(meta)
         if is_ and not was:
             self.live += 1
             self.fallen.pop(key, None)
@@ -161,13 +161,13 @@ class MemberTable:
         elif old is None:
             self.fallen[key] = now
 
-    def _mark(self, card: Card) -> None:
+    def _mark(self, meta: NodeMetadata) -> None:
         """Toggle a member's fingerprint in the digests."""
-        self.digest ^= card.fingerprint
-        if not card.joined:
-            self._enrolled ^= card.fingerprint
+        self.digest ^= meta.fingerprint
+        if not meta.joined:
+            self._enrolled ^= meta.fingerprint
 
-    def digest_with(self, other: Card | None) -> int:
+    def digest_with(self, other: NodeMetadata | None) -> int:
         """Return the digest to compare with `other`: without token nodes unless it supports them."""
         return self.digest if other is not None and other.hears_of_joined else self._enrolled
 
@@ -176,12 +176,12 @@ class MemberTable:
         standing = self.by_key.pop(key)
         del self.fallen[key]
         self.muted.pop(key, None)
-        if self.names.get(standing.card.name) == key:
-            del self._writable_names()[standing.card.name]
+        if self.names.get(standing.meta.name) == key:
+            del self._writable_names()[standing.meta.name]
 
-    def fill(self, cards: tuple[Card, ...]) -> None:
+    def fill(self, metas: tuple[NodeMetadata, ...]) -> None:
         """Bulk-load enrolled members into a new table. Much faster than calling `put` for each."""
-        table, names, self.digest = _shared_table(cards)
+        table, names, self.digest = _shared_table(metas)
         mine = self.by_key[self.me]
         self.by_key.update(table)
         self.by_key[self.me] = mine
@@ -189,7 +189,7 @@ class MemberTable:
             self.names, self._lent = names, True
         else:
             self._writable_names().update(names)
-        self.digest ^= 0 if self.me in table else mine.card.fingerprint
+        self.digest ^= 0 if self.me in table else mine.meta.fingerprint
         self._enrolled = self.digest
         self._ring = list(self.by_key)
         for key in (self.me, *self.muted):
@@ -211,8 +211,8 @@ class MemberTable:
 
         Token nodes (`joined`) may fill only half of the table, so that they cannot crowd out enrolled nodes.
         """
-        if joined and sum(standing.card.joined for standing in self.by_key.values()) >= self.most // 2:
-            gone = next((key for key in self.fallen if self.by_key[key].card.joined), None)
+        if joined and sum(standing.meta.joined for standing in self.by_key.values()) >= self.most // 2:
+            gone = next((key for key in self.fallen if self.by_key[key].meta.joined), None)
             if gone is None:
                 return False
             self.forget(gone)
@@ -290,7 +290,7 @@ class MemberTable:
         """Return the other live, unmuted members. The caller must not keep or modify the result."""
         return self._ring
 
-    def list_entries(self, low: bytes, high: bytes, other: Card | None) -> dict[bytes, Standing]:
+    def list_entries(self, low: bytes, high: bytes, other: NodeMetadata | None) -> dict[bytes, Standing]:
         """Return the members with keys in [low, high] that may be sent to `other`, sorted by key.
 
         Scans the whole table, so use it only for push-pull sync.
@@ -299,7 +299,7 @@ class MemberTable:
         return {
             key: table[key]
             for key in sorted(table)
-            if low <= key <= high and (all_ or not table[key].card.joined)
+            if low <= key <= high and (all_ or not table[key].meta.joined)
         }
 
 
@@ -322,7 +322,7 @@ class Rollout:
         flags: flag_rows.FlagRows,
         extended: Callable[[NodeCertificate], NodeCertificate],
     ) -> None:
-        """`flags` are the persisted flags from earlier calls of `look`. `extended` applies extensions."""
+        """`flags` are the persisted flags from earlier calls of `recheck`. `extended` applies extensions."""
         self._extended = extended
         self.complete = False
         self._ability = ability
@@ -330,7 +330,7 @@ class Rollout:
         self._members = members
         self._able = dict.fromkeys(flag_rows.members_with(flags, ability))
 
-    def look(self, wall: float) -> Out:
+    def recheck(self, wall: float) -> Out:
         """Update `complete` from the current members; `wall` is in Unix seconds."""
         catalog = self._catalog
         valid = {

@@ -3,7 +3,7 @@
 This module dispatches messages and timers to the others in the package:
 
 - `failure_detector` probes members, and suspects them before declaring them dead.
-- `gossip` spreads state updates and node metadata (`Card`).
+- `gossip` spreads state updates and node metadata (`NodeMetadata`).
 - `member_table` orders updates, so that all views converge.
 - `push_pull` compares member lists on joining, and when digests differ for longer than gossip takes. It also
   retries dead members, so that partitions heal.
@@ -51,7 +51,7 @@ from ringgossip.protocol.membership.member_table import (
     Standing,
     standing_of,
 )
-from ringgossip.protocol.membership.node_metadata import Card, MemberFacts, make_card, read_card
+from ringgossip.protocol.membership.node_metadata import MemberFacts, NodeMetadata, make_meta, read_meta
 from ringgossip.protocol.membership.push_pull import PushPull, Reconnecting, answer
 from ringgossip.protocol.membership.routes import Routes
 from ringgossip.protocol.membership.seeds import CONFIGURED, Seeds
@@ -131,16 +131,16 @@ class Membership:
         `ended` returns the certificate that revoked a given one, or None if it is valid. `extended` returns a
         certificate with the end that is in force. `choose` replaces the random choice of gossip partners.
         """
-        card = make_card(signer, cluster, facts, boot, nonce, 1)
-        me = standing_of(card, 0, ALIVE)
-        self.me = card.peer
-        self._member_table = MemberTable(card, settings.most_members)
-        self._routes = Routes(by_link_alone=card.joined)
+        meta = make_meta(signer, cluster, facts, boot, nonce, 1)
+        me = standing_of(meta, 0, ALIVE)
+        self.me = meta.peer
+        self._member_table = MemberTable(meta, settings.most_members)
+        self._routes = Routes(by_link_alone=meta.joined)
         self._table = self._member_table.by_key
         self._alive: tuple[PeerId, ...] | None = None  # cached result of `alive`
         self._members: tuple[Member, ...] = ()
         self._members_of: tuple[PeerId, ...] = ()  # the `_alive` value that `_members` was built from
-        self._key = card.key
+        self._key = meta.key
         self._certificates = certificates
         self._settings = settings
         self._rng = rng
@@ -183,14 +183,14 @@ class Membership:
         """Return a peer's name, or a prefix of its id if the name is unknown."""
         standing = self._standing(peer)
         if standing is not None:
-            return standing.card.name
+            return standing.meta.name
         certificate = self._certificates(peer)
         return certificate.name if certificate is not None else peer.hex()[:12]
 
     @property
-    def own_card(self) -> bytes:
+    def own_meta(self) -> bytes:
         """Our packed metadata, as sent in a hello."""
-        return self._table[self._member_table.me].card.packed
+        return self._table[self._member_table.me].meta.packed
 
     @property
     def state_digest(self) -> bytes:
@@ -207,7 +207,7 @@ class Membership:
         found = [
             self._as_member(standing)
             for key, standing in self._table.items()
-            if key == me or owner.get(standing.card.name, key) == key
+            if key == me or owner.get(standing.meta.name, key) == key
         ]
         self._members = tuple(sorted(found, key=lambda member: (member.name, member.peer)))
         self._members_of = alive
@@ -226,7 +226,7 @@ class Membership:
     def peer_named(self, name: str) -> PeerId | None:
         """Return the id of the member that owns a name."""
         key = self._member_table.names.get(name)
-        return self._table[key].card.peer if key is not None else None
+        return self._table[key].meta.peer if key is not None else None
 
     def addresses(self, peer: PeerId) -> list[Address]:
         """Return a member's addresses, starting with the one that last worked."""
@@ -251,8 +251,8 @@ class Membership:
         return [
             (certificate, self._member_table.fallen.get(key, NEVER))
             for key, standing in self._table.items()
-            if standing.card.joined and standing.state != LEFT
-            if (certificate := self._states.certificate_of(standing.card.peer)) is not None
+            if standing.meta.joined and standing.state != LEFT
+            if (certificate := self._states.certificate_of(standing.meta.peer)) is not None
             if self._states.ended(certificate) is None
         ]
 
@@ -265,7 +265,7 @@ class Membership:
             self._alive = (
                 *ours,
                 *[
-                    standing.card.peer
+                    standing.meta.peer
                     for key, standing in self._table.items()
                     if standing.state < DEAD and key != me and key not in muted
                 ],
@@ -274,11 +274,11 @@ class Membership:
 
     def _standing(self, peer: PeerId) -> Standing | None:
         standing = self._table.get(peer[:8])
-        return standing if standing is not None and standing.card.peer == peer else None
+        return standing if standing is not None and standing.meta.peer == peer else None
 
     def _as_member(self, standing: Standing) -> Member:
-        card = standing.card
-        if card.key in self._member_table.muted:
+        meta = standing.meta
+        if meta.key in self._member_table.muted:
             return standing.as_member(LEFT)
         if standing.member is None:
             standing.member = standing.as_member(standing.state)
@@ -294,9 +294,9 @@ class Membership:
         self._seeds.start(now)
         return self._seeds_due(now)
 
-    def acquaint(self, cards: tuple[Card, ...]) -> None:
+    def acquaint(self, metas: tuple[NodeMetadata, ...]) -> None:
         """Load these members as alive without a join, for simulations that start with a formed cluster."""
-        self._member_table.fill(cards)
+        self._member_table.fill(metas)
         self._alive = None
         self._broadcaster.changed()
 
@@ -322,7 +322,7 @@ class Membership:
 
     def credentials_changed(self, now: float) -> Out:
         """Recheck certificates after a revocation or an extension, and mute or unmute members."""
-        return self._finish(self._expiry.look(now), now)
+        return self._finish(self._expiry.recheck(now), now)
 
     def catalog_changed(self) -> None:
         """Have the next heartbeat carry the new root of the catalog."""
@@ -364,7 +364,7 @@ class Membership:
         """Return an address that we advertise and the name of another member that answers there, if any."""
         found = self._seeds.usurper()
         standing = None if found is None else self._table.get(found[1])
-        return None if found is None or standing is None else (found[0], standing.card.name)
+        return None if found is None or standing is None else (found[0], standing.meta.name)
 
     def set_seeds(self, source: str, addresses: Iterable[Address], now: float) -> Out:
         """Replace the seeds of one source, and dial the new ones."""
@@ -396,23 +396,23 @@ class Membership:
         """Handle a failed dial; seeds are retried with backoff."""
         if peer is None:
             self._seeds.failed(address, now)
-            if address in self._table[self._key].card.facts.addresses and len(self.alive()) > 1:
+            if address in self._table[self._key].meta.facts.addresses and len(self.alive()) > 1:
                 self._seeds.drop(address)  # It is ours, behind a NAT that does not loop connections back.
             self._schedule_seeds()
         return []
 
-    def card_heard(self, packed: bytes, from_peer: PeerId, now: float) -> Out:
+    def meta_heard(self, packed: bytes, from_peer: PeerId, now: float) -> Out:
         """Handle the metadata in a peer's hello."""
         try:
-            card = read_card(packed)
+            meta = read_meta(packed)
         except PeerMisbehaved as error:
             return self._states.complain(from_peer, str(error), now)
-        if card.peer == self.me:
-            where = str(card.facts.addresses[0]) if card.facts.addresses else ""
+        if meta.peer == self.me:
+            where = str(meta.facts.addresses[0]) if meta.facts.addresses else ""
             return self._finish(
-                self._local_node.meet(card, where if from_peer == self.me else None, now), now
+                self._local_node.meet(meta, where if from_peer == self.me else None, now), now
             )
-        return self._finish(self._states.admit(card, None, Origin(from_peer), now), now)
+        return self._finish(self._states.admit(meta, None, Origin(from_peer), now), now)
 
     def certificate_arrived(self, certificate: "NodeCertificate", now: float) -> Out:
         """Handle a verified certificate, which pending metadata may be waiting for."""
@@ -453,17 +453,17 @@ class Membership:
     def _hear_ourselves(self, message: Message, source: Source, now: float) -> Out:
         """Handle a message sent with our own key: either our own message looped back, or a clone's."""
         if isinstance(message, Cards):
-            return self._push_pull.hear_cards(message, self.me, source, now)
+            return self._push_pull.hear_metas(message, self.me, source, now)
         if isinstance(message, CardsWanted):
             return self._push_pull.hear_wishes(message, self.me, source, now)
         if isinstance(message, Ping | Ack) and isinstance(source, Address):
-            boot, mine = PULSE.unpack(message.pulse)[0], self._broadcaster.me.card.boot
+            boot, mine = PULSE.unpack(message.pulse)[0], self._broadcaster.me.meta.boot
             if boot > mine:
                 out = self._local_node.answered(boot, source)
                 return out or self._push_pull.want((self._key,), (), self.me, source, now)
             if boot < mine and isinstance(message, Ping):
                 return [
-                    Send(source, Cards((self.own_card,), (), b""), DATAGRAM),
+                    Send(source, Cards((self.own_meta,), (), b""), DATAGRAM),
                     Send(source, self._broadcaster.ack(message.number, None), DATAGRAM),
                 ]
         return []
@@ -493,7 +493,7 @@ class Membership:
                 if self._routes.answered(standing, source, now):
                     out.append(MemberReached(sender))
             elif ours and self._routes.answered_on_link(standing, now):
-                out.append(Tell(DatagramsBlocked(standing.card.name)))
+                out.append(Tell(DatagramsBlocked(standing.meta.name)))
         return out
 
     def _hear_ping_request(self, message: PingRequest, sender: PeerId, source: Source, now: float) -> Out:
@@ -518,11 +518,11 @@ class Membership:
     def _hear_page(self, message: MembersPage, sender: PeerId, source: Source, now: float) -> Out:
         return self._push_pull.hear_page(message, sender, source, now)
 
-    def _hear_cards_wanted(self, message: CardsWanted, sender: PeerId, source: Source, now: float) -> Out:
+    def _hear_metas_wanted(self, message: CardsWanted, sender: PeerId, source: Source, now: float) -> Out:
         return self._push_pull.hear_wishes(message, sender, source, now)
 
-    def _hear_cards(self, message: Cards, sender: PeerId, source: Source, now: float) -> Out:
-        return self._push_pull.hear_cards(message, sender, source, now)
+    def _hear_metas(self, message: Cards, sender: PeerId, source: Source, now: float) -> Out:
+        return self._push_pull.hear_metas(message, sender, source, now)
 
     def _hear_heartbeat(
         self, pulse: bytes, sender: PeerId, source: Source, now: float, out: Out
@@ -531,20 +531,20 @@ class Membership:
         boot, incarnation, version, digest, root = PULSE.unpack(pulse)
         key = sender[:8]
         standing = self._table.get(key)
-        if standing is None or standing.card.peer != sender:
+        if standing is None or standing.meta.peer != sender:
             out += self._push_pull.want((), (key,), sender, source, now)
             return None
-        card = standing.card
-        if boot < card.boot:
+        meta = standing.meta
+        if boot < meta.boot:
             # An older boot is a replay or a clone. Send the newer metadata, which makes a clone stop.
-            out.append(answer(sender, source, Cards((card.packed,), (), b"")))
+            out.append(answer(sender, source, Cards((meta.packed,), (), b"")))
             return standing
-        if boot > card.boot or version > card.version:
+        if boot > meta.boot or version > meta.version:
             out += self._push_pull.want((key,), (), sender, source, now)
         elif incarnation > standing.incarnation:
             out += self._states.hear(standing, (boot, incarnation, ALIVE), NOBODY, now)
             standing = self._table[key]
-        if digest == self._member_table.digest_with(card):
+        if digest == self._member_table.digest_with(meta):
             self._push_pull.agree(key)
         else:
             out += self._push_pull.differ(standing, now)
@@ -611,7 +611,7 @@ class Membership:
             # Do not dial a seed address that belongs to a live member.
             for key in self._member_table.others():
                 standing = self._table[key]
-                if standing.state == ALIVE and address in standing.card.facts.addresses:
+                if standing.state == ALIVE and address in standing.meta.facts.addresses:
                     self._seeds.answered(address, key)
                     break
         out = self._seeds.wake(now)
@@ -639,6 +639,6 @@ _HANDLERS: dict[type[Message], Callable[..., Out]] = {
     Nack: Membership._hear_nack,
     Gossip: Membership._hear_gossip,
     MembersPage: Membership._hear_page,
-    CardsWanted: Membership._hear_cards_wanted,
-    Cards: Membership._hear_cards,
+    CardsWanted: Membership._hear_metas_wanted,
+    Cards: Membership._hear_metas,
 }

@@ -1,4 +1,4 @@
-"""Node metadata (`Card`): a member's description of itself, signed so that relays cannot alter it.
+"""Node metadata (`NodeMetadata`): a member's description of itself, signed so that relays cannot alter it.
 
 The packed form is a 64-byte Ed25519 signature followed by the msgpack array
 
@@ -142,7 +142,7 @@ def unknown_kinds(abilities: Iterable[str]) -> dict[str, str]:
 
 # --- node metadata --------------------------------------------------------------------------------
 
-MAX_CARD_BYTES = 1200
+MAX_META_BYTES = 1200
 MAX_BOOT = 2**63 - 1
 MAX_VERSION = 2**32 - 1
 KEY_BYTES = 8
@@ -158,8 +158,8 @@ _DOMAIN = b"ringgossip card 1\0"
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Card:
-    """Node metadata, packed and parsed. Created by `read_card`; untrusted until `fault_of` passes it."""
+class NodeMetadata:
+    """Node metadata, packed and parsed. Created by `read_meta`; untrusted until `fault_of` passes it."""
 
     packed: bytes
     name: str
@@ -179,9 +179,9 @@ class Card:
         return (self.boot, self.nonce, self.version)
 
 
-def make_card(
+def make_meta(
     signer: Signer, cluster: str, facts: MemberFacts, boot: int, nonce: bytes, version: int
-) -> Card:
+) -> NodeMetadata:
     """Build and sign this node's metadata. Raise `UsageError` if it is invalid or too large."""
     ours = signer.certificate
     if not 0 <= boot <= MAX_BOOT or not 0 <= version <= MAX_VERSION or len(nonce) != NONCE_BYTES:
@@ -200,22 +200,22 @@ def make_card(
          facts.state, refuses, facts.wants, facts.disk_free, *more]
     )  # fmt: skip
     packed = signer.sign(_signed(cluster, body)) + body
-    if len(packed) > MAX_CARD_BYTES:
+    if len(packed) > MAX_META_BYTES:
         raise UsageError(
-            f"this node's metadata is {len(packed)} bytes, at most {MAX_CARD_BYTES} are "
+            f"this node's metadata is {len(packed)} bytes, at most {MAX_META_BYTES} are "
             "allowed: use fewer or shorter addresses"
         )
     try:
-        return read_card(packed)
+        return read_meta(packed)
     except PeerMisbehaved as error:
         raise UsageError(f"other members would refuse this node's metadata: {error}") from None
 
 
 @lru_cache(maxsize=4096)
-def read_card(packed: bytes) -> Card:
+def read_meta(packed: bytes) -> NodeMetadata:
     """Parse metadata without verifying it. Raise `PeerMisbehaved` if it is malformed."""
-    if not SIGNATURE_BYTES < len(packed) <= MAX_CARD_BYTES:
-        raise PeerMisbehaved(f"its metadata has an invalid size: {len(packed)} bytes (max {MAX_CARD_BYTES})")
+    if not SIGNATURE_BYTES < len(packed) <= MAX_META_BYTES:
+        raise PeerMisbehaved(f"its metadata has an invalid size: {len(packed)} bytes (max {MAX_META_BYTES})")
     try:
         fields = msgpack.unpackb(
             memoryview(packed)[SIGNATURE_BYTES:],
@@ -258,20 +258,20 @@ def read_card(packed: bytes) -> Card:
     )  # fmt: skip
     fingerprint = int.from_bytes(hash_tagged("ringgossip 1 member list", packed)[:8], "big")
     joined, hears = JOINED in facts.abilities, TOKENS in facts.abilities
-    return Card(
+    return NodeMetadata(
         packed, name, PeerId(peer), boot, nonce, version, facts, peer[:KEY_BYTES], fingerprint, joined, hears
     )
 
 
-def fault_of(card: Card, certificate: NodeCertificate, signer: Signer, cluster: str) -> str | None:
-    """Verify `card` against `certificate`; return the problem, or None. Takes about 100 us."""
-    if certificate.peer_id != card.peer or certificate.name != card.name:
-        return f"the metadata of {card.name!r} does not match its certificate"
-    if card.joined != (certificate.grant is not None):
-        return f"the metadata and certificate of {card.name!r} disagree on whether it joined by a token"
-    signature, body = card.packed[:SIGNATURE_BYTES], card.packed[SIGNATURE_BYTES:]
+def fault_of(meta: NodeMetadata, certificate: NodeCertificate, signer: Signer, cluster: str) -> str | None:
+    """Verify `meta` against `certificate`; return the problem, or None. Takes about 100 us."""
+    if certificate.peer_id != meta.peer or certificate.name != meta.name:
+        return f"the metadata of {meta.name!r} does not match its certificate"
+    if meta.joined != (certificate.grant is not None):
+        return f"the metadata and certificate of {meta.name!r} disagree on whether it joined by a token"
+    signature, body = meta.packed[:SIGNATURE_BYTES], meta.packed[SIGNATURE_BYTES:]
     if not signer.verify(certificate, signature, _signed(cluster, body)):
-        return f"the metadata of {card.name!r} is not signed by that node"
+        return f"the metadata of {meta.name!r} is not signed by that node"
     return None
 
 

@@ -1,6 +1,6 @@
 """Push-pull sync: compare member lists with seeds, with members, and with those declared dead.
 
-Gossip delivers state updates, and missing node metadata (`Card`) is requested on demand. Full lists cost
+Gossip delivers state updates, and missing node metadata is requested on demand. Full lists cost
 O(members), so they are compared only on joining, and when a peer's digest differs from ours for longer than
 gossip takes to converge. One side sends pages of states, and the other replies with what the first lacks. A
 page covers a whole key range, so each is answered independently. Token nodes are omitted for members that do
@@ -33,7 +33,7 @@ from ringgossip.protocol.membership.member_table import (
     Update,
     read_updates,
 )
-from ringgossip.protocol.membership.node_metadata import EXTENSIONS, Card, read_card
+from ringgossip.protocol.membership.node_metadata import EXTENSIONS, NodeMetadata, read_meta
 from ringgossip.protocol.membership.routes import Routes
 from ringgossip.protocol.settings import MembershipSettings
 from ringgossip.protocol.timers import Deadlines
@@ -47,7 +47,7 @@ HIGHEST = b"\xff" * 8
 _PAGE_ENTRIES = (MAX_DATAGRAM_PLAINTEXT - 32) // UPDATE_BYTES
 DATAGRAM_ROOM = MAX_DATAGRAM_PLAINTEXT - 16
 LINK_ROOM = 60_000
-_MAX_CARDS = 100
+_MAX_METAS = 100
 
 Source = Address | LinkId
 
@@ -60,7 +60,7 @@ _MAX_PAGES = 24  # max datagrams per list; longer lists wait for a link
 _STARTER_ENTRIES = 8
 _STARTUP_SECONDS = 5.0  # seconds after startup during which everything we learn is assumed known to others
 _AGREEING_MEMBERS = 4  # stop broadcasting queued metadata once this many members report our digest
-_FEW_CARDS = 16  # metadata from a sync reply is rebroadcast only up to this many entries
+_FEW_METAS = 16  # metadata from a sync reply is rebroadcast only up to this many entries
 _MAX_GREETED = 64  # max members notified directly after a restart
 
 
@@ -75,7 +75,7 @@ class Difference:
     heard: list[Update] = field(default_factory=list)
 
 
-def pages(member_table: MemberTable, whole: bool, to: Card | None) -> list[MembersPage]:
+def pages(member_table: MemberTable, whole: bool, to: NodeMetadata | None) -> list[MembersPage]:
     """Return our member list for a peer: one page if `whole` (for a link), else datagram-sized pages."""
     listed = member_table.list_entries(LOWEST, HIGHEST, to)
     entries = [(key, standing.list_entry()) for key, standing in listed.items()]
@@ -92,7 +92,7 @@ def pages(member_table: MemberTable, whole: bool, to: Card | None) -> list[Membe
     return found
 
 
-def compare(page: MembersPage, member_table: MemberTable, sender: Card | None) -> Difference:
+def compare(page: MembersPage, member_table: MemberTable, sender: NodeMetadata | None) -> Difference:
     """Find what the sender of a page lacks, and what we lack."""
     found = Difference()
     ours = member_table.list_entries(page.low, page.high, sender)
@@ -104,46 +104,46 @@ def compare(page: MembersPage, member_table: MemberTable, sender: Card | None) -
             if key not in member_table.by_key and state < DEAD:
                 found.strangers.append(key)
             continue
-        card = mine.card
-        older_card = (boot, version) < (card.boot, card.version)
-        if (boot, version) > (card.boot, card.version):
+        meta = mine.meta
+        older_meta = (boot, version) < (meta.boot, meta.version)
+        if (boot, version) > (meta.boot, meta.version):
             found.wanted.append(key)
-        if (card.boot, mine.incarnation, mine.state) > (boot, incarnation, state):
-            found.better.append((mine, older_card, False))
+        if (meta.boot, mine.incarnation, mine.state) > (boot, incarnation, state):
+            found.better.append((mine, older_meta, False))
             continue
-        if older_card:
+        if older_meta:
             found.better.append((mine, True, False))
         found.heard.append(update)
     found.better += [(mine, True, True) for mine in ours.values()]
     return found
 
 
-def pack_cards(found: Iterable[tuple[Standing, bytes, bytes]], room: int) -> Iterator[Cards]:
+def pack_metas(found: Iterable[tuple[Standing, bytes, bytes]], room: int) -> Iterator[Cards]:
     """Pack (standing, metadata, certificate) entries into messages of at most `room` bytes.
 
     The metadata and certificate may be `b""`. A state is sent in the same message as its metadata, so that
     the receiver never mistakes an unknown dead member for a live one.
     """
-    cards: list[bytes] = []
+    metas: list[bytes] = []
     certificates: list[bytes] = []
     states: list[bytes] = []
     left = room
-    for standing, card, certificate in found:
-        size = UPDATE_BYTES + len(card) + 3 + len(certificate) + 3
+    for standing, meta, certificate in found:
+        size = UPDATE_BYTES + len(meta) + 3 + len(certificate) + 3
         if certificate and size > room:
             yield Cards((), (certificate,), b"")
             size, certificate = size - len(certificate), b""
-        if states and (size > left or len(states) >= _MAX_CARDS):
-            yield Cards(tuple(cards), tuple(certificates), b"".join(states))
-            cards, certificates, states, left = [], [], [], room
+        if states and (size > left or len(states) >= _MAX_METAS):
+            yield Cards(tuple(metas), tuple(certificates), b"".join(states))
+            metas, certificates, states, left = [], [], [], room
         left -= size
         states.append(standing.list_entry())
-        if card:
-            cards.append(card)
+        if meta:
+            metas.append(meta)
         if certificate:
             certificates.append(certificate)
     if states:
-        yield Cards(tuple(cards), tuple(certificates), b"".join(states))
+        yield Cards(tuple(metas), tuple(certificates), b"".join(states))
 
 
 class PushPull:
@@ -206,11 +206,11 @@ class PushPull:
     def hear_gossip(self, message: Gossip, sender: PeerId, source: Source, now: float) -> Out:
         """Handle a gossip message."""
         out: Out = []
-        if message.cards:
+        if message.metas:
             # A node that just started and has a link does not rebroadcast: most peers already know these
             # members, and list sync reaches the rest.
             spread = not (self._routes.linked and self.is_young(now))
-            out += self._hear_packed(message.cards, message.certificates, {}, Origin(sender, spread), now)
+            out += self._hear_packed(message.metas, message.certificates, {}, Origin(sender, spread), now)
         if message.updates:
             out += self.hear_updates(message.updates, sender, source, now)
         return out
@@ -226,7 +226,7 @@ class PushPull:
             if standing is None:
                 if state < DEAD:
                     strangers.append(key)
-            elif boot > standing.card.boot and key != self._member_table.me:
+            elif boot > standing.meta.boot and key != self._member_table.me:
                 wanted.append(key)
             elif state == ALIVE and incarnation == 0 and standing.has_begun(boot):
                 self._broadcaster.beginning_known(key)
@@ -243,7 +243,7 @@ class PushPull:
 
         The period restarts after a local stall, because messages buffered meanwhile are stale.
         """
-        since = max(self._states.suspected_since(standing.card.key), self._states.back_at)
+        since = max(self._states.suspected_since(standing.meta.key), self._states.back_at)
         return self._settings.doubt_deaths and standing.state < DEAD and now < since + self._settings.doubt
 
     def _hear_states(self, updates: Iterable[Update], sender: PeerId, source: Source, now: float) -> Out:
@@ -265,13 +265,13 @@ class PushPull:
         if key == self._member_table.me:
             refuted = self._local_node.hear(boot, incarnation, state, now)
             me = self._broadcaster.me
-            if refuted or (state in (SUSPECT, DEAD) and boot == me.card.boot and me.state == ALIVE):
+            if refuted or (state in (SUSPECT, DEAD) and boot == me.meta.boot and me.state == ALIVE):
                 # Reply to the accuser directly, even if we refuted before: it may have missed that.
                 return [answer(sender, source, Gossip(self._broadcaster.me.pack(), (), ()))]
             return []
-        if state == LEFT and standing.card.joined and self._states.outlives_token(standing.card.peer):
+        if state == LEFT and standing.meta.joined and self._states.outlives_token(standing.meta.peer):
             # An older release keeps concluding that this member has left, because it knows no extensions.
-            reporter = self._card_of(sender)
+            reporter = self._meta_of(sender)
             if key != sender[:8] and (reporter is None or EXTENSIONS not in reporter.facts.abilities):
                 return []
         out = self._states.hear(standing, (boot, incarnation, state), accuser, now)
@@ -279,7 +279,7 @@ class PushPull:
 
     def echo(self, before: Standing) -> Out:
         """Notify a member that has just become a suspect, so that it can refute."""
-        after = self._table[before.card.key]
+        after = self._table[before.meta.key]
         if self._broadcaster.buddy and before.state == ALIVE and after.state == SUSPECT:
             return self.warn(after)
         return []
@@ -310,17 +310,17 @@ class PushPull:
 
     def hear_wishes(self, message: CardsWanted, sender: PeerId, source: Source, now: float) -> Out:
         """Answer a request for metadata."""
-        requester = self._card_of(sender)
+        requester = self._meta_of(sender)
         hears = requester is not None and requester.hears_of_joined
         found: list[tuple[Standing, bool, bool]] = []
         for keys, with_certificate in ((message.known, False), (message.strangers, True)):
             for at in range(0, len(keys), 8):
                 standing = self._table.get(keys[at : at + 8])
-                if standing is not None and (hears or not standing.card.joined):
+                if standing is not None and (hears or not standing.meta.joined):
                     found.append((standing, True, with_certificate))
         if isinstance(source, Address):
             del found[2 * _MAX_REQUEST_KEYS :]
-        out = self._send_cards(found, sender, source)
+        out = self._send_metas(found, sender, source)
         if message.known == self._member_table.me and self._greeted is None:
             self._greeted = {}
         return out + self._greet(now)
@@ -334,7 +334,7 @@ class PushPull:
         greeted = self._greeted
         if greeted is None or not self.is_young(now):
             return []
-        hello = Gossip(b"", (self._broadcaster.me.card.packed,), ())
+        hello = Gossip(b"", (self._broadcaster.me.meta.packed,), ())
         out: Out = []
         for key in self._member_table.others():
             if key not in greeted and len(greeted) < _MAX_GREETED:
@@ -342,16 +342,16 @@ class PushPull:
                 out += self._routes.send(self._table[key], hello)
         return out
 
-    def _send_cards(self, found: list[tuple[Standing, bool, bool]], sender: PeerId, source: Source) -> Out:
+    def _send_metas(self, found: list[tuple[Standing, bool, bool]], sender: PeerId, source: Source) -> Out:
         def parts() -> Iterable[tuple[Standing, bytes, bytes]]:
-            for standing, with_card, with_certificate in found:
-                card = standing.card
-                certificate = self._states.certificate_of(card.peer) if with_certificate else None
+            for standing, with_meta, with_certificate in found:
+                meta = standing.meta
+                certificate = self._states.certificate_of(meta.peer) if with_certificate else None
                 der = certificate.der if certificate is not None else b""
-                yield standing, card.packed if with_card else b"", der
+                yield standing, meta.packed if with_meta else b"", der
 
         room = DATAGRAM_ROOM if isinstance(source, Address) else LINK_ROOM
-        return [answer(sender, source, message) for message in pack_cards(parts(), room)]
+        return [answer(sender, source, message) for message in pack_metas(parts(), room)]
 
     def _hear_packed(
         self,
@@ -362,46 +362,46 @@ class PushPull:
         now: float,
     ) -> Out:
         out: Out = []
-        cards: list[Card] = []
+        metas: list[NodeMetadata] = []
         for each in packed:
             try:
-                cards.append(read_card(each))
+                metas.append(read_meta(each))
             except PeerMisbehaved as error:
                 out += self._states.complain(origin.peer, str(error), now)
-        if certificates and any(self._states.certificate_of(card.peer) is None for card in cards):
+        if certificates and any(self._states.certificate_of(meta.peer) is None for meta in metas):
             out += self._states.learn(certificates, origin.peer, now)
-        for card in cards:
-            known = self._table.get(card.key)
-            if card.key == self._member_table.me:
-                out += self._local_node.meet(card, None, now)
-            elif known is not None and known.card.packed == card.packed:
-                self._broadcaster.card_known(card.key)
+        for meta in metas:
+            known = self._table.get(meta.key)
+            if meta.key == self._member_table.me:
+                out += self._local_node.meet(meta, None, now)
+            elif known is not None and known.meta.packed == meta.packed:
+                self._broadcaster.meta_known(meta.key)
             else:
                 # Always rebroadcast the sender's own metadata, and gossiped changes to known members.
-                news = card.peer == origin.peer or (card.key in self._table and not stated)
+                news = meta.peer == origin.peer or (meta.key in self._table and not stated)
                 effective_origin = Origin(origin.peer) if news else origin
-                out += self._states.admit(card, stated.get(card.key), effective_origin, now)
+                out += self._states.admit(meta, stated.get(meta.key), effective_origin, now)
         return out
 
-    def hear_cards(self, message: Cards, sender: PeerId, source: Source, now: float) -> Out:
+    def hear_metas(self, message: Cards, sender: PeerId, source: Source, now: float) -> Out:
         """Handle a reply to a member list or to a metadata request."""
-        if not message.cards and message.certificates:
+        if not message.metas and message.certificates:
             return self._states.learn(message.certificates, sender, now)
         updates = read_updates(message.states)
         stated = {key: (boot, incarnation, state) for key, boot, incarnation, state, _ in updates}
-        spread = len(message.cards) <= _FEW_CARDS and not self.is_young(now)
-        out = self._hear_packed(message.cards, message.certificates, stated, Origin(sender, spread), now)
+        spread = len(message.metas) <= _FEW_METAS and not self.is_young(now)
+        out = self._hear_packed(message.metas, message.certificates, stated, Origin(sender, spread), now)
         return out + self._hear_states(updates, sender, source, now) + self._greet(now)
 
     # --- member lists -----------------------------------------------------------------------------
 
     def list_for(self, peer: PeerId) -> Out:
         """Send our whole list over the link to `peer`, which replies with any newer entries."""
-        return [Send(peer, page, LINK) for page in pages(self._member_table, True, self._card_of(peer))]
+        return [Send(peer, page, LINK) for page in pages(self._member_table, True, self._meta_of(peer))]
 
-    def _card_of(self, peer: PeerId) -> Card | None:
+    def _meta_of(self, peer: PeerId) -> NodeMetadata | None:
         standing = self._table.get(peer[:8])
-        return None if standing is None else standing.card
+        return None if standing is None else standing.meta
 
     def knock(self, dialled: Out) -> Out:
         """Send our list by datagram to the seeds being dialled: handshakes are slow during a mass join."""
@@ -410,22 +410,22 @@ class PushPull:
         seeds = [item.address for item in dialled if isinstance(item, Dial)]
         return [Send(address, page, DATAGRAM) for address in seeds for page in self._few_pages(None)]
 
-    def _few_pages(self, to: Card | None) -> list[MembersPage]:
+    def _few_pages(self, to: NodeMetadata | None) -> list[MembersPage]:
         """Return our list as datagram-sized pages, or no pages if it is too long."""
         parts = pages(self._member_table, False, to)
         return parts if len(parts) <= _MAX_PAGES else []
 
     def hear_page(self, message: MembersPage, sender: PeerId, source: Source, now: float) -> Out:
         """Compare a page of a peer's list with ours; send what it lacks and request what we lack."""
-        difference = compare(message, self._member_table, self._card_of(sender))
+        difference = compare(message, self._member_table, self._meta_of(sender))
         out = self._hear_states(difference.heard, sender, source, now)
         better = difference.better
-        crowded = self._broadcaster.untold >= _STARTER_ENTRIES
+        crowded = self._broadcaster.unsent >= _STARTER_ENTRIES
         if isinstance(source, Address) and crowded and len(better) > _STARTER_ENTRIES:
             # Send only enough to get started. The link being opened delivers the rest at a third of the cost.
-            first = next((at for at, (mine, *_) in enumerate(better) if mine.card.key > sender[:8]), 0)
+            first = next((at for at, (mine, *_) in enumerate(better) if mine.meta.key > sender[:8]), 0)
             better = (better[first:] + better[:first])[:_STARTER_ENTRIES]
-        out += self._send_cards(better, sender, source)
+        out += self._send_metas(better, sender, source)
         if difference.wanted or difference.strangers:
             out += self.want(difference.wanted, difference.strangers, sender, source, now)
         return out
@@ -433,12 +433,12 @@ class PushPull:
     def agree(self, key: bytes) -> None:
         """Handle a matching digest, which shows that this member already has our queued metadata."""
         self._differs_since = NEVER
-        if self._broadcaster.cards.waiting:
+        if self._broadcaster.metas.waiting:
             if self._agreed_on != self._member_table.digest:
                 self._agreed_on, self._agreed = self._member_table.digest, {}
             self._agreed[key] = None
             if len(self._agreed) >= _AGREEING_MEMBERS:
-                self._broadcaster.cards_known()
+                self._broadcaster.metas_known()
 
     def differ(self, standing: Standing, now: float) -> Out:
         """Handle a digest mismatch: compare lists if it lasts longer than gossip takes to converge."""
@@ -454,10 +454,10 @@ class PushPull:
         ):
             return []
         self._exchanged_at = now
-        key, peer = standing.card.key, standing.card.peer
+        key, peer = standing.meta.key, standing.meta.peer
         if key in self._routes.linked:
             return self.list_for(peer)
-        parts = self._few_pages(standing.card)
+        parts = self._few_pages(standing.meta)
         address = self._routes.address(standing)
         if parts and address is not None:
             return [Send(address, page, DATAGRAM) for page in parts]
@@ -547,6 +547,6 @@ class Reconnecting:
             addresses = self._routes.datagram_addresses(standing)
             out: Out = [Send(address, ping, DATAGRAM) for address in addresses[:2]]
             if not addresses or self._rng.random() < _LINK_SHARE:
-                out.append(NeedLink(standing.card.peer))
+                out.append(NeedLink(standing.meta.peer))
             return out
         return []

@@ -21,14 +21,14 @@ _RECHECK = 4  # every nth probe of a blocked member also tries a datagram
 class _Route:
     """Routing state for a member that does not simply answer at its first address."""
 
-    __slots__ = ("blocked", "indirect", "learned", "missed", "probes", "told", "voucher")
+    __slots__ = ("blocked", "indirect", "is_reported", "learned", "missed", "probes", "voucher")
 
     def __init__(self) -> None:
         self.learned: Address | None = None  # where the member answered, if not at its first address
         self.missed = 0  # consecutive probes acked only over the link or indirectly
         self.blocked = False
         self.indirect = False  # reachable only through other members
-        self.told = False
+        self.is_reported = False
         self.probes = 0
         self.voucher: bytes | None = None  # the member that last reached it for us, or introduced it
 
@@ -48,16 +48,16 @@ class Routes:
 
     def addresses(self, standing: Standing) -> list[Address]:
         """Return a member's addresses, best first."""
-        known = list(standing.card.facts.addresses)
-        route = self._ways.get(standing.card.key)
+        known = list(standing.meta.facts.addresses)
+        route = self._ways.get(standing.meta.key)
         if route is not None and route.learned is not None:
             known = [route.learned, *[address for address in known if address != route.learned]]
         return known
 
     def takes_datagrams(self, standing: Standing) -> bool:
         """Return whether this node and the member can use datagrams at all."""
-        card = standing.card
-        return bool(card.facts.addresses) and not (self.by_link_alone or card.joined)
+        meta = standing.meta
+        return bool(meta.facts.addresses) and not (self.by_link_alone or meta.joined)
 
     def datagram_addresses(self, standing: Standing) -> list[Address]:
         """Return a member's datagram addresses, best first."""
@@ -65,30 +65,30 @@ class Routes:
 
     def address(self, standing: Standing) -> Address | None:
         """Return the best address for datagrams, if there is one."""
-        if self.by_link_alone or standing.card.joined:
+        if self.by_link_alone or standing.meta.joined:
             return None
-        route = self._ways.get(standing.card.key)
+        route = self._ways.get(standing.meta.key)
         if route is not None and route.learned is not None:
             return route.learned
-        known = standing.card.facts.addresses
+        known = standing.meta.facts.addresses
         return known[0] if known else None
 
     def send(self, standing: Standing, message: Message) -> list[Send]:
         """Return the effects that send a message to a member; empty if there is no route now."""
-        card = standing.card
-        key = card.key
+        meta = standing.meta
+        key = meta.key
         route = self._ways.get(key)
-        if route is None and card.facts.addresses and not (self.by_link_alone or card.joined):
-            return [Send(card.facts.addresses[0], message, DATAGRAM)]
+        if route is None and meta.facts.addresses and not (self.by_link_alone or meta.joined):
+            return [Send(meta.facts.addresses[0], message, DATAGRAM)]
         address = self.address(standing)
         if address is None or (route is not None and route.blocked and key in self.linked):
-            return [Send(standing.card.peer, message, LINK)] if key in self.linked else []
+            return [Send(standing.meta.peer, message, LINK)] if key in self.linked else []
         return [Send(address, message, DATAGRAM)]
 
     def probe(self, standing: Standing, message: Message) -> list[Send]:
         """Like `send`, but periodically retry datagrams to a member for which they are blocked."""
         out = self.send(standing, message)
-        route = self._ways.get(standing.card.key) if self._ways else None
+        route = self._ways.get(standing.meta.key) if self._ways else None
         if route is not None and route.blocked and out and out[0].lane is LINK:
             route.probes += 1
             address = self.address(standing)
@@ -98,9 +98,9 @@ class Routes:
 
     def ask(self, standing: Standing, message: Message, by_link: bool, now: float) -> list[Send]:
         """Like `send`, but use an open link if `by_link` is set or no datagram has arrived recently."""
-        key = standing.card.key
+        key = standing.meta.key
         if key in self.linked and (by_link or now - self._heard_at > _SILENCE):
-            return [Send(standing.card.peer, message, LINK)]
+            return [Send(standing.meta.peer, message, LINK)]
         return self.send(standing, message)
 
     def is_indirect(self, key: bytes) -> bool:
@@ -118,7 +118,7 @@ class Routes:
     def heard_from(self, standing: Standing, source: Address, now: float) -> None:
         """Record a datagram from a member. If `source` is not in its metadata, send there from now on."""
         self._heard_at, self._links_alone_since = now, NEVER
-        known, key = standing.card.facts.addresses, standing.card.key
+        known, key = standing.meta.facts.addresses, standing.meta.key
         route = self._ways.get(key)
         if source in known:
             if route is not None and route.learned is not None and route.learned not in known:
@@ -132,9 +132,9 @@ class Routes:
         Return whether the member was reachable only indirectly until now.
         """
         self._heard_at, self._links_alone_since = now, NEVER
-        key = standing.card.key
+        key = standing.meta.key
         route = self._ways.get(key)
-        known = standing.card.facts.addresses
+        known = standing.meta.facts.addresses
         first = bool(known) and (known[0] is source or known[0] == source)
         if route is None and first:
             return False
@@ -142,7 +142,7 @@ class Routes:
         if route is not None:
             route.missed, route.blocked, route.indirect = 0, False, False
             route.learned = None if first else source
-            if first and not route.told:
+            if first and not route.is_reported:
                 del self._ways[key]
         elif not first:
             self._route(key).learned = source
@@ -152,20 +152,20 @@ class Routes:
         """Record an ack that came only over the link; return whether to emit `DatagramsBlocked`."""
         if not self.takes_datagrams(standing):
             return False
-        route = self._route(standing.card.key)
+        route = self._route(standing.meta.key)
         route.indirect = False
         route.missed += 1
         self._links_alone_since = min(self._links_alone_since, now)
         if route.missed >= _MISSES or now - self._links_alone_since > _SILENCE:
             route.blocked = True
-        if route.blocked and not route.told:
-            route.told = True
+        if route.blocked and not route.is_reported:
+            route.is_reported = True
             return True
         return False
 
     def vouched_for(self, standing: Standing, voucher: bytes) -> None:
         """Record that `voucher` reached a member that we could not."""
-        route = self._route(standing.card.key)
+        route = self._route(standing.meta.key)
         route.voucher = voucher
         route.missed += 1
         if route.missed >= 2:
@@ -179,8 +179,8 @@ class Routes:
 
     def missed(self, standing: Standing) -> None:
         """Handle a failed probe: fall back from a learned address to the advertised ones."""
-        route = self._ways.get(standing.card.key)
-        if route is not None and standing.card.facts.addresses:
+        route = self._ways.get(standing.meta.key)
+        if route is not None and standing.meta.facts.addresses:
             route.learned = None
 
     def forget(self, key: bytes) -> None:

@@ -41,8 +41,8 @@ from ringgossip.protocol.core import (
     Tell,
 )
 from ringgossip.protocol.membership.node_metadata import (
-    Card,
     MemberFacts,
+    NodeMetadata,
 )
 from ringgossip.protocol.peer import (
     dispatch,
@@ -177,7 +177,7 @@ class PeerCore:
         """Take a wall-clock reading in Unix seconds, and check certificates and artifacts for expiry."""
         m = self.machines
         m.reports.count_traffic(now)
-        out = m.membership.clock_read(int(wall), now) + m.name_hiding.look(int(wall))
+        out = m.membership.clock_read(int(wall), now) + m.name_hiding.recheck(int(wall))
         out += m.clock.read(wall, now)
         m.remembered.clock_read(now)
         m.keep.tick(now)
@@ -192,10 +192,10 @@ class PeerCore:
             out += m.transfer.room_made(disk.free - was.free, now)
         return finish(m, out + on_members.facts_changed(m, before, now), now)
 
-    def acquaint(self, cards: tuple[Card, ...], now: float) -> None:
+    def acquaint(self, metas: tuple[NodeMetadata, ...], now: float) -> None:
         """Load these members as alive without a join, for simulations that start with a formed cluster."""
         m = self.machines
-        m.membership.acquaint(cards)
+        m.membership.acquaint(metas)
         m.membership.catalog_changed()
         m.rules.members_changed(now)
 
@@ -257,10 +257,10 @@ class PeerCore:
         m = self.machines
         return finish(m, m.verification.hashed(record, intact, now), now)
 
-    def look(self, now: float) -> list[Effect]:
+    def poll_reports(self, now: float) -> list[Effect]:
         """Poll the other members for status reports, for the cluster overview."""
         m = self.machines
-        return finish(m, m.reports.look(now), now)
+        return finish(m, m.reports.poll(now), now)
 
     def sync(self, ticket: int, asked: SyncRequest, now: float) -> list[Effect]:
         """Start copying artifacts to nodes; `SyncAnswered` reports each outcome."""
@@ -281,14 +281,14 @@ class PeerCore:
         m = self.machines
         return finish(m, m.bucket.drain(now) + m.repair.drain(ticket, seconds, now, awaits_more), now)
 
-    def signal(self, told: Signal, now: float) -> list[Effect]:
+    def signal(self, event: Signal, now: float) -> list[Effect]:
         """Handle an application's signal about a node, and forward it to that node."""
         m = self.machines
-        out = on_members.signalled(m, told, now)
-        peer = None if told.node_id == self.name else m.membership.peer_named(told.node_id)
+        out = on_members.signalled(m, event, now)
+        peer = None if event.node_id == self.name else m.membership.peer_named(event.node_id)
         if peer is not None:
-            word = next(word for word, kind in SIGNALS.items() if type(told) is kind)
-            out += m.unsent.say(peer, SignalTold(word, told.node_id, told.config_key))
+            word = next(word for word, kind in SIGNALS.items() if type(event) is kind)
+            out += m.unsent.say(peer, SignalTold(word, event.node_id, event.config_key))
         return finish(m, out, now)
 
     # --- links ------------------------------------------------------------------------------------
@@ -365,7 +365,7 @@ class PeerCore:
         """Handle a bulk connection that failed to open or broke while `in_use`; chunks use the link."""
         m = self.machines
         out: Out = []
-        if not m.breakers.troubled(peer, BY_BULK):
+        if not m.breakers.has_failures(peer, BY_BULK):
             out.append(Tell(BulkConnectionFailed(m.membership.name_of(peer), reason)))
         return finish(m, [*out, RouteFailed(peer, BY_BULK, reason, in_use)], now)
 
@@ -518,10 +518,10 @@ class PeerCore:
         removal = RemoveCopy(record, Cause.SOURCE_DELETED, "its source was deleted")
         return finish(m, m.retention.release(removal, now), now)
 
-    def looked(self, record: Record, path: str | None, reason: str, now: float) -> list[Effect]:
+    def location_checked(self, record: Record, path: str | None, reason: str, now: float) -> list[Effect]:
         """Handle the result of `CheckLocation`, a check of a file on the shared disk."""
         m = self.machines
-        return finish(m, m.shared_storage.looked(record, path, reason, now), now)
+        return finish(m, m.shared_storage.location_checked(record, path, reason, now), now)
 
     def reserved(
         self, root: bytes, manifest: Manifest | None, now: float, base: Manifest | None = None

@@ -390,7 +390,7 @@ class Machines:
         self.catalog.restore_archive(() if restored.archive is None else restored.archive.entries())
         for record in restored.records:
             self.catalog.admit(record)
-        self.versions.restore(restored.holdings, restored.unpinned)
+        self.versions.restore(restored.holdings, restored.history)
         self.replica_map.restore()
         self.expiry.restore(restored.flags)
         self.series.restore()

@@ -9,7 +9,7 @@ from ringgossip.identity.certificate import expired
 from ringgossip.protocol.bucket.contents import BUCKET, BUCKET_NAME
 from ringgossip.protocol.bucket.jobs import Result
 from ringgossip.protocol.core import BucketChanged, BucketRead, Out, Tell, VerifyRecords
-from ringgossip.protocol.membership.node_metadata import fault_of, read_card
+from ringgossip.protocol.membership.node_metadata import fault_of, read_meta
 from ringgossip.protocol.peer import on_certificates, on_members, on_records
 from ringgossip.protocol.peer.machines import Machines
 from ringgossip.protocol.replicas.replica_map import entry_of
@@ -54,15 +54,15 @@ def _addresses(m: Machines, members: tuple[tuple[bytes, bytes], ...], now: float
     """Yield the addresses of those members whose metadata is validly signed, and that we do not see."""
     for packed, der in members:
         try:
-            card, certificate = read_card(packed), m.signer.read_certificate(der)
+            meta, certificate = read_meta(packed), m.signer.read_certificate(der)
         except PeerMisbehaved:
             continue
         is_over = m.catalog.ended(certificate) or expired(
             m.extensions.extended(certificate), m.clock.wall(now)
         )
-        is_known = card.name == m.name or card.peer in m.membership.alive()
-        if not (is_over or is_known) and fault_of(card, certificate, m.signer, m.catalog.cluster) is None:
-            yield from card.facts.addresses
+        is_known = meta.name == m.name or meta.peer in m.membership.alive()
+        if not (is_over or is_known) and fault_of(meta, certificate, m.signer, m.catalog.cluster) is None:
+            yield from meta.facts.addresses
 
 
 def changed(m: Machines, notice: BucketChanged, now: float) -> Out:

@@ -118,8 +118,8 @@ def remove(m: Machines, leaving: RemoveCopy, now: float) -> Out:
         m.rules.forget(record.key)
         out += [] if m.catalog.is_over(record.key) else m.flags.evict(record)
     out += m.earlier.removed(leaving) + no_longer_held(m, record, now)
-    told = ArtifactEvicted(record.key.text, record.sequence, leaving.reason, names)
-    return [*out, Evict(record), Tell(told)]
+    event = ArtifactEvicted(record.key.text, record.sequence, leaving.reason, names)
+    return [*out, Evict(record), Tell(event)]
 
 
 def no_longer_held(m: Machines, record: Record, now: float) -> Out:
@@ -139,12 +139,12 @@ def no_longer_held(m: Machines, record: Record, now: float) -> Out:
 def unreadable_here(m: Machines, found: UnreadableHere, now: float) -> Out:
     """Report an unreadable file on the shared disk, and download it if it was requested."""
     record, name = found.record, m.membership.name_of(found.holder)
-    trouble = StorageTrouble(
+    event = StorageTrouble(
         f"{name} has {record.key.text} on the disk of storage group "
         f"{m.rules.storage_group}, but it cannot be read here: {found.reason}; "
         "see `shared_folder` of node.yaml"
     )
-    out = m.event_throttle.tell(name, trouble, now)
+    out = m.event_throttle.tell(name, event, now)
     if found.asked:
         code, more = m.fetching.fetch(record, PRIORITIES.index("low"), None, now)
         out += more

@@ -52,7 +52,7 @@ def opened(
         out += on_members.link_gone(m, peer, now, replaced=True)
     out += m.breakers.worked(peer, BY_DIALLING)
     out += on_certificates.arrived(m, certificate, now)
-    hello = Hello(PROTOCOL_VERSION, m.boot, m.nonce, m.membership.own_card)
+    hello = Hello(PROTOCOL_VERSION, m.boot, m.nonce, m.membership.own_meta)
     out.append(Send(peer, hello, LINK))
     out += m.membership.link_opened(peer, address, now)
     out += m.serving.link_opened(peer, now)
@@ -97,7 +97,7 @@ def greeted(m: Machines, hello: Hello, sender: PeerId, source: Source, now: floa
     if hello.version < 1:
         raise PeerMisbehaved(f"speaks protocol version {hello.version}")
     m.dialing.greeted(sender)
-    out = m.membership.card_heard(hello.card, sender, now) + m.clock.greeted(sender, now)
+    out = m.membership.meta_heard(hello.meta, sender, now) + m.clock.greeted(sender, now)
     out += m.extensions.greeted(sender, m.clock.wall(now))
     return out + m.anti_entropy.greeted(sender) + m.key_rotation.greeted(sender)
 

@@ -8,10 +8,10 @@ from ringgossip.events import (
 )
 from ringgossip.identity import PeerId
 from ringgossip.protocol.core import (
-    CardChanged,
     LimitHit,
     MemberDown,
     MemberUp,
+    MetadataChanged,
     Out,
     RouteFailed,
     RouteWorked,
@@ -55,7 +55,7 @@ def down(m: Machines, notice: MemberDown, now: float) -> Out:
     return access_changed(m, notice.peer, now)
 
 
-def metadata_changed(m: Machines, notice: CardChanged, now: float) -> Out:
+def metadata_changed(m: Machines, notice: MetadataChanged, now: float) -> Out:
     """Re-evaluate what depends on a member's metadata."""
     m.rules.members_changed(now)
     m.overlay.metadata_changed()
@@ -126,25 +126,25 @@ def link_gone(m: Machines, peer: PeerId, now: float, replaced: bool = False) -> 
 # --- signals and violations -----------------------------------------------------------------------
 
 
-def signalled(m: Machines, told: Signal, now: float) -> Out:
+def signalled(m: Machines, event: Signal, now: float) -> Out:
     """Handle an application's signal about a node."""
-    out: Out = [Tell(told)]
-    if isinstance(told, NodeRecovered):
+    out: Out = [Tell(event)]
+    if isinstance(event, NodeRecovered):
         # Connectivity is back, so do not wait for open breakers.
-        back = m.membership.peer_named(told.node_id)
-        ours = told.node_id == m.name
+        back = m.membership.peer_named(event.node_id)
+        ours = event.node_id == m.name
         for peer in m.breakers.peers() if ours else [back] if back is not None else []:
             out += try_again(m, peer, now)
-    return out + m.signals.heard(told, now)
+    return out + m.signals.heard(event, now)
 
 
 def signal_received(m: Machines, message: SignalTold, sender: PeerId, source: Source, now: float) -> Out:
     """Handle a signal about this node that another node forwarded."""
     try:
-        told = signal(message.kind, {"node_id": message.node, "config_key": message.config_key})
+        event = signal(message.kind, {"node_id": message.node, "config_key": message.config_key})
     except ValueError:
         return []  # an unknown signal from a newer release
-    return signalled(m, told, now) if told.node_id == m.name else []
+    return signalled(m, event, now) if event.node_id == m.name else []
 
 
 def misbehaved(m: Machines, sender: PeerId, reason: str, now: float) -> Out:

@@ -130,8 +130,8 @@ def admitted(m: Machines, record: Record, before: Record | None, sender: PeerId 
     unlisted = m.catalog.unlisted(record)
     listed = not unlisted
     if unlisted == "not_permitted":
-        told = ArtifactNotPermitted(record.key.text, record.sequence)
-        out += m.event_throttle.tell(record.origin, told, now)
+        event = ArtifactNotPermitted(record.key.text, record.sequence)
+        out += m.event_throttle.tell(record.origin, event, now)
     if listed:
         out.append(Tell(ArtifactAnnounced(record.key.text, record.sequence, record.size)))
         if record.origin != m.name:

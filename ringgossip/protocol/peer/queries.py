@@ -37,9 +37,9 @@ class MemberQueries:
         self.peer_named = membership.peer_named
         self.seeds = membership.seeds
 
-    def own_card(self) -> bytes:
+    def own_meta(self) -> bytes:
         """Return our signed node metadata."""
-        return self._membership.own_card
+        return self._membership.own_meta
 
     def member_digest(self) -> bytes:
         """Return the digest of the member list, which is equal on peers that agree."""
@@ -68,7 +68,6 @@ class Queries(MemberQueries):
         self.revocation = m.catalog.ended  # the order or newer certificate that ends a certificate
         self.retired = m.catalog.retired
         self.recent_members = m.survivors.recent_members
-        self.linked_peers = m.dialing.peers
         self.extended = m.extensions.extended
         self.extension_of = m.extensions.order_for
         self.extension_orders = m.extensions.orders
@@ -105,7 +104,6 @@ class Queries(MemberQueries):
         self.visible = m.versions.visible
         self.all_visible = m.versions.all_visible
         self.kept = m.versions.kept
-        self.pinned_predecessors = m.versions.pinned
         self.predecessors = m.predecessors.kept
         self.is_pinned = m.flags.is_pinned
         self.is_pulled = m.serving.is_pulled
@@ -114,7 +112,6 @@ class Queries(MemberQueries):
 
         # Copies in the cluster.
         self.confirmed_holders = m.replica_map.confirmed  # holders of this version or a later one
-        self.available_versions = m.history.available
         self.lost = m.survivors.lost
         self.only_here = m.repair.only_here
         self.missing_copies = m.repair.missing_copies
@@ -126,9 +123,7 @@ class Queries(MemberQueries):
 
         # The bucket.
         self.bucket = m.bucket.view
-        self.bucket_takes = m.placement.bucket.takes_offload
         self.first_read_warning = m.bucket.first_read_warning
-        self.is_verified_in_bucket = m.bucket.is_verified
 
         # Policy.
         self.wanting = m.rules.wanting
@@ -138,7 +133,6 @@ class Queries(MemberQueries):
         self.plan = m.rules.plan
         self.facts = m.rules.facts
         self.explain = explainer.explain
-        self.why_not_here = explainer.why_not_here
         self.held_back = explainer.held_back
         self.stall_cause = explainer.stall_cause
 

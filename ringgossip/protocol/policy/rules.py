@@ -240,12 +240,12 @@ class Rules:
             return None
         known = self._candidates.get((peer, set_))
         if known is None or known[0] is not member:
-            known = self._candidates[peer, set_] = member, self._read_card(member, set_)
+            known = self._candidates[peer, set_] = member, self._read_meta(member, set_)
             if len(self._candidates) > _MAX_CANDIDATES:
                 del self._candidates[next(iter(self._candidates))]
         return known[1]
 
-    def _read_card(self, member: Member, set_: str) -> Candidate:
+    def _read_meta(self, member: Member, set_: str) -> Candidate:
         peer, facts = member.peer, member.facts
         disk = None
         if facts.disk_used is not None and facts.disk_free is not None:
@@ -321,7 +321,7 @@ class Rules:
         self._candidates.clear()
         self._census.clear()
         self._alone.clear()
-        self.weights.cards_changed()
+        self.weights.metas_changed()
         if self._scan_at == NEVER or self._scan is not None:
             self._unsettled_since = now
         self._scan = None
@@ -573,11 +573,11 @@ class Rules:
 
     def wake(self, now: float) -> Out:
         """End grace periods that are over, and rescan the next batch of catalog records."""
-        over = [peer for peer, until in self._gone.items() if now >= until]
-        for peer in over:
+        expired = [peer for peer, until in self._gone.items() if now >= until]
+        for peer in expired:
             del self._gone[peer]
             self.weights.gone(peer)
-        if over:
+        if expired:
             self.members_changed(now)
         if now < self._scan_at:
             return []

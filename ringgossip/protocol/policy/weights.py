@@ -159,7 +159,7 @@ class Weighing:
         self._given: dict[PeerId, float] = {}  # when each member last pulled from us
         self._saved: dict[PeerId, float] = {}  # when we last received something that each member holds
 
-    def cards_changed(self) -> None:
+    def metas_changed(self) -> None:
         """Invalidate the caches after node metadata changed."""
         self._partners.clear()
         self._sources.clear()
@@ -275,7 +275,7 @@ Key = TypeVar("Key", bound=Hashable)
 
 # A peer is overdue after this many times its expected wait. That happens by chance in one turn of 150, so
 # moving it to the front skews the shares by less than 1 %.
-PATIENCE = 5
+OVERDUE_FACTOR = 5
 
 
 def sample(weights: Mapping[Key, float], count: int, rng: Draw) -> list[Key]:
@@ -311,7 +311,7 @@ class Turns(Generic[Key]):
 
         def overdue(key: Key) -> int:
             waited = self._waited.get(key, 0)
-            return -waited if waited >= patience(weights[key], total, count) else 0
+            return -waited if waited >= max_missed_draws(weights[key], total, count) else 0
 
         return sorted(drawn, key=overdue)
 
@@ -321,13 +321,13 @@ class Turns(Generic[Key]):
         self._waited = {key: 0 if key in taken else self._waited.get(key, 0) + 1 for key in weights}
 
 
-def patience(weight: float, total: float, count: int) -> int:
+def max_missed_draws(weight: float, total: float, count: int) -> int:
     """Return the number of missed draws after which a peer is overdue.
 
     Several peers may be overdue at once, so the longest wait is this plus the number of candidates divided by
     `count`.
     """
-    return ceil(PATIENCE * total / (weight * count))
+    return ceil(OVERDUE_FACTOR * total / (weight * count))
 
 
 def push_targets(

@@ -230,7 +230,7 @@ class Guard:
         Beside the newest versions, these are what would be lost with this machine.
         """
         outdated = filter(self._placement.is_irreplaceable, self._versions.all_visible())
-        pairs = ((one, self._catalog.get(one.key)) for one in (*self._versions.pinned(), *outdated))
+        pairs = ((one, self._catalog.get(one.key)) for one in (*self._versions.predecessors(), *outdated))
         return [
             (record, newest)
             for record, newest in pairs

@@ -167,8 +167,8 @@ class Versions:
         self._to_pin: dict[ArtifactKey, Record] = {}  # see `pin_when_superseded`
         self._check_at = NEVER
 
-    def restore(self, holdings: tuple[Record, ...], unpinned: Container[Record] = ()) -> None:
-        """Load the store's holdings; older versions are pinned unless they are in `unpinned`."""
+    def restore(self, holdings: tuple[Record, ...], history: Container[Record] = ()) -> None:
+        """Load the store's holdings; older versions are predecessors unless they are in `history`."""
         for record in holdings:
             self._inventory.add(record)
             known = self._visible.get(record.key)
@@ -176,7 +176,7 @@ class Versions:
                 self._visible[record.key] = record
         for record in holdings:
             if self._visible[record.key] is not record:
-                self._add_older(record, record not in unpinned, 0.0)
+                self._add_older(record, record not in history, 0.0)
 
     def visible(self, key: ArtifactKey) -> Record | None:
         """Return the newest complete version held."""
@@ -208,19 +208,19 @@ class Versions:
         """Return whether any version is kept as a predecessor."""
         return self._predecessors > 0
 
-    def pinned(self) -> list[Record]:
+    def predecessors(self) -> list[Record]:
         """Return the older versions that are kept because their successor may lack some of their data."""
-        return [record for key in self._older for record in self.pinned_of(key)]
+        return [record for key in self._older for record in self.predecessors_of(key)]
 
-    def pinned_of(self, key: ArtifactKey) -> list[Record]:
-        """Like `pinned`, for one artifact."""
+    def predecessors_of(self, key: ArtifactKey) -> list[Record]:
+        """Like `predecessors`, for one artifact."""
         return [one for one, reason in self._older.get(key, {}).items() if reason is Reason.PREDECESSOR]
 
     def _superseded(self, key: ArtifactKey) -> list[Record]:
         return [one for one, reason in self._older.get(key, {}).items() if reason is not Reason.PREDECESSOR]
 
     def pin_when_superseded(self, record: Record) -> None:
-        """Pin a version whatever its successor is, because a version between the two lacked some games."""
+        """Keep a version whatever its successor is, because a version between the two lacked some games."""
         self._to_pin[record.key] = record
 
     def expect_predecessor(self, record: Record, is_expected: bool = True) -> None:
@@ -257,7 +257,7 @@ class Versions:
     def kept(self) -> list[Record]:
         """Return the older versions kept as predecessors, or as history unless they are leased."""
         history = (record for key in self._older for record in self._history(key))
-        return [*self.pinned(), *(record for record in history if record not in self._leases)]
+        return [*self.predecessors(), *(record for record in history if record not in self._leases)]
 
     def held(self, key: ArtifactKey) -> list[Record]:
         """Return an artifact's retained versions, without those that only a peer's download keeps."""
@@ -309,8 +309,8 @@ class Versions:
             return []
         return [before, *self._history(record.key)][max(0, record.life.versions - 1) :]
 
-    def became_visible(self, record: Record, pinned: bool, now: float) -> Record | None:
-        """Handle a newly completed version: the previous one becomes superseded, or pinned if `pinned`.
+    def became_visible(self, record: Record, keep: bool, now: float) -> Record | None:
+        """Handle a newly completed version: the previous one is superseded, or kept if `keep`.
 
         Returns the record that it overwrote, if any: of two records with the same sequence (their origin
         equivocated) only one is kept, under the same path.
@@ -335,8 +335,8 @@ class Versions:
             self._inventory.remove(before)
             return before
         if before is not None:
-            self._add_older(before, pinned, now)
-        if pinned and self._superseded(record.key):
+            self._add_older(before, keep, now)
+        if keep and self._superseded(record.key):
             self._check(record.key, now)  # The new version may keep a shorter history.
         return None
 

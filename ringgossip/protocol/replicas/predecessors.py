@@ -67,7 +67,7 @@ class Predecessors:
         return [(record, self._stays.get(record, unknown)) for record in self._records()]
 
     def _records(self) -> list[Record]:
-        return [record for record in self._versions.pinned() if KINDS[record.kind].live]
+        return [record for record in self._versions.predecessors() if KINDS[record.kind].live]
 
     def wake(self, now: float) -> Out:
         """Begin a round, or continue it after a removal."""

@@ -83,7 +83,7 @@ class Relaying:
         self._news_at: dict[PeerId, float] = {}
         self._listed_at: dict[PeerId, float] = {}
         # State for the origin role: what each holder has reported to us through relays.
-        self._told: dict[PeerId, _Reported] = {}
+        self._reported: dict[PeerId, _Reported] = {}
         self._heard: dict[PeerId, tuple[int, int]] = {}
         # As a relay, per sender: (tokens left, time of the last refill).
         self._budget: dict[PeerId, tuple[float, float]] = {}
@@ -92,7 +92,7 @@ class Relaying:
 
     def link_opened(self, peer: PeerId) -> None:
         """Drop the relay state for a peer: announcements now use the link."""
-        for table in (self._news, self._news_at, self._listed_at, self._told):
+        for table in (self._news, self._news_at, self._listed_at, self._reported):
             table.pop(peer, None)
 
     def link_broken(self, peer: PeerId) -> None:
@@ -171,13 +171,15 @@ class Relaying:
         unknown: list[PeerId] = []
         for holder in self._counted():
             if self._is_unlinked(holder):
-                told = self._told.get(holder)
-                if told is None:
+                reported = self._reported.get(holder)
+                if reported is None:
                     unknown.append(holder)
-                elif now >= max(told.heard_at + _SILENT * self._interval, told.asked_at + self._interval):
-                    out += self._ask(holder, told, now)
+                elif now >= max(
+                    reported.heard_at + _SILENT * self._interval, reported.asked_at + self._interval
+                ):
+                    out += self._ask(holder, reported, now)
         # With more holders than table slots, query a few per round, or they would all evict each other.
-        room = max(_FEW, MAX_HOLDERS - len(self._told))
+        room = max(_FEW, MAX_HOLDERS - len(self._reported))
         start = int(self._rng.random() * len(unknown)) if len(unknown) > room else 0
         for holder in (unknown[start:] + unknown[:start])[:room]:
             out += self._ask(holder, self._book(holder), now)
@@ -283,54 +285,54 @@ class Relaying:
         return True
 
     def _heard_from(self, author: PeerId, now: float) -> _Reported:
-        told = self._book(author)
-        told.heard_at = now
-        return told
+        reported = self._book(author)
+        reported.heard_at = now
+        return reported
 
     def _book(self, author: PeerId) -> _Reported:
-        told = self._told.pop(author, None) or _Reported()
-        self._told[author] = told
-        if len(self._told) > MAX_HOLDERS:
-            del self._told[next(iter(self._told))]
-        return told
+        reported = self._reported.pop(author, None) or _Reported()
+        self._reported[author] = reported
+        if len(self._reported) > MAX_HOLDERS:
+            del self._reported[next(iter(self._reported))]
+        return reported
 
     def _receive_update(self, author: PeerId, word: Holding, now: float) -> Holding:
-        told = self._heard_from(author, now)
+        reported = self._heard_from(author, now)
         for entry in entries_of(word.added):
-            if entry not in told.entries and len(told.entries) < MAX_REPORTED:
-                told.entries[entry] = None
-                told.xor ^= fingerprint(entry)
+            if entry not in reported.entries and len(reported.entries) < MAX_REPORTED:
+                reported.entries[entry] = None
+                reported.xor ^= fingerprint(entry)
         for entry in entries_of(word.dropped):
-            if entry in told.entries:
-                del told.entries[entry]
-                told.xor ^= fingerprint(entry)
+            if entry in reported.entries:
+                del reported.entries[entry]
+                reported.xor ^= fingerprint(entry)
         return word
 
     def _receive_digest(self, author: PeerId, word: HoldingsDigest, now: float) -> Out:
-        told = self._heard_from(author, now)
-        same = len(told.entries) == word.count and told.xor.to_bytes(16) == word.xor
-        if (told.listed and same) or now < told.asked_at + LIST_PAUSE:
+        reported = self._heard_from(author, now)
+        same = len(reported.entries) == word.count and reported.xor.to_bytes(16) == word.xor
+        if (reported.listed and same) or now < reported.asked_at + LIST_PAUSE:
             return []
-        return self._ask(author, told, now)
+        return self._ask(author, reported, now)
 
-    def _ask(self, author: PeerId, told: _Reported, now: float) -> Out:
-        told.asked_at, told.asked, told.coming = now, True, None
+    def _ask(self, author: PeerId, reported: _Reported, now: float) -> Out:
+        reported.asked_at, reported.asked, reported.coming = now, True, None
         return self._send_signed(author, [HoldingsWanted()], self._any_relay(author))
 
     def _receive_list(self, author: PeerId, word: HoldingsList, now: float) -> Holding | None:
-        told = self._heard_from(author, now)
-        if word.first and told.asked:
-            told.asked, told.coming = False, {}
-        if told.coming is None or len(told.coming) > MAX_REPORTED:
+        reported = self._heard_from(author, now)
+        if word.first and reported.asked:
+            reported.asked, reported.coming = False, {}
+        if reported.coming is None or len(reported.coming) > MAX_REPORTED:
             return None
         for entry in entries_of(word.entries):
-            told.coming[entry] = None
+            reported.coming[entry] = None
         if not word.last:
             return None
-        told.entries, told.coming, told.listed = told.coming, None, True
-        told.xor = _xor(told.entries)
-        stale = [entry for entry in self._booked(author) if entry not in told.entries]
-        return Holding(b"".join(told.entries), b"".join(stale))
+        reported.entries, reported.coming, reported.listed = reported.coming, None, True
+        reported.xor = _xor(reported.entries)
+        stale = [entry for entry in self._booked(author) if entry not in reported.entries]
+        return Holding(b"".join(reported.entries), b"".join(stale))
 
 
 def _xor(entries: Iterable[bytes]) -> int:

@@ -80,7 +80,7 @@ class _Drain:
     copied: int = 0
     window: dict[ArtifactKey, _Item] = field(default_factory=dict)
     bare_left: bool = False  # whether an artifact with no other copy is still waiting for a drain slot
-    look_at: float = NEVER
+    check_at: float = NEVER
     # The earlier versions of databases that lack copies, whether more are coming, and when to count again.
     earlier: list[Short] = field(default_factory=list)
     awaits_earlier: bool = False
@@ -241,8 +241,8 @@ class Repair:
 
     def _out_of_reach(self, item: _Item, plan: Plan, now: float) -> bool:
         """Return whether the chosen holders seem unable to download this version."""
-        patience = plan.interval * (_OUT_OF_REACH if item.copies else _OUT_OF_REACH_ALONE)
-        return now >= item.since + patience and not self._serving.is_pulled(item.record.root)
+        timeout = plan.interval * (_OUT_OF_REACH if item.copies else _OUT_OF_REACH_ALONE)
+        return now >= item.since + timeout and not self._serving.is_pulled(item.record.root)
 
     def _in_order(self, now: float, items: Iterable[_Item] | None = None) -> list[_Item]:
         """Return `items` (default: all under-replicated versions), the most endangered first."""
@@ -256,11 +256,11 @@ class Repair:
 
     def _alarm(self, now: float) -> Out:
         out: Out = []
-        patience = self._settings.alarm_after * self._interval()
+        timeout = self._settings.alarm_after * self._interval()
         for kind in KINDS:
             most = self._expected(kind)
             ages = [now - item.since for item in self._short(kind, most)]
-            if ages and max(ages) >= patience and kind not in self._alarmed:
+            if ages and max(ages) >= timeout and kind not in self._alarmed:
                 out.append(Tell(CopiesMissing(kind, len(ages), max(ages))))
                 self._alarmed[kind] = most
             elif kind in self._alarmed:
@@ -395,14 +395,14 @@ class Repair:
             awaits_more = any(drain.awaits_more[ticket] for ticket in drain.deadlines)
             if not drain.window and not (awaits_more or drain.awaits_earlier or self._is_uploading()):
                 return self._end_drain(now)
-        drain.look_at = drain.earlier_at
+        drain.check_at = drain.earlier_at
         window = self._in_order(drain.began, drain.window.values())
         out += self._serving.give_first([item.record.root for item in window], now)
         for item in window:
             if now >= item.offered_at + self._settings.drain_patience:
                 out += self._offer_to_next(item)
                 item.offered_at = now
-            drain.look_at = min(drain.look_at, item.offered_at + self._settings.drain_patience)
+            drain.check_at = min(drain.check_at, item.offered_at + self._settings.drain_patience)
         for ticket, deadline in list(drain.deadlines.items()):
             if now >= deadline:
                 del drain.deadlines[ticket]
@@ -450,7 +450,7 @@ class Repair:
         """Return the nearest deadline."""
         if self._drain is None:
             return self._scan_at
-        return min(self._scan_at, self._drain.look_at, *self._drain.deadlines.values())
+        return min(self._scan_at, self._drain.check_at, *self._drain.deadlines.values())
 
 
 # --- pushes -----------------------------------------------------------------------------------
@@ -480,9 +480,9 @@ class _Push:
 class Pushes:
     """The state machine that emits the events of pushes. A newer version replaces an older one's push."""
 
-    def __init__(self, node: str, patience: float) -> None:
+    def __init__(self, node: str, timeout: float) -> None:
         self._node = node
-        self._timeout = patience
+        self._timeout = timeout
         self._pushes: dict[bytes, _Push] = {}  # key hash -> push, oldest first
 
     def began(self, record: Record, plan: str, targets: Sequence[str], now: float) -> Out:

@@ -62,7 +62,7 @@ class _Book:
     xor: int = 0
     left_out: int = 0  # entries over the limit; counted so that digests match and lists are not resent
     asked_at: float = -NEVER
-    told_at: float = -NEVER  # when we last sent this peer our full list
+    listed_at: float = -NEVER  # when we last sent this peer our full list
     asked: bool = False  # we requested a list, and its first part has not arrived
     # While a full list is arriving: the entries that the book had before.
     before: set[bytes] | None = None
@@ -129,10 +129,10 @@ class ReplicaMap:
         self._queue_update(entry, first, now)
         return [Send(peer, Holding(b"", entry), LINK) for peer in first]
 
-    def _queue_update(self, entry: bytes, told: list[PeerId], now: float) -> None:
+    def _queue_update(self, entry: bytes, notified: list[PeerId], now: float) -> None:
         self._backoff.reset()
         if self._linked:
-            self._news[entry] = told
+            self._news[entry] = notified
             self._news_at = min(self._news_at, now + GATHER)
 
     def _send_updates(self, now: float) -> Out:
@@ -145,7 +145,7 @@ class ReplicaMap:
         due = now + self._interval * (0.75 + 0.5 * self._rng.random())
         out: Out = []
         for peer in self._linked:
-            if all(peer in told for told in news.values()):
+            if all(peer in notified for notified in news.values()):
                 continue
             out += [Send(peer, word, LINK) for word in words]
             self._linked[peer] = due
@@ -175,7 +175,7 @@ class ReplicaMap:
         book = self._books.get(peer)
         if book is not None:
             book.asked, book.before = False, None
-            book.asked_at = book.told_at = -NEVER
+            book.asked_at = book.listed_at = -NEVER
 
     def _digest_for(self, peer: PeerId) -> Send:
         return Send(peer, HoldingsDigest(len(self._own), self._own_xor.to_bytes(16)), LINK)
@@ -219,9 +219,9 @@ class ReplicaMap:
                 return self._compare(message, sender, now), []
             case HoldingsWanted():
                 book = self._book(sender)
-                if now < book.told_at + 0.8 * LIST_PAUSE:
+                if now < book.listed_at + 0.8 * LIST_PAUSE:
                     return [], []  # rate limit: a full list is expensive
-                book.told_at = now
+                book.listed_at = now
                 return self._send_updates(now) + self._list_all(sender), []
             case HoldingsList():
                 book = self._book(sender)
@@ -239,8 +239,8 @@ class ReplicaMap:
     def _overfull(self, peer: PeerId) -> Out:
         """Return a `LimitHit` if a peer has announced more copies than the per-peer limit."""
         book = self._book(peer)
-        over = book.left_out and book.count - book.left_out >= _MAX_PER_PEER
-        return [LimitHit(peer, "copies that it says it holds")] if over else []
+        is_full = book.left_out and book.count - book.left_out >= _MAX_PER_PEER
+        return [LimitHit(peer, "copies that it says it holds")] if is_full else []
 
     def _compare(self, message: Holding | HoldingsDigest, sender: PeerId, now: float) -> Out:
         book = self._book(sender)

@@ -64,7 +64,7 @@ class Retention:
         self._rng = context.rng
         self._leaving: dict[bytes, _Eviction] = {}  # evictions that wait for pledges, by version entry
         self._blocked: dict[Record, tuple[str, bool]] = {}  # -> (obstacle, whether the last scan saw it too)
-        self._look_at = context.started_at + context.settings.replicas.evict_interval * (
+        self._scan_at = context.started_at + context.settings.replicas.evict_interval * (
             0.5 + context.rng.random()
         )
 
@@ -75,7 +75,7 @@ class Retention:
 
     def rules_changed(self, now: float) -> None:
         """Schedule an eviction scan soon, because `keep:` changed."""
-        self._look_at = min(self._look_at, now + _SOON * (0.5 + self._rng.random()))
+        self._scan_at = min(self._scan_at, now + _SOON * (0.5 + self._rng.random()))
 
     def release(self, removal: RemoveCopy, now: float) -> Out:
         """Remove a copy as soon as it has the pledges that it needs. May be repeated, as links open."""
@@ -107,10 +107,10 @@ class Retention:
         for entry, leaving in list(self._leaving.items()):
             if now >= leaving.until:
                 del self._leaving[entry]
-        if now < self._look_at:
+        if now < self._scan_at:
             return []
         # Jitter: two nodes that always scanned at the same moment would always refuse each other.
-        self._look_at = now + self._settings.evict_interval * (0.5 + self._rng.random())
+        self._scan_at = now + self._settings.evict_interval * (0.5 + self._rng.random())
         self._keep.tick(now)
         out = self._keep.persist()
         before, self._blocked = self._blocked, {}
@@ -156,8 +156,8 @@ class Retention:
         if not self._rules.settings.keep:
             return NEVER
         if not self._leaving:
-            return self._look_at
-        return min(self._look_at, *(leaving.until for leaving in self._leaving.values()))
+            return self._scan_at
+        return min(self._scan_at, *(leaving.until for leaving in self._leaving.values()))
 
     # --- messages -----------------------------------------------------------------------------------
 

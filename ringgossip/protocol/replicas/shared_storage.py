@@ -225,7 +225,7 @@ class SharedStorage:
         found.place, found.until = place, NEVER
         return [CheckLocation(found.record, place, mate)]
 
-    def looked(self, record: Record, path: str | None, reason: str, now: float) -> Out:
+    def location_checked(self, record: Record, path: str | None, reason: str, now: float) -> Out:
         """Handle the driver's check: the file is intact at `path`, or `path` is None with a `reason`."""
         key = record.key
         question = self._open.get(key)

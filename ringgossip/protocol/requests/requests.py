@@ -64,7 +64,7 @@ class Row:
     target: PeerId
     outcome: str = ""
     detail: str = ""
-    trouble: str = ""  # the latest transfer problem
+    last_error: str = ""  # the latest transfer problem
     accepted: bool = False  # the target accepted the offer and persists it
 
 
@@ -428,7 +428,7 @@ class Requests:
         touched: dict[Request, None] = {}
         slot = (ArtifactKey.parse(event.artifact).hash, self._me)
         for request, row in list(self._waiting.get(slot, ())):
-            row.trouble = event.reason
+            row.last_error = event.reason
             if isinstance(event, ArtifactRejected):
                 self._close(request, row, FAILED, event.reason)
                 touched[request] = None
@@ -457,8 +457,8 @@ class Requests:
                 out += self._keep(row.record, row.target, request.priority)
             if not any(source in reachable for source in self._sources(row.record)):
                 self._close(request, row, NO_HOLDER)
-            elif row.trouble:
-                self._close(request, row, FAILED, row.trouble)
+            elif row.last_error:
+                self._close(request, row, FAILED, row.last_error)
             else:
                 self._close(request, row, TIMED_OUT)
         if request.awaited:

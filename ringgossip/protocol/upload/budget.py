@@ -26,7 +26,7 @@ class Account:
         self._spent = spent
         self._day = spent.day
         self._unwritten = 0
-        self._told = False
+        self._is_reported = False
 
     @property
     def spent(self) -> Spent:
@@ -45,7 +45,7 @@ class Account:
         """Switch to a new budget."""
         if budget == self.budget:
             return []
-        self.budget, self._told = budget, False
+        self.budget, self._is_reported = budget, False
         return self.emit_if_spent()
 
     def day_changed(self, day: int) -> list[Effect | Notice]:
@@ -58,7 +58,7 @@ class Account:
             self._spent = replace(self._spent, day=day)
         else:
             self._spent = roll_over(self._spent, day)
-            self._told = False
+            self._is_reported = False
         self._day = day
         out: list[Effect | Notice] = [PersistSpent(self._spent)] if self._limited else []
         return out + self.emit_if_spent()
@@ -79,18 +79,18 @@ class Account:
         self._spent = spend(self._spent, amount, self._day)
         self._unwritten += amount
         out: list[Effect | Notice] = []
-        over = self.left() == 0
+        is_spent = self.left() == 0
         out += self.emit_if_spent()
-        if over or self._unwritten >= min(_WRITE_EVERY, self._smallest // _PARTS):
+        if is_spent or self._unwritten >= min(_WRITE_EVERY, self._smallest // _PARTS):
             self._unwritten = 0
             out.append(PersistSpent(self._spent))
         return out
 
     def emit_if_spent(self) -> list[Effect | Notice]:
         """Emit `BudgetSpent` once per exhaustion, and again on the first request after a restart."""
-        if self._told or self.left() != 0:
+        if self._is_reported or self.left() != 0:
             return []
-        self._told = True
+        self._is_reported = True
         month, spent = self.budget.send_bytes_per_month, self.spent
         if month is not None and spent.this_month >= month:
             return [Tell(BudgetSpent("month", spent.this_month))]

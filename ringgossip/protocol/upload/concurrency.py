@@ -61,13 +61,13 @@ class ConcurrencyLimit:
         """Return whether another chunk of this level may go; not while a more urgent one is in flight."""
         if not self._under_way:
             return True
-        patience = _STALE_UNKNOWN
+        timeout = _STALE_UNKNOWN
         if self._best_rate:
-            patience = max(_MIN_STALE, _STALE * self._bytes / self._best_rate)
+            timeout = max(_MIN_STALE, _STALE * self._bytes / self._best_rate)
         fresh = [
             (other, since)
             for since, _, other in self._under_way.values()
-            if other <= level and now < since + patience
+            if other <= level and now < since + timeout
         ]
         if not fresh:
             return True
@@ -78,7 +78,7 @@ class ConcurrencyLimit:
             if len(fresh) < self.places or self._bytes < self.rate * _AHEAD:
                 return True
             self._was_held = True
-        self.again_at = min(since for _, since in fresh) + patience
+        self.again_at = min(since for _, since in fresh) + timeout
         return False
 
     def granted(self, key: _Key, length: int, level: int, now: float) -> None:

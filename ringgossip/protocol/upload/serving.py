@@ -76,7 +76,7 @@ class Progress:
         self._elsewhere = elsewhere
         self._interested: dict[bytes, dict[PeerId, None]] = {}
         self._news: dict[bytes, list[int]] = {}
-        self._told_at = -NEVER
+        self._announced_at = -NEVER
         self.due = NEVER  # next wakeup
 
     def __contains__(self, root: bytes) -> bool:
@@ -106,7 +106,7 @@ class Progress:
         if root in self._interested:
             self._news.setdefault(root, []).append(index)
             if self.due == NEVER:
-                self.due = max(now, self._told_at + max(self._interval, self._lag.slack))
+                self.due = max(now, self._announced_at + max(self._interval, self._lag.slack))
 
     def forget(self, root: bytes) -> None:
         """Drop a root's pending announcements, because it is now complete or gone."""
@@ -118,7 +118,7 @@ class Progress:
         if now < self.due:
             return out
         self._lag.woken(self.due, now)
-        news, self._news, self._told_at, self.due = self._news, {}, now, NEVER
+        news, self._news, self._announced_at, self.due = self._news, {}, now, NEVER
         for root, indices in news.items():
             known = self._elsewhere.get(root, {})
             for start in range(0, len(indices), _MAX_INDICES):

@@ -34,7 +34,7 @@ CRITICAL = PRIORITIES.index("critical")
 
 # Multiplier that makes the drain position dominate the sort key; it exceeds ranks times priorities.
 _WORDS = 1000
-_LOOK_AHEAD = 32  # queue entries compared for rarity; small, as this runs for every chunk
+_LOOKAHEAD = 32  # queue entries compared for rarity; small, as this runs for every chunk
 _SHARE = 8  # urgent bytes sent per byte of a starved request
 
 
@@ -195,7 +195,7 @@ class UploadQueue:
         if sent is None:
             return 0, 0
         fewest, best = sent[first.index], 0
-        for place in range(1, min(_LOOK_AHEAD, len(queue))):
+        for place in range(1, min(_LOOKAHEAD, len(queue))):
             if not fewest:
                 break
             wanted = queue[place]

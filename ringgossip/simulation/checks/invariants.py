@@ -48,7 +48,7 @@ from ringgossip.wire.messages import GetChunks
 # Only the state that a step touched is checked. Unlike any peer, the checks see the whole cluster, including
 # every disk. `tests/simulation/test_checks.py` feeds them histories that break the promises.
 
-Look = Callable[[Node, Any], None]
+Check = Callable[[Node, Any], None]
 
 
 class PromiseBroken(AssertionError):
@@ -78,8 +78,8 @@ class Checks:
         # Users delete sources and call `gc`, or databases have games: only the oracle can judge a removal.
         self.removals_are_judged = False
         self.steps = 0
-        self._looks: dict[type, list[Look]] = {}
-        self._looks_before: dict[type, list[Look]] = {}
+        self._checks: dict[type, list[Check]] = {}
+        self._checks_before: dict[type, list[Check]] = {}
         self.watch_before(Finalise, lambda node, effect: self.before_visible(node, effect.record))
         self.watch_before(Drop, lambda node, effect: self.before_drop(node, effect.record))
         self.watch_before(Evict, lambda node, effect: self.before_evict(node, effect.record))
@@ -93,27 +93,27 @@ class Checks:
         self.watch_event(ArtifactAnnounced, self._announced_here)
         self.watch_event(ArtifactWithdrawn, self._announced_here)
 
-    def watch(self, kind: type, look: Look) -> None:
+    def watch(self, kind: type, check: Check) -> None:
         """Call `look(node, effect)` for every effect of this type, after the step that produced it.
 
-        To watch sent messages, pass the message type; `look` then receives the `Send`.
+        To watch sent messages, pass the message type; `check` then receives the `Send`.
         """
-        self._looks.setdefault(kind, []).append(look)
+        self._checks.setdefault(kind, []).append(check)
 
-    def watch_before(self, kind: type, look: Look) -> None:
+    def watch_before(self, kind: type, check: Check) -> None:
         """Call `look(node, effect)` before a `Change` of this type takes effect; the latest watcher first."""
-        self._looks_before.setdefault(kind, []).insert(0, look)
+        self._checks_before.setdefault(kind, []).insert(0, check)
 
-    def watch_event(self, kind: type, look: Look) -> None:
+    def watch_event(self, kind: type, check: Check) -> None:
         """Call `look(node, event)` for every emitted event of this type."""
-        if Tell not in self._looks:
-            self.watch(Tell, self._told)
+        if Tell not in self._checks:
+            self.watch(Tell, self._on_event)
         # Event types and effect types never overlap, so one table holds the callbacks for both.
-        self._looks.setdefault(kind, []).append(look)
+        self._checks.setdefault(kind, []).append(check)
 
-    def _told(self, node: Node, effect: Tell) -> None:
-        for look in self._looks.get(type(effect.event), ()):
-            look(node, effect.event)
+    def _on_event(self, node: Node, effect: Tell) -> None:
+        for check in self._checks.get(type(effect.event), ()):
+            check(node, effect.event)
 
     def fail(self, promise: str, node: Node, text: str) -> None:
         """Raise `PromiseBroken`."""
@@ -130,14 +130,14 @@ class Checks:
     def after_step(self, node: Node, effects: Iterable[Effect]) -> None:
         """Check the effects of one input."""
         self.steps += 1
-        looks = self._looks
+        checks = self._checks
         for effect in effects:
             kind: type = type(effect)
             if kind is Send:
                 kind = type(effect.message)  # type: ignore[union-attr]
-            if kind in looks:
-                for look in looks[kind]:
-                    look(node, effect)
+            if kind in checks:
+                for check in checks[kind]:
+                    check(node, effect)
 
     def _sent(self, node: Node, effect: Send) -> None:
         assert isinstance(effect.message, GetChunks)
@@ -222,8 +222,8 @@ class Checks:
 
     def before(self, node: Node, effect: Change) -> None:
         """Check an effect that is about to add or remove a copy."""
-        for look in self._looks_before.get(type(effect), ()):
-            look(node, effect)
+        for check in self._checks_before.get(type(effect), ()):
+            check(node, effect)
 
     def before_visible(self, node: Node, record: Record) -> None:
         """Check S1: a file becomes visible only if it is complete and matches its signed record."""
@@ -242,12 +242,12 @@ class Checks:
             self.fail("S1", node, f"{record.key.text} becomes visible without any content")
 
     def before_drop(self, node: Node, record: Record) -> None:
-        """Check S2: only superseded versions are dropped, never a pinned one or the newest."""
+        """Check S2: only superseded versions are dropped, never a predecessor or the newest."""
         holding = node.disk.holdings.get((record.key, record.sequence))
         if holding is None or self.removals_are_judged:
             return
-        if holding.pinned:
-            self.fail("S2", node, f"drops {holding.path}, which is pinned")
+        if holding.is_predecessor:
+            self.fail("S2", node, f"drops {holding.path}, a kept predecessor")
         if node.disk.newest(record.key) <= record.sequence:
             self.fail("S2", node, f"drops {holding.path}, the newest it has")
 
@@ -269,10 +269,10 @@ class Checks:
         # No copies are needed of withdrawn artifacts, or of those from a retired node.
         if node.core is not None and node.core.query.is_over(record.key):
             return
-        # For a pinned version or an author's snapshot, a later version elsewhere is no substitute.
+        # For a predecessor or an author's snapshot, a later version elsewhere is no substitute.
         if not any(
             (record.key, record.sequence) in other.disk.holdings
-            if holding.pinned or record.origin == node.name
+            if holding.is_predecessor or record.origin == node.name
             else other.disk.holds(record.key, record.sequence)
             for other in others
         ):
@@ -343,22 +343,22 @@ class Changes:
         self._kernel = kernel
         self._last: dict[str, float] = {}
         checks.watch(Persist, self._persists)
-        checks.watch(Tell, self._told)
+        checks.watch(Tell, self._on_event)
 
     def _persists(self, node: Node, effect: Persist) -> None:
         self._last["L1"] = self._kernel.now
 
-    def _told(self, node: Node, effect: Tell) -> None:
+    def _on_event(self, node: Node, effect: Tell) -> None:
         for promise in MAKES_TRUE.get(type(effect.event), ()):
             self._last[promise] = self._kernel.now
 
-    def came_true(self, promise: str, looked_at: float, anything: bool = False) -> float:
-        """Return the time at which a promise became true. It holds now, but did not at `looked_at`.
+    def came_true(self, promise: str, checked_at: float, anything: bool = False) -> float:
+        """Return the time at which a promise became true. It holds now, but did not at `checked_at`.
 
         With `anything`, any change counts. That is for user-defined promises, whose inputs are unknown.
         """
         last = max(self._last.values(), default=0.0) if anything else self._last.get(promise, 0.0)
-        return last if last > looked_at else self._kernel.now
+        return last if last > checked_at else self._kernel.now
 
 
 def running(world: Cluster) -> list[Node]:

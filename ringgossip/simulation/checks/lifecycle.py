@@ -95,7 +95,7 @@ class LifecycleChecks:
                     return True
         return False
 
-    def look(self) -> None:
+    def check(self) -> None:
         """Check every unexpired version that reached a lasting node."""
         world = self._world
         self._reached = {key: n for key, n in self._reached.items() if not self._may_be_gone(key, n)}

@@ -52,8 +52,8 @@ class BoundChecks:
         self._world = world
         self._checks = checks
         self._packets: list[int] = []
-        self._looked_at = 0.0
-        self._looks = 0
+        self._checked_at = 0.0
+        self._rounds = 0
         checks.watch(SendChunk, self.granted)
         checks.watch(GetChunks, self._asked)
 
@@ -86,7 +86,7 @@ class BoundChecks:
             if node.core is not None:
                 self._report(node, node.core.query.bounds.check_all(usual))
         # Nested tables are slow to scan, so check only one peer each time.
-        self.check_nested_tables(world.nodes[self._looks // _FULL_SCAN_EVERY % len(world.nodes)], usual)
+        self.check_nested_tables(world.nodes[self._rounds // _FULL_SCAN_EVERY % len(world.nodes)], usual)
 
     def check_nested_tables(self, node: Node, usual: int) -> None:
         """Check the sizes of a peer's nested tables."""
@@ -97,13 +97,13 @@ class BoundChecks:
         for what, size, limit in found:
             self._checks.fail("S5", node, f"has {size} {what}, at most {limit:g} are allowed")
 
-    def look(self) -> None:
+    def check(self) -> None:
         """Check table sizes, and the packet rates since the last call."""
-        self._looks += 1
-        if self._looks % _FULL_SCAN_EVERY == 0:
+        self._rounds += 1
+        if self._rounds % _FULL_SCAN_EVERY == 0:
             self.check_all_tables()
         network, now = self._world.network, self._world.now
-        seconds = now - self._looked_at
+        seconds = now - self._checked_at
         most = (MAX_PACKETS + PACKETS_EACH_MEMBER * len(self._world.nodes)) * (seconds + 1.0)
         for node in self._world.nodes:
             if node.core is None:
@@ -115,7 +115,7 @@ class BoundChecks:
                 text = f"sent {sent - before} datagrams in {seconds:g} s"
                 self._checks.fail("S5", node, text)
         self._packets = list(network.packets_sent)
-        self._looked_at = now
+        self._checked_at = now
 
 
 # --- membership views -----------------------------------------------------------------------------
@@ -141,7 +141,7 @@ class MemberChecks:
         self._seen: dict[tuple[int, int], dict[str, tuple[int, int]]] = {}
         # One shared tuple per distinct (boot, incarnation) pair, to save memory.
         self._beliefs: dict[tuple[int, int], tuple[int, int]] = {}
-        self._looked_at: dict[int, tuple[Member, ...]] = {}
+        self._checked_at: dict[int, tuple[Member, ...]] = {}
         self._complaints: dict[tuple[int, int], int] = {}  # (observer, minute) -> `StrangerRefused` events
         # Suspicions that began while a partition separated observer and member. A death that follows such a
         # suspicion does not count as false.
@@ -231,15 +231,15 @@ class MemberChecks:
 
     # --- periodic scan ----------------------------------------------------------------------------
 
-    def look(self) -> None:
+    def check(self) -> None:
         """Check the full membership view of every running peer."""
         for node in self._world.nodes:
             if node.core is None:
                 continue
             boot, members = node.kernel.boot(node.index), node.core.query.members()
-            if self._looked_at.get(node.index) is members:
+            if self._checked_at.get(node.index) is members:
                 continue  # This peer's member list has not changed since the last check.
-            self._looked_at[node.index] = members
+            self._checked_at[node.index] = members
             for member in members:
                 self.believes(node, boot, member.name, (member.boot, member.incarnation))
                 if self._checks.node_named(member.name).stranger != node.stranger:
@@ -351,7 +351,7 @@ class RuleChecks:
             return "its disk is too full"
         return ""
 
-    def look(self) -> None:
+    def check(self) -> None:
         """Record each peer's current rules and when they changed."""
         for index, spec in enumerate(self._world.specs):
             said = (spec.role, spec.rules, self._world.disk_uses.get(index))
@@ -362,7 +362,7 @@ class RuleChecks:
                 self._disk_refusal(index, "games")
 
     def _is_settled(self, node: Node) -> bool:
-        self.look()
+        self.check()
         return self._world.now >= self._seen[node.index][1] + _GRACE_SECONDS or not self._seen[node.index][1]
 
     def _reserves(self, node: Node, effect: Reserve) -> None:

@@ -215,9 +215,9 @@ class DiskTrouble(Fault):
     def begin(self, world: World) -> End:
         disk = world.nodes[self.peer].disk
 
-        def put(troubles: "list[DiskTrouble]") -> None:
-            disk.trouble = troubles[-1].reason if troubles else None
-            disk.unreadable = any(each.reads for each in troubles)
+        def put(active: "list[DiskTrouble]") -> None:
+            disk.write_error = active[-1].reason if active else None
+            disk.unreadable = any(each.reads for each in active)
 
         return world.faults.overlap("trouble", self.peer, self, put)
 

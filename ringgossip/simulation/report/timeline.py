@@ -145,7 +145,7 @@ def collect(
     copies: dict[str, list[tuple[float, str, int]]] = {}
     seen: list[Seen] = []
     for node in world.nodes:
-        for at, event in node.told:
+        for at, event in node.events:
             what = _MEMBERSHIP.get(type(event))
             if what is not None:
                 about: str = getattr(event, "name")  # noqa: B009 - every one of these events has a name

@@ -59,7 +59,7 @@ class Recorder:
         self._received: dict[tuple[int, bytes], int] = {}  # (peer, root) -> bitmap of received chunks
         self.history = History()
         world.checks.watch(Persist, self._persists)
-        world.checks.watch(Tell, self._told)
+        world.checks.watch(Tell, self._on_event)
         world.checks.watch(AcceptBody, self._accepted)
         world.checks.watch(DiscardBody, self._arrived)
         world.checks.watch(Published, self._published)
@@ -71,7 +71,7 @@ class Recorder:
         record, now = effect.record, self._world.now
         self.history.records.append(Copy(now, node.index, record.key.text, record.sequence, record.size))
 
-    def _told(self, node: Node, effect: Tell) -> None:
+    def _on_event(self, node: Node, effect: Tell) -> None:
         event: Event = effect.event
         self._count(type(event).__name__)
         if isinstance(event, ArtifactCompleted):

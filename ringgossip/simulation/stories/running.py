@@ -280,19 +280,19 @@ class Runner:
                 self._samples.take(world)
                 sample_at = world.now + _SAMPLE_INTERVAL
             if world.now >= min(next_check, until):
-                self._look()
+                self._check()
                 next_check = world.now + self._check_interval
             if self._progress is not None:
                 self._progress(phase, world.now, until)
 
-    def _look(self) -> None:
-        self.members.look()
-        self._bounds.look()
-        self._rules.look()
+    def _check(self) -> None:
+        self.members.check()
+        self._bounds.check()
+        self._rules.check()
         if self._lifecycle is not None:
-            self._lifecycle.look()
+            self._lifecycle.check()
         if (witness := self.users.witness) is not None:
-            witness.look()
+            witness.check()
             witness.outcome.note_ends()
         self.world.checks.user_files_untouched()
         for name, problems in self._story.hooks.always.items():
@@ -308,7 +308,7 @@ class Runner:
         own = story.hooks.eventually
         asked = story.promises.eventually | {name: within for name, (_, within) in own.items()}
         quiet, quiet_since = Quiet(world), world.now
-        looked_at = began
+        checked_at = began
         while asked:
             for name in list(asked):
                 if name == "quiet":
@@ -318,19 +318,19 @@ class Runner:
                 else:
                     found = list((own[name][0] if name in own else self._problems[name])(world))
                 if not found:
-                    self._took[name] = world.changes.came_true(name, looked_at, name in own) - began
+                    self._took[name] = world.changes.came_true(name, checked_at, name in own) - began
                     del asked[name]
                 elif world.now - began >= asked[name]:
                     if name == "guarantees":
                         raise next(self.users.violations())
                     self._left[name] = found
                     del asked[name]
-            looked_at = world.now
+            checked_at = world.now
             if asked:
                 # Checks cost more CPU than the simulation, so check less often the longer we wait.
                 waited = world.now - began
                 world.run(max(self._check_interval / 2, 0.0 if waited < 10 else 1.0 if waited < 40 else 4.0))
-                self._look()
+                self._check()
                 if self._samples is not None:
                     self._samples.take(world)
                 if self._progress is not None:

@@ -50,7 +50,7 @@ class Requests:
 
     def _begins(self, node: Node, effect: Reserve) -> None:
         if node.core is not None:
-            moving = sum(not pull.stall_told for pull in node.core.query.pulls())
+            moving = sum(not pull.stall_reported for pull in node.core.query.pulls())
             self.peak_pulls = max(self.peak_pulls, moving)
 
     def schedule(self, story: Story, task: Sync | Signal) -> None:
@@ -135,7 +135,7 @@ def _training_ratio(world: World, times: Mapping[int, list[tuple[int, float]]]) 
     """Return the median copy time at training peers divided by that at other peers."""
     trains: dict[int, list[tuple[float, bool]]] = {}
     for node in world.nodes:
-        for at, event in node.told:
+        for at, event in node.events:
             if isinstance(event, TrainingStarted | TrainingCompleted) and event.node_id == node.name:
                 trains.setdefault(node.index, []).append((at, isinstance(event, TrainingStarted)))
     here: list[float] = []

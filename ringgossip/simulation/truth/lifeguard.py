@@ -75,7 +75,7 @@ class Blocking:
         return [
             (when, number[event.name])
             for index in at
-            for when, event in nodes[index].told
+            for when, event in nodes[index].events
             if isinstance(event, PeerLost) and event.name in number
         ]
 

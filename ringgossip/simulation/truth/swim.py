@@ -20,7 +20,7 @@ from ringgossip.identity import Address
 from ringgossip.protocol.core import NEVER, Effect, Notice, Send
 from ringgossip.protocol.membership.member_table import SUSPECT, standing_of
 from ringgossip.protocol.membership.membership import Membership
-from ringgossip.protocol.membership.node_metadata import MemberFacts, read_card
+from ringgossip.protocol.membership.node_metadata import MemberFacts, read_meta
 from ringgossip.protocol.settings import GossipSettings, MembershipSettings, ProtocolSettings
 from ringgossip.simulation.kernel import derive
 from ringgossip.simulation.members import MembersWorld
@@ -65,7 +65,7 @@ def _detection(setup: Mapping[str, Any], seed: str) -> dict[str, Sample]:
     name = world.nodes[0].name
 
     def found() -> float:
-        return min((when for node in world.nodes for when, event in node.told
+        return min((when for node in world.nodes for when, event in node.events
                     if isinstance(event, PeerSuspected) and event.name == name), default=inf)  # fmt: skip
 
     world.run_until(lambda: found() < inf, _MAX_WAIT * interval, 0.5)
@@ -188,11 +188,11 @@ class Contacts:
             for number, (signer, address) in enumerate(zip(signers, self._addresses))
         ]  # fmt: skip
         self._interval = settings.membership.probe_interval
-        cards = tuple(read_card(machine.own_card) for machine in self._machines)
-        self._cards = cards
+        metas = tuple(read_meta(machine.own_meta) for machine in self._machines)
+        self._metas = metas
         for machine in self._machines:
             machine.start(0.0)
-            machine.acquaint(cards)
+            machine.acquaint(metas)
         self._infected: dict[int, None] = {}
         self._source = -1
         # Each member's clock advances by one period per probe, whenever that probe happens.
@@ -210,9 +210,9 @@ class Contacts:
     def infect(self, number: int) -> None:
         """Start an update: send the member a suspicion, which it refutes with a higher incarnation."""
         self._source = number
-        card = self._cards[number]
-        stranger = self._cards[number - 1]
-        accusation = Gossip(standing_of(card, 0, SUSPECT).pack(), (), ())
+        meta = self._metas[number]
+        stranger = self._metas[number - 1]
+        accusation = Gossip(standing_of(meta, 0, SUSPECT).pack(), (), ())
         nowhere = Address("192.0.2.1", 1)
         self._deliver(number, self._machines[number].receive(accusation, stranger.peer, nowhere, 0.0), 0.0)
 

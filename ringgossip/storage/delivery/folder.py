@@ -472,13 +472,13 @@ class DeliveryFolder:
         if missing := self._require_unchanged(path, signature):
             target.parent.mkdir(parents=True, exist_ok=True)
             self._require_unchanged(path, signature)
-        journals = sqlite_files.SIDECARS if live else ()
+        journals = sqlite_files.JOURNAL_SUFFIXES if live else ()
         if signature is not None and not ours:
             _back_up(target, journals, keep_name=True)
         elif ours and live and _has_commits(target):  # A commit in WAL mode leaves the signature unchanged.
             raise Unsettled(_RACED)
         # SQLite would apply the journal of the old file to the new one.
-        sqlite_files.remove_sidecars(Path(f"{target}{suffix}") for suffix in journals)
+        sqlite_files.remove_journals(Path(f"{target}{suffix}") for suffix in journals)
         if not _swap_in(lane, target, signature, staged):
             raise Unsettled(_RACED)
         placed = signature_at(target)
@@ -609,7 +609,9 @@ class DeliveryFolder:
             found = None
         if found is not None:
             if found.header:
-                sqlite_files.remove_sidecars(Path(f"{target}{suffix}") for suffix in sqlite_files.SIDECARS)
+                sqlite_files.remove_journals(
+                    Path(f"{target}{suffix}") for suffix in sqlite_files.JOURNAL_SUFFIXES
+                )
             sync_folder(target.parent)
             remove_all(aside)
         self.ledger.forget(path)

@@ -16,7 +16,7 @@ from ringgossip.storage.disk import (
     NoRoom,
     Signature,
     remove,
-    trouble,
+    store_error,
 )
 from ringgossip.storage.folders import remove_all
 from ringgossip.storage.holdings.table import PlaceTable, is_database
@@ -61,7 +61,9 @@ class Copies:
     def row(self, record: Record, place: Place) -> tables.HoldingRow:
         """Return the index row for a copy."""
         shown = self.layout.shown(place.path)
-        return tables.HoldingRow(record, place.kind.value, shown, _remembered(place), record in place.pinned)
+        return tables.HoldingRow(
+            record, place.kind.value, shown, _remembered(place), record in place.predecessors
+        )
 
     def replace(self, old: Place, new: Place, close: bool = True) -> bool:
         """Replace a place by one with the same bytes, in memory only; False if `old` is gone or needed.
@@ -75,22 +77,22 @@ class Copies:
         return True
 
     def drop(
-        self, record: Record, keep: Callable[[Record, Place], bool] = lambda *_: False, pinned: bool = False
+        self, record: Record, keep: Callable[[Record, Place], bool] = lambda *_: False, force: bool = False
     ) -> bool:
         """Delete our copy of a version; a user's file only stops being served.
 
-        The file is not deleted if `keep` returns True. A pinned version is dropped only with `pinned`.
+        The file is not deleted if `keep` returns True. A predecessor is dropped only with `force`.
         """
         place = self._table.version(record)
-        if place is None or (record in place.pinned and not pinned):
+        if place is None or (record in place.predecessors and not force):
             return False
-        place.pinned.discard(record)
+        place.predecessors.discard(record)
         gone = self._table.unlink(record)
         if gone is not None:
             self.files.forget(gone)
             if gone.kind is not PlaceKind.USER:
                 with contextlib.suppress(OSError):
-                    sqlite_files.remove_sidecars(self.sidecars(record, gone.path))
+                    sqlite_files.remove_journals(self.sidecars(record, gone.path))
             if not keep(record, gone):
                 self.delete(gone)
         # The same content may also be stored in a second file, kept as a delta base.
@@ -171,7 +173,7 @@ class Copies:
                 else:
                     self.old_folders.add(place)
             except OSError as problem:
-                self.on_problem(str(trouble(problem, f"{place.path} cannot be deleted")))
+                self.on_problem(str(store_error(problem, f"{place.path} cannot be deleted")))
 
     def forget(self, record: Record) -> None:
         """Delete a version's index rows. Call this after deleting the file, so a crash leaves no orphan."""
@@ -190,7 +192,7 @@ class Copies:
         """Return the paths at which a reader's SQLite puts files beside this copy."""
         return [
             Path(f"{path}{suffix}")
-            for suffix in (sqlite_files.SIDECARS if is_database(record) else ())
+            for suffix in (sqlite_files.JOURNAL_SUFFIXES if is_database(record) else ())
             # Skip a sidecar name that is the name of another artifact.
             if not self._table.versions(record.key._replace(name=record.name + suffix))
         ]

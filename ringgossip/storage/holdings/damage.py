@@ -19,7 +19,7 @@ from ringgossip.storage.disk import (
     ChunkChanged,
     Signature,
     remove,
-    trouble,
+    store_error,
 )
 from ringgossip.storage.folders import remove_all
 from ringgossip.storage.holdings.copies import Copies
@@ -97,13 +97,15 @@ class Damage:
                 remove_all(place.path)
                 return "it was only a cache"
             # The damaged file may be overwritten later if another version exists or it can be recreated.
-            superseded = record is not None and not place.pinned and bool(self._table.versions(record.key))
+            superseded = (
+                record is not None and not place.predecessors and bool(self._table.versions(record.key))
+            )
             slot = record.key if record and (superseded or place.kind is not PlaceKind.KEPT) else None
             if place.listing is not None:
                 self._copies.old_folders.rescue(place.path, place.listing)
             return f"moved to {self._copies.layout.set_aside(place.path, slot)}"
         except OSError as problem:
-            return str(trouble(problem, "it could not be moved aside"))
+            return str(store_error(problem, "it could not be moved aside"))
 
     def damaged(self, key: ArtifactKey) -> tuple[Record, Place] | None:
         """Return the replica of an artifact that awaits its repair, and its version."""
@@ -130,7 +132,7 @@ class Damage:
             if place.listing is not None:
                 self._copies.old_folders.remove(place.path, place.listing, damaged=keep)
             elif os.path.lexists(place.path):
-                sqlite_files.remove_sidecars(self._copies.sidecars(record, place.path))
+                sqlite_files.remove_journals(self._copies.sidecars(record, place.path))
                 (self._copies.layout.set_aside if keep or place.path.is_dir() else remove)(place.path)
             with self._lock:
                 self._damaged.pop(record.key, None)

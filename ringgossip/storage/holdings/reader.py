@@ -23,7 +23,7 @@ from ringgossip.storage.disk import (
     ChunkMissing,
     prefetch,
     read_at,
-    trouble,
+    store_error,
 )
 from ringgossip.storage.holdings.copies import Copies
 from ringgossip.storage.holdings.damage import Damage
@@ -125,7 +125,7 @@ class Reader:
         """Raise `ChunkChanged` if this error loses the place, otherwise `StoreError`."""
         if isinstance(problem, FileNotFoundError):
             self._damage.lose(place, f"{place.path} is gone")
-        reason = trouble(problem, f"{place.path} cannot be read")
+        reason = store_error(problem, f"{place.path} cannot be read")
         if _is_lost(place, problem):
             self._damage.lose(place, str(reason))
         if not place.complained:

@@ -72,16 +72,18 @@ class PlaceTable:
             newest = max(self._versions.get(record.key, ()), key=lambda held: held.sequence, default=None)
         return newest if newest is not None and newest.sequence < record.sequence else None
 
-    def pin(self, record: Record) -> None:
+    def keep_as_predecessor(self, record: Record) -> None:
         """Mark a held version as a kept predecessor."""
         with self._lock:
             if (place := self.version(record)) is not None:
-                place.pinned.add(record)
+                place.predecessors.add(record)
 
-    def pinned_deltas(self) -> list[Record]:
+    def predecessor_deltas(self) -> list[Record]:
         """Return the kept predecessors that are stored as deltas."""
         with self._lock:
-            return [record for place in self._deltas for record in place.records if record in place.pinned]
+            return [
+                record for place in self._deltas for record in place.records if record in place.predecessors
+            ]
 
     def relatives(self, record: Record) -> list[Place]:
         """Return our copies of the latest artifacts in this record's series, the best delta base first.
@@ -242,7 +244,11 @@ class PlaceTable:
                 return False
             known[known.index(old)] = new
             self._note_delta(new)
-            new.records, new.pinned, new.is_database = list(old.records), old.pinned, old.is_database
+            new.records, new.predecessors, new.is_database = (
+                list(old.records),
+                old.predecessors,
+                old.is_database,
+            )
             for record in new.records:
                 self._versions[record.key][record] = new
         return True
@@ -255,7 +261,7 @@ class PlaceTable:
             if copy is None or place.kind is not PlaceKind.USER or place not in known:
                 return None
             # Our copy was never hashed or synced, so it must be verified before use.
-            copy.unsure, copy.pinned = True, set(place.pinned)
+            copy.unsure, copy.predecessors = True, set(place.predecessors)
             for record in list(place.records):
                 self.link(record, copy)
             return copy

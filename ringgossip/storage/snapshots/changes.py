@@ -326,9 +326,9 @@ class Gathering:
                 self.examine(reader)
             for result in results:
                 result.result()
-            self.whole = not self.base or self._make_whole(file, new.fileno(), size)
+            self.whole = not self.base or self._complete_file(file, new.fileno(), size)
 
-    def _make_whole(self, source: int, target: int, size: int) -> bool:
+    def _complete_file(self, source: int, target: int, size: int) -> bool:
         """Complete the file if too many chunks differ for a delta; return whether it is now full."""
         hashes, total = bytes(self.hashes), chunk_count(size, self.chunk_size)
         own = {index for index in self._again if index < total}.union(changed_chunks(hashes, self.base))

@@ -34,8 +34,8 @@ from ringgossip.storage.disk import (
     Signature,
     read_at,
     remove,
+    store_error,
     sync_folder,
-    trouble,
     write_at,
 )
 from ringgossip.storage.holdings import Holdings
@@ -211,7 +211,7 @@ class LiveDatabases:
                 sync_file(file.fileno())
             return _named(temporary, place.root, place.chunk_size)
         except OSError as problem:
-            raise trouble(problem, f"{temporary} cannot be written") from None
+            raise store_error(problem, f"{temporary} cannot be written") from None
         finally:
             with contextlib.suppress(OSError):
                 remove(temporary)
@@ -303,7 +303,7 @@ def _named(temporary: Path, root: bytes, chunk_size: int) -> Place:
         for left in (temporary, path):
             with contextlib.suppress(OSError):
                 remove(left)
-        raise trouble(problem, f"{path} cannot be kept") from None
+        raise store_error(problem, f"{path} cannot be kept") from None
 
 
 def _has_first_chunk(path: Path, manifest: Manifest) -> bool:
@@ -326,7 +326,7 @@ def thin_superseded(holdings: Holdings) -> int:
     """Replace superseded full snapshots by deltas where that saves space; return how many."""
     thinned = 0
     for place in holdings.table.all_places():
-        if place.kind is not PlaceKind.SNAPSHOT or place.own is not None or place.pinned:
+        if place.kind is not PlaceKind.SNAPSHOT or place.own is not None or place.predecessors:
             continue
         successor = _successor(holdings, place)
         if successor is not None and _thin(holdings, place, successor):
@@ -371,7 +371,7 @@ def _thin(holdings: Holdings, place: Place, successor: Place) -> bool:
         with contextlib.suppress(OSError):
             remove(path)
         if isinstance(problem, OSError):
-            raise trouble(problem, f"{place.path} cannot be stored as a delta") from None
+            raise store_error(problem, f"{place.path} cannot be stored as a delta") from None
         raise
     return True
 

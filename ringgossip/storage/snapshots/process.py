@@ -32,7 +32,7 @@ from ringgossip.content.chunks import HASH_BYTES, hash_stream
 from ringgossip.content.kinds.games import GameCounts, count_games, schema_too_new, size_with_wal, uri_of
 from ringgossip.content.manifest import changed_chunks
 from ringgossip.errors import ArtifactRefused, RinggossipError, StoreError
-from ringgossip.storage.disk import sync_data, trouble
+from ringgossip.storage.disk import store_error, sync_data
 from ringgossip.storage.snapshots.changes import (
     MAX_SHARE,
     Gathering,
@@ -378,7 +378,7 @@ def answer(request: dict[str, Any], blob: bytes) -> Answer:
     except RinggossipError as problem:
         return {"error": type(problem).__name__, "text": str(problem)}, b""
     except OSError as problem:
-        return {"error": "StoreError", "text": str(trouble(problem, "the snapshot failed"))}, b""
+        return {"error": "StoreError", "text": str(store_error(problem, "the snapshot failed"))}, b""
     except Exception as problem:
         return {"error": "StoreError", "text": f"snapshot failed: {type(problem).__name__}: {problem}"}, b""
 

@@ -39,7 +39,7 @@ from ringgossip.content.chunks import hash_bytes
 from ringgossip.content.kinds.games import HEADER_BYTES, schema_too_new
 from ringgossip.content.kinds.jsonl import why_not_database
 from ringgossip.errors import ArtifactRefused, RinggossipError, SnapshotPostponed, StoreError
-from ringgossip.storage.disk import Signature, copy_range, read_at, trouble
+from ringgossip.storage.disk import Signature, copy_range, read_at, store_error
 from ringgossip.storage.snapshots.changes import Gathering, WalTracker, length_in_use, wal_pages
 from ringgossip.storage.snapshots.reader import can_read
 
@@ -77,7 +77,7 @@ def real_path(path: Path) -> Path:
     """Return the database path next to which SQLite keeps its `-wal`, `-shm` or `-journal`.
 
     SQLite follows symlinks. With a hard link or a bind mount the file has two names, and only the one that
-    was opened has the sidecars. The process that holds the lock is then looked up in `/proc` to find that
+    was opened has the journals. The process that holds the lock is then looked up in `/proc` to find that
     name.
     """
     path = path.resolve()
@@ -95,7 +95,7 @@ def real_path(path: Path) -> Path:
                 name = _name_at(holder, os.fstat(file.fileno()))
             if name is not None and name != path:
                 return name
-            time.sleep(STILL_SECONDS)  # The database may just be opening; its sidecars appear shortly.
+            time.sleep(STILL_SECONDS)  # The database may just be opening; its journals appear shortly.
     except OSError as problem:
         raise ArtifactRefused(f"{path} cannot be read: {problem.strerror}") from None
     if name == path:
@@ -124,7 +124,7 @@ def fingerprint(source: Path) -> bytes:
     or a transaction in progress).
     """
     for suffix in ("-wal", "-shm", "-journal"):
-        # Sidecars come and go. Use a single `stat`, or one that just vanished would count as irregular.
+        # Journals come and go. Use a single `stat`, or one that just vanished would count as irregular.
         with suppress(OSError):
             if not stat.S_ISREG(Path(f"{source}{suffix}").stat().st_mode):
                 raise ArtifactRefused(f"{source}{suffix} is not a regular file")
@@ -135,7 +135,7 @@ def fingerprint(source: Path) -> bytes:
         parts += [header[24:28], header[92:96]]
     except (OSError, Again) as problem:
         raise ArtifactRefused(f"{source} cannot be read: {getattr(problem, 'strerror', problem)}") from None
-    # Ignore the sidecars' ctime: SQLite running as root changes it even when it only reads.
+    # Ignore the journals' ctime: SQLite running as root changes it even when it only reads.
     for suffix, length in (("-wal", WAL_HEADER_BYTES), ("-shm", WAL_INDEX_HEADER_BYTES)):
         try:
             beside = Path(f"{source}{suffix}")
@@ -181,7 +181,7 @@ def _copy(
     destination: Path,
     insist: bool,
     max_stall: float,
-    patience: float,
+    timeout: float,
     gathering: Gathering | None,
     tracker: WalTracker | None,
 ) -> Copied:
@@ -198,7 +198,7 @@ def _copy(
                 # Pre-copy without the lock, so that only differences are written while it is held.
                 with _opened(source) as file:
                     _copy_main(file.fileno(), destination, lambda *_: None)
-                locked = _locked(source, wal_mode, held, patience)
+                locked = _locked(source, wal_mode, held, timeout)
             stalls, since = locked is not None, time.monotonic()
             file = locked or held.enter_context(_opened(source))
             before = Signature.of(_stat(file.fileno()))
@@ -219,7 +219,7 @@ def _copy(
             check(0, 1)
             if tracker is not None:
                 tracker.begin(index)
-            to_recover = _copy_sidecar(Path(f"{source}{suffix}"), beside)
+            to_recover = _copy_journal(Path(f"{source}{suffix}"), beside)
             gathered = gathering is not None and wal_mode and not stalls and can_read()
             if gathered and gathering is not None:
                 try:
@@ -243,7 +243,7 @@ def _copy(
             _recover(source, destination)
             _renew_checksums(destination, sums)
     except OSError as problem:
-        raise trouble(problem, f"{source} cannot be copied to {destination.parent}") from None
+        raise store_error(problem, f"{source} cannot be copied to {destination.parent}") from None
     finally:
         beside.unlink(missing_ok=True)
     return Copied("wal" if wal_mode else "rollback", stall, gathered)
@@ -295,7 +295,7 @@ def _hold_off_checkpoints(source: Path, held: ExitStack) -> int | None:
     return shm.fileno()
 
 
-def _locked(source: Path, wal_mode: bool, held: ExitStack, patience: float) -> FileIO | None:
+def _locked(source: Path, wal_mode: bool, held: ExitStack, timeout: float) -> FileIO | None:
     """Lock the database file against writers; return None if a WAL database stays in use.
 
     In rollback mode this is a shared lock, so others can still read. In WAL mode readers also write when they
@@ -306,7 +306,7 @@ def _locked(source: Path, wal_mode: bool, held: ExitStack, patience: float) -> F
     except OSError:
         return None
     kind = fcntl.LOCK_EX if wal_mode else fcntl.LOCK_SH
-    give_up = time.monotonic() + (min(patience, BETWEEN_TWO_SECONDS) if wal_mode else patience)
+    give_up = time.monotonic() + (min(timeout, BETWEEN_TWO_SECONDS) if wal_mode else timeout)
     while True:
         try:
             # A writer that holds PENDING is waiting for readers to finish, and admits no new ones.
@@ -347,7 +347,7 @@ def _refuse_long_stall(source: Path, wal_mode: bool, elapsed: float, share: floa
         )
 
 
-def _copy_sidecar(side: Path, copy: Path) -> bool:
+def _copy_journal(side: Path, copy: Path) -> bool:
     """Copy one generation of a WAL or journal to `copy`; return False if it is empty or missing."""
     with copy.open("wb", buffering=0) as writing:
         try:
@@ -415,7 +415,7 @@ def _recover(source: Path, copy: Path) -> None:
 
 
 def make_standalone(copy: Path) -> int:
-    """Switch our copy's header to rollback mode, so that readers create no sidecars; return its size.
+    """Switch our copy's header to rollback mode, so that readers create no journals; return its size.
 
     Also truncate the file after its last page, and fill in the page count: SQLite may grow files in steps,
     and old versions did not record the count. Source: SQLite's file format, section 1.3.
