@@ -678,7 +678,7 @@ class BucketNeeded:
 
 @frozen
 class BucketRead:
-    """Unverified certificates, orders, records and (metadata, certificate) pairs were read from the bucket."""
+    """Unverified certificates, orders, records and (metadata, certificate) pairs came from the bucket."""
 
     certificates: tuple[bytes, ...]
     records: tuple[Record, ...]

@@ -492,8 +492,8 @@ class Node:
     def _knocked(self, effect: Knock, found: bool) -> None:
         if self.core is not None:
             reason = "" if found else "nobody answers"
-            events = (effect.peer, effect.request, reason, int(self.clock.wall()))
-            self.give(STREAM, 9, self.core.knocked, *events)
+            result = (effect.peer, effect.request, reason, int(self.clock.wall()))
+            self.give(STREAM, 9, self.core.knocked, *result)
 
     def _close_link(self, effect: CloseLink) -> None:
         for peer, ends in self._current.items():

@@ -31,11 +31,11 @@ _TABLES: tuple[tuple[str, str, Limit], ...] = (
     ("records being checked", "admission._checked", lambda m: 20_000),
     ("requesters", "serving._requesters", lambda m: 2 * _links(m)),
     ("holder sets", "replica_map._books", lambda m: 8192),
-    ("relayed holders", "relaying._told", lambda m: 1024),
+    ("relayed holders", "relaying._reported", lambda m: 1024),
     ("relayed message numbers", "relaying._heard", lambda m: 1024),
     ("senders with a relay budget", "relaying._budget", lambda m: 2 * _links(m)),
     ("wanted certificates", "asked_certificates", lambda m: 4096),
-    ("reported errors", "event_throttle._told", lambda m: 256),
+    ("reported errors", "event_throttle._emitted_at", lambda m: 256),
     ("unauthenticated hosts", "refusal_summary._hosts", lambda m: 1000),
     ("comparisons", "anti_entropy._linked", lambda m: 2 * _links(m)),
 )
@@ -58,7 +58,7 @@ _tables_of = attrgetter(*[path for _, path, _ in _TABLES])
 # Limits of the tables that remote peers can fill, by path.
 MAX_SIZES = {
     "offers._early": 10_000, "offers._offerers": 10_000, "offers._listed": 4096, "asked_certificates": 4096,
-    "event_throttle._told": 256, "limits_hit._hits": 256,
+    "event_throttle._emitted_at": 256, "limits_hit._hits": 256,
     "refusal_summary._hosts": 1000, "admission._checked": 20_000, "transfer.backlog.invalid": 10_000,
     "transfer.scheduler._strikes": 4096, "guard._pledges": 100_000,
 }  # fmt: skip
