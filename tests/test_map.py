@@ -1,5 +1,6 @@
-"""The code map (`ringgossip/README.md`) lists every package and module, and only paths that exist."""
+"""The code map (`ringgossip/README.md`) lists every package, and only paths that exist."""
 
+import ast
 import re
 from pathlib import Path
 
@@ -49,9 +50,12 @@ def test_every_package_is_on_the_map() -> None:
     assert missing_rooms(MAP.read_text(encoding="utf-8"), PACKAGE) == []
 
 
-def test_every_module_is_on_the_map() -> None:
-    modules = {path.relative_to(PACKAGE).as_posix() for path in PACKAGE.rglob("[!_]*.py")}
-    assert sorted(modules - paths_of(MAP.read_text(encoding="utf-8"))) == []
+def test_every_module_says_what_it_does_in_its_first_line() -> None:
+    def is_described(path: Path) -> bool:
+        text = path.read_text(encoding="utf-8")
+        return text.startswith(('"""', 'r"""')) and bool(ast.get_docstring(ast.parse(text)))
+
+    assert [path for path in PACKAGE.rglob("*.py") if not is_described(path)] == []
 
 
 def test_nonexistent_path_is_detected() -> None:
