@@ -159,7 +159,9 @@ class S3Backend:
             from obstore.exceptions import BaseError
             from obstore.store import S3Store
         except ImportError:
-            raise BucketError("its client is not installed: pip install 'ringgossip[bucket]'") from None
+            raise BucketError(
+                "its client is not installed: run pip install '.[bucket]' in a checkout of ringgossip"
+            ) from None
         self._errors = (BaseError, OSError, ValueError)
         self._prefix = f"{arguments['prefix']}/" if arguments["prefix"] else ""
 

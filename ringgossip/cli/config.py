@@ -152,7 +152,9 @@ def _bucket_notices(config: PeerConfig) -> list[str]:
         folder = Path(unquote(config.bucket.url.removeprefix("file://")))
         missing = f"bucket: there is no folder {folder} on this machine: create it, or mount its disk"
         return [] if folder.is_dir() else [missing]
-    missing = "bucket: its client is not installed on this machine: pip install 'ringgossip[bucket]'"
+    missing = (
+        "bucket: its client is not installed here: run pip install '.[bucket]' in a checkout of ringgossip"
+    )
     return [] if find_spec("obstore") else [missing]
 
 

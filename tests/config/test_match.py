@@ -81,4 +81,4 @@ def test_check_notices_what_the_bucket_lacks(
     assert notices(tmp_path.as_uri()) == ""
     assert "/not mounted" in notices((tmp_path / "not mounted").as_uri())
     monkeypatch.setitem(sys.modules, "obstore", None)
-    assert "ringgossip[bucket]" in notices("s3://name")
+    assert "'.[bucket]'" in notices("s3://name")
