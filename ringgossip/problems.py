@@ -18,7 +18,7 @@ DEGRADED: Final = "degraded"
 UNHEALTHY: Final = "unhealthy"
 
 # Code -> severity. Causes come before their symptoms, because the first problem is the peer's summary.
-# Codes are released: add one, with its row in docs/operation.md, but never rename one.
+# Codes are released: add one, with its row in docs/problems.md, but never rename one.
 CODES: Final = {
     "stopped": FATAL,
     "node_lost": FATAL,

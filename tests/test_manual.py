@@ -16,7 +16,7 @@ from manual import MANUAL, REPOSITORY, TEXTS, table_rows
 
 import ringgossip
 from ringgossip.cli.app import COMMANDS
-from ringgossip.cli.help import TOPICS
+from ringgossip.cli.help import PARTS, TOPICS
 from ringgossip.client import Client
 from ringgossip.config import PeerConfig, knobs, load_config
 from ringgossip.config.model import keys_of, leaves
@@ -35,21 +35,36 @@ def test_every_file_that_is_named_exists() -> None:
         assert [path for path in paths if not list(REPOSITORY.glob(path.rstrip("/")))] == [], name
 
 
-def test_every_link_leads_to_a_page() -> None:
-    for folder, name in [
-        (REPOSITORY, "README.md"),
-        *((MANUAL, name) for name in TEXTS if name != "README.md"),
-    ]:
-        links = [link for link in re.findall(r"\]\(([^)]+)\)", TEXTS[name]) if "://" not in link]
-        assert [link for link in links if not (folder / link.partition("#")[0]).is_file()] == [], name
+def anchors(text: str) -> set[str]:
+    """Return the anchors that GitHub gives to a page's headings."""
+    headings = re.findall(r"^#+ (.*)", re.sub(r"(?ms)^```.*?^```", "", text), re.MULTILINE)
+    return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
 
-def test_the_readme_and_help_list_every_page_with_the_same_words() -> None:
-    rows = re.findall(
-        r"^\| \[(\w+)\]\(ringgossip/docs/\1\.md\) \| (.+) \|$", TEXTS["README.md"], re.MULTILINE
-    )
-    assert dict(rows) == TOPICS
+def test_every_link_leads_to_a_page_and_its_heading() -> None:
+    for name, text in TEXTS.items():
+        folder = REPOSITORY if name == "README.md" else MANUAL
+        for path, anchor in re.findall(r"\]\(([^):#]+)#?([^):]*)\)", text):
+            assert (folder / path).is_file(), (name, path)
+            assert not anchor or anchor in anchors(TEXTS[Path(path).name]), (name, path, anchor)
+
+
+def test_the_readme_and_help_list_every_page_in_the_same_parts_and_words() -> None:
+    row = r"^\| (?:\*\*(.+)\*\* )?\| \[(\w+)\]\(ringgossip/docs/\2\.md\) \| (.+) \|$"
+    assert re.findall(row, TEXTS["README.md"], re.MULTILINE) == [
+        ("" if at else part, topic, about)
+        for part, topics in PARTS.items()
+        for at, (topic, about) in enumerate(topics.items())
+    ]
     assert {f"{topic}.md" for topic in TOPICS} == set(TEXTS) - {"README.md"}
+    assert TOPICS.keys() & COMMANDS.keys() == {"members"}  # A topic hides `help COMMAND`.
+
+
+def test_messages_name_existing_topics_and_nothing_installs_ringgossip_from_a_registry() -> None:
+    code = [path.read_text(encoding="utf-8") for path in (REPOSITORY / "ringgossip").rglob("*.py")]
+    text = "\n".join([*code, *TEXTS.values()])
+    assert set(re.findall(r"`ringgossip help ([a-z]+)`", text)) <= {*TOPICS, *COMMANDS}
+    assert re.findall(r"pip install ['\"]?ringgossip.*", text) == []
 
 
 def test_every_command_that_is_named_exists() -> None:
@@ -85,7 +100,7 @@ def test_manual_lists_every_kind_and_strategy() -> None:
     ]
 
 
-def test_messages_on_the_operation_page_exist_in_the_code() -> None:
+def test_messages_on_the_problems_page_exist_in_the_code() -> None:
     said = " ".join(
         node.value
         for path in (REPOSITORY / "ringgossip").rglob("*.py")
@@ -93,15 +108,15 @@ def test_messages_on_the_operation_page_exist_in_the_code() -> None:
         for node in ast.walk(ast.parse(path.read_text(encoding="utf-8")))
         if isinstance(node, ast.Constant) and isinstance(node.value, str)
     )
-    table = TEXTS["operation.md"].split("| line |")[1].split("\n\n")[0]
+    table = TEXTS["problems.md"].split("| line |")[1].split("\n\n")[0]
     told = re.findall(r"^\| `([^`]+)` \|", table, re.MULTILINE)
     assert len(told) > 10
     parts = [(message, part) for message in told for part in re.split(r"\.\.\.|[0-9]+|(?<=:) ", message)]
     assert [(message, part) for message, part in parts if part.strip(" ():") not in said] == []
 
 
-def test_the_placement_page_explains_every_answer_of_explain() -> None:
-    words = set(re.findall(r"`([a-z_]+)`", TEXTS["placement.md"]))
+def test_the_problems_page_explains_every_answer_of_explain() -> None:
+    words = set(re.findall(r"`([a-z_]+)`", TEXTS["problems.md"]))
     assert set(CODES) | {"role", "holder", "asked", "origin"} <= words
 
 

@@ -138,6 +138,12 @@ def test_one_line_of_the_readme_installs_and_runs(command: str) -> None:
     assert line.startswith("python3 -m venv .venv && . .venv/bin/activate && pip install ")
 
 
+def test_the_page_on_starting_has_the_commands_that_the_readme_runs() -> None:
+    assert [block.text for block in PAGES["starting.md"]] == [
+        block.text for block in PAGES["README.md"] if "in the background" in block.marks.get("on", "")
+    ]
+
+
 # --- the machines ------------------------------------------------------------------
 
 SSH = """#!/bin/sh

@@ -76,9 +76,7 @@ class Finding:
 def finding_of(name: str, problem: Problem) -> Finding:
     """Return a problem as a finding. It fails only if the problem makes a peer degraded or unhealthy."""
     if problem.degrades:
-        return Finding(
-            name, False, problem.text, problem.remedy or "see `ringgossip help operation`", problem
-        )
+        return Finding(name, False, problem.text, problem.remedy or "see `ringgossip help problems`", problem)
     return Finding(name, True, f"{problem.severity}: {problem.text}", problem.remedy, problem)
 
 
@@ -707,7 +705,7 @@ def _check_cluster(config: PeerConfig | None, report: _PeerReport) -> list[Findi
                 *seeds,
                 wrong("peer", f"none has run on {config.data} yet", "start it with `ringgossip peer`"),
             ]
-        return [*seeds, failed("peer", silence, "see `ringgossip help operation`")]
+        return [*seeds, failed("peer", silence, "see `ringgossip help problems`")]
     return [
         *check_peer(status),
         *check_members(status, members),

@@ -13,37 +13,69 @@ import click
 
 from ringgossip.cli.app import COMMANDS, app
 from ringgossip.cli.options import json_option, unused_data_option
-from ringgossip.cli.output import emit, table
+from ringgossip.cli.output import emit
 from ringgossip.errors import UsageError
 
-# topic -> summary, in the order in which a new user needs them.
-TOPICS = {
-    "enrolling": "set up a cluster step by step, with named nodes and a node.yaml each",
-    "configuration": "every key of node.yaml, and the environment variables",
-    "commands": "every command, its exit codes and what --json prints",
-    "python": "run a peer in your program, or talk to a running one",
-    "selfplay": "a complete self-play, train and promote loop of programs that only know folders",
-    "recipes": "complete programs for PyTorch, Lightning, Hugging Face and Ray",
-    "pipelines": "KataGo, TensorBoard, a Trainer that fails over, and sharded checkpoints",
-    "kinds": "games, models and npz: what is checked, how live databases are copied",
-    "collecting": "one database of all games, and how to read what is new",
-    "publishing": "versions, deltas, shared folders, withdrawing artifacts",
-    "lifecycle": "retention, expiry, rollback, and freeing disk space",
-    "delivering": "put artifacts and their sidecars into the folders where programs look",
-    "folders": "publish a folder, such as a sharded checkpoint, as one version",
-    "placement": "which node gets which artifact, and in which order",
-    "bucket": "keep a copy of everything in S3 or on a NAS, and give every machine back",
-    "networks": "ports, NAT, firewalls, proxies, long-distance links",
-    "members": "start a cluster, enroll and revoke nodes, join tokens, the threat model",
-    "operation": "health, metrics, troubleshooting, services, the data folder",
-    "upgrades": "old and new versions in one cluster",
-    "migration": "coming from rsync scripts, the sync daemon or a distributed_hosts.yaml",
-    "simulation": "test your cluster against faults, in virtual time",
-    "stories": "write a simulated cluster and its faults as YAML",
-    "simulators": "when to use PeerSim, Maelstrom, turmoil, serf's simulator or ns-3 instead",
-    "design": "guarantees, protocol, wire and data formats, limits of scale",
-    "measurements": "measured speed and cost, with command and hardware",
+# part of the manual -> topic -> summary. Topics are released names. Give no new one a command's name:
+# it would hide that command's options from `ringgossip help COMMAND`.
+PARTS = {
+    "Start": {
+        "starting": "install, and start a cluster with one command on each machine",
+        "enrolling": "set up a cluster with named nodes and a node.yaml each",
+    },
+    "Guides": {
+        "sharing": "publish the files that a program writes to a folder",
+        "delivering": "put files where a program looks, and run a command when they arrive",
+        "publishing": "publish a file yourself, wait for its copies, or withdraw it",
+        "folders": "publish a folder, such as a sharded checkpoint, as one version",
+        "databases": "share a database or a log while it is written",
+        "sidecars": "send a checksum or a pointer such as latest with a checkpoint",
+        "collecting": "collect all games in one database, and train on the newest",
+        "tables": "collect a table that is not games, such as an Elo database",
+        "retention": "keep only the newest checkpoints, expire old data, pin a model",
+        "history": "roll back a bad model, or fetch an older version",
+        "space": "free disk space on one node",
+        "members": "add, restrict and remove nodes",
+        "renting": "add rented machines with a token, and extend or revoke it",
+        "spot": "survive the loss of a spot instance or a trainer",
+        "bucket": "keep a copy in S3 or on a NAS, and give all machines back",
+        "networks": "connect nodes behind NAT and firewalls",
+        "operation": "check and monitor a cluster",
+        "services": "run a peer under systemd, docker or Kubernetes",
+        "upgrades": "upgrade a cluster, or go back",
+        "selfplay": "run a whole self-play loop with folders only",
+        "recipes": "publish from PyTorch, Lightning, Hugging Face or Ray",
+        "pipelines": "run KataGo, TensorBoard or a Trainer unchanged across machines",
+        "migration": "move from rsync or the sync daemon",
+        "simulation": "test your cluster against faults, in virtual time",
+    },
+    "Concepts": {
+        "concepts": "the glossary and the guarantees",
+        "placement": "which node gets what: roles, filters, copies and zones",
+        "lifecycle": "which version you get, and what is deleted when",
+        "security": "rights, quotas and the threat model",
+    },
+    "Reference": {
+        "configuration": "every key of node.yaml, and the environment variables",
+        "commands": "every command, its exit codes and what --json prints",
+        "python": "the client and the embedded peer: methods, events and errors",
+        "problems": "problem codes, log lines and the answers of explain",
+        "kinds": "what is checked in each kind; names, metadata and custom kinds",
+        "rules": "the exact rules of shared and delivered folders",
+        "collector": "what the collected database contains",
+        "routes": "long links, the HTTPS port, ssh, relays and rsync",
+        "storage": "the data folder and the bucket",
+        "facade": "the sync daemon's API, hosts file and variables",
+    },
+    "For contributors": {
+        "design": "protocol, wire and data formats, limits of scale",
+        "measurements": "measured speed and cost, with command and hardware",
+        "stories": "write a simulated cluster and its faults as YAML",
+        "experiments": "search for faults, compare settings, and extend the simulator",
+        "simulators": "when to use PeerSim, Maelstrom, turmoil, serf's simulator or ns-3 instead",
+    },
 }
+TOPICS = {topic: about for topics in PARTS.values() for topic, about in topics.items()}
 
 
 @click.command("help")
@@ -53,7 +85,9 @@ TOPICS = {
 def help_command(topic: str | None, as_json: bool) -> None:
     """Show the manual's page about TOPIC, or list the topics."""
     if topic is None:
-        rows = [{"topic": name, "about": about} for name, about in TOPICS.items()]
+        rows = [
+            {"topic": name, "about": TOPICS[name], "part": part} for part in PARTS for name in PARTS[part]
+        ]
         emit({"topics": rows}, as_json, _list_of_topics)
         return
     if topic in COMMANDS and topic not in TOPICS:
@@ -76,12 +110,22 @@ def page(topic: str) -> str:
     text = (files("ringgossip") / "docs" / f"{topic}.md").read_text(encoding="utf-8")
     # Strip HTML comments: they are directives for the tests that run the examples.
     text = re.sub(r"^<!--.*?-->\n", "", text, flags=re.MULTILINE | re.DOTALL)
-    # Replace links to other pages with the command that shows them.
-    return re.sub(r"\[([^]]+)\]\((\w+)\.md\)", r"\1 (`ringgossip help \2`)", text)
+
+    def reference(link: re.Match[str]) -> str:
+        """Replace a link to another page with the command that shows it."""
+        words, target = link.groups()
+        return words if target == topic else f"{words} (`ringgossip help {target}`)"
+
+    return re.sub(r"\[([^]]+)\]\((\w+)\.md(?:#[\w-]+)?\)", reference, text)
 
 
 def _list_of_topics() -> str:
-    return f"{table(('topic', 'about'), list(TOPICS.items()))}\n\nRead one with `ringgossip help TOPIC`."
+    width = max(map(len, TOPICS))
+    parts = [
+        "\n".join([part, *(f"  {topic:{width}}  {about}" for topic, about in topics.items())])
+        for part, topics in PARTS.items()
+    ]
+    return "\n\n".join([*parts, "Read one with `ringgossip help TOPIC`."])
 
 
 def _show_in_terminal(text: str) -> None:

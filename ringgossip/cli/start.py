@@ -258,7 +258,7 @@ class _TokenKeeper:
         self._say(
             f"The cluster's authority, which admits machines, is on this one: {self._authority}\n"
             "Back it up. To keep it off this machine, move that folder away; then run `ringgossip extend`\n"
-            "from there at least every 30 days (`ringgossip help members`)."
+            "from there at least every 30 days (`ringgossip help starting`)."
         )
 
     def _explain(self, token: Token, address: Address, is_guess: bool) -> None:

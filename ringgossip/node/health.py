@@ -80,7 +80,7 @@ def problems_in(facts: Facts) -> Iterator[Problem]:
         yield problem("disk_limit", text, "free space, or change `disk:` in node.yaml")
     if facts.deferred is not None and (waited := facts.now - facts.deferred[1]) > window:
         text = f"no snapshot for {waited:.0f} s: {facts.deferred[0]}"
-        yield problem("snapshot_deferred", text, "see `ringgossip help kinds`")
+        yield problem("snapshot_deferred", text, "see `ringgossip help databases`")
 
 
 def _not_arriving(facts: Facts, window: float) -> Iterator[Problem]:

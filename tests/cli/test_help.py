@@ -3,13 +3,14 @@
 import json
 import os
 import pty
+import re
 import subprocess
 import sys
 
 import pytest
 
 from ringgossip.cli import main
-from ringgossip.cli.help import TOPICS
+from ringgossip.cli.help import PARTS, TOPICS
 
 Captured = pytest.CaptureFixture[str]
 
@@ -17,7 +18,18 @@ Captured = pytest.CaptureFixture[str]
 def test_without_a_topic_all_are_listed(capsys: Captured) -> None:
     assert main(["help"]) == 0
     said = capsys.readouterr().out
-    assert all(topic in said for topic in TOPICS)
+    listed = [line.split()[0] if line[0] == " " else line for line in said.splitlines()[:-1] if line]
+    assert listed == [name for part, topics in PARTS.items() for name in (part, *topics)]
+
+
+def test_json_lists_every_released_topic(capsys: Captured) -> None:
+    released = (
+        "bucket collecting commands configuration delivering design folders kinds lifecycle measurements "
+        "members migration networks operation placement publishing python recipes selfplay simulation "
+        "simulators stories upgrades"
+    )
+    assert main(["help", "--json"]) == 0
+    assert set(released.split()) <= {row["topic"] for row in json.loads(capsys.readouterr().out)["topics"]}
 
 
 @pytest.mark.parametrize("topic", TOPICS)
@@ -25,7 +37,7 @@ def test_a_page_is_plain_text_in_a_pipe(topic: str, capsys: Captured) -> None:
     assert main(["help", topic]) == 0
     said = capsys.readouterr().out
     assert said.startswith("# ") and "<!--" not in said and "\x1b" not in said
-    assert ".md)" not in said, "a link that nobody can follow here"
+    assert not re.search(r"\]\(\w+\.md", said), "a link that nobody can follow here"
 
 
 def test_unknown_topic_gets_a_suggestion(capsys: Captured) -> None:
@@ -63,4 +75,4 @@ def test_terminal_gets_rendered_markdown() -> None:
     finally:
         os.close(ours)
         assert process.wait(timeout=30) == 0
-    assert b"\x1b[" in shown and b"# Upgrades" not in shown and b"Upgrades" in shown
+    assert b"\x1b[" in shown and b"# Upgrade" not in shown and b"Upgrade a cluster" in shown

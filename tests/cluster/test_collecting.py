@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 import selfplay
+import yaml
 from cluster import Cluster, Node
 from collected import make
 from manual import TEXTS
@@ -45,6 +46,16 @@ def play(cluster: Cluster, folder: Path, number: int) -> "subprocess.Popen[bytes
 def collected_ids(trainer: Node) -> set[str]:
     found = trainer.client.collected(board_type="hex8", num_players=2)
     return {game.game_id for game in found.since(0)}
+
+
+def blocks(page: str, language: str) -> list[str]:
+    return re.findall(rf"```{language}\n(.*?)```", TEXTS[page], re.DOTALL)
+
+
+def printed(program: str, node: Node, folder: Path, *arguments: str) -> list[str]:
+    """Run a program of the manual beside `node`, and return its lines."""
+    command = [sys.executable, "-c", program.replace("/data/ringgossip", str(node.data)), *arguments]
+    return subprocess.run(command, check=True, capture_output=True, cwd=folder, text=True).stdout.splitlines()
 
 
 @pytest.mark.slow
@@ -117,14 +128,10 @@ def test_collected_command_shows_the_path_and_new_games(cluster: Cluster, tmp_pa
         trainer.client.publish("games", str(since["path"]))
 
     # The manual's example reads each game exactly once.
-    [recipe] = re.findall(r"```python\n(.*?)```", TEXTS["collecting.md"], re.DOTALL)
-    recipe = recipe.replace("/data/ringgossip", str(trainer.data))
+    recipe, window = blocks("collecting.md", "python")
 
     def exported() -> list[str]:
-        run = subprocess.run(
-            [sys.executable, "-c", recipe], check=True, capture_output=True, cwd=tmp_path, text=True
-        )
-        return run.stdout.splitlines()
+        return printed(recipe, trainer, tmp_path)
 
     assert exported() == ["g0 6 new", "g1 6 new", "g2 6 new"]
     assert exported() == []
@@ -132,6 +139,30 @@ def test_collected_command_shows_the_path_and_new_games(cluster: Cluster, tmp_pa
     trainer.client.publish("games", str(node.path))
     until(lambda: trainer.client.collected("hex8", 2).games == 4, "the new game")
     assert exported() == ["g3 6 new"]
+
+    # Its other example reads the newest N games, or all if there are fewer.
+    assert printed(window, trainer, tmp_path, "2") == ["g2 6", "g3 6"]
+    assert printed(window, trainer, tmp_path, "9") == ["g0 6", "g1 6", "g2 6", "g3 6"]
+
+
+def test_the_manual_rates_models_from_the_matches_of_two_workers(cluster: Cluster, tmp_path: Path) -> None:
+    [settings], [program] = blocks("tables.md", "yaml"), blocks("tables.md", "python")
+    rater = cluster.node("rater", **yaml.safe_load(settings)).start()
+    # Both workers use the id 1, and one also plays on another board.
+    rows = {
+        "eval-1": [(1, "hex8", "a", "b"), (2, "square8", "b", "a")],
+        "eval-2": [(1, "hex8", "c", "d")],
+    }
+    for name, matches in rows.items():
+        path = tmp_path / f"{name}.db"
+        with closing(sqlite3.connect(path)) as database, database:
+            database.execute("CREATE TABLE matches(id INTEGER PRIMARY KEY, board, winner, loser)")
+            database.executemany("INSERT INTO matches VALUES(?, ?, ?, ?)", matches)
+        cluster.node(name).start().client.publish("games", str(path), name="elo.db")
+    until(lambda: rater.client.collected(table="matches", by=["hex8"]).games == 2, "both matches")
+    assert (rater.data / "collected/matches_hex8.db").is_file()
+    assert printed(program, rater, tmp_path) == ["a 1516", "b 1484", "c 1516", "d 1484"]
+    assert rater.client.health_check().status == "healthy"
 
 
 def test_a_collecting_process_that_is_killed_is_started_again(cluster: Cluster, tmp_path: Path) -> None:

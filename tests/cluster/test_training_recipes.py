@@ -20,9 +20,8 @@ from ringgossip.torch import latest
 torch = pytest.importorskip("torch")
 pytestmark = pytest.mark.slow
 
-PROGRAMS = {
-    name: text for text, name in re.findall(r"```python\n(# (\w+)\.py.*?)```", TEXTS["recipes.md"], re.DOTALL)
-}
+PAGES = TEXTS["recipes.md"] + TEXTS["spot.md"]
+PROGRAMS = {name: text for text, name in re.findall(r"```python\n(# (\w+)\.py.*?)```", PAGES, re.DOTALL)}
 
 
 class Programs:

@@ -15,7 +15,8 @@ def load(tmp_path: Path, text: str) -> PeerConfig:
 
 
 def test_examples_of_the_manual(tmp_path: Path) -> None:
-    blocks = [part.split("```")[0] for part in TEXTS["delivering.md"].split("```yaml\n")[1:]]
+    pages = TEXTS["delivering.md"] + TEXTS["sidecars.md"]
+    blocks = [part.split("```")[0] for part in pages.split("```yaml\n")[1:]]
     config, *others = (load(tmp_path, block) for block in blocks)
     models, games = config.deliver
     assert (models.links, models.run, games.links) == (False, ("systemctl", "reload", "selfplay"), True)

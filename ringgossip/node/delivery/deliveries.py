@@ -188,6 +188,4 @@ class Deliveries:
         notes = (f"{one.folder / path} {note}" for one in self._all() for path, note in one.notes.items())
         rest = sum(len(one.notes) for one in self._all()) - _MAX_WARNINGS
         texts = [*islice(notes, _MAX_WARNINGS), *[f"{rest} more delivered paths have a warning"] * (rest > 0)]
-        return found + [
-            problem("delivery_incomplete", text, "see `ringgossip help delivering`") for text in texts
-        ]
+        return found + [problem("delivery_incomplete", text, "see `ringgossip help rules`") for text in texts]
