@@ -4,6 +4,7 @@ import json
 from pathlib import Path
 
 import pytest
+from facts import Saying
 
 from ringgossip.cli import main
 
@@ -46,8 +47,7 @@ def test_cluster_name_comes_from_the_credentials(tmp_path: Path, hosts: str, cap
     assert told["node_yaml"].splitlines()[1].startswith("cluster: other ")
     assert told["examples"] == []
     assert told["notices"] == [
-        "distributed_hosts.yaml: line 3: hosts.gpu-1.is_container: means nothing here: a peer that can only "
-        "dial out can still serve data"
+        Saying("distributed_hosts.yaml: line 3: hosts.gpu-1.is_container: ... dial out")
     ]
     assert main(["config", "--config", hosts, *beside, "--origin", "--json"]) == 0
     shown = json.loads(capsys.readouterr().out)

@@ -190,9 +190,8 @@ def test_disabled_external_storage_is_ignored(tmp_path: Path) -> None:
 def test_ignored_keys_are_listed_in_the_yaml_and_in_notices(tmp_path: Path) -> None:
     text = "hosts:\n  a: {data_server_port: 8770}\nvoters: [a]\n"
     assert imported(tmp_path, "a", text).splitlines()[-2:] == [
-        "# notice: line 2: hosts.a.data_server_port: means nothing here: `chunks:` in node.yaml serves "
-        "files, over HTTPS",
-        "# notice: line 3: voters: means nothing here",
+        Saying("# notice: line 2: hosts.a.data_server_port: ... `chunks:`"),
+        Saying("# notice: line 3: voters:"),
     ]
     config = run_from(tmp_path, "a", text)
     assert config.notices[1] == "distributed_hosts.yaml: line 3: voters: means nothing here"

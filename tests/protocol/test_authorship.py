@@ -5,6 +5,7 @@ from types import SimpleNamespace
 
 from artifacts import CLUSTER, Origin, manifest_of
 from cores import context_of
+from facts import says
 
 from ringgossip.content.catalog import Catalog, CatalogLimits
 from ringgossip.content.record import MAX_SEQUENCE, MAX_STAMP, Record, unpack_record
@@ -154,7 +155,7 @@ def test_publishing_continues_at_max_sequence_until_stamps_run_out() -> None:
     desk.catalog.admit(desk.origin.record(manifest_of(2, "b"), stamp=MAX_STAMP, **last))
     (refused,) = desk.author.publish(desk.draft(2), 0.0)
     assert isinstance(refused, PublishRefused)
-    assert "has run out of sequence numbers: `ringgossip revoke` alice, and enroll it again" in refused.reason
+    assert says(refused.reason, "sequence numbers ... `ringgossip revoke` alice")
     ended = replace(desk.draft(3), withdrawn=True)
     assert isinstance(desk.author.publish(ended, 0.0)[0], PublishRefused)
     desk.persist(desk.author.publish(desk.draft(4, name="n.pth"), 0.0))

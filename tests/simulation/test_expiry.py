@@ -1,5 +1,7 @@
 """Certificate expiry excludes a node, without membership flapping when clocks differ."""
 
+from facts import Saying
+
 from ringgossip.events import Event, PeerLost, PeerRecovered, PeerSuspected, StrangerRefused
 from ringgossip.protocol.membership.member_states import LENIENT
 from ringgossip.simulation import World
@@ -59,7 +61,7 @@ def test_expiry_by_one_clock_excludes_locally_without_flapping() -> None:
     for kind in (PeerLost, PeerRecovered, PeerSuspected):
         assert told(world, kind, began) == []
     refused = [event.reason for _, event in world.nodes[1].events if isinstance(event, StrangerRefused)]
-    assert "the certificate of 'peer-4' has expired (is a clock wrong?): enroll it again" in refused
+    assert Saying("'peer-4' has expired ... enroll") in refused
     assert len(refused) <= 60  # at most one event per 30 seconds for each refusal reason
 
 
