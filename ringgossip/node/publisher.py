@@ -4,6 +4,7 @@ Files can be published in a batch that shares one thread handoff, one transactio
 message, which are most of the cost for tiny files. One failing file does not fail the batch.
 """
 
+import shlex
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
@@ -14,14 +15,13 @@ from pathlib import Path
 import trio
 
 from ringgossip._base.frozen import frozen
-from ringgossip._base.log import log
+from ringgossip._base.text import names_text
 from ringgossip.collecting.reading import FOLDER
 from ringgossip.content.metadata import fold_name, require_artifact_name
 from ringgossip.content.record import ArtifactKey, Life, Record, Scalar
 from ringgossip.content.sidecars import belongs_to, bundle_key
 from ringgossip.errors import OperationFailed, StoreError, TimedOut, UsageError
 from ringgossip.identity.certificate import BUNDLE_SUFFIX
-from ringgossip.kinds import KINDS
 from ringgossip.net.thread_pools import Workers, one_by_one
 from ringgossip.node.engine import Engine
 from ringgossip.protocol.core import Draft, Effect, Published, PublishRefused
@@ -68,6 +68,10 @@ class Postponed(StoreError):
         self.reason = reason  # the message without the artifact's name
 
 
+class PathTaken(OperationFailed):
+    """A listed name of ours is at, above or below this one. The publication can succeed once that ends."""
+
+
 Outcome = tuple[Published, Prepared] | Exception
 
 
@@ -85,9 +89,7 @@ class Publisher:
         with ExitStack() as held:
             for earlier in held.enter_context(self._queue_for([(each.kind, each.name) for each in batch])):
                 await earlier.wait()
-            cleared = [await self._withdraw_replaced(each, readers, deadline) for each in batch]
-            batch = [what for what, _ in cleared]
-            jobs = one_by_one([partial(self._begin, what, blocked, held) for what, blocked in cleared])
+            jobs = one_by_one([partial(self._begin, each, held) for each in batch])
             ready = [place for place, job in enumerate(jobs) if not isinstance(job, Exception)]
             read = await readers.call(partial(one_by_one, [jobs[place] for place in ready]), self._discard)
             found = dict(enumerate(jobs)) | dict(zip(ready, read, strict=True))
@@ -189,7 +191,8 @@ class Publisher:
 
     @cached_property
     def _names(self) -> "OwnNames":
-        core, names = self._engine.core, OwnNames(self._is_listed)
+        core = self._engine.core
+        names = OwnNames(core.name, self._is_listed)
         for record in core.query.records():
             if record.origin == core.name:
                 names.add(record.kind, record.name)
@@ -200,42 +203,8 @@ class Publisher:
         record = core.query.record(ArtifactKey(kind, core.name, name))
         return record is not None and not core.query.unlisted(record)
 
-    async def _withdraw_replaced(
-        self, what: Publication, readers: Workers, deadline: float
-    ) -> tuple[Publication, str]:
-        """Withdraw the names whose source this one has replaced, a file by a folder or the reverse.
-
-        Returns what to publish then, and why that must wait; empty if it need not.
-        """
-        kind, store = what.kind, self._engine.store
-        rivals = [] if self._is_listed(kind, what.name) else list(self._names.rivals(kind, what.name))
-        rivals = [name for name in rivals if not name.endswith(BUNDLE_SUFFIX)]  # These follow their subject.
-
-        def is_replaced(name: str) -> bool:
-            source = store.source_of(kind, name)
-            if source is None or not _is_nested(name, what.name) or not _is_nested(source, str(what.source)):
-                return False
-            return what.source.exists() and not (Path.is_dir if name[-1] == "/" else Path.is_file)(
-                Path(source)
-            )
-
-        try:
-            if not rivals or not await readers.call(lambda: all(map(is_replaced, rivals))):
-                return what, ""
-            if KINDS[kind].has_games:  # Games are never withdrawn automatically.
-                return what, f"its name conflicts with the deleted {rivals[0]}: withdraw that"
-            for name in rivals:
-                key = ArtifactKey(kind, self._engine.core.name, name)
-                await self.withdraw(key, deadline, renamed=True)
-                log.info("%s is withdrawn: %s has taken its place", key.text, what.source)
-        except (OSError, OperationFailed, TimedOut) as error:
-            return what, str(error)
-        return replace(what, revive=True), ""  # It may itself have been replaced in this way before.
-
-    def _begin(self, what: Publication, blocked: str, held: ExitStack) -> Callable[[], Prepared]:
+    def _begin(self, what: Publication, held: ExitStack) -> Callable[[], Prepared]:
         """Claim the name until `held` closes, and return the blocking work to run in a thread."""
-        if blocked:
-            raise Postponed(f"{what.kind} {what.name} was not published: {blocked}", blocked)
         core = self._engine.core
         key = ArtifactKey(what.kind, core.name, require_artifact_name(what.name))
         if f"{what.source}/".startswith(f"{self._engine.store.data}/{FOLDER}/"):
@@ -326,7 +295,8 @@ class OwnNames:
     not depend on which other records exist.
     """
 
-    def __init__(self, is_listed: Callable[[str, str], bool] = lambda kind, name: True) -> None:
+    def __init__(self, origin: str = "", is_listed: Callable[[str, str], bool] = lambda *_: True) -> None:
+        self._origin = origin
         self._is_listed = is_listed
         # (kind, folded path) -> the names, published or claimed, at that path and below it
         self._at: dict[tuple[str, str], dict[str, None]] = {}
@@ -351,12 +321,20 @@ class OwnNames:
 
         Raises `OperationFailed` if a conflicting name was published or is being published.
         """
-        other = self.collision(kind, name)
-        if other is not None:
-            why = " on disks that ignore case: use another name"
-            if _is_nested(name, other):
-                why = ", because a file and a folder cannot share a name: withdraw that, or use another name"
-            raise OperationFailed(f"{kind} {name} conflicts with {other}{why}")
+        rivals = list(self.rivals(kind, name))
+        if twin := next((other for other in rivals if not _is_nested(name, other)), None):
+            raise OperationFailed(
+                f"{kind} {name} conflicts with {twin} on disks that ignore case: use another name"
+            )
+        if rivals:
+            # Sidecars are withdrawn with their subject.
+            rivals = [other for other in rivals if not other.endswith(BUNDLE_SUFFIX)] or rivals
+            first = shlex.quote(ArtifactKey(kind, self._origin, rivals[0]).text)
+            raise PathTaken(
+                f"{kind} {name} conflicts with {names_text(rivals)}, because a file and a folder cannot "
+                f"share a name: run `ringgossip withdraw {first}`{' and so on' * (len(rivals) > 1)}, "
+                "or use another name"
+            )
         groups = self._groups(kind, name)
         self._claimed[kind, name] = name in groups[0]
         for group in groups:

@@ -228,12 +228,23 @@ def test_inbox_gets_a_marker_for_each_target_and_a_live_log_is_never_replaced(tm
         assert cluster.close() == []
 
 
-def test_shared_file_becomes_a_folder_and_a_file_again(nodes: list[Node]) -> None:
+def test_shared_folder_becomes_a_file_and_returns_whole(nodes: list[Node]) -> None:
     a, b = nodes
-    for name in ("run/log", "run/log/0.txt", "run/log"):
+    before: set[str] = set()
+    for names in ({"run/d/x", "run/d/y"}, {"run/d"}, {"run/d/x", "run/d/y"}):
         shutil.rmtree(srv(a, "logs/run"), ignore_errors=True)
-        srv(a, f"logs/{name}").parent.mkdir(parents=True)
-        path = save(srv(a, f"logs/{name}"), name)
-        until(lambda name=name: srv(b, f"logs/{name}").is_file(), f"the delivery of {name}")
-        assert text(srv(b, f"logs/{name}")) == path.read_text()
-        assert {one for one in published(a, "files") if one.startswith("run/")} == {name}
+        paths = {str(save(srv(a, f"logs/{name}"), name)) for name in names}
+
+        def waiting(paths: set[str] = paths) -> bool:
+            skipped = a.client.status()["shared"]["files"]
+            return paths <= {one["path"] for one in skipped if "ringgossip withdraw" in one["reason"]}
+
+        if before:
+            until(waiting, "`status` to name the files that wait")
+            assert before <= published(a, "files")
+        for name in before:
+            a.client.withdraw(f"files/a/{name}")
+        for name in names:
+            until(srv(b, f"logs/{name}").is_file, f"the delivery of {name}")
+        assert {one for one in published(a, "files") if one.startswith("run/")} == names
+        before = names

@@ -82,8 +82,8 @@ async def test_withdrawn_name_can_become_a_folder_and_return(tmp_path):
             assert [one.name for one in peer.artifacts()] == [coming.name]
 
 
-@pytest.mark.parametrize("kind", ["files", "games"])
-async def test_source_replaced_by_a_folder_is_withdrawn_unless_it_has_games(tmp_path, kind):
+@pytest.mark.parametrize("kind", ["files", "models", "games"])
+async def test_source_replaced_by_a_folder_stays_listed(tmp_path, kind):
     async with publishing(tmp_path) as (peer, publish):
         file, below = tmp_path / "log.jsonl", tmp_path / "log.jsonl/0.jsonl"
         file.write_text("{}\n")
@@ -91,5 +91,6 @@ async def test_source_replaced_by_a_folder_is_withdrawn_unless_it_has_games(tmp_
         file.unlink()
         file.mkdir()
         below.write_text("{}\n")
-        await publish(Publication(kind, below, "log.jsonl/0.jsonl", {}))
-        assert [one.name for one in peer.artifacts()] == ["log.jsonl" + "/0.jsonl" * (kind == "files")]
+        [refusal] = await publish(Publication(kind, below, "log.jsonl/0.jsonl", {}))
+        assert f"ringgossip withdraw {kind}/alice/log.jsonl`" in str(refusal)
+        assert [one.name for one in peer.artifacts()] == ["log.jsonl"]

@@ -26,7 +26,7 @@ from ringgossip.events import Event, SnapshotDeferred, StorageTrouble
 from ringgossip.kinds import KINDS
 from ringgossip.net.thread_pools import Workers
 from ringgossip.node.delivery.deliveries import Deliveries
-from ringgossip.node.publisher import Outcome, Postponed, Publication
+from ringgossip.node.publisher import Outcome, PathTaken, Postponed, Publication
 from ringgossip.node.sharing.backlog import is_tiny
 from ringgossip.node.sharing.records import ShareRecords
 from ringgossip.node.sharing.scanner import Scanner
@@ -99,8 +99,9 @@ class Attempts:
             share.name_of(name),
             share.metadata if seen.target is None else {**share.metadata, **seen.target.metadata},
             replace=bool(share.as_),
-            # An unchanged file does not undo a withdrawal or expiry, unless it was renamed to this name.
-            revive=name in self.settling.renames.targets and not seen.preexisting,
+            # An unchanged file does not undo a withdrawal or expiry, unless it was renamed to this name,
+            # or has waited for the end of a name that took its place.
+            revive=seen.waited or (name in self.settling.renames.targets and not seen.preexisting),
             inside=share.folder,
             preexisting=seen.preexisting,
             versions=KEPT_VERSIONS if share.after else 0,
@@ -150,7 +151,7 @@ class Attempts:
                 self.records.published(name, published.record, published.leftover)
             if self.sidecars is not None and prepared.root == published.record.root:
                 self.sidecars.published(name, signature, published.record)
-            seen.done, seen.done_at = signature, started
+            seen.done, seen.done_at, seen.waited = signature, started, False
             seen.content = Target.of(self.share.kind, self.share.name_of(name), prepared.root.hex())
             appends = kind.appends and not self.share.after
             pause = prepared.snapshot_seconds / _MAX_SNAPSHOT_DUTY if appends else 0.0
@@ -168,6 +169,9 @@ class Attempts:
             now = trio.current_time()
             seen.not_before = now + max(_RETRY_SECONDS, now - started)
             reading = 0.0  # most of the attempt was spent waiting, not reading
+        except PathTaken as error:
+            self.settling.refused[name], seen.waited = str(error), True
+            seen.not_before = trio.current_time() + _RETRY_SECONDS
         except Postponed as error:
             self.settling.refused[name] = error.reason
             seen.not_before = trio.current_time() + _RETRY_SECONDS

@@ -39,6 +39,7 @@ class Seen:
     done_at: float = -math.inf  # the same, for the last attempt that set `done`
     busy: bool = False
     not_before: float = 0.0
+    waited: bool = False  # a listed name above or below it has kept it from being published
     noted: bool = False  # its publication warnings were logged
     preexisting: bool = False  # found by the first scan, and not changed since
     last_found: float = 0.0  # the time of the last scan that found it
