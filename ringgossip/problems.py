@@ -51,6 +51,7 @@ CODES: Final = {
     "not_published": WARNING,
     "leftover_file": WARNING,
     "delivery_incomplete": WARNING,
+    "keep_withholds": WARNING,
     "keep_blocked": WARNING,
     "newest_blocked": WARNING,
     "expiry_blocked": WARNING,

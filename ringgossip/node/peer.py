@@ -148,7 +148,7 @@ class Peer:
         """Apply the rules and limits of `config`."""
         self._engine.require_open()
         changes = self._engine.reload(config)
-        if "deliver" in changes[0]:
+        if "deliver" in changes[0] or self._engine.config.keep:
             self._deliveries.rules_changed()
         return changes
 

@@ -248,3 +248,14 @@ def test_shared_folder_becomes_a_file_and_returns_whole(nodes: list[Node]) -> No
             until(srv(b, f"logs/{name}").is_file, f"the delivery of {name}")
         assert {one for one in published(a, "files") if one.startswith("run/")} == names
         before = names
+
+
+def test_log_beyond_keep_is_still_delivered_after_a_reload(nodes: list[Node]) -> None:
+    a, b = nodes
+    log = save(srv(a, "logs/big.log"), "small")
+    arrives(srv(b, "logs/big.log"), "small")
+    reload(b, keep=[{"kind": "files", "bytes": 1000}])
+    for _ in range(2):
+        with log.open("a") as file:
+            file.write("x" * 2000)
+        arrives(srv(b, "logs/big.log"), log.read_text())

@@ -182,6 +182,20 @@ def test_overwritten_target_waits_for_its_own_pointer() -> None:
     assert query.delivery(SLOT, entry, pointers=pointers).sequence == 3
 
 
+def test_evicted_pointer_still_keeps_its_target() -> None:
+    world = cluster(KEEPING, replace(USUAL, keep=(Keep(kind="models", newest=1),)))
+    point(world, "best", 100 * KB)
+    query, entry = core(world, READER).query, delivered(chosen(world))
+    pointer = query.latest("models", "latest")
+    publish(world, 0, size=200 * KB)
+    world.run(200.0)
+    assert query.visible(pointer.key) is None
+    assert query.delivery(SLOT, entry, pointers=[pointer]) is Otherwise.HELD
+    world.withdraw(0, "models", "latest")
+    world.run(3.0)
+    assert query.delivery(SLOT, entry, pointers=[pointer]).sequence == 2
+
+
 def test_pointer_keeps_an_expired_target_unless_that_is_a_link() -> None:
     world = cluster(replace(USUAL, retention=(RetentionRule(kind="models", match="best", seconds=100),)))
     point(world, "best", 100 * KB)

@@ -394,6 +394,10 @@ class Destination:
             self._pending[slot] = _Pending(trio.current_time())
         else:
             await self._note_failure(slot, turn.pending or _Pending(0.0), turn.error)
+        engine, rule = self._engine, self.rule_for(slot)
+        if engine.config.keep and rule is not None and bool(slot.origin) == rule.is_by_node:
+            entry, now = self._entry(slot), trio.current_time()
+            engine.perform(engine.core.delivery_checked(self, slot, entry, rule.links, self._is_there, now))
         for waiter in turn.waiters:
             if self._satisfies(slot, waiter):
                 waiter.done.set()

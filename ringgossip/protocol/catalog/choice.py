@@ -133,6 +133,24 @@ class Choice:
         is_new = delivered is None or precedence(delivered) != precedence(chosen)
         return Otherwise.LATER if is_new and self._is_reading(slot.kind, slot.name, now) else chosen
 
+    def awaited(self, slot: Slot, delivered: Delivered | None, now: float) -> Record | None:
+        """Return another node's version that `delivery` would choose if this node had every replica."""
+        listed = self.rivals(slot)
+        if len(listed) > 1 and KINDS[slot.kind].live:
+            listed = self._first_living(listed, delivered, now, all_here=True)
+        record = self.counting(listed)
+        if record is None or record.origin == self._name:
+            return None
+        if delivered and (self._was_taken(record, delivered) or self._is_ahead(delivered, record, listed)):
+            return None
+        return record
+
+    def _is_ahead(self, delivered: Delivered, record: Record, listed: list[Record]) -> bool:
+        """Return whether a delivered copy still counts, and is newer than `record`: it outlives replicas."""
+        newest = self._catalog.get(delivered.key)
+        is_valid = newest and newest in listed and delivered.sequence > self._history.ended_at(newest)
+        return bool(is_valid) and is_older(record, delivered)
+
     def _was_taken(self, record: Record, delivered: Delivered) -> bool:
         has_ended = record.key == delivered.key and delivered.sequence <= record.life.since
         return taken_mark(record) in delivered.taken and not has_ended
@@ -160,12 +178,14 @@ class Choice:
         others = (one.origin for one in rivals if roots and one.root not in roots)
         return sorted(author for author in others if self.is_living(author, now))
 
-    def _first_living(self, listed: list[Record], delivered: Delivered | None, now: float) -> list[Record]:
+    def _first_living(
+        self, listed: list[Record], delivered: Delivered | None, now: float, all_here: bool = False
+    ) -> list[Record]:
         """Pick one author of a growing file. Following the latest would swap the path with every append."""
 
         def rank(one: Record) -> tuple[bool, bool, bool, bool, int, str]:
             has_path = delivered is not None and one.key == delivered.key
-            is_here = has_path or self.readable(one) is not None
+            is_here = all_here or has_path or self.readable(one) is not None
             is_living, is_ours = self.is_living(one.origin, now), one.origin == self._name
             return is_here, is_living, has_path, is_ours, one.life.published_at, one.origin
 
@@ -190,11 +210,8 @@ class Choice:
             return local or Otherwise.LEAVE
         copy = self._versions.visible(newest.key) or self._shared_storage.shown(newest.key)
         dangles = delivered.is_link and copy is None
-        if local is not None:
-            # A delivered copy outlives its replica, so it can be newer than anything that is left here.
-            is_valid = newest in listed and delivered.sequence > self._history.ended_at(newest)
-            if dangles or not (is_valid and is_older(local, delivered)):
-                return local
+        if local is not None and (dangles or not self._is_ahead(delivered, local, listed)):
+            return local
         # A delivery ends with its replica, so the guard decides about both.
         expired = self._catalog.unlisted(newest) == "expired" and not self._flags.is_pinned(newest.key)
         is_over = dangles or (expired and copy is None and counting is None)

@@ -101,6 +101,7 @@ class Pointing:
         """Return whether a delivered pointer has ended, or a version of it here allows `wanted`."""
         listed = self._choice.listed(Slot(pointer.key.kind, "", pointer.key.name))
         held = [one for newest in listed for one in self._held(newest) if not is_older(one, pointer)]
-        last = latest(held)
-        target = None if last is None else target_of(last)
+        if (last := latest(held)) is None:  # `keep:` may have evicted the replica of a pointer that stands.
+            return all(is_older(newest, pointer) for newest in listed)
+        target = target_of(last)
         return target is None or target[:2] != wanted[:2] or wanted in map(target_of, held)

@@ -21,6 +21,9 @@ from ringgossip.identity.certificate import NodeCertificate
 from ringgossip.identity.extension import Extension
 from ringgossip.problems import Problem
 from ringgossip.protocol.bucket.jobs import Result
+from ringgossip.protocol.catalog.choice import Slot
+from ringgossip.protocol.catalog.delivered import Delivered
+from ringgossip.protocol.catalog.pointing import Folder, IsThere
 from ringgossip.protocol.core import (
     BY_BULK,
     Cause,
@@ -154,8 +157,9 @@ class PeerCore:
         return finish(m, on_members.facts_changed(m, before, now), now)
 
     def change_rules(self, settings: RuleSettings, now: float) -> list[Effect]:
-        """Apply a reloaded configuration."""
+        """Apply a reloaded configuration. With `keep:`, call `delivery_checked` for every path again."""
         m = self.machines
+        m.needs.clear()
         before, keep = m.rules.facts(), m.rules.settings.keep
         out = m.rules.change_settings(settings, now)
         if settings.keep != keep:
@@ -166,6 +170,13 @@ class PeerCore:
         m.forwarding.change(settings.forward, now)
         out += m.transfer.set_limits(settings.bandwidth.receive_bytes_per_second, now)
         return finish(m, out + on_members.facts_changed(m, before, now), now)
+
+    def delivery_checked(
+        self, folder: Folder, slot: Slot, has: Delivered | None, links: bool, is_there: IsThere, now: float
+    ) -> list[Effect]:
+        """Note what a path of `deliver:` holds after each attempt to update it. Needed only with `keep:`."""
+        m = self.machines
+        return finish(m, m.needs.checked(folder, slot, has, links, is_there, now), now)
 
     def day_changed(self, day: int, now: float) -> list[Effect]:
         """Set the current day, in days since 1970-01-01, which resets the byte budgets."""

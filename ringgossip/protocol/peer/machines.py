@@ -68,6 +68,7 @@ from ringgossip.protocol.policy.persisted_flags import PersistedFlags
 from ringgossip.protocol.policy.quotas import Quotas
 from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.reachability import Reachability
+from ringgossip.protocol.replicas.delivery_needs import DeliveryNeeds
 from ringgossip.protocol.replicas.earlier import EarlierVersions
 from ringgossip.protocol.replicas.expiry import Expiry
 from ringgossip.protocol.replicas.guard import Guard
@@ -154,6 +155,7 @@ class Machines:
             flag_rows.is_disk_stopped(restored.flags),
             is_spared=lambda peer, record: self.placement.is_spared(peer, record),
             would_evict=lambda record: self.keep.would_evict(record),
+            is_needed=lambda record: self.needs.is_needed(record),
             choose=choose,
         )
         self.membership = membership = Membership(
@@ -293,7 +295,7 @@ class Machines:
         self.stragglers = Stragglers(self.catalog, self.transfer, self.guard)
         self.series = Series(self.catalog)
         self.retention_rules: RetentionRules = RetentionRules(context, self.series, self.authorship)
-        self.retention = Retention(context, self.keep, self.guard)
+        self.retention = Retention(context, self.keep, self.guard, lambda: self.needs)
         self.earlier: EarlierVersions = EarlierVersions(
             context, self.history, self.guard, self.retention, restored.flags
         )
@@ -327,6 +329,7 @@ class Machines:
         """Construct the machines that answer users and other nodes."""
         self.tasks = Tasks()
         self.choice = Choice(context, self.history, self.shared_storage, self.guard, self.bucket.is_reading)
+        self.needs: DeliveryNeeds = DeliveryNeeds(context, self.choice)
         self.explainer = Explainer(context, self.shared_storage)
         self.fetching = Fetching(context, self.shared_storage)
         self.pending_offers = PendingOffers(restored.flags)

@@ -207,6 +207,7 @@ class Queries(MemberQueries):
             *m.quotas.problems(),
             *m.repair.problems(now),
             *m.retention.problems(),
+            *m.needs.problems(),
             *m.retention_rules.problems(now),
             *m.expiry.problems(now),
             *m.authorship.problems(),

@@ -86,6 +86,7 @@ class Rules:
         *,
         is_spared: Callable[[PeerId, Record], bool] = lambda peer, record: False,
         would_evict: Callable[[Record], bool] = lambda record: False,
+        is_needed: Callable[[Record], bool] = lambda record: False,
         choose: Choose | None = None,
     ) -> None:
         """`is_unreadable(record, asked)` returns whether a version is unreadable on our shared disk.
@@ -124,6 +125,7 @@ class Rules:
         self._is_spared = is_spared
         # Returns whether `keep:` would evict a version as soon as it arrived (see `keep_rules`).
         self._would_evict = would_evict
+        self._is_needed = is_needed  # by `deliver:`, whatever `keep:` says (see `delivery_needs`)
         self._short: dict[ArtifactKey, int] = {}  # under-replicated versions wanted despite `keep:`
         self.bucket_ability = ""  # advertises our access to the bucket; see `bucket/key_holders.py`
         self._refused: dict[tuple[PeerId, str], str] = {}  # last reported refusal code per (peer, kind)
@@ -405,6 +407,8 @@ class Rules:
         return self._flags.forget_eviction(record.key)
 
     def _is_beyond_keep(self, record: Record) -> bool:
+        if self._is_needed(record):
+            return False
         if self._flags.is_evicted(record):
             return True
         if not self.settings.keep or self._short.get(record.key) == record.sequence:

@@ -5,7 +5,7 @@ first-seen time matters, and is stored, only for records of 0.1.0 and 0.2.0, whi
 and for authors whose clock is ahead.
 
 A version that `keep:` would evict immediately is treated as already evicted: it is downloaded only if a user
-requests it, or if another node offers it because it has too few copies.
+requests it, if `deliver:` needs it (`delivery_needs.py`), or if it is offered because it has too few copies.
 """
 
 from collections.abc import Iterable

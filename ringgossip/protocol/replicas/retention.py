@@ -9,7 +9,7 @@ origin could fill every disk with them. A later version is no substitute for the
 other holders pledge that exact version.
 """
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 
 from ringgossip._base.text import names_text
@@ -28,6 +28,7 @@ from ringgossip.protocol.core import (
     Send,
     SendPledges,
 )
+from ringgossip.protocol.replicas.delivery_needs import DeliveryNeeds
 from ringgossip.protocol.replicas.guard import LAST_OUTSIDE, NO_HOLDER, ONLY_EPHEMERAL, TOO_FEW, Guard
 from ringgossip.protocol.replicas.keep_rules import KeepRules
 from ringgossip.protocol.replicas.replica_map import entries_of, entry_of, version_of
@@ -37,6 +38,12 @@ _SOON = 2.0  # seconds until the next scan after `keep:` changed
 _TIMEOUT = 10.0  # seconds that holders have to answer
 _MAX_PENDING = 200  # evictions waiting for pledges at one time
 _DIALED = 3  # holders to connect to, if none is linked
+_UNDELIVERED = "`deliver:` still needs it"
+_REMEDIES = {
+    LAST_OUTSIDE: "let a lasting node outside that zone `want:` it, or let it expire with `retention:`",
+    _UNDELIVERED: "see the problem of that delivery",
+}
+_REMEDY = "add a lasting node or a bucket, lower `copies`, or let it expire with `retention:`"
 
 
 @dataclass(slots=True, eq=False)
@@ -52,7 +59,10 @@ class _Eviction:
 class Retention:
     """The state machine that evicts local copies and grants pledges to other peers."""
 
-    def __init__(self, context: Context, keep: KeepRules, guard: Guard) -> None:
+    def __init__(
+        self, context: Context, keep: KeepRules, guard: Guard, needs: Callable[[], DeliveryNeeds]
+    ) -> None:
+        self._needs = needs
         self._settings = context.settings.replicas
         self._keep = keep
         self._guard = guard
@@ -113,10 +123,15 @@ class Retention:
         self._scan_at = now + self._settings.evict_interval * (0.5 + self._rng.random())
         self._keep.tick(now)
         out = self._keep.persist()
-        before, self._blocked = self._blocked, {}
+        before, self._blocked, growing = self._blocked, {}, self._needs().growing(now)
         for record, reason in self._beyond():
             if len(self._leaving) >= _MAX_PENDING:
                 break
+            if self._needs().is_needed(record):
+                self._blocked[record] = _UNDELIVERED, record in before
+                continue
+            if record.key in growing:
+                continue
             if entry_of(record) not in self._leaving:
                 out += self.release(RemoveCopy(record, Cause.KEEP, reason), now)
             at_best = RemoveCopy(record, Cause.KEEP, reason, tuple(self._guard.other_holders(record)))
@@ -135,9 +150,7 @@ class Retention:
             problem(
                 "keep_blocked",
                 f"`keep:` cannot evict {names_text([record.key.text for record in records])}: {obstacle}",
-                "let a lasting node outside that zone `want:` it, or let it expire with `retention:`"
-                if obstacle == LAST_OUTSIDE
-                else "add a lasting node or a bucket, lower `copies`, or let it expire with `retention:`",
+                _REMEDIES.get(obstacle, _REMEDY),
             )
             for obstacle, records in blocked.items()
         ]

@@ -38,6 +38,7 @@ class _Drawing:
         self._is_pipeline = seed % 3 == 0
         self._is_failover = seed % 7 == 6
         self._zoning = Random(derive(seed, "zones")) if seed % 5 == 4 else None
+        self._limiting = Random(derive(seed, "keep")) if seed % 6 == 3 else None
         self._names = list("abcde"[: self._one((3, 3, 4, 4, 5))])
         self._present = list(self._names)  # nodes that have joined and are not permanently removed
         self._subjects = self._some((MODEL, SERIES, DATABASE), 0.25) or [self._one((MODEL, SERIES, DATABASE))]
@@ -150,6 +151,13 @@ class _Drawing:
             bucket |= self._maybe(0.7, kinds=self._kinds) if LOG in self._subjects else {}
             for peer in self._some(peers, 0.8 if self._is_failover else 0.5):
                 peer["bucket"] = bucket
+
+    def _limit_receivers(self, random: Random) -> None:
+        """Give the receivers of a finished pipeline a `keep:` that its pointers and logs exceed."""
+        limits: list[Data] = [{"newest": 1}, {"newest": 2}, {"bytes": "1 KiB"}, {"seconds": 8}]
+        for peer in self._peers:
+            if peer.get("deliver") and peer["name"] not in self._authors:
+                peer["keep"] = [{"kind": kind} | limits[int(random.random() * 4)] for kind in self._kinds]
 
     def _add_zones(self, random: Random) -> None:
         """Put most peers of the finished story into zones, and make some files large enough for stripes."""
@@ -385,6 +393,8 @@ class _Drawing:
         if self._is_failover:
             self._fail_over()
             self._cold_start()
+        if self._limiting is not None:
+            self._limit_receivers(self._limiting)
         if self._zoning is not None:
             self._add_zones(self._zoning)
         return {

@@ -6,6 +6,7 @@ from ringgossip.config.settings import DeliverRule
 from ringgossip.content.pointers import Target, target_of
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.kinds import KINDS
+from ringgossip.protocol.catalog.rollback import is_rollback
 from ringgossip.simulation.oracle.safety import Oracle, Violation, label
 
 _GUARANTEE = "folders_right"
@@ -55,6 +56,18 @@ class Folder:
     def _is_named(self, record: Record) -> bool:
         return _content(record) in map(target_of, self._present.values())
 
+    def _overtakes_pointer(self, before: Record, record: Record) -> bool:
+        """Return whether new content replaces the target of a pointer that no author has touched since."""
+        ledger = self._ledger
+        if before.key != record.key or before.root == record.root or is_rollback(record):
+            return False
+        return not ledger.may_be_ended(before) and any(
+            target_of(one) == _content(before)
+            and not ledger.may_be_ended(one)
+            and [next(reversed(its)) for key, its in ledger.signed.items() if key.name == one.name] == [one]
+            for one in self._present.values()
+        )
+
     # --- each change ------------------------------------------------------------------------------
 
     def placed(self, record: Record, root: bytes) -> None:
@@ -67,6 +80,8 @@ class Folder:
         if self._lacks_target(record):
             raise self._violation("a pointer came before its target", record)
         before = self._present.get(path)
+        if before is not None and self._overtakes_pointer(before, record):
+            raise self._violation("a target changed beside its old pointer", record)
         if before is not None and KINDS[record.kind].live and not ledger.may_be_ended(before):
             author = self._oracle.machines.get(before.origin)
             is_living = author is not None and author.running and self._oracle.is_calm
@@ -98,12 +113,13 @@ class Folder:
     def may_lack(self, record: Record) -> bool:
         """Return whether an inbox, a pointer or `keep:` is a reason not to deliver a version."""
         path = self._path(record.key)
-        present = self._present.get(path)
+        present, rule = self._present.get(path), self.rule(record.kind, record.name)
+        is_limited = record.kind in self._oracle.machines[self._name].keeps
         return (
             any(_is_same(one, record) for one in self._taken.get(path, ()))
             or self._lacks_target(record, forgets=True)
             or (present is not None and present.key == record.key and self._is_named(present))
-            or record.kind in self._oracle.machines[self._name].keeps
+            or (is_limited and (path not in self.last or rule is None or rule.links))
         )
 
     def violations(self) -> Iterator[Violation]:

@@ -16,7 +16,7 @@ from ringgossip.protocol.catalog.pointing import IsThere, first_usable
 from ringgossip.protocol.peer import PeerCore
 from ringgossip.protocol.requests.answers import VersionsRequest, WaitRequest
 from ringgossip.simulation.checks.witness import Witness
-from ringgossip.simulation.kernel import EPOCH
+from ringgossip.simulation.kernel import EPOCH, VERB
 from ringgossip.simulation.node import Node
 from ringgossip.simulation.users.files import Name
 from ringgossip.simulation.users.user import User
@@ -111,6 +111,9 @@ class Deliveries:
                 self._witness.folder(self._node).removed(present)
         elif isinstance(choice, Record) and choice != present:
             self._place(slot, rule, choice)
+        if core.query.rule_settings().keep:
+            entry = self._entries.get(slot)
+            self._node.give(VERB, 0, core.delivery_checked, self, slot, entry, rule.links, is_there)
         if any(missing) and self._world.now >= self._fetch_at.get(slot, 0.0):
             self._fetch_at[slot] = self._world.now + _FETCH_SECONDS
             self._fetch_older_pointer(slot, is_there)

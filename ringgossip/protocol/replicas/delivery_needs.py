@@ -1,0 +1,133 @@
+"""Where `keep:` meets `deliver:`.
+
+`keep:` limits replicas, and from a folder of copies it withholds only history: names that the folder never
+had, and that were published before this peer started. Any other version that the folder lacks is *needed*: it
+is downloaded whatever `keep:` says, and not evicted until it is delivered. So are its sidecars and, for a
+pointer, its target. Links end with their replicas, so they follow `keep:`. `status` names what is withheld.
+
+Nothing here is stored: a driver reports each path again after a restart or a reload.
+"""
+
+from collections import Counter
+from collections.abc import Container, Iterator
+from itertools import islice
+from typing import Final
+
+from ringgossip._base.text import names_text
+from ringgossip.content.order import is_older
+from ringgossip.content.pointers import Target, target_of
+from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.kinds import KINDS
+from ringgossip.problems import Problem, problem
+from ringgossip.protocol.catalog.choice import Choice, Slot
+from ringgossip.protocol.catalog.delivered import Delivered
+from ringgossip.protocol.catalog.pointing import Folder, IsThere
+from ringgossip.protocol.context import Context
+from ringgossip.protocol.core import Out
+
+_MAX_COUNTED: Final = 1000  # withheld versions that one call of `status` counts
+
+
+def _content(record: Record) -> Target:
+    return Target.of(record.kind, record.name, record.root.hex())
+
+
+class DeliveryNeeds:
+    """Tracks the versions that delivery folders lack, and exempts the needed ones from `keep:`."""
+
+    def __init__(self, context: Context, choice: Choice) -> None:
+        self._name = context.name
+        self._started_at = context.started_at
+        self._linger = context.settings.replicas.pledge
+        self._clock = context.clock
+        self._flags = context.flags
+        self._rules = context.rules
+        self._transfer = context.transfer
+        self._choice = choice
+        self._lacking: dict[tuple[Folder, Slot], tuple[Record, tuple[Target, ...]]] = {}  # with its needs
+        self._needed: Counter[Target] = Counter()
+        self._growing: dict[ArtifactKey, float] = {}  # until when a delivered live file keeps its replica
+
+    def is_needed(self, record: Record) -> bool:
+        """Return whether a folder waits for this content."""
+        return bool(self._needed) and record.origin != self._name and _content(record) in self._needed
+
+    def growing(self, now: float) -> Container[ArtifactKey]:
+        """Return the delivered files that have just grown. Without a replica, an append costs all bytes."""
+        self._growing = {key: until for key, until in self._growing.items() if now < until}
+        return self._growing
+
+    def clear(self) -> None:
+        """Forget all paths, because the rules may have changed."""
+        self._lacking.clear()
+        self._needed.clear()
+
+    def checked(
+        self, folder: Folder, slot: Slot, has: Delivered | None, links: bool, is_there: IsThere, now: float
+    ) -> Out:
+        """Note what a path holds after a driver has tried to bring it up to date; pull what it needs."""
+        before = self._lacking.pop((folder, slot), (None, ()))[1]
+        record, needs = self._choice.awaited(slot, has, now), tuple[Target, ...]()
+        if record is not None:
+            # The versions of a marker differ only in their target.
+            is_new_pointer = has is not None and target_of(record) is not None and is_older(has, record)
+            is_lacking = is_new_pointer or not folder.has(slot, record.root.hex())
+            is_due = is_lacking and self._is_due(record, has, links)
+            needs = tuple(self._needs(record, is_lacking, is_due, is_there))
+            if is_lacking or needs:
+                self._lacking[folder, slot] = record, needs
+            if is_due and KINDS[record.kind].live and record.sequence > 1:
+                self._growing[record.key] = now + self._linger
+        self._needed.update(needs)
+        self._needed.subtract(before)
+        for need in before:
+            if not self._needed[need]:
+                del self._needed[need]
+        return [effect for need in needs if need not in before for effect in self._pull(need, now)]
+
+    def _is_due(self, record: Record, has: Delivered | None, links: bool) -> bool:
+        """Return whether a version that a folder lacks is delivered whatever `keep:` says."""
+        if target_of(record) is None:
+            if links:
+                return False
+        elif record.sequence > 1:  # A pointer that moves is no history, unlike one marker per checkpoint.
+            return True
+        started = self._clock.wall(self._started_at)
+        return has is not None or 0 < 1000 * started <= record.life.published_at
+
+    def _needs(self, record: Record, is_lacking: bool, is_due: bool, is_there: IsThere) -> Iterator[Target]:
+        is_here = self._choice.readable(record) == record
+        if is_due:
+            yield _content(record)
+        bundle, local = self._choice.sidecars(record)
+        if bundle and (is_due or (is_here and not local and not self._flags.is_evicted(bundle))):
+            yield _content(bundle)
+        # `keep:` limits the old markers of its own kind only; those of another kind may be thousands.
+        target = target_of(record) if is_lacking else None
+        if target and (is_due or (is_here and target.kind == record.kind)) and not is_there(target):
+            yield target
+
+    def _pull(self, need: Target, now: float) -> Out:
+        out = Out()
+        for record in filter(self.is_needed, self._choice.listed(Slot(need.kind, "", need.name))):
+            out += self._flags.forget_eviction(record.key) if self._is_limited(record) else []
+            out += self._transfer.want(record, now) if self._rules.wants_now(record, now) else []
+        return out
+
+    def _is_limited(self, record: Record) -> bool:
+        return any(rule.kind == record.kind for rule in self._rules.settings.keep)
+
+    def problems(self) -> list[Problem]:
+        """Return one problem for all that `keep:` withholds from `deliver:`."""
+        wanting = self._rules.wanting
+        lacking = (record for record, _ in self._lacking.values() if self._is_limited(record))
+        withheld = (record for record in lacking if getattr(wanting(record), "code", "") == "evicted")
+        names = list(dict.fromkeys(record.key.text for record in islice(withheld, _MAX_COUNTED)))
+        if not names:
+            return []
+        text = f"`keep:` withholds {'at least ' * (len(names) == _MAX_COUNTED)}{names_text(names, 3)}"
+        remedy = (
+            "fetch one with `ringgossip wait KIND NAME --delivered`, raise the limit, narrow `match:`, "
+            "or let old names expire with `retention:`"
+        )
+        return [problem("keep_withholds", f"{text} from `deliver:`", remedy)]
