@@ -13,14 +13,19 @@ _BRACES = re.compile(r"(?<!\[)\{([^{}]*,[^{}]*)\}")
 _MAX_FOLDERS = 1000  # searched for a name with braces
 
 
-def empty_matches(retention: Any) -> Iterator[str]:
-    """Yield a notice for each rule whose `match:` has no value. `retention` is the key as YAML gives it."""
-    for index, rule in enumerate(retention if isinstance(retention, list) else [retention]):
-        if isinstance(rule, Mapping) and rule.get("match", "*") is None:
-            yield (
-                f"retention[{index}].match: is empty, so the rule applies to all {rule['kind']}: "
-                'give a pattern, or write "*" if you mean that'
-            )
+def empty_matches(keys: Mapping[str, Any]) -> Iterator[str]:
+    """Yield a notice for each entry whose `match:` has no value. `keys` are valid, and as YAML gives them.
+
+    `""` and `[]` are refused, but 0.3.0 accepted null.
+    """
+    for key in ("share", "deliver", "retention", "want", "want_filters"):
+        entries = keys.get(key)
+        for index, rule in enumerate(entries if isinstance(entries, list) else [entries]):
+            if isinstance(rule, Mapping) and rule.get("match", "*") is None:
+                yield (
+                    f"{key}[{index}].match: is empty, so the entry applies to every name: "
+                    'give a pattern, or write "*" if you mean that'
+                )
 
 
 def braces(config: PeerConfig) -> Iterator[str]:

@@ -6,7 +6,7 @@ in the file are relative to its folder; those in the environment are relative to
 """
 
 import os
-from collections.abc import Callable, Mapping, Set
+from collections.abc import Callable, Iterable, Mapping, Set
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -27,8 +27,7 @@ from ringgossip.config.environment import (
 )
 from ringgossip.config.hints import braces, empty_matches
 from ringgossip.config.model import IS_MISSING, Invalid, KeyPath, Mistake, block, dotted, leaves
-from ringgossip.config.settings import PeerConfig
-from ringgossip.config.values import unique
+from ringgossip.config.settings import DeliverRule, PeerConfig, ShareFolder
 from ringgossip.errors import ConfigError, PeerMisbehaved
 
 if TYPE_CHECKING:
@@ -56,7 +55,7 @@ def load_config(
 
     Precedence, highest first: the keyword arguments, the file, the environment, and `token` (the settings
     from a join token, formatted like environment variables). `flags` are further keys from the command
-    line; its `share` and `deliver` are added to the configured ones.
+    line; its `share` and `deliver` are added to the configured ones, unless those have the kind and folder.
 
     Raises `ConfigError` with one line per problem. A variable that looks misspelt is reported in `notices`.
     """
@@ -84,11 +83,25 @@ def load_config(
     settings = load(path, document, said, from_env)
     settings = replace(
         settings,
-        **{key: unique((*getattr(settings, key), *entries)) for key, entries in added.items()},  # type: ignore[arg-type]
+        **{key: _with_flags(getattr(settings, key), entries) for key, entries in added.items()},  # type: ignore[arg-type]
         origins={**settings.origins, **usual},
         notices=(*settings.notices, *slips(environment), *braces(settings)),
     )
     return _advertise_mapped_port(_apply_no_proxy(settings, environment), environment)
+
+
+def has_folder(entries: Iterable[ShareFolder | DeliverRule], kind: str, folder: Path) -> bool:
+    """Return whether an entry has this kind and this folder, by whichever path."""
+    real = os.path.realpath(folder)
+    return any(one.kind == kind and os.path.realpath(one.folder) == real for one in entries)
+
+
+def _with_flags(entries: tuple[Any, ...], flags: Iterable[Any]) -> tuple[Any, ...]:
+    """Add the entries of flags. A flag has no filters, so it would undo those of an entry for its folder."""
+    for flag in flags:
+        if not has_folder(entries, flag.kind, flag.folder):
+            entries += (flag,)
+    return entries
 
 
 def _apply_no_proxy(settings: PeerConfig, environment: Mapping[str, str]) -> PeerConfig:
@@ -182,9 +195,7 @@ def _load_node(
     if settings is None or problems:
         raise ConfigError("\n".join([*str(refusal(str(path), problems)).splitlines(), *elsewhere]))
     origins = _origins(path, document, outside, given) | theirs.origins
-    return replace(
-        settings, origins=origins, notices=(*theirs.notices, *empty_matches(merged.get("retention")))
-    )
+    return replace(settings, origins=origins, notices=(*theirs.notices, *empty_matches(merged)))
 
 
 def _build(
@@ -309,7 +320,7 @@ def _load_hosts(
             f"{path.name}: sync_routing.s3: this peer does not use the bucket; "
             f"`ringgossip config import {path} --node {found.node}` prints a node.yaml that does"
         )
-    return replace(settings, origins=origins, notices=tuple(notices))
+    return replace(settings, origins=origins, notices=(*notices, *empty_matches(merged)))
 
 
 def _origins(

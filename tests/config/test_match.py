@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from ringgossip.cli import main
+from ringgossip.cli.peer import folder_flags
 from ringgossip.config import PeerConfig, load_config
 from ringgossip.config.model import keys_of, leaves
 from ringgossip.errors import ConfigError
@@ -62,6 +63,23 @@ def test_braces_get_a_hint_unless_they_match(tmp_path: Path) -> None:
     (tmp_path / "m").mkdir()
     (tmp_path / "m" / "odd.{pth,pt}").touch()
     assert configured(tmp_path, text).notices == ()
+
+
+@pytest.mark.parametrize(
+    ("key", "more"), [("share", "folder: m,"), ("deliver", "folder: m,"), ("want", ""), ("want_filters", "")]
+)
+def test_match_without_a_value_gets_a_notice(tmp_path: Path, key: str, more: str) -> None:
+    [notice] = configured(tmp_path, f"{key}: [{{kind: models, {more} match: }}]").notices
+    assert notice.startswith(f"{key}[0].match")
+
+
+@pytest.mark.parametrize("key", ["share", "deliver"])
+def test_flag_does_not_undo_the_filter_of_its_folder(tmp_path: Path, key: str) -> None:
+    entries = getattr(configured(tmp_path, f'{key}: [{{kind: models, folder: m, match: "*.pt"}}]'), key)
+    (tmp_path / "link").symlink_to("m")
+    given = [f"models={tmp_path}/m", f"models={tmp_path}/link", f"npz={tmp_path}/m"]
+    flags = {key: folder_flags(given, given)[key]}
+    assert getattr(load_config(tmp_path / "node.yaml", {}, flags=flags), key) == (*entries, flags[key][2])
 
 
 def test_empty_match_of_a_retention_rule_gets_a_notice(tmp_path: Path) -> None:
