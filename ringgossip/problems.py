@@ -35,6 +35,7 @@ CODES: Final = {
     "bucket_failing": ERROR,
     "collecting_fails": ERROR,
     "share_not_permitted": ERROR,
+    "deliver_not_permitted": ERROR,
     "not_delivered": ERROR,
     "command_failed": ERROR,
     "nothing_arrives": ERROR,

@@ -320,6 +320,12 @@ class Catalog:
         """Return whether a name is withdrawn only because its file was renamed."""
         return self.unlisted(record) == "withdrawn" and record.life.renamed
 
+    def retired_certificates(self, name: str) -> int:
+        """Return how many certificates of a node are retired, by its name or by their token."""
+        if not self._orders:
+            return 0
+        return sum(one.name == name and bool(self._order_against(one)) for one in self._certificates.values())
+
     def _is_retired(self, peer_id: PeerId) -> bool:
         signer = self._certificates.get(peer_id)
         return signer is not None and self._order_against(signer) is not None

@@ -2,6 +2,7 @@
 
 from ringgossip._base.text import utc_text
 from ringgossip.identity import Address
+from ringgossip.identity.certificate import NodeCertificate
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.peer import PeerCore
 
@@ -31,6 +32,14 @@ def token_ends(token: str, end: int, wall: float) -> Problem:
         state = f"ended at {utc_text(end)}, and its nodes are cut off"
     remedy = f"run `ringgossip extend AUTHORITY {token} --expires 30d`"
     return problem("token_ends", f"{token} {state}", remedy, about=token)
+
+
+def rights_remedy(ours: NodeCertificate, needed: str) -> str:
+    """Return how this node gets the rights in `needed`, such as `--may games,models`."""
+    if ours.grant is None:
+        return f"enroll it again with {needed}"
+    how = "by `ringgossip token`, or by `ringgossip start` after you delete its join.token"
+    return f"give it a token made with {needed}: {how}"
 
 
 def address_taken(address: Address, name: str) -> Problem:

@@ -3,17 +3,18 @@
 import json
 import os
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
 import pytest
 import trio
 from click.testing import CliRunner
-from waiting import until_async
+from waiting import TIMEOUT, until_async
 
 from ringgossip.cli.app import app
 from ringgossip.cli.peer import folder_flags
-from ringgossip.config import environment, load_config
+from ringgossip.config import ShareFolder, environment, load_config
 from ringgossip.config.environment import token_in_environment
 from ringgossip.errors import ConfigError, UsageError
 from ringgossip.identity.authority import create_cluster, extend_token, retire
@@ -21,6 +22,7 @@ from ringgossip.identity.certificate import Grant
 from ringgossip.identity.credentials import Credentials
 from ringgossip.identity.tokens import Token, make_token
 from ringgossip.node.joining import Joining
+from ringgossip.node.sharing.watcher import flush_all
 from ringgossip.service.host import open_peer
 
 
@@ -176,3 +178,44 @@ async def test_orders_decide_which_token_is_taken(
         peer.retire(retire(Path("ours"), ended.grant.token)[0])
         Path("token").write_text(first.text())
         assert await joining.new_token(peer.orders) == first.grant.token
+
+
+@pytest.mark.trio
+async def test_shared_files_are_published_again_when_the_previous_token_is_revoked(
+    set_date_ahead: Callable[[float], None], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    create_cluster(Path("ours"), "ringrift")
+    monkeypatch.setattr("ringgossip.node.sharing.watcher.POLL_INTERVAL", 0.02)
+    monkeypatch.setattr("ringgossip.protocol.catalog.authorship.ALONE", 0.1)
+    Path("g").mkdir()
+    Path("g/a.jsonl").write_text('{"game_id": "1"}\n')
+    Path("g/a.txt").write_text("notes")
+    shares = [ShareFolder(kind="games", folder=Path("g").absolute(), match="*.jsonl", settle_seconds=0)]
+    shares.append(replace(shares[0], kind="files", match="*.txt"))
+    old = make_token(Path("ours"), seeds=("127.0.0.1:1",), may=None)
+    set_date_ahead(30)
+    new = make_token(Path("ours"), seeds=("127.0.0.1:1",), may=None)
+    for token in (old, new):
+        Path("token").write_text(token.text())
+        config = Joining("@token", None, "other").load(load_config)
+        async with open_peer(replace(config, share=tuple(shares), min_interval_seconds=0)) as peer:
+            await flush_all(peer.monitor._shares.folders(), trio.current_time() + TIMEOUT)
+            await until_async(lambda: len(peer.artifacts()) == 2)
+            if token is new:
+                peer.retire(retire(Path("ours"), old.grant.token)[0])
+                assert peer.artifacts() == []
+                await until_async(lambda: len(peer.artifacts()) == 2)
+
+
+@pytest.mark.trio
+async def test_delivery_without_the_right_to_read_is_a_problem(caplog: pytest.LogCaptureFixture) -> None:
+    create_cluster(Path("ours"), "ringrift")
+    token = make_token(Path("ours"), seeds=("127.0.0.1:1",), reads=("npz",))
+    flags = folder_flags([], ["models=m", "npz=n"])
+    config = Joining(token.text(), None, "here").load(partial(load_config, flags=flags))
+    async with open_peer(config) as peer:
+        [found] = peer.status()["problems"]
+        assert (found["code"], peer.status()["status"]) == ("deliver_not_permitted", "degraded")
+        assert "--reads npz,models" in found["remedy"] and found["text"] in caplog.text
+        peer.reload(replace(config, deliver=config.deliver[1:]))
+        assert not peer.status()["problems"]

@@ -1,6 +1,6 @@
 """All deliveries of one peer: routes events and reloads to the folders, and reports their problems."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from itertools import islice
 from pathlib import Path
@@ -8,6 +8,7 @@ from typing import Any, Final
 
 import trio
 
+from ringgossip._base.log import log
 from ringgossip.content.pointers import Target
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.sidecars import subject_of
@@ -25,9 +26,11 @@ from ringgossip.events import (
     NodeRetired,
     VersionLost,
 )
+from ringgossip.identity.certificate import allows_kind, rights_text
 from ringgossip.node.delivery.commands import Commands
 from ringgossip.node.delivery.destination import MAX_LISTED, Destination
 from ringgossip.node.engine import Engine
+from ringgossip.node.membership_problems import rights_remedy
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.catalog.choice import Slot
 
@@ -80,6 +83,8 @@ class Deliveries:
                 destination = Destination(rule.folder, self._engine, self._commands, self._all)
                 # Replace the table, because the threads of shared folders iterate over it.
                 self._destinations = {**self._destinations, rule.folder: destination}
+        for found in self._not_permitted():
+            log.warning("%s", found.message)
         self._stale.set()
 
     async def run(self) -> None:
@@ -173,9 +178,22 @@ class Deliveries:
             "commands_failed": self._commands.failures(),
         }
 
+    def _not_permitted(self) -> Iterator[Problem]:
+        """Yield a problem for each folder of whose kind our certificate lets us read nothing."""
+        core = self._engine.core
+        ours = core.query.certificate(core.me)
+        assert ours is not None
+        for kind, folder in dict.fromkeys((rule.kind, rule.folder) for rule in self._engine.config.deliver):
+            if not allows_kind(ours.reads, kind):
+                yield problem(
+                    "deliver_not_permitted",
+                    f"no {kind} of other nodes are delivered to {folder}: this node may not read them",
+                    rights_remedy(ours, f"--reads {rights_text((*(ours.reads or ()), kind))}"),
+                )
+
     def problems(self) -> list[Problem]:
         """Return the first path that is blocked, the commands that failed, and the first incomplete paths."""
-        state, found = self.to_json(), []
+        state, found = self.to_json(), list(self._not_permitted())
         for first in state["files"][:1]:
             more = f" (and {state['blocked'] - 1} more)" if state["blocked"] > 1 else ""
             text = f"{first['path']}{more} is not delivered: {first['reason']}"

@@ -10,6 +10,7 @@ from ringgossip.identity.certificate import allows, allows_kind, rights_text
 from ringgossip.net.thread_pools import Workers
 from ringgossip.node.delivery.deliveries import Deliveries
 from ringgossip.node.engine import Engine
+from ringgossip.node.membership_problems import rights_remedy
 from ringgossip.node.publisher import Outcome, Publication, Publisher
 from ringgossip.node.sharing.fetching import FetchedFolder
 from ringgossip.node.sharing.records import ShareRecords
@@ -55,10 +56,7 @@ class Shares:
             yield problem(
                 "share_not_permitted",
                 f"nothing in {share.folder} is published: this node may not publish these {share.kind}",
-                f"enroll it again with {needed}"
-                if ours.grant is None
-                else f"give it a token made with {needed}: by `ringgossip token`, or by `ringgossip start` "
-                "after you delete its join.token",
+                rights_remedy(ours, needed),
             )
 
     async def run(self) -> None:
@@ -89,7 +87,7 @@ class Shares:
             records,
             engine.contain,
             self.skipped,
-            partial(engine.core.query.retired, engine.core.name),
+            partial(engine.core.query.retired_certificates, engine.core.name),
             publish_tiny,
             self._deliveries,
             sidecars,

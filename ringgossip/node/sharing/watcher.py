@@ -58,11 +58,11 @@ class SharedFolder:
     ) -> None:
         """`contain` receives any unexpected exception that aborts the publication of a file.
 
-        `skipped` records the files that are not published. When the result of `ended()` changes (this node
-        was retired), earlier publications are void and the folder is rescanned as at startup. `publish_tiny`
-        publishes tiny files, so that they never wait behind large ones. What `deliveries` put into the
-        folder is not published, and `sidecars` is notified of each published file. The targets of `after:`
-        are found by the `others` that share the same folder.
+        `skipped` records the files that are not published. When the result of `ended()` changes (earlier
+        credentials of this node were revoked), what they published is void and the folder is rescanned as at
+        startup. `publish_tiny` publishes tiny files, so that they never wait behind large ones. What
+        `deliveries` put into the folder is not published, and `sidecars` is notified of each published file.
+        The targets of `after:` are found by the `others` that share the same folder.
         """
         self.share = share
         self.scanner = Scanner(share, deliveries, sidecars)

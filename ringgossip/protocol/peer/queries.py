@@ -67,6 +67,7 @@ class Queries(MemberQueries):
         self.certificate = m.catalog.certificate
         self.revocation = m.catalog.ended  # the order or newer certificate that ends a certificate
         self.retired = m.catalog.retired
+        self.retired_certificates = m.catalog.retired_certificates
         self.recent_members = m.survivors.recent_members
         self.extended = m.extensions.extended
         self.extension_of = m.extensions.order_for
