@@ -7,6 +7,9 @@ from pathlib import Path
 CREDENTIALS = "credentials"
 AUTHORITY = "authority"
 JOIN_TOKEN = "join.token"
+LAST_COMMAND = "last_command"  # how `start`, `join` or `peer` last ran on this folder
+
+_MAX_COMMAND_BYTES = 1 << 16
 
 
 def default_data() -> Path:
@@ -14,6 +17,17 @@ def default_data() -> Path:
     if os.geteuid() == 0:
         return Path("/var/lib/ringgossip")
     return Path(os.environ.get("XDG_DATA_HOME") or Path.home() / ".local/share") / "ringgossip"
+
+
+def last_command(data: Path | str) -> list[str]:
+    """Return the words of the command that last ran a peer on this data folder; none if that is unknown."""
+    import shlex
+
+    try:
+        with Path(data, LAST_COMMAND).open("rb") as file:
+            return shlex.split(os.fsdecode(file.read(_MAX_COMMAND_BYTES).replace(b"\0", b"")))
+    except (OSError, ValueError):
+        return []
 
 
 def local_data() -> Path | None:

@@ -1,6 +1,7 @@
 """The commands that use the cluster's authority: init, enroll, token, retire, revoke and rotate-keys."""
 
 import difflib
+import os
 import shlex
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -79,8 +80,10 @@ reads_option = click.option(
 )
 
 
-def _rights_text(rights: tuple[str, ...] | None) -> str:
-    return "everything" if rights is None else ", ".join(rights) or "nothing"
+def rights_phrase(may: tuple[str, ...] | None, reads: tuple[str, ...] | None) -> str:
+    """Return the words that follow "may" in a sentence about rights."""
+    publish, read = ("everything" if one is None else ", ".join(one) or "nothing" for one in (may, reads))
+    return f"publish {publish}, and read {read}"
 
 
 # The credentials folder used in the printed example.
@@ -225,10 +228,12 @@ def token_command(
     peers leave the cluster, unless you `extend` it. One token serves many machines; each generates its own
     key.
     """
+    from ringgossip.identity.authority import require_authority
     from ringgossip.identity.certificate import read_rights
     from ringgossip.identity.tokens import make_token
 
     folder, data = locate(folder, data)
+    require_authority(folder)
     asked = _parse_seeds(seeds) if seeds else _default_seeds(data)
     token = make_token(
         folder,
@@ -253,7 +258,7 @@ def token_command(
         "seeds": list(token.seeds),
     }
     if not as_json:
-        rights = f"publish {_rights_text(token.grant.may)}, and read {_rights_text(token.grant.reads)}"
+        rights = rights_phrase(token.grant.may, token.grant.reads)
         note(f"{name} admits {token.names} until {ends}; they may {rights}.")
         note(f"To extend it: ringgossip extend {folder} {name} --expires 30d")
         note(f"To revoke it: ringgossip revoke {folder} {name}")
@@ -466,7 +471,7 @@ def revoke_command(
     """Revoke the credentials of a node, or of all nodes that joined with a token, and unlist their artifacts.
 
     AUTHORITY is the folder that `ringgossip init` created. TOKEN is the token's name (`token-...`), the token
-    itself, or - to read it from standard input.
+    itself, @FILE to read it from a file, or - to read it from standard input.
 
     With --data the order is sent to the local peer, which forwards it to all nodes; offline nodes receive it
     when they return. With -o it is written to a file, for `ringgossip retire FILE --data DIR` on another
@@ -480,10 +485,15 @@ def revoke_command(
 
 
 def name_of_token(given: str) -> str:
-    """Return the name of the token in `given`, or on standard input for `-`; return other names unchanged."""
+    """Return the name of the token in `given`, in `@FILE` or on standard input; other names are unchanged."""
     from ringgossip.identity.tokens import is_token, read_token
 
-    text = read_input().decode("ascii", "replace").strip() if given == "-" else given
+    if given.startswith("@"):
+        file = Path(os.path.expanduser(given[1:])).absolute()  # noqa: PTH111
+        if not is_token(text := read_input(file).decode("ascii", "replace").strip()):
+            raise UsageError(f"{file} holds no token: name the file that `start` or `token -o` wrote")
+    else:
+        text = read_input().decode("ascii", "replace").strip() if given == "-" else given
     return read_token(text).grant.token if is_token(text) else text
 
 

@@ -34,7 +34,8 @@ def extend_command(
     """Move the end of a join token to a later date, without touching the machines that use it.
 
     AUTHORITY is the folder that `ringgossip init` created. TOKEN is the token's name (`token-...`), the token
-    itself, or - to read it from standard input. A token that has already ended can be extended too.
+    itself, @FILE to read it from a file, or - to read it from standard input. A token that has already ended
+    can be extended too.
 
     With --data the order is sent to the local peer, which forwards it to all members. With -o it is written
     to a file, for `ringgossip extend FILE --data DIR` on another machine. FILE may be - for a pipe.

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from ringgossip._base.text import printable_lines
+from ringgossip.cli import last_run
 from ringgossip.cli.options import KINDS_HELP, beside_options, config_option, read_input
 from ringgossip.cli.output import note, print_json, say
 from ringgossip.errors import RinggossipError, UsageError, only_error
@@ -225,8 +226,9 @@ def run(
         # threads, which makes forking unsafe.
         config = joining.load(partial(load_config if started else load_config_apart, flags=flags))
         if not started:
-            check_shares(config, flags.get("share", ()))
-            for share in (one for one in flags.get("share", ()) if not one.folder.exists()):
+            shares = flags.get("share", ())
+            check_shares(config, (one for one in shares if one in config.share))
+            for share in (one for one in shares if not one.folder.exists()):
                 share.folder.mkdir(parents=True, exist_ok=True)
                 journal.tell(f"created the folder {share.folder}")
         started = True
@@ -234,8 +236,17 @@ def run(
             journal.tell(f"notice: {notice}", "warning")
         return config
 
+    context = click.get_current_context()
+
+    def opened(config: "PeerConfig") -> None:
+        if dropped := " ".join(last_run.dropped_flags(config)):
+            text = f"the previous run had {dropped}, and flags are not remembered"
+            journal.tell(f"{text}: to keep using these folders, restart with them", "warning")
+        words = last_run.command_of(str(context.command.name), context.params, flags, config.data)
+        last_run.record(config.data, words)
+
     try:
-        trio.run(_PeerRunner(load_now, joining, journal, as_json, verbose, companion).run)
+        trio.run(_PeerRunner(load_now, opened, joining, journal, as_json, verbose, companion).run)
     except (RinggossipError, BaseExceptionGroup) as group:
         error = only_error(group)
         if not journal.as_json or not isinstance(error, RinggossipError):
@@ -256,15 +267,18 @@ class _PeerRunner:
     def __init__(
         self,
         load: "Callable[[], PeerConfig]",
+        opened: "Callable[[PeerConfig], None]",
         joining: "Joining",
         journal: Journal,
         as_json: bool,
         verbose: bool,
         companion: "Callable[..., Awaitable[None]] | None",
     ) -> None:
+        """`opened` is called once, when the peer holds its data folder."""
         import trio
 
         self._load = load
+        self._opened = opened
         self._joining = joining
         self._config = load()
         self._journal = journal
@@ -319,6 +333,8 @@ class _PeerRunner:
 
         tune_for_peer()
         async with open_peer(self._config, embedded=False) as peer, peer.listen(opening=True) as events:
+            if not self._ready:
+                self._opened(self._config)
             self._ready = True
             async with trio.open_nursery() as nursery:
                 if self._companion is not None:

@@ -22,7 +22,7 @@ import trio
 
 from ringgossip._base.locations import AUTHORITY, CREDENTIALS, JOIN_TOKEN, default_data
 from ringgossip._base.text import utc_text
-from ringgossip.cli.authority import reads_option, write_token
+from ringgossip.cli.authority import reads_option, rights_phrase, write_token
 from ringgossip.cli.options import config_option, read_input
 from ringgossip.cli.output import say
 from ringgossip.cli.peer import Journal, check_shares, folder_flags, peer_options, run
@@ -262,27 +262,29 @@ class _TokenKeeper:
         )
 
     def _explain(self, token: Token, address: Address, is_guess: bool) -> None:
-        may = token.grant.may
+        rights = {"may": token.grant.may, "reads": token.grant.reads}
         words = ["ringgossip", "join", f"@{JOIN_TOKEN}"]
-        refused = []
+        refused: dict[str, list[str]] = {}
         for flag, values in self.mirrored.items():
             for value in values:
                 kind = normalise_kind(value.partition("=")[0])
-                if flag == "--deliver" or allows_kind(may, kind):
+                right = "reads" if flag == "--deliver" else "may"
+                if allows_kind(rights[right], kind):
                     words += [flag, value]
                 else:
-                    refused.append(kind)
+                    refused.setdefault(right, []).append(kind)
         self._say(
             f"To add a machine, copy the secret {self._file} to it, and run there:\n"
             f"\n  {shlex.join(words)}\n\n"
-            f"It may publish {rights_text(may)}, and read {rights_text(token.grant.reads)}.\n"
+            f"It may {rights_phrase(**rights)}.\n"
             "To try this on one machine, use another folder and add --data DIR."
         )
-        if refused:
-            needed = rights_text(tuple(dict.fromkeys((*(may or ()), *refused))))
+        for right, kinds in refused.items():
+            needed = rights_text(tuple(dict.fromkeys((*(rights[right] or ()), *kinds))))
+            theirs, ours = ("publish", "delivers") if right == "may" else ("read", "shares")
             self._journal.tell(
-                f"joining machines may not publish the {', '.join(refused)} that this one delivers: to allow "
-                f"it, delete {self._file}, and start again with --may {needed}",
+                f"joining machines may not {theirs} the {', '.join(kinds)} that this one {ours}: to allow "
+                f"it, delete {self._file}, and start again with --{right} {needed}",
                 "warning",
             )
         with suppress(ValueError):  # a host name

@@ -353,13 +353,21 @@ class _Authority:
         return _with_rights(builder, may, reads).sign(self.key, None).public_bytes(Encoding.DER)
 
 
+def require_authority(folder: Path) -> None:
+    """Raise `CredentialsError` unless `folder` has an authority's key."""
+    if not (folder / AUTHORITY_KEY).is_file():
+        raise CredentialsError(
+            f"there is no authority in {folder} ({AUTHORITY_KEY} is missing): name the folder made by "
+            "`ringgossip init` or `ringgossip start`; if you moved it, run this where it is now"
+        )
+
+
 @contextmanager
 def _authority(folder: Path) -> Iterator[_Authority]:
     """Open the authority's folder for one change, under an exclusive lock."""
     remedy = f"{folder} must be a folder made by `ringgossip init`"
     damaged = "is damaged: restore it from a backup"
-    if not (folder / AUTHORITY_KEY).is_file():
-        raise CredentialsError(f"{folder / AUTHORITY_KEY} is missing: {remedy}")
+    require_authority(folder)
     lock = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         fcntl.flock(lock, fcntl.LOCK_EX)

@@ -15,10 +15,11 @@ import pytest
 import trio
 from waiting import TIMEOUT, until, until_async
 
-from ringgossip.cli import main, start
+from ringgossip.cli import last_run, main, start
 from ringgossip.cli.peer import Journal
 from ringgossip.client import Client
 from ringgossip.config import PeerConfig, load_config
+from ringgossip.identity import Address
 from ringgossip.identity.authority import DAY, create_cluster, enroll, retire
 from ringgossip.identity.credentials import Credentials
 from ringgossip.identity.tokens import Token, join, make_token, read_token
@@ -76,6 +77,13 @@ def test_first_and_second_run(capsys: Captured) -> None:
         with running("join", "@a/join.token", "--data", "b", "--share", "models=m") as joined:
             assert "--may games,npz,models" in joined
             assert "share_not_permitted" in [one["code"] for one in Client("b").status()["problems"]]
+        here = Path.cwd()
+        for verb in ("status", "doctor"):
+            assert main([verb, "--data", "b"]) != 0
+            advice = f"ringgossip join @{here}/a/join.token --data {here}/b --share models={here}/m`"
+            assert advice in " ".join("".join(capsys.readouterr()).split())
+        assert main(["extend", "a", "@a/join.token", "--expires", "40d"]) == 0
+        assert first.grant.token in capsys.readouterr().out
         assert main(["config", "check", "--data", "a"]) == 0
         capsys.readouterr()
         for authority in ("a", "a/authority"):
@@ -87,9 +95,42 @@ def test_first_and_second_run(capsys: Captured) -> None:
                 assert json.loads(capsys.readouterr().out)["handed"]
     assert main([*START, "--reads", "all"]) == 2
     assert "--reads models" in capsys.readouterr().err
-    with running(*START, "--advertise", "127.0.0.1:7001", "--may", "npz,games") as said:
+    with running(
+        *START, "--advertise", "127.0.0.1:7001", "--may", "npz,games", "--deliver", "games=g"
+    ) as said:
+        assert f"--share models={here}/new/deep" in said and f"games={here}/g" not in said
         assert "a/authority" not in said
         assert (token_of_a().grant, token_of_a().seeds) == (first.grant, ("127.0.0.1:7001",))
+    assert main(["status", "--data", "a"]) != 0
+    advice = capsys.readouterr().err
+    assert f"ringgossip start --data {here}/a" in advice and "--deliver" in advice and "--share" not in advice
+
+
+def test_recorded_command_has_no_token() -> None:
+    for token in ("ringgossip1_secret", "-", "@gone"):
+        words = last_run.command_of("join", {"token": token, "config_path": None}, {}, Path("/b"))
+        assert words == ["ringgossip", "peer", "--data", "/b"]
+
+
+@pytest.mark.usefixtures("no_peer")
+def test_moved_authority_is_named_as_the_cause(capsys: Captured) -> None:
+    assert main(START) == 0
+    Path("a/authority").rename("laptop")
+    for words in ("token a", "extend a token-x --expires 1d", "revoke a token-x"):
+        assert main(words.split()) != 0
+        assert "no authority" in capsys.readouterr().err
+
+
+def test_suggested_command_has_only_what_the_token_allows(capsys: Captured) -> None:
+    create_cluster(Path("ours"), "ringrift")
+    ours = Credentials.load(enroll(Path("ours"), "a")).certificate
+    keeper = start._TokenKeeper(Path(), ours, {}, Journal(), quiet=False)
+    keeper.mirrored = {"--deliver": ("models=m",), "--share": ("games=g",)}
+    token = make_token(Path("ours"), seeds=("127.0.0.1:1",), may=(), reads=())
+    keeper._explain(token, Address("127.0.0.1", 1), is_guess=False)
+    out, err = capsys.readouterr()
+    assert "@join.token\n" in out and "read nothing" in out
+    assert "--reads models" in err and "--may games" in err
 
 
 @pytest.mark.usefixtures("no_peer")
