@@ -25,6 +25,8 @@ class FolderBackend:
 
     def _require_root(self) -> None:
         if not self._root.is_dir():
+            if self._root.exists():
+                raise BucketError(f"{self._root} is not a folder: move it away, or correct `bucket.url`")
             raise BucketError(f"the folder {self._root} does not exist: create it, or mount its disk")
 
     @contextlib.contextmanager

@@ -151,6 +151,8 @@ def _bucket_notices(config: PeerConfig) -> list[str]:
     if config.bucket.url.startswith("file://"):
         folder = Path(unquote(config.bucket.url.removeprefix("file://")))
         missing = f"bucket: there is no folder {folder} on this machine: create it, or mount its disk"
+        if folder.exists():
+            missing = f"bucket: {folder} is not a folder: move it away, or correct `bucket.url`"
         return [] if folder.is_dir() else [missing]
     missing = (
         "bucket: its client is not installed here: run pip install '.[bucket]' in a checkout of ringgossip"

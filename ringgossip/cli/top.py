@@ -146,7 +146,9 @@ def _bucket(seen: Cluster) -> str:
     if not (bucket := seen.get("bucket")):
         return ""
     waiting = max((node["figures"].get("bucket_waiting", 0) for node in seen["nodes"]), default=0)
-    row = (bucket["url"] or "through members", bucket["artifacts"], waiting, names_text(bucket["writers"], 2))
+    # Only a node that can write keeps track of what the bucket lacks.
+    uploads = (waiting, names_text(bucket["writers"], 2)) if bucket["writers"] else ("unknown", "no node")
+    row = (bucket["url"] or "through members", bucket["artifacts"], *uploads)
     return table(("bucket", "artifacts", "to upload", "written by"), [row], right=("artifacts", "to upload"))
 
 
@@ -185,13 +187,15 @@ _FIGURES: Mapping[str, Callable[[Mapping[str, int]], str]] = {
 def _nodes(nodes: Sequence[Mapping[str, Any]]) -> str:
     # These columns appear only if a node has something to show in them.
     used = [name for name, cell in _FIGURES.items() if any(cell(node.get("figures", {})) for node in nodes)]
+    zone = ["zone"] if any(node.get("zone") for node in nodes) else []
     return table(
-        ("node", "state", "role", "lacks", "left", "holds", *used, "in", "out", "disk", "version"),
+        ("node", "state", "role", *zone, "lacks", "left", "holds", *used, "in", "out", "disk", "version"),
         [
             (
                 node["name"],
                 node["state"],
                 node["role"],
+                *(node[name] for name in zone),
                 _lacks(node),
                 time_left(node["seconds_left"]),
                 bytes_text(_sum(node["held"])) if node["reported"] else "",

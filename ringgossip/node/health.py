@@ -109,6 +109,8 @@ def _alone(facts: Facts) -> Iterator[Problem]:
         who, check = "the seed does not answer", "check that it runs, and that its"
     elif facts.seeds:
         who, check = f"none of {facts.seeds} seeds answers", "check that they run, and that their"
+    elif len(facts.members_lost) == 1:
+        who, check = f"{facts.members_lost[0]} does not answer", "check that it runs, and that its"
     elif facts.members_lost:
         who, check = (
             f"none of {len(facts.members_lost)} members answers",
@@ -131,7 +133,7 @@ def summary_of(facts: Facts, listed: int, here: int) -> str:
         parts.append(f"{len(facts.members_lost)} lost ({names})")
     parts.append(_coming(facts) if facts.missing else _held(listed, here))
     if facts.checking:
-        parts.append(f"{facts.checking} copies of a moved data folder are being checked")
+        parts.append(f"checking {count_text(facts.checking, 'copy', 'copies')} of a moved data folder")
     return f"{facts.node} is healthy: " + ", ".join(parts)
 
 

@@ -568,7 +568,7 @@ def mood(nodes: Sequence[NodeView]) -> str:
 
 
 def verdict(nodes: Sequence[NodeView]) -> str:
-    """Summarize in one sentence which nodes are up, what they lack, and when it will arrive."""
+    """Summarize in one sentence the worst error, which nodes are up, what they lack, and until when."""
     here = [node for node in nodes if node.here]
     lacking = sorted((node for node in here if node.lacked), key=lambda node: -node.bytes_lacked)
     whole = sum(node.reported and not node.lacked for node in here)
@@ -582,8 +582,15 @@ def verdict(nodes: Sequence[NodeView]) -> str:
         parts.append(f"{names_text(old, 3)} cannot report: an older version runs there")
     if far:
         parts.append(f"{len(far)} {_verb(far, 'was', 'were')} not asked (no link)")
+    errors = {one: names for one, names in problems_of(nodes).items() if one.degrades}
+    worst = next(iter(errors), None)
     if lost:
         parts.append(f"{names_text(lost, 3)} {_verb(lost, 'is', 'are')} lost")
+    if worst is not None and lost and worst.code == "node_lost":
+        parts.insert(0, f"{problems.verdict(errors)}: {parts.pop()}")
+    elif worst is not None:
+        where = "" if worst.about else f" on {names_text(errors[worst], 3)}"
+        parts.insert(0, f"{problems.verdict(errors)}{where}: {worst.text}")
     return "; ".join(parts)
 
 

@@ -96,6 +96,9 @@ def test_missing_folder_is_not_created(tmp_path: Path) -> None:
     with pytest.raises(BucketError, match="mount its disk"):
         put(FolderBackend(tmp_path / "unmounted"), "files/a")
     assert not (tmp_path / "unmounted").exists()
+    (tmp_path / "file").touch()
+    with pytest.raises(BucketError, match="not a folder"):
+        put(FolderBackend(tmp_path / "file"), "files/a")
 
 
 # --- settings -------------------------------------------------------------------------------------

@@ -39,7 +39,7 @@ def seen(*nodes: dict[str, Any], transfers: int = 0) -> dict[str, Any]:
 
 def test_dead_and_lagging_nodes_come_first() -> None:
     trouble, nodes = sections(seen(node("a"), node("c", lacked=MB), node("b", "dead"), node("d", "left")))
-    assert trouble.splitlines()[1].split(maxsplit=1) == ["b", "is lost: start it again"]
+    assert trouble.splitlines()[1].split(maxsplit=2) == ["b", "error", "is lost: start it again"]
     rows = [line.split() for line in nodes.splitlines()]
     assert [row[0] for row in rows] == ["node", "b", "c", "a", "d"]
     assert rows[2][1:7] == ["alive", "selfplay", "1.0", "MiB", "of", "games"]
@@ -59,3 +59,16 @@ def test_rows_that_do_not_fit_are_counted() -> None:
 
 def test_verdict_escapes_control_characters() -> None:
     assert said(seen()) == "3 nodes; b\\u202e is lost"
+
+
+def test_zones_are_shown_if_a_node_has_one() -> None:
+    rows = [
+        line.split() for line in sections(seen(node("a", zone="eu"), node("b", zone="")))[-1].splitlines()
+    ]
+    assert [row[3] for row in rows] == ["zone", "eu", "-"]
+
+
+def test_bucket_without_a_writer_does_not_seem_complete() -> None:
+    bucket = {"url": "file:///b", "artifacts": 7, "writers": []}
+    row = sections(seen(node("a", figures={"bucket_waiting": 0})) | {"bucket": bucket})[1].splitlines()[1]
+    assert row.split()[1:3] == ["7", "unknown"]

@@ -115,6 +115,17 @@ def test_equal_problems_are_listed_once_and_only_errors_are_trouble() -> None:
     )
 
 
+def test_verdict_leads_with_the_worst_error() -> None:
+    stray, blocked = problem("not_published", "stray", ""), problem("not_delivered", "blocked", "")
+    assert verdict([whole("a"), NodeView("b", "alive", reported=True, problems=(stray,))]).startswith(
+        "2 nodes"
+    )
+    nodes = [whole("a"), NodeView("b", "alive", reported=True, problems=(stray, blocked))]
+    assert verdict(nodes).startswith("degraded on b: blocked; 2 nodes")
+    said = verdict([*nodes, NodeView("c", "dead", problems=(node_lost(False),))])
+    assert said.startswith("unhealthy: c") and said.count("lost") == 1
+
+
 def test_lost_node_is_a_problem_unless_it_is_ephemeral() -> None:
     world = world_of(PeerSpec("a"), PeerSpec("b"), PeerSpec("spot", ephemeral=True))
     world.crash(1)

@@ -280,7 +280,12 @@ class Repair:
         wanted = self._placement.wanted
         if kinds := [kind for kind, one in samples.items() if wanted(one) > self._placement.max_copies(kind)]:
             text = f"the cluster is too small for the target number of copies of {names_text(sorted(kinds))}"
-            found.append(problem("cluster_too_small", text, "add nodes or a bucket, or lower `copies`"))
+            remedy, bucket = "add nodes or a bucket, or lower `copies`", self._placement.bucket
+            if bucket.newest or bucket.key_holders.ours:
+                remedy = (
+                    "add nodes, or lower `copies`: a bucket counts as one copy of the kinds that it takes"
+                )
+            found.append(problem("cluster_too_small", text, remedy))
         zone, census_of = self._rules.zone, self._rules.census_of
         if kinds := [kind for kind, one in self._ours.items() if zone and census_of(one).is_confined(zone)]:
             text = f"no lasting node outside zone {zone} can hold this node's {names_text(sorted(kinds))}"
