@@ -122,3 +122,12 @@ def test_pinned_copy_stays_and_is_not_counted():
     world.nodes[2].give(3, 0, core(world, 2).pin, 0, ArtifactKey("models", "n0", "9"), True)
     world.run(200.0)
     assert held(world) == ["9", "11"]
+
+
+def test_skipped_version_is_pulled_once_newer_ones_have_ended():
+    world = cluster(Keep(kind="models", newest=1))
+    as_newcomer(world)
+    world.withdraw(0, "models", "11")
+    world.nodes[2].give(3, 0, core(world, 2).pin, 0, ArtifactKey("models", "n0", "11"), True)
+    world.run(200.0)
+    assert pulled(world) == ["10", "11"]

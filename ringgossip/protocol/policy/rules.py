@@ -331,6 +331,10 @@ class Rules:
         self._settled_at = max(self._settled_at, min(now + self._timing.settle, latest))
         self._scan_at = self._settled_at
 
+    def rescan(self, now: float) -> None:
+        """Decide again about every record, as soon as membership has settled."""
+        self._scan, self._scan_at = None, max(now, self._settled_at)
+
     def census(self, set_: str) -> Census:
         """Return the census for this kind or catalog set."""
         census = self._census.get(set_)

@@ -46,6 +46,7 @@ class KeepRules:
         self._persisted: dict[ArtifactKey, int] = {}
         # kind -> (newest version that the rules evict, new records left until this is recomputed).
         self._cutoffs: dict[str, tuple[_Order | None, int]] = {}
+        self._skipped: dict[str, _Order] = {}  # kind -> the newest version that a cutoff kept away
 
     # --- age ----------------------------------------------------------------------------------------
 
@@ -150,7 +151,19 @@ class KeepRules:
         if record.kind not in self._cutoffs:
             self._cutoffs[record.kind] = self._cutoff(record.kind, rules)
         cutoff = self._cutoffs[record.kind][0]
-        return cutoff is not None and order <= cutoff
+        if cutoff is None or order > cutoff:
+            return False
+        self._skipped[record.kind] = max(order, self._skipped.get(record.kind, order))
+        return True
+
+    def has_room_again(self) -> bool:
+        """Return whether a version that was not worth downloading now is, because newer ones are gone."""
+        before, self._skipped = self._skipped, {}
+        for kind, order in before.items():
+            cutoff, _ = self._cutoff(kind, [rule for rule in self._rules.settings.keep if rule.kind == kind])
+            if cutoff is not None and order <= cutoff:
+                self._skipped[kind] = order
+        return self._skipped != before
 
     def _cutoff(self, kind: str, rules: list[Keep]) -> tuple[_Order | None, int]:
         """Apply the rules to what this node would hold if it pulled everything that it wants."""
