@@ -131,7 +131,7 @@ def test_listener_receives_events_and_ends_on_timeout(
         monkeypatch.setattr(
             sys.modules[type(events).__module__], "time", SimpleNamespace(monotonic=lambda: now)
         )
-        monkeypatch.setattr(events, "_patience", 2000.0)
+        monkeypatch.setattr(events, "_silence_timeout", 2000.0)
         monkeypatch.setattr(events._connection, "wait", silence)
         list(events)
     assert now == 1000.0

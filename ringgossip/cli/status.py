@@ -144,7 +144,7 @@ def _summary(status: Mapping[str, Any]) -> Iterator[tuple[str, list[str]]]:
     bucket = status.get("bucket") or {}
     yield "bucket", [
         phrase("{}", "bucket url"),
-        phrase("{} artifacts", "bucket artifacts", always=True),
+        phrase("{} artifact" + "s" * (values.get("bucket artifacts") != 1), "bucket artifacts", always=True),
         phrase("{} to upload", "bucket waiting"),
         f"written by {names_text(bucket['writers'])}" if bucket.get("writers") else "",
         f"{sum(bucket['requests'].values())} requests" if bucket.get("url") else "",

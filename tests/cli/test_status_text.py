@@ -4,6 +4,7 @@ from ringgossip.cli.status import _text
 
 STATUS = {
     "verdict": "a is healthy",
+    "status": "healthy",
     "members": {"alive": 3, "suspect": 0, "dead": 1},
     "sync": {"artifacts": 0, "missing": 0, "transfers": 2, "last_completed_seconds_ago": 4.0},
     "forwarding": {"bytes_today": 0, "bytes_per_day": 2048},

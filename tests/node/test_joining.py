@@ -199,7 +199,8 @@ async def test_shared_files_are_published_again_when_the_previous_token_is_revok
         Path("token").write_text(token.text())
         config = Joining("@token", None, "other").load(load_config)
         async with open_peer(replace(config, share=tuple(shares), min_interval_seconds=0)) as peer:
-            await flush_all(peer.monitor._shares.folders(), trio.current_time() + TIMEOUT)
+            folders = await until_async(peer.monitor._shares.folders)
+            assert await flush_all(folders, trio.current_time() + TIMEOUT) == []
             await until_async(lambda: len(peer.artifacts()) == 2)
             if token is new:
                 peer.retire(retire(Path("ours"), old.grant.token)[0])
