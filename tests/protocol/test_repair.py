@@ -4,6 +4,7 @@ from dataclasses import replace
 from functools import partial
 from types import SimpleNamespace
 
+import pytest
 from artifacts import CLUSTER, Origin, manifest_of, peer
 from cores import KB, context_of, core, drain, holders, quiet, rows, sync, told, world_of
 
@@ -266,7 +267,7 @@ class Refusers:
 
     def __init__(self, record: Record, count: int) -> None:
         self.me = None  # It has signed none of the records.
-        self.outside_receivers = lambda record: ()
+        self.outside_receivers = self.successors = lambda record: ()
         self.knows_others = lambda: True
         self.record = record
         self.peers = [peer(number) for number in range(2, 2 + count)]
@@ -389,3 +390,38 @@ def test_open_drain_copies_versions_that_are_published_during_it() -> None:
     node.give(3, 0, core(world, 0).drain, 1000, 58.0)
     assert world.run_until(lambda: 1000 in node.answers, 20.0, 0.05) is not None
     assert [record.size for record in core(world, 1).machines.versions.all_visible()] == [400 * KB]
+
+
+def only_holder_outside(zone: str, ephemeral: bool = False) -> World:
+    """Return a cluster in which `far` has the only copy outside `eu`, and `late`, in `zone`, has none."""
+    takes, idle = RuleSettings(want=("models",), copies=1), RuleSettings(want=(), copies=1)
+    world = world_of(
+        PeerSpec("author", zone="eu", rules=idle),
+        PeerSpec("near", zone="eu", rules=takes),
+        PeerSpec("far", zone="us", rules=takes),
+        PeerSpec("late", zone=zone, rules=idle, ephemeral=ephemeral),
+    )
+    world.publish(0, "models", "m", size=100 * KB)
+    world.run(10.0)
+    assert holders(world, "models", "author", "m") == {"author", "near", "far"}
+    return world
+
+
+@pytest.mark.parametrize(
+    ("zone", "ephemeral", "copied"), [("us", False, 1), ("us", True, 0), ("eu", False, 0), ("", False, 0)]
+)
+def test_drain_hands_over_the_last_copy_outside_the_zone(zone: str, ephemeral: bool, copied: int) -> None:
+    world = only_holder_outside(zone, ephemeral)
+    assert drain(world, 1, 30.0).copied == 0
+    report = drain(world, 2, 30.0)
+    assert (report.copied, report.below) == (copied, ())
+    assert report.duration <= 3.0 * copied
+    assert ("late" in holders(world, "models", "author", "m")) == bool(copied)
+
+
+def test_drain_does_not_wait_for_a_node_outside_that_declines() -> None:
+    world = only_holder_outside("us")
+    core(world, 3).machines.placement.leaving = True
+    report = drain(world, 2, 30.0)
+    assert (report.copied, report.below) == (0, ())
+    assert report.duration <= 1.0

@@ -241,13 +241,34 @@ class Placement:
         if not me.zone or me.ephemeral or not self._rules.settings.copies_of(record.kind):
             return False
         others = [one for one in map(self._rules.candidate, holders) if one is not None]
-        if (origin := self._origin(record)) is not None:
-            zone = origin.zone
-        else:
-            # The author is long gone, and its zone forgotten. Assume the zone that all other holders are in.
-            zones = {one.zone for one in others if one.zone and not one.ephemeral}
-            zone = zones.pop() if len(zones) == 1 else ""
+        zone = self._home_zone(record, others)
         return me.is_outside(zone) and not any(one.is_outside(zone) and not one.ephemeral for one in others)
+
+    def _home_zone(self, record: Record, others: Iterable[Candidate]) -> str:
+        """Return the author's zone, given the other holders."""
+        if (origin := self._origin(record)) is not None:
+            return origin.zone
+        # The author is long gone, and its zone forgotten. Assume the zone that all other holders are in.
+        zones = {one.zone for one in others if one.zone and not one.ephemeral}
+        return zones.pop() if len(zones) == 1 else ""
+
+    def successors(self, record: Record) -> list[PeerId]:
+        """Return the lasting nodes that could take over our copy if it is the last outside the author's zone.
+
+        The chosen holders come first.
+        """
+        me, copies = self._rules.myself(), self._rules.settings.copies_of(record.kind)
+        if not me.zone or not copies or self._catalog.is_over(record.key):
+            return []
+        holders = (peer for peer in self.living(self.confirmed(record)) if peer != self._me)
+        others = [one for one in map(self._rules.candidate, holders) if one is not None]
+        zone = self._home_zone(record, others)
+        outside = (one for one in others if one.is_outside(zone) and one.place != me.place)
+        if not me.is_outside(zone) or any(me.ephemeral or not one.ephemeral for one in outside):
+            return []
+        lasting = (one for one in self.receivers(record) if not one.ephemeral and one.place != me.place)
+        chosen = self._rules.pullers(record)
+        return sorted((one.peer for one in lasting if one.is_outside(zone)), key=lambda it: it not in chosen)
 
     def is_responsible_for(self, record: Record) -> bool:
         """Return whether this peer is responsible for repairing this version's copy count."""
@@ -295,8 +316,7 @@ class Placement:
         out: Out = []
         for peer in spots[: max(0, copies - len(alive) + len(spots))]:
             tried[peer] = None
-            out += self._unsent.say(peer, News((record.packed,)))
-            out += self._unsent.say(peer, Offer(entry_of(record), _NORMAL, True, 0))
+            out += self.offer_to(peer, record, insist=True)
         return out
 
     def outside_receivers(self, record: Record) -> list[PeerId]:
@@ -328,7 +348,11 @@ class Placement:
             return []
         pool = [peer for peer in pool if insist or peer in chosen] or pool
         peer = pool[self._rng.getrandbits(16) % len(pool)]
-        offer = Offer(entry_of(record), _NORMAL, peer not in chosen, 0)
+        return self.offer_to(peer, record, insist=peer not in chosen)
+
+    def offer_to(self, peer: PeerId, record: Record, insist: bool) -> Out:
+        """Offer a version to one peer. `insist`: it takes the version even if it was not chosen."""
+        offer = Offer(entry_of(record), _NORMAL, insist, 0)
         return self._unsent.say(peer, News((record.packed,))) + self._unsent.say(peer, offer)
 
     def _is_spot(self, peer: PeerId, kind: str) -> bool:

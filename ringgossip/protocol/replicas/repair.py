@@ -20,6 +20,7 @@ from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, DrainAnswered, Out, Tell
 from ringgossip.protocol.policy.weights import endangerment
 from ringgossip.protocol.replicas.earlier import EarlierVersions
+from ringgossip.protocol.replicas.handover import Handover
 from ringgossip.protocol.requests.answers import DrainReport, Short, config_key
 from ringgossip.strategies import Plan
 
@@ -78,6 +79,7 @@ class _Drain:
     deadlines: dict[int, float] = field(default_factory=dict)  # by ticket
     awaits_more: dict[int, bool] = field(default_factory=dict)  # by ticket: more is about to be published
     copied: int = 0
+    counted: set[ArtifactKey] = field(default_factory=set)  # the newest versions in `copied`
     window: dict[ArtifactKey, _Item] = field(default_factory=dict)
     bare_left: bool = False  # whether an artifact with no other copy is still waiting for a drain slot
     check_at: float = NEVER
@@ -92,6 +94,7 @@ class Repair:
 
     def __init__(self, context: Context, earlier: EarlierVersions, is_uploading: Callable[[], bool]) -> None:
         self._earlier = earlier
+        self._handover = Handover(context)
         self._settings = context.settings.replicas
         self._placement = context.placement
         self._rules = context.rules
@@ -135,6 +138,7 @@ class Repair:
         Only the first refusal of a peer that we offered it to counts. Once all peers have declined, the next
         round waits for its timer.
         """
+        self._handover.refused(key, peer)
         item = self._items.get(key)
         if item is None or peer not in item.tried or peer in item.declined:
             return []
@@ -366,6 +370,7 @@ class Repair:
         self._drain.awaits_more[ticket] = awaits_more
         self._drain.earlier_at = now
         self._placement.leaving = True
+        self._handover.begin()
         return self.continue_drain(now)
 
     @property
@@ -383,6 +388,7 @@ class Repair:
             if item is None or item.copies >= self._placement.attainable(item.record):
                 del drain.window[key]
                 drain.copied += 1
+                drain.counted.add(key)
             else:
                 drain.window[key] = item  # It may be a newer version by now.
         out: Out = []
@@ -391,6 +397,9 @@ class Repair:
             out, drain.earlier, drain.awaits_earlier = self._earlier.drain(now)
             drain.copied += max(0, before - len(drain.earlier))
             drain.earlier_at = now + _EARLIER_INTERVAL
+            offers, handed_over = self._handover.advance(now)
+            out += offers
+            drain.copied += sum(key not in drain.counted and key not in drain.window for key in handed_over)
         if now >= max(drain.deadlines.values()):
             return self._end_drain(now)
         # Refill only a half-empty window: sorting is costly, and exact order gains little.
@@ -398,7 +407,8 @@ class Repair:
         if min(len(drain.window), bare) < _DRAIN_ITEMS // 2:
             self._refill(drain)
             awaits_more = any(drain.awaits_more[ticket] for ticket in drain.deadlines)
-            if not drain.window and not (awaits_more or drain.awaits_earlier or self._is_uploading()):
+            awaits_more = awaits_more or drain.awaits_earlier or self._handover.is_pending
+            if not drain.window and not (awaits_more or self._is_uploading()):
                 return self._end_drain(now)
         drain.check_at = drain.earlier_at
         window = self._in_order(drain.began, drain.window.values())
@@ -444,6 +454,7 @@ class Repair:
         assert drain is not None
         self._drain = None
         self._placement.leaving = False
+        self._handover.end()
         over = self._serving.give_first([], now)
         report = self._report(drain, now)
         self._placement.spares_spots = True
