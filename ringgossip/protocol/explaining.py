@@ -86,7 +86,12 @@ class Explainer:
         said: list[str] = []
         if ended:
             said.append(f"No node wants it any more: {reason.removeprefix(f'{record.key.text}: ')}.")
-            said.append("Its files stay where they are, unless a `keep:` rule removes them.")
+            said.append(
+                "Its replicas and unmodified delivered files are removed, except where it is pinned, or is "
+                "the newest checkpoint of its series. The author's own file stays."
+                if ended == "expired"
+                else "Its files stay where they are, unless a `keep:` rule removes them."
+            )
         else:
             if name == origin:
                 code = "origin"

@@ -303,3 +303,10 @@ def test_newest_counts_the_names_of_all_listed_patterns_together():
     checkpoints(world, [1, 2, 3, 4])
     world.run(60.0)
     assert held(world, 1) == ["checkpoint-2", "checkpoint-3", "checkpoint-4"]
+
+
+def test_explain_says_that_expiry_removes_replicas():
+    world = aging()
+    world.run(330.0)
+    text = str(core(world, 1).query.explain(KEY, "n1", world.now))
+    assert "removed" in text and "stay where they are" not in text
