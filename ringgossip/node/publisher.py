@@ -148,16 +148,26 @@ class Publisher:
         record = engine.core.query.record(key)
         if record is None or not engine.core.query.is_restorable(key):
             return None
-        source = await workers.call(partial(engine.store.source_of, key.kind, key.name))
-        if source is None or not await workers.call(Path(source).exists):
+        source = await workers.call(partial(self._find_source, key))
+        if source is None:
             return None
-        what = Publication(key.kind, Path(source), key.name, record.metadata, restores=True)
+        what = Publication(key.kind, source, key.name, record.metadata, restores=True)
         restored = only(await self.publish([what], workers, deadline))[0].record
         bundle = engine.core.query.record(bundle_key(key))
         if bundle is not None and belongs_to(bundle, restored):
             with suppress(OperationFailed):  # Sidecars that have changed are published by their watcher.
                 await self._restore(bundle.key, deadline)
         return restored
+
+    def _find_source(self, key: ArtifactKey) -> Path | None:
+        """Return the file of one of our names, if it exists. Blocks.
+
+        A new data folder has no source for a name that ended earlier, but `share:` says where to look.
+        """
+        known = self._engine.store.source_of(key.kind, key.name)
+        shares = (share for share in self._engine.config.share if share.kind == key.kind and not share.as_)
+        paths = [share.folder / key.name for share in shares] if known is None else [Path(known)]
+        return next((path for path in paths if path.exists()), None)
 
     async def roll_back(self, request: RollbackRequest) -> RolledBack:
         """Republish an older version's content, between the other publications of that name."""

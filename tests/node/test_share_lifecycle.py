@@ -1,6 +1,7 @@
 """Shared folders over time: leftovers, renames, `as:`, and the order of publication."""
 
 import os
+import shutil
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
@@ -251,3 +252,22 @@ async def test_restart_does_not_undo_a_rollback(
             assert await content(alice, "best.pth") == b"good"
             save(shared / "best.pth", b"better")
             assert await content(bob, "best.pth", newer_than=3) == b"better"
+
+
+@pytest.mark.trio
+async def test_pin_restores_a_shared_file_in_a_new_data_folder(
+    start: Start, shared: Path, tmp_path: Path
+) -> None:
+    keys: dict[str, Any] = {"share": {}, "retention": (RetentionRule(kind="models", match="*", newest=1),)}
+    save(shared / "old.pth", b"old", LONG_AGO)
+    save(shared / "new.pth", b"new", LONG_AGO + 1)
+    async with start("bob") as bob:
+        async with start("alice", bob, **keys):
+            await content(bob, "new.pth")
+            await until_async(lambda: listed(bob) == ["new.pth"])
+        shutil.rmtree(tmp_path / "alice")
+        async with start("alice", bob, **keys) as alice:
+            await content(alice, "new.pth")
+            await alice.pin("models/alice/old.pth")
+            await until_async(lambda: listed(bob) == ["new.pth", "old.pth"])
+            assert await content(bob, "old.pth") == b"old"
