@@ -72,6 +72,10 @@ class ClusterClock:
         """Return Unix seconds if the cluster confirms our clock; None if we are alone, or ours is wrong."""
         return None if self._own is None or self.doubt(now) else now + self._own
 
+    def uncontested(self, now: float) -> float:
+        """Return Unix seconds by our own clock if no living member has sent its clock; otherwise 0."""
+        return 0.0 if self._own is None or self._living() else now + self._own
+
     def doubt(self, now: float) -> str:
         """Return why the cluster does not confirm our clock; empty if it does."""
         if self._own is None or len(self._membership.alive()) <= 1:

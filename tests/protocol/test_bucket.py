@@ -5,7 +5,7 @@ from functools import partial
 from typing import Any
 
 import pytest
-from cores import act, core, drain, holders, told
+from cores import act, core, drain, holders, request, told
 from facts import says
 
 from ringgossip.bucket import layout
@@ -20,6 +20,7 @@ from ringgossip.protocol.bucket.pruning import Chain, removable
 from ringgossip.protocol.catalog.choice import Otherwise, Slot
 from ringgossip.protocol.core import UseBucket
 from ringgossip.protocol.replicas.replica_map import entry_of
+from ringgossip.protocol.requests.answers import WaitRequest
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.bucket import BucketJobs, SimulatedBucket
 from ringgossip.simulation.faults.builtin import BucketOutage
@@ -703,3 +704,41 @@ def test_database_that_is_published_during_a_drain_is_uploaded_at_once() -> None
     publish(world, 0, "games", "games.db")
     world.nodes[0].give(3, 0, partial(core(world, 0).drain, awaits_more=True), 1000, 30.0)
     assert bucket_of(world).has(publish(world, 0, "games", "games.db", changed=0.1))
+
+
+def newcomer_beside_bucket(downtime: float, clock_error: float = 0.0) -> World:
+    """Return a world in which only `new` runs, and the bucket has `brief` (for 300 s) and `lasting`."""
+    author = spec("author", KEYS)
+    rule = RetentionRule(kind="models", match="brief", seconds=300)
+    author = replace(author, rules=replace(author.rules, retention=(rule,)))
+    world = started(author, spec("new", KEYS), first=1)
+    for name in ("brief", "lasting"):
+        publish(world, 0, "models", name)
+    world.crash(0)
+    world.run(downtime)
+    world.nodes[1].clock.wall_offset += clock_error
+    world.start(1)
+    world.run(60.0)
+    assert "new" in holders(world, "models", "author", "lasting")
+    return world
+
+
+@pytest.mark.parametrize("is_overdue", [False, True])
+def test_lone_node_fetches_what_has_passed_its_lifetime_only_on_request(is_overdue: bool) -> None:
+    world = newcomer_beside_bucket(400.0 * is_overdue)
+    assert ("new" in holders(world, "models", "author", "brief")) != is_overdue
+    assert ("lifetime" in request(world, 1, WaitRequest("models", "brief")).why) == is_overdue
+    world.run(200.0)
+    assert "new" in holders(world, "models", "author", "brief")
+
+
+@pytest.mark.parametrize("is_corrected", [False, True])
+def test_wrong_clock_delays_a_download_until_it_is_corrected_or_contradicted(is_corrected: bool) -> None:
+    world = newcomer_beside_bucket(0.0, clock_error=86400.0)
+    assert "new" not in holders(world, "models", "author", "brief")
+    if is_corrected:
+        world.nodes[1].clock.wall_offset -= 86400.0
+    else:
+        world.restart(0)
+    world.run(90.0)
+    assert "new" in holders(world, "models", "author", "brief")

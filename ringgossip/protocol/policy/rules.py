@@ -61,6 +61,7 @@ _DISK_STEP = 0.05  # smallest usage change to advertise, so that writes do not c
 _POOL = 64  # gossip partners are drawn by weight from at most this many members
 _MAX_CANDIDATES = 64
 _MAX_ASKED = 100_000
+OVERDUE = "its lifetime has ended by this node's clock, which no other member confirms"
 
 
 class Rules:
@@ -128,6 +129,7 @@ class Rules:
         self._is_needed = is_needed  # by `deliver:`, whatever `keep:` says (see `delivery_needs`)
         self._short: dict[ArtifactKey, int] = {}  # under-replicated versions wanted despite `keep:`
         self.bucket_ability = ""  # advertises our access to the bucket; see `bucket/key_holders.py`
+        self.overdue_until = 0.0  # Unix seconds by our unconfirmed clock, or 0; see `replicas/expiry.py`
         self._refused: dict[tuple[PeerId, str], str] = {}  # last reported refusal code per (peer, kind)
         self._settled_at = now + timing.first_choice
         self._unsettled_since = now
@@ -430,11 +432,17 @@ class Rules:
         sequence, _ = self._asked[record.key]
         return record.sequence <= sequence or self._held_sequence(record.key) < sequence
 
+    def is_overdue(self, record: Record) -> bool:
+        """Return whether a version is listed only because no member confirms our clock."""
+        return 0 < record.expires_at <= self.overdue_until and not self.catalog.unlisted(record)
+
     def wanting(self, record: Record) -> Wanted | Verdict:
         """Return why we want a version, or why not."""
         asked = self.is_asked(record)
         if not asked and not self.catalog.unlisted(record) and self._is_beyond_keep(record):
             return No("evicted", f"{self._name}: {CODES['evicted']}")
+        if not asked and self.is_overdue(record) and self._held_sequence(record.key) < record.sequence:
+            return No("expired", f"{self._name}: {OVERDUE}")
         verdict = self.wanting_of(self.me, record, asked)
         if isinstance(verdict, No) and verdict.code == "storage_group" and self._is_unreadable(record, asked):
             if asked:

@@ -5,6 +5,9 @@ horizon, but only while the cluster confirms our clock, and persists it so that 
 Expired replicas are removed without pledges from other holders, since the author signed the expiry time. They
 are removed only after the first catalog exchange since startup: a newer version may have been published while
 this peer was down.
+
+While no member has sent its clock, ours alone decides one thing, which deletes nothing: a version that it
+calls expired is downloaded only on request (`Rules.is_overdue`).
 """
 
 from collections.abc import Callable
@@ -82,6 +85,7 @@ class Expiry:
     def _advance(self, now: float) -> Out:
         catalog, wall = self._catalog, self._clock.confirmed(now)
         self._advance_at = NEVER
+        self._presume(self._clock.uncontested(now) if wall is None else 0.0, now)
         if wall is None:
             return []
         out: Out = []
@@ -101,6 +105,12 @@ class Expiry:
         # Wake 10 ms late, so that rounding cannot wake us just before the expiry time.
         self._advance_at = now + self._deadlines.next() - wall + 0.01
         return out
+
+    def _presume(self, until: float, now: float) -> None:
+        """Set the time by which versions are overdue. If it goes back, reconsider the skipped ones."""
+        before, self._rules.overdue_until = self._rules.overdue_until, until
+        if until < before and self._deadlines.next() <= before:
+            self._rules.members_changed(now)
 
     def _persist(self, needed: int) -> Out:
         if needed <= self._persisted:

@@ -15,6 +15,7 @@ from ringgossip.protocol.catalog.choice import Slot
 from ringgossip.protocol.core import NEVER, CheckCopy, Out
 from ringgossip.protocol.peer.machines import Machines
 from ringgossip.protocol.policy.eligibility import No
+from ringgossip.protocol.policy.rules import OVERDUE
 from ringgossip.protocol.requests.answers import Arrived, RollbackRequest, VersionsRequest, WaitRequest
 from ringgossip.protocol.requests.tasks import Pause, Task
 
@@ -89,6 +90,8 @@ def wait(m: Machines, ticket: int, request: WaitRequest) -> Task[Arrived]:
                 return Arrived(local, listed[0], "no living node holds it")
             if m.bucket.is_reading(slot.kind, slot.name, now):
                 return Arrived(local, why="the bucket may have a later version, but is still being read")
+            if m.rules.is_overdue(local):
+                return Arrived(local, why=f"{local.key.text} may have expired: {OVERDUE}")
             return Arrived(local, why=m.bucket.first_read_warning(now))
 
         wanted = _wanted(listed, best)
