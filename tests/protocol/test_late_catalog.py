@@ -1,9 +1,11 @@
 """What is published before the catalog is known is judged again once it is."""
 
 import pytest
-from cores import core, publish_with, world_of
+from cores import KB, core, publish_with, told, world_of
 
-from ringgossip.content.record import Life
+from ringgossip.content.record import ArtifactKey, Life
+from ringgossip.events import OriginEquivocated
+from ringgossip.protocol.core import Draft
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.world import PeerSpec
 
@@ -58,3 +60,43 @@ def test_leftover_gives_way_also_if_the_first_exchange_was_with_another_newcomer
     world.restart(2)
     world.run(120.0)
     assert {core(world, i).query.latest("models", "best").origin for i in range(3)} == {"trainer"}
+
+
+@pytest.mark.parametrize("end", ["withdrawn", "expired", ""])
+@pytest.mark.parametrize("since", ["nothing", "changed", "published", "pinned"])
+def test_unchanged_file_of_a_replaced_author_ends_again(end, since):
+    world = world_of(PeerSpec("n0", rules=TAKES), PeerSpec("n1", rules=TAKES))
+    keys = [ArtifactKey("models", "n0", f"m{n}") for n in range(6)]  # Either record may win a tie.
+
+    def contents():
+        return [world.next_content(0, "models", key.name, KB, None, 1.0, None) for key in keys]
+
+    def publish(manifests, is_scan):
+        life = Life(modified_ns=1, preexisting=is_scan, lifetime=300 * (end == "expired"))
+        for key, one in zip(keys, manifests, strict=True):
+            content = (one.size, one.chunk_size, one.root, {})
+            draft = Draft(world.new_number(), "models", key.name, *content, revive=not is_scan, life=life)
+            world.submit(0, draft, one)
+        world.run(4.0)
+
+    files = contents()
+    publish(files, is_scan=False)
+    for key in keys if end == "withdrawn" else ():
+        world.nodes[0].give(3, 0, core(world, 0).withdraw, 0, key)
+    world.run(330.0 if end == "expired" else 4.0)
+    world.crash(0), world.crash(1)
+    world.wipe(0)
+    world.restart(0)
+    world.run(20.0)
+    publish(files, is_scan=True)
+    if since in ("changed", "published"):
+        publish(contents() if since == "changed" else files, is_scan=False)
+    for key in keys if since == "pinned" else ():
+        world.nodes[0].give(3, 0, core(world, 0).pin, 0, key, True)
+    world.run(4.0)
+    world.restart(1)
+    world.run(90.0)
+    for index in (0, 1):
+        query = core(world, index).query
+        assert {query.unlisted(query.record(key)) for key in keys} == {end if since == "nothing" else ""}
+        assert since == "changed" or not told(world, index, OriginEquivocated)

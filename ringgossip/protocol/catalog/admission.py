@@ -174,7 +174,8 @@ class Admission:
                 admitted.older.append(record)
             if outcome is Outcome.EQUIVOCATION:
                 admitted.tied += [] if self._catalog.get(record.key) == record else [record]
-                admitted.effects.append(Tell(OriginEquivocated(record.key.text, record.sequence)))
+                if before is not None and before.root != record.root:  # not just a new data folder
+                    admitted.effects.append(Tell(OriginEquivocated(record.key.text, record.sequence)))
             if why is not None and not crowded:
                 admitted.refused.append((sender, why))
             elif self._catalog.get(record.key) == record and before != record:

@@ -13,7 +13,8 @@ A leftover is a file that the first scan of a shared folder found, and that is o
 Beside another author's version it gets stamp 0, so it displaces nothing, even on older peers. Beside our own,
 from an earlier data folder or a rollback, it is not published. Detecting one needs an up-to-date catalog, so
 after every start such files wait for the first exchange. What is published before the catalog is known is
-judged again once it is.
+judged again once it is. So a file from the first scan ends again if an earlier data folder had ended the same
+content, unless a user has published or pinned it since.
 """
 
 from collections import deque
@@ -305,6 +306,8 @@ class Authorship:
         ):
             return False  # Another node published this name later; publishing makes ours current again.
         terms = known.life
+        if draft.revive and self.is_blind and terms.preexisting and not draft.life.preexisting:
+            return False  # Sign that it is deliberate now, in case an earlier end of it turns up.
         if draft.revive and (terms.versions, terms.lifetime) != (draft.life.versions, draft.life.lifetime):
             return False
         if self._catalog.unlisted(known):
@@ -350,13 +353,25 @@ class Authorship:
         copied = ours is not None and ours.signer == me != record.signer
         if ours is None or ours.store != self._store or (record.store == self._store and not copied):
             return []
+        if not copied and self._had_ended(ours, record):
+            return []
         return self.publish(draft_of(REPUBLICATION, ours), now)
+
+    def _had_ended(self, ours: Record, earlier: Record) -> bool:
+        """Return whether the first scan would not have published `ours`, had it known `earlier`."""
+        is_only_found = ours.life.preexisting and not ours.life.pinned and not ours.withdrawn
+        has_ended = self._catalog.unlisted(earlier) in ("withdrawn", "expired")
+        return is_only_found and has_ended and ours.root == earlier.root and not KINDS[ours.kind].live
 
     def tied(self, rival: Record, now: float) -> Out:
         """Sign above a record of our previous store that has our sequence, and lost the tie."""
         ours = self._catalog.get(rival.key)
         if ours is None or ours.store != self._store or rival.store == self._store or self.is_busy(ours.key):
             return []
+        if rival.signer == ours.signer and self._had_ended(ours, rival):
+            series = rival.series if self._catalog.is_counted_out(rival) else 0
+            end = Life(expired=self._catalog.unlisted(rival) == "expired", renamed=rival.life.renamed)
+            return self.withdraw(REPUBLICATION, ours.key, now, end._replace(series=series))
         if rival.withdrawn or ours.withdrawn or rival.root == ours.root:
             return []
         if not KINDS[ours.kind].live and is_leftover(ours.life, rival):
