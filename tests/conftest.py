@@ -71,6 +71,12 @@ def clock() -> MockClock:
 
 
 @pytest.fixture
+def publishes_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Shorten the time that a new, lone peer in this process waits to learn of its earlier publications."""
+    monkeypatch.setattr("ringgossip.protocol.catalog.authorship.ALONE", 0.1)
+
+
+@pytest.fixture
 def set_date_ahead(monkeypatch: pytest.MonkeyPatch) -> Callable[[float], None]:
     """Return a function that moves `time.time` ahead by some seconds, for certificates that expire."""
 

@@ -24,16 +24,8 @@ MIB = 2**20
 Command = Callable[..., str]
 
 
-def patched(module: str, assignment: str) -> tuple[str, str]:
-    """Return the program of a peer with one constant changed."""
-    return "-c", f"import {module} as m; m.{assignment}\nfrom ringgossip.cli import main\nexit(main())"
-
-
-IMPATIENT = patched("ringgossip.bucket.s3", "_SMALL_TIMEOUT = 1")
-LONE = patched(
-    "ringgossip.protocol.catalog.authorship", "ALONE = 0.5"
-)  # publishes without waiting for members
-HASTY = "-c", f"import ringgossip.bucket.s3 as s3; s3._PART_RETRY_SECONDS = 1\n{LONE[1]}"
+IMPATIENT = {"ringgossip.bucket.s3._SMALL_TIMEOUT": 1}
+HASTY = {"ringgossip.bucket.s3._PART_RETRY_SECONDS": 1}
 
 
 @pytest.fixture
@@ -188,7 +180,7 @@ def test_upload_and_restore_through_short_pages_and_errors(
 ) -> None:
     with buckets.proxy_to(server) as proxy:
         bucket = server.new_bucket() | {"endpoint": proxy.endpoint}
-        author = cluster.node("author", bucket=bucket).start(program=HASTY)
+        author = cluster.node("author", bucket=bucket).start(constants=HASTY)
         # S3 can answer the last request of a multipart upload with 200 and an error.
         proxy.fault = lambda method, path: 200 if method == "POST" and "uploadId" in path else None
         large = checkpoint(tmp_path / "large.pt", 17 * MIB)
@@ -219,9 +211,7 @@ def test_upload_and_restore_through_short_pages_and_errors(
 def test_uploads_wait_for_the_bandwidth_limit(cluster: Cluster, tmp_path: Path) -> None:
     (disk := tmp_path / "disk").mkdir()
     node = cluster.node("slow", bucket={"url": f"file://{disk}"}, bandwidth={"send_bytes_per_second": 20_000})
-    node.start(program=LONE).client.publish(
-        "models", checkpoint(tmp_path / "a.pt", 8 * MIB)
-    )  # 7 minutes at that rate
+    node.start().client.publish("models", checkpoint(tmp_path / "a.pt", 8 * MIB))  # 7 minutes at that rate
     until(lambda: bucket_of(node)["bytes_uploaded"] > 65536, "the upload to begin")
     assert node.client.publish("models", tmp_path / "a.pt", copies=1, timeout=2).holders == ()
     assert bucket_of(node)["bytes_uploaded"] < 4 * MIB and not bucket_of(node)["problem"]
@@ -232,12 +222,12 @@ def test_uploads_wait_for_the_bandwidth_limit(cluster: Cluster, tmp_path: Path) 
 def test_downloads_wait_for_the_bandwidth_limit(cluster: Cluster, tmp_path: Path) -> None:
     (disk := tmp_path / "disk").mkdir()
     bucket = {"url": f"file://{disk}"}
-    author = cluster.node("author", bucket=bucket).start(program=LONE)
+    author = cluster.node("author", bucket=bucket).start()
     author.client.publish("models", checkpoint(tmp_path / "a.pt", 8 * MIB), copies=1, timeout=60)
     author.kill()
     limit = {"receive_bytes_per_second": 20_000}  # 7 minutes for that file
     new = cluster.node("new", bucket=bucket, seeds=[], bandwidth=limit)
-    new.start(program=patched("ringgossip.protocol.bucket.fetches", "GRACE = 0"))
+    new.start(constants={"ringgossip.protocol.bucket.fetches.GRACE": 0})
     until(lambda: bucket_of(new)["bytes_downloaded"] > 30_000, "the download to begin")
     assert bucket_of(new)["bytes_downloaded"] < 4 * MIB
     new.stop()

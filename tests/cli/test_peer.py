@@ -35,8 +35,8 @@ def folder(tmp_path: Path) -> Path:
 def start(folder: Path) -> Iterator[Start]:
     running: list[PeerProcess] = []
 
-    def begin(name: str, *options: str, **more: Any) -> PeerProcess:
-        peer = PeerProcess(write_config(folder, name, **more), *options, fork=False)
+    def begin(name: str, *options: str, fork: bool = False, **more: Any) -> PeerProcess:
+        peer = PeerProcess(write_config(folder, name, **more), *options, fork=fork)
         running.append(peer)
         return peer
 
@@ -163,7 +163,7 @@ def test_an_index_that_was_rebuilt_is_logged_and_is_the_verdict(start: Start, fo
 
 
 def test_bidi_name_is_escaped_in_text_and_exact_in_json(start: Start, tmp_path: Path) -> None:
-    peer = start("alice").ready()
+    peer = start("alice", fork=True).ready()
     name = "best\u202egpj.pth"
     path = tmp_path / name
     path.write_bytes(os.urandom(1000))

@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from cluster import Cluster, Node, Program, each, everywhere, free_port, probe_rounds
+from cluster import Cluster, Node, each, everywhere, free_port, probe_rounds
 from facts import says
 from games import large_games
 from releases import python_of
@@ -180,19 +180,11 @@ def test_0_1_peer_is_unaffected_by_token_nodes(cluster: Cluster, tmp_path: Path)
 
 
 # Shorten the phases of key rotation from a minute to tenths of a second.
-HASTY: Program = (
-    "-c",
-    """
-import ringgossip.protocol.key_rotation as key_rotation
-from ringgossip.cli import main
-key_rotation.USE_AFTER, key_rotation.END_AFTER = 0.1, 0.1
-main()
-""",
-)
+HASTY = {"ringgossip.protocol.key_rotation.USE_AFTER": 0.1, "ringgossip.protocol.key_rotation.END_AFTER": 0.1}
 
 
 def test_token_nodes_survive_any_number_of_key_rotations(cluster: Cluster, tmp_path: Path) -> None:
-    one = cluster.node("one").start(program=HASTY)
+    one = cluster.node("one").start(constants=HASTY)
     token = str(token_of(cluster, one, may="models")["token"])
     here, away = (Machine(cluster, token, number).start() for number in (1, 2))
     cluster.meet(one, here, away)
@@ -202,7 +194,7 @@ def test_token_nodes_survive_any_number_of_key_rotations(cluster: Cluster, tmp_p
         new = KeyRing.parse((cluster.authority / GOSSIP_KEYS).read_text()).used.hex()
         until(lambda new=new: one.client.status()["gossip_key"] == new, "it to use the key")
     # Nodes that enroll or join now never saw the key that was current when the token was made.
-    late = cluster.node("late").start(program=HASTY)
+    late = cluster.node("late").start(constants=HASTY)
     here.stop()
     nodes = (one, late, here.start(), away.start(), Machine(cluster, token, 3).start())
     cluster.meet(*nodes)

@@ -5,22 +5,14 @@ import subprocess
 import sys
 from pathlib import Path
 
-from cluster import Cluster, Node, Program, each, everywhere
+from cluster import Cluster, Node, each, everywhere
 from waiting import until
 
 from ringgossip.identity.authority import GOSSIP_KEYS
 from ringgossip.identity.keyring import KeyRing
 
 # Shorten the phases of key rotation from a minute to seconds.
-HASTY: Program = (
-    "-c",
-    """
-import ringgossip.protocol.key_rotation as key_rotation
-from ringgossip.cli import main
-key_rotation.USE_AFTER, key_rotation.END_AFTER = 2.0, 3.0
-main()
-""",
-)
+HASTY = {"ringgossip.protocol.key_rotation.USE_AFTER": 2.0, "ringgossip.protocol.key_rotation.END_AFTER": 3.0}
 
 
 def opening(node: Node) -> int:
@@ -32,7 +24,7 @@ def opening(node: Node) -> int:
 
 
 def test_one_command_gives_all_members_a_new_gossip_key(cluster: Cluster, tmp_path: Path) -> None:
-    here, there, away = (cluster.node(name).start(program=HASTY) for name in ("here", "there", "away"))
+    here, there, away = (cluster.node(name).start(constants=HASTY) for name in ("here", "there", "away"))
     cluster.meet(here, there, away)
     old = here.client.status()["gossip_key"]
     away.stop()
@@ -48,8 +40,8 @@ def test_one_command_gives_all_members_a_new_gossip_key(cluster: Cluster, tmp_pa
     each((here, there), lambda node: node.client.status()["gossip_key"] == new.used.hex(), "to use the key")
     each((here, there), lambda node: opening(node) == 1, "to open nothing sealed with the old one")
     # One node missed the rotation and has only the old key; another is enrolled after it.
-    away.start(program=HASTY)
-    late = cluster.node("late").start(program=HASTY)
+    away.start(constants=HASTY)
+    late = cluster.node("late").start(constants=HASTY)
     nodes = (here, there, away, late)
     cluster.meet(*nodes)
     each(nodes, lambda node: node.client.status()["gossip_key"] == new.used.hex(), "to use the key")

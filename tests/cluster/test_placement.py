@@ -69,12 +69,10 @@ def nodes(shared_cluster: Cluster) -> Iterator[dict[str, Node]]:
             if name == "full-1":
                 shared_cluster.nodes[name].data = small / "data"
         everybody = list(shared_cluster.nodes.values())
-        # Start in batches: ten simultaneous starts slow each other down.
-        for few in (everybody[:4], everybody[4:7], everybody[7:]):
-            for node in few:
-                node.start(wait=False)
-            for node in few:
-                node.ready()
+        for node in everybody:
+            node.start(wait=False)
+        for node in everybody:
+            node.ready()
         shared_cluster.meet(*everybody)
         until(lambda: _agree(shared_cluster.nodes), "all to know that one disk is full")
         probe_rounds(everybody, 4)  # a peer that has just started chooses no holders yet

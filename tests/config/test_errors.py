@@ -179,7 +179,8 @@ def test_all_mistakes_are_reported_in_file_order(tmp_path: Path) -> None:
         ("- a", "node.yaml:1:1: must be keys and values"),
         (b"cluster: c\nnode: \xff", "node.yaml:2:7: is not UTF-8 text"),
         ("node: \x07", "node.yaml:1:7: a control character"),
-        ("[" * 50_000, "node.yaml:1:51: is nested too deeply"),
+        # On one line, PyYAML's scanner would take seconds.
+        ("[" * 51 + "\n[" * 50_000, "node.yaml:1:51: is nested too deeply"),
         ("a:\n - " + "[" * 100 + "]" * 100, "node.yaml:2:52: is nested too deeply"),
         (
             "a: &a [x, x, x, x, x, x, x, x]\n"

@@ -16,7 +16,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from forked import Forked
+from forked import FOUNDER, Constants, Forked
 from waiting import TIMEOUT, until
 
 import ringgossip
@@ -90,12 +90,18 @@ class Node:
     # --- lifecycle --------------------------------------------------------------------------------
 
     def start(
-        self, *, wait: bool = True, program: Program = (), python: str | None = None, **keys: Any
+        self,
+        *,
+        wait: bool = True,
+        program: Program = (),
+        python: str | None = None,
+        constants: Constants | None = None,
+        **keys: Any,
     ) -> "Node":
         """Start the process and wait until it is ready; `keys` override node.yaml from now on.
 
         `python` is an interpreter with another version of ringgossip installed. Without it and `program`,
-        the process is forked.
+        the process is forked, with other values for `constants`.
         """
         assert not self.alive, f"{self.name} runs already"
         self.keys.update(keys)
@@ -115,9 +121,10 @@ class Node:
                     cwd=self.folder,
                 )
         else:
-            founder = self._starts == 1 and self.keys.get("seeds") == [self.address]
+            is_founder = self._starts == 1 and self.keys.get("seeds") == [self.address]
+            constants = {**(FOUNDER if is_founder else {}), **(constants or {})}
             self.process = Forked(
-                command, self._log("out"), self._log("err"), cwd=self.folder, founder=founder
+                command, self._log("out"), self._log("err"), cwd=self.folder, constants=constants
             )
         return self.ready() if wait else self
 

@@ -11,6 +11,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Mapping, Sequence
+from importlib import import_module
 from pathlib import Path
 
 from waiting import TIMEOUT
@@ -18,9 +19,11 @@ from waiting import TIMEOUT
 import ringgossip
 from ringgossip.cli import main
 
+Constants = Mapping[str, object]  # new values of module constants, by dotted name
+
 # A new node that is alone waits 10 s for members before it publishes, in case they remember its earlier life.
-# The first node of a new cluster has none, so tests shorten the wait to this many seconds.
-FOUNDER_WAIT = 0.1
+# The first node of a new cluster has none, so tests shorten its wait.
+FOUNDER: Constants = {"ringgossip.protocol.catalog.authorship.ALONE": 0.1}
 
 _CONTEXT = multiprocessing.get_context("forkserver")
 _CONTEXT.set_forkserver_preload(
@@ -32,15 +35,14 @@ class Forked:
     """A running command, with the part of `subprocess.Popen` that tests use."""
 
     def __init__(
-        self, arguments: Sequence[str], out: Path, err: Path, *, cwd: Path, founder: bool = False
+        self, arguments: Sequence[str], out: Path, err: Path, *, cwd: Path, constants: Constants
     ) -> None:
-        """`founder` says that the command runs the first peer of a new cluster."""
         out.write_bytes(b"")
         err.write_bytes(b"")
         self._arguments = list(arguments)
         environment = os.environ | {"PYTHONPATH": str(Path(ringgossip.__file__).parent.parent)}
         self._process = _CONTEXT.Process(
-            target=_run, args=(self._arguments, out, err, cwd, environment, founder), daemon=True
+            target=_run, args=(self._arguments, out, err, cwd, environment, constants), daemon=True
         )
         self._process.start()
         self._polling = threading.Lock()  # The exit code can be read from the server only once.
@@ -67,7 +69,12 @@ class Forked:
 
 
 def _run(
-    arguments: list[str], out: Path, err: Path, cwd: Path, environment: Mapping[str, str], founder: bool
+    arguments: list[str],
+    out: Path,
+    err: Path,
+    cwd: Path,
+    environment: Mapping[str, str],
+    constants: Constants,
 ) -> None:
     for number, path in enumerate((out, err), start=1):
         with path.open("ab") as file:
@@ -76,9 +83,9 @@ def _run(
     os.chdir(cwd)
     os.environ.clear()
     os.environ.update(environment)
-    if founder:
-        from ringgossip.protocol.catalog import authorship
-
-        authorship.ALONE = FOUNDER_WAIT
+    for dotted, value in constants.items():
+        module, _, name = dotted.rpartition(".")
+        assert hasattr(import_module(module), name), dotted
+        setattr(sys.modules[module], name, value)
     sys.argv = ["ringgossip", *arguments]
     sys.exit(main())

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import yaml
-from forked import Forked
+from forked import FOUNDER, Forked
 from waiting import TIMEOUT, until
 
 import ringgossip
@@ -58,8 +58,8 @@ class PeerProcess:
         self.process: Forked | subprocess.Popen[bytes]
         command = ["peer", "--config", str(config), *options]
         if fork and not within:
-            founder = not yaml.safe_load(config.read_text()).get("seeds")
-            self.process = Forked(command, self.out, self.err, cwd=Path.cwd(), founder=founder)
+            constants = {} if yaml.safe_load(config.read_text()).get("seeds") else FOUNDER
+            self.process = Forked(command, self.out, self.err, cwd=Path.cwd(), constants=constants)
             return
         with self.out.open("wb") as out, self.err.open("wb") as err:
             self.process = subprocess.Popen(

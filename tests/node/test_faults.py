@@ -16,7 +16,7 @@ from ringgossip.node.housekeeping import Housekeeping
 from ringgossip.node.opening import open_runtime_peer
 from ringgossip.node.publisher import Publisher
 
-pytestmark = pytest.mark.trio
+pytestmark = [pytest.mark.trio, pytest.mark.usefixtures("publishes_at_once")]
 
 
 def config(tmp_path, node, *seeds, **more) -> PeerConfig:

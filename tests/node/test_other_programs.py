@@ -64,6 +64,7 @@ async def test_wait_for_returns_the_published_bytes(config, source, monkeypatch)
             assert Path((await bob.wait_for("models", "best.pth", timeout=TIMEOUT)).path).read_bytes() == DATA
 
 
+@pytest.mark.usefixtures("publishes_at_once")
 async def test_a_deleted_source_is_served_until_safe_and_comes_back_only_on_request(config, source) -> None:
     async with open_runtime_peer(config("alice")) as alice:
         await alice.publish("models", source, timeout=TIMEOUT)

@@ -113,6 +113,7 @@ async def test_status_names_a_member_that_reached_a_limit(config, tmp_path, monk
         assert "reached its limit of" in text and "copies that it says it holds" in text
 
 
+@pytest.mark.usefixtures("publishes_at_once")
 async def test_a_database_that_is_locked_is_published_when_its_writer_has_committed(config, tmp_path) -> None:
     source = tmp_path / "games.db"
     with closing(sqlite3.connect(source, isolation_level=None)) as writer:
@@ -441,6 +442,7 @@ async def test_a_receipt_counts_holders_with_which_no_link_is_possible(config, t
         assert {link.peer for link in bob._engine.links.all()} == {alice._engine.core.me}
 
 
+@pytest.mark.usefixtures("publishes_at_once")
 async def test_full_snapshot_is_kept_only_in_a_storage_group(config, tmp_path, monkeypatch) -> None:
     """Members of a storage group open our snapshot file directly; elsewhere a delta is enough."""
     monkeypatch.setattr("ringgossip.node.opening.Store.open", partial(Store.open, changes_from=0))

@@ -14,7 +14,7 @@ from ringgossip.identity import Address
 from ringgossip.node.opening import open_runtime_peer
 from ringgossip.node.publisher import Publication
 
-pytestmark = pytest.mark.trio
+pytestmark = [pytest.mark.trio, pytest.mark.usefixtures("publishes_at_once")]
 
 
 @asynccontextmanager

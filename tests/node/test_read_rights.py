@@ -26,7 +26,7 @@ from ringgossip.protocol.core import LINK, Send
 from ringgossip.service.host import open_peer
 from ringgossip.wire.messages import GetChunks, GetPages, Have, Interest, NoChunks, Page
 
-pytestmark = pytest.mark.trio
+pytestmark = [pytest.mark.trio, pytest.mark.usefixtures("publishes_at_once")]
 
 ANY = Address("127.0.0.1", 0)
 MB = 2**20
@@ -59,11 +59,6 @@ class Peers:
         path = (self.folder / "new").replace(self.folder / name)
         await peer.publish("models", path)
         return peer._engine.core.query.record(ArtifactKey("models", peer.name, name))
-
-
-@pytest.fixture(autouse=True)
-def publishes_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("ringgossip.protocol.catalog.authorship.ALONE", 0.1)
 
 
 class Requester:

@@ -238,6 +238,7 @@ async def test_a_file_renamed_into_a_shared_folder_arrives_at_the_other_peer(con
 
 
 @pytest.mark.trio
+@pytest.mark.usefixtures("publishes_at_once")
 async def test_skipped_files_are_in_the_status_until_fixed(configs, tmp_path) -> None:
     shared = tmp_path / "shared"
     shared.mkdir()
@@ -366,6 +367,7 @@ async def test_a_restart_opens_only_what_changed_in_a_folder(configs, tmp_path, 
 
 
 @pytest.mark.trio
+@pytest.mark.usefixtures("publishes_at_once")
 async def test_index_read_error_does_not_stop_a_shared_folder(configs, tmp_path, monkeypatch) -> None:
     (tmp_path / "a.pth").write_bytes(b"weights")
     monkeypatch.setattr(Store, "published_sources", lambda *_: _refuse("the disk reports an I/O error"))

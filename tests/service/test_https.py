@@ -30,7 +30,7 @@ from ringgossip.identity.authority import create_cluster, enroll, retire
 from ringgossip.node.peer import Peer
 from ringgossip.service.host import open_peer
 
-pytestmark = pytest.mark.trio
+pytestmark = [pytest.mark.trio, pytest.mark.usefixtures("publishes_at_once")]
 
 Make = Callable[..., PeerConfig]
 ANY = Address("127.0.0.1", 0)
@@ -74,12 +74,6 @@ class Visitor:
                 )
 
         return await trio.to_thread.run_sync(work)
-
-
-@pytest.fixture(autouse=True)
-def publishes_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Shorten the time that a fresh, lone peer waits to learn of its earlier publications."""
-    monkeypatch.setattr("ringgossip.protocol.catalog.authorship.ALONE", 0.1)
 
 
 @pytest.fixture
