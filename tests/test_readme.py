@@ -39,6 +39,7 @@ from waiting import until
 from ringgossip.simulation.stories.schema import read_story
 
 ROOTS = ("/etc/ringgossip", "/data/ringgossip", "/srv/")
+SIMULATING = ("design.md", "simulation.md", "stories.md")  # pages whose examples run whole stories
 MARKS = {"on", "file", "needs", "output", "checked by"}
 
 
@@ -127,7 +128,7 @@ def test_named_checkers_exist() -> None:
         for path in block.marks.get("checked by", "").split():
             assert (REPOSITORY / path).is_file(), f"{block.place}: {path} does not exist"
     ci = (REPOSITORY / ".ci" / "run").read_text()
-    # The wheel stage covers `pip install .`; the test command is read from the README and run as it stands.
+    # The wheel stage covers `pip install .`; the test command is read from the README.
     for part in ("pip wheel", "README.md", "--quick"):
         assert part in ci
 
@@ -375,7 +376,14 @@ def test_enrolling_can_be_followed_from_its_first_command_to_its_last(cluster: M
     assert (cluster.folder / "gpu-2" / path).read_bytes() == published.read_bytes()
 
 
-@pytest.mark.parametrize("page", [name for name in PAGES if name not in ("README.md", "enrolling.md")])
+@pytest.mark.parametrize(
+    "page",
+    [
+        pytest.param(name, marks=[pytest.mark.slow] if name in SIMULATING else [])
+        for name in PAGES
+        if name not in ("README.md", "enrolling.md")
+    ],
+)
 def test_a_page_of_the_manual_can_be_followed(cluster: Machines, page: str) -> None:
     before = {machine: list(exports) for machine, exports in cluster.exported.items()}
     follow(cluster, page)

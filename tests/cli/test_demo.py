@@ -26,8 +26,6 @@ from ringgossip.client import Artifact
 from ringgossip.content.kinds import inspect_source
 from ringgossip.errors import OperationFailed
 
-pytestmark = pytest.mark.slow
-
 GAMES = "games/node-1/g.db"
 
 
@@ -154,6 +152,7 @@ def folder(tmp_path: Path) -> Iterator[Path]:
         os.kill(process, signal.SIGKILL)
 
 
+@pytest.mark.slow
 def test_the_demo_passes_and_leaves_nothing_running(folder: Path) -> None:
     process = demo("--json", "--seconds", "5", folder=folder)
     out, err = process.communicate(timeout=180)
@@ -169,6 +168,7 @@ def test_the_demo_passes_and_leaves_nothing_running(folder: Path) -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+@pytest.mark.slow
 def test_an_interrupted_demo_leaves_nothing_running(folder: Path, number: signal.Signals) -> None:
     process = demo(folder=folder)
     try:
@@ -184,6 +184,7 @@ def test_an_interrupted_demo_leaves_nothing_running(folder: Path, number: signal
     until(lambda: processes_of(folder) == [])
 
 
+@pytest.mark.slow
 def test_a_killed_demo_leaves_no_process_and_no_folder(folder: Path) -> None:
     folder.mkdir()
     command = [sys.executable, "-m", "ringgossip", "demo", "--peers", "3"]
@@ -213,6 +214,7 @@ def test_startup_timeout_says_how_to_keep_the_log(tmp_path: Path, monkeypatch: p
         node.kill()
 
 
+@pytest.mark.slow
 def test_demo_prints_progress_and_stay_keeps_the_page_open(folder: Path) -> None:
     process = demo("--stay", "--seconds", "1", "--peers", "3", folder=folder)
     try:

@@ -32,6 +32,7 @@ def test_workers_and_single_seeds_run_the_same_stories(capsys: Captured) -> None
     assert run_story(drawn(3), 3).hash == batch["hashes"]["3"]
 
 
+@pytest.mark.slow
 def test_failure_is_printed_as_a_small_story_that_replays_it(
     capsys: Captured, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

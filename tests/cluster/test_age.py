@@ -5,6 +5,7 @@ import time
 from contextlib import closing
 from pathlib import Path
 
+import pytest
 from cluster import Cluster, Node, everywhere
 from deliveries import arrives, publish
 from releases import python_of
@@ -50,6 +51,7 @@ def known(node: Node) -> int:
     return len(node.client.artifacts(unlisted=True))
 
 
+@pytest.mark.slow
 def test_archive_serves_a_released_peer_and_survives_going_back(cluster: Cluster, tmp_path: Path) -> None:
     released = python_of("0.3.0")
     ours, old = cluster.node("ours"), cluster.node("old")

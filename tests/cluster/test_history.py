@@ -160,6 +160,7 @@ def test_a_coordinator_rolls_a_folder_back_without_receiving_it(cluster: Cluster
 
 
 @each_early_release
+@pytest.mark.slow
 def test_history_beside_released_peers(cluster: Cluster, tmp_path: Path, version: str) -> None:
     python = python_of(version)
     trainer, old = cluster.node("trainer", copies=1, retention=KEEP_THREE), cluster.node("old", copies=1)

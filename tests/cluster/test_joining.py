@@ -153,6 +153,7 @@ def test_token_admits_machines_until_it_is_revoked(cluster: Cluster, tmp_path: P
     assert late.name not in one.states()
 
 
+@pytest.mark.slow
 def test_0_1_peer_is_unaffected_by_token_nodes(cluster: Cluster, tmp_path: Path) -> None:
     new, old, other = (cluster.node(name) for name in ("new", "old", "other"))
     for node, python in ((new, None), (old, python_of("0.1.0")), (other, None)):
@@ -183,6 +184,7 @@ def test_0_1_peer_is_unaffected_by_token_nodes(cluster: Cluster, tmp_path: Path)
 HASTY = {"ringgossip.protocol.key_rotation.USE_AFTER": 0.1, "ringgossip.protocol.key_rotation.END_AFTER": 0.1}
 
 
+@pytest.mark.slow
 def test_token_nodes_survive_any_number_of_key_rotations(cluster: Cluster, tmp_path: Path) -> None:
     one = cluster.node("one").start(constants=HASTY)
     token = str(token_of(cluster, one, may="models")["token"])

@@ -87,6 +87,7 @@ def test_impossible_terms_are_refused(pair, tmp_path, terms):
 
 
 @each_early_release
+@pytest.mark.slow
 def test_released_peer_keeps_its_copy_of_an_expired_artifact_and_goes_on(cluster, tmp_path, version):
     author = cluster.node("author", retention=[{"kind": "models", "newest": 1}]).start()
     old, new = cluster.node("old").start(python=python_of(version)), cluster.node("new").start()
@@ -99,6 +100,7 @@ def test_released_peer_keeps_its_copy_of_an_expired_artifact_and_goes_on(cluster
     assert not any(node.events("PeerProtocolError") for node in (author, old, new))
 
 
+@pytest.mark.slow
 def test_0_2_peer_that_wants_what_expired_before_it_joined_raises_no_alarm(cluster, tmp_path):
     python = python_of("0.2.0")
     author, new = cluster.start(2)

@@ -6,6 +6,7 @@ import subprocess
 from contextlib import closing
 from pathlib import Path
 
+import pytest
 from checkpoints import checkpoint
 from cluster import Cluster, everywhere
 from games import large_games
@@ -36,6 +37,7 @@ def bodies(database: Path) -> list[bytes]:
 
 
 @each_release
+@pytest.mark.slow
 def test_old_and_new_peers_replicate_in_both_directions_and_upgrade_in_place(
     cluster: Cluster, tmp_path: Path, version: str
 ) -> None:

@@ -18,6 +18,8 @@ from ringgossip.storage.store import Store
 
 pytestmark = pytest.mark.linux
 
+MORE_SEEDS = range(1, int(os.environ.get("RINGGOSSIP_SEEDS", 4)))
+
 
 @pytest.fixture(autouse=True)
 def _a_disk_that_allows_it(tmp_path, monkeypatch):
@@ -60,7 +62,7 @@ class Author:
 
 
 @pytest.mark.parametrize(("large", "whole"), [(False, False), (True, False), (True, True)])
-@pytest.mark.parametrize("seed", range(int(os.environ.get("RINGGOSSIP_SEEDS", 4))))
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in MORE_SEEDS)])
 def test_a_recycled_snapshot_is_byte_for_byte_a_fresh_one(tmp_path, seed, large, whole):
     rng, helper = random.Random(seed), Helper(large)
     writer = RandomWriter(tmp_path / "games.db", rng)

@@ -2,6 +2,7 @@
 
 from pathlib import Path
 
+import pytest
 from stores import manifest_of, record_of
 
 from ringgossip.storage import manifests, tables
@@ -11,6 +12,7 @@ from ringgossip.storage.store import Store
 FILES = 20_000
 
 
+@pytest.mark.slow
 def test_a_restart_with_20_000_unchanged_files_hashes_none_of_them(tmp_path: Path) -> None:
     folder = tmp_path / "shared"
     folder.mkdir()

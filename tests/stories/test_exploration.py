@@ -45,6 +45,7 @@ def test_fixed_seeds_draw_every_lifecycle_task_and_feature() -> None:
 
 
 @pytest.mark.parametrize("name", BUGS)
+@pytest.mark.slow
 def test_planted_bug_is_found(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     bug = BUGS[name]
     assert run_seed(drawn(bug.seed), bug.seed).passed
