@@ -250,12 +250,19 @@ def test_shared_folder_becomes_a_file_and_returns_whole(nodes: list[Node]) -> No
         before = names
 
 
-def test_log_beyond_keep_is_still_delivered_after_a_reload(nodes: list[Node]) -> None:
+def test_delivered_log_beyond_keep_catches_up_after_a_restart(nodes: list[Node]) -> None:
     a, b = nodes
     log = save(srv(a, "logs/big.log"), "small")
     arrives(srv(b, "logs/big.log"), "small")
-    reload(b, keep=[{"kind": "files", "bytes": 1000}])
-    for _ in range(2):
-        with log.open("a") as file:
-            file.write("x" * 2000)
-        arrives(srv(b, "logs/big.log"), log.read_text())
+    reload(a, copies=1)  # What has too few copies is pulled in any case.
+    reload(b, copies=1, keep=[{"kind": "files", "seconds": 1}])
+    b.stop()
+    save(log, "small, and more")
+    save(srv(a, "logs/missed.log"), "history")
+    until(lambda: "missed.log" in published(a, "files"), "the publication")
+    time.sleep(1)
+    b.start()
+    arrives(srv(b, "logs/big.log"), "small, and more")
+    until(lambda: "files/a/missed.log" in str(b.client.status()["problems"]), "`status` to name it")
+    b.client.wait_for("files", "missed.log", delivered=True)
+    assert "keep_withholds" not in str(b.client.status()["problems"])
