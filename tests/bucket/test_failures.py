@@ -146,7 +146,8 @@ def test_status_shows_the_buckets_problem_beside_a_worse_one() -> None:
     problem = "the bucket s3://b-1: its keys are refused"
     bucket = {"url": "s3://b-1", "problem": problem, "faults": [], "requests": {}}
     for verdict in (problem, "alone: the seed does not answer"):
-        assert status_text({"verdict": verdict, "bucket": bucket}).count(problem) == 1
+        status = {"verdict": verdict, "status": "degraded", "healthy": True, "bucket": bucket}
+        assert status_text(status).count(problem) == 1
 
 
 def short_pages() -> buckets.Rewrite:

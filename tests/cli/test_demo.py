@@ -3,10 +3,12 @@
 import json
 import os
 import random
+import shutil
 import signal
 import sqlite3
 import subprocess
 import sys
+import tempfile
 import threading
 import time
 import urllib.request
@@ -185,16 +187,18 @@ def test_an_interrupted_demo_leaves_nothing_running(folder: Path, number: signal
 
 
 @pytest.mark.slow
-def test_a_killed_demo_leaves_no_process_and_no_folder(folder: Path) -> None:
-    folder.mkdir()
+def test_a_killed_demo_leaves_no_process_and_no_folder(request: pytest.FixtureRequest) -> None:
+    folder = Path(tempfile.mkdtemp())  # As TMPDIR, `tmp_path` is too long for a socket.
+    request.addfinalizer(lambda: shutil.rmtree(folder))
     command = [sys.executable, "-m", "ringgossip", "demo", "--peers", "3"]
     environment = os.environ | {
         "TMPDIR": str(folder),
         "PYTHONPATH": str(Path(ringgossip.__file__).parents[1]),
     }
-    with subprocess.Popen(command, stderr=subprocess.DEVNULL, env=environment) as process:
+    with subprocess.Popen(command, env=environment) as process:
         try:
-            until(lambda: any(folder.rglob("data.log")), "the writer")
+            until(lambda: any(folder.rglob("data.log")) or process.poll() is not None, "the writer")
+            assert process.returncode is None
             assert len(processes_of(folder)) >= 4
         finally:
             process.kill()

@@ -7,9 +7,10 @@ wakeups. A fresh core must return the same effects, whether the simulator or a r
 import copy
 import inspect
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, fields, is_dataclass
+from dataclasses import dataclass, fields, is_dataclass, replace
 from functools import wraps
 from random import Random
+from types import SimpleNamespace
 from typing import Any
 
 from ringgossip.content.manifest import Manifest
@@ -52,7 +53,11 @@ class RecordedCore(PeerCore):
     """A `PeerCore` that records calls from outside, but not its calls to its own methods."""
 
     def __init__(self, **made_of: Any) -> None:
-        self.made_of = {**made_of, "rng": copy.deepcopy(made_of["rng"])}
+        restored = made_of["restored"]
+        if restored.archive is not None:  # The store is closed by the time of the replay.
+            entries = list(restored.archive.entries())
+            restored = replace(restored, archive=SimpleNamespace(entries=lambda: entries))
+        self.made_of = {**made_of, "rng": copy.deepcopy(made_of["rng"]), "restored": restored}
         self.steps: list[Step] = []
         self.busy = False
         super().__init__(**made_of)

@@ -130,9 +130,9 @@ async def test_token_node_membership_expires_with_the_token(
 
 async def test_expiry_message_counts_days(nodes) -> None:
     certificate = Credentials.load(nodes.alice).certificate
-    left = certificate.not_after - time.time()
-    assert "expires in 730 days; run" in housekeeping.expiry(certificate, left, Path("/x"))
-    assert "expires in a day;" in housekeeping.expiry(certificate, 86500.0, Path("/x"))
+    assert housekeeping.expiry(certificate, certificate.not_after - time.time(), Path("/x")) is None
+    assert "in 20 days" in housekeeping.expiry(certificate, 20 * 86400.0, Path("/x")).text
+    assert "in a day" in housekeeping.expiry(certificate, 86500.0, Path("/x")).text
 
 
 async def test_removed_data_folder_is_reported(config, monkeypatch) -> None:

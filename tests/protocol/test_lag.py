@@ -38,7 +38,7 @@ def test_long_link_suspends_batching_but_not_the_allowance_for_probes() -> None:
     lag.long_link_used(0.0)
     for due in (1.0, 2.0):
         lag.woken(due, due + 0.1)
-    assert (lag.allowance, lag.slack, lag.pause, lag.patience) == (1.0, 0.0, 0.0, 0.0)
+    assert (lag.allowance, lag.slack, lag.pause, lag.extra_timeout) == (1.0, 0.0, 0.0, 0.0)
     lag.woken(60.0, 60.1)
     assert lag.slack == 1.0
 

@@ -40,9 +40,13 @@ def test_metadata_is_bound_to_one_member_and_cluster() -> None:
 
 def test_unknown_fields_are_ignored_but_signed() -> None:
     meta = make_meta(SIGNER, CLUSTER, FACTS, 17, b"n" * 8, 3)
-    body = msgpack.packb([*msgpack.unpackb(meta.packed[64:]), ["a word", "kind:maps"], "a host", "more"])
+    body = msgpack.packb(
+        [*msgpack.unpackb(meta.packed[64:]), ["a word", "kind:maps"], "a host", "a-zone", "more"]
+    )
     newer = read_meta(SIGNER.sign(b"ringgossip card 1\0" + CLUSTER.encode() + b"\0" + body) + body)
-    assert newer.facts == replace(FACTS, abilities=frozenset({"a word", "kind:maps"}), host="a host")
+    assert newer.facts == replace(
+        FACTS, abilities=frozenset({"a word", "kind:maps"}), host="a host", zone="a-zone"
+    )
     assert fault_of(newer, SIGNER.certificate, SIGNER, CLUSTER) is None
 
 

@@ -101,7 +101,10 @@ def test_excluded_node_is_told_why_and_is_served_once_the_line_is_gone() -> None
         3,
     )
     rented, record = core(world, RENTED).query, newest(world, "models", "owner", "x")
-    assert says(rented.why_not_here(record, world.now), "`exclude:` on owner ... models")
+    assert says(
+        core(world, RENTED).machines.explainer.why_not_here(record, world.now),
+        "`exclude:` on owner ... models",
+    )
     assert not world.nodes[RENTED].disk.reserved and len(told(world, RENTED, TransferStalled)) == 1
     world.nodes[OWNER].give(3, 0, core(world, OWNER).change_rules, ALL)
     world.run(70.0)

@@ -196,7 +196,7 @@ async def test_loopback_refuses_other_host_names_against_dns_rebinding(host: str
 
 
 async def test_public_address_serves_monitors_and_warns() -> None:
-    said: list[str] = []
+    said = []
     async with served(EVERYWHERE, names=["status.example"], outside=["gpu-1"], warn=said.append) as address:
         for host in (*LOCAL, "10.0.0.7:8790", "[2001:db8::1]", "gpu-1:8790", "Status.Example"):
             assert b" 503 " in await ask(address, named(host).replace(b"/health", b"/broken")), host
@@ -204,7 +204,7 @@ async def test_public_address_serves_monitors_and_warns() -> None:
             assert b"200 " in await ask(address, named(host)), host
             assert b" 421 " in await ask(address, named(host).replace(b"/health", b"/broken")), host
     [warning] = said
-    assert "is open to other machines" in warning
+    assert warning.code == "status_port_open"
 
 
 async def test_a_configured_name_holds_for_a_local_address_too() -> None:

@@ -192,7 +192,7 @@ def test_full_disk_refuses_reservations_until_space_is_released() -> None:
     assert disk.reserve(third) is None
 
 
-@pytest.mark.parametrize("trouble", ["no space left on the disk", "input/output error"])
+@pytest.mark.parametrize("write_error", ["no space left on the disk", "input/output error"])
 def test_failing_disk_refuses_writes_and_keeps_data(write_error: str) -> None:
     disk = Disk(DiskTimes())
     manifest = content()

@@ -49,6 +49,11 @@ def expect(found: dict[str, float], **right: float) -> None:
     assert {name: found.get(name) for name in right} == pytest.approx(right)
 
 
+def test_bytes_between_zones_are_a_measure_only_with_zones() -> None:
+    expect(figures(cluster(zone="eu"), History(between_zones=MB)), bytes_between_zones=MB)
+    assert "bytes_between_zones" not in figures(cluster())
+
+
 def test_times_are_counted_from_the_moment_of_publishing() -> None:
     world = cluster()
     copies = [Copy(AT + at, peer, NAME, 1, MB) for peer, at in ((0, 0.0), (1, 1.0), (2, 2.0), (3, 4.0))]

@@ -208,7 +208,7 @@ def test_file_written_after_the_last_check_survives(site: Site, monkeypatch, old
     if not has_exchange:
         monkeypatch.setattr(delivery, "exchange", lambda *_: False)
     monkeypatch.setattr(
-        delivery.sqlite_files, "remove_sidecars", lambda _: (site.folder / name).write_bytes(b"mine")
+        delivery.sqlite_files, "remove_journals", lambda _: (site.folder / name).write_bytes(b"mine")
     )
     with pytest.raises(Unsettled):
         site.deliver(b"two")

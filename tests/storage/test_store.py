@@ -661,7 +661,7 @@ def test_a_path_that_the_index_cannot_keep_is_refused_in_one_printable_line(
 
 def test_writeback_starts_before_a_sync_is_due(store, monkeypatch) -> None:
     begun = Event()
-    monkeypatch.setattr(partial, "begin_to_write", lambda fd: begun.set())
+    monkeypatch.setattr(partial.Partial, "begin_flush", lambda self: begun.set())
     monkeypatch.setattr(partial.Partial, "due", lambda self, now: False)
     data = content(4 * MIB)
     manifest = manifest_of(data)

@@ -76,9 +76,8 @@ def expired_replicas_stay(patch: Patch) -> None:
 def dead_spots_are_an_alarm(patch: Patch) -> None:
     real = reports._node
 
-    def as_lasting(*arguments):
-        view = real(*arguments)
-        return replace(view, facts=replace(view.facts, ephemeral=False))
+    def as_lasting(member, *more):
+        return real(replace(member, facts=replace(member.facts, ephemeral=False)), *more)
 
     patch.setattr(reports, "_node", as_lasting)
 
