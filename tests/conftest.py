@@ -59,9 +59,10 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 def pytest_collection_finish() -> None:
-    """Freeze collected objects, so that garbage collections in simulator tests skip them."""
+    """Freeze collected objects, and collect garbage as rarely as a peer does: it saves CPU in most tests."""
     gc.collect()
     gc.freeze()
+    gc.set_threshold(10_000)
 
 
 @pytest.fixture
