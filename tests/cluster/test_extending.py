@@ -5,6 +5,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
 from cluster import Cluster
 from releases import EARLY, python_of
 from waiting import until
@@ -18,6 +19,7 @@ def run(*words: object, given: str = "") -> subprocess.CompletedProcess[str]:
     return subprocess.run(line, input=given, capture_output=True, text=True, timeout=60, check=False)
 
 
+@pytest.mark.slow
 def test_extend_names_older_peers_and_never_sends_them_the_order(cluster: Cluster, tmp_path: Path) -> None:
     one, two = cluster.node("one").start(), cluster.node("two").start()
     old = [cluster.node(f"old-{version}").start(python=python_of(version)) for version in EARLY]

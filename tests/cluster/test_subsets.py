@@ -24,7 +24,9 @@ def held(node):
     return {each.name for each in node.catalog().values() if each.complete}
 
 
-@pytest.mark.parametrize("versions", [(), tuple(EARLY)], ids=["alone", "beside the releases"])
+@pytest.mark.parametrize(
+    "versions", [(), pytest.param(EARLY, marks=pytest.mark.slow)], ids=["alone", "beside the releases"]
+)
 def test_filters_select_by_board_and_metadata(cluster, tmp_path, capsys, versions):
     pythons = [python_of(version) for version in versions]
     games = tmp_path / "games"

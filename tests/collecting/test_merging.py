@@ -473,6 +473,7 @@ changes = st.one_of(
 
 
 @given(happens=st.integers(1, 16).flatmap(lambda size: st.lists(changes, min_size=size, max_size=size)))
+@pytest.mark.slow
 def test_changed_games_stay_unique_and_match_their_origin(
     tmp_path_factory: pytest.TempPathFactory, happens: list[tuple[Any, ...]]
 ) -> None:

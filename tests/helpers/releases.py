@@ -15,8 +15,14 @@ VARIABLES = {
 # These know nothing of expiry, version history, read rights, filters, JSON Lines, sidecars or buckets.
 EARLY = ("0.1.0", "0.2.0")
 
-each_release = pytest.mark.parametrize("version", VARIABLES)
-each_early_release = pytest.mark.parametrize("version", EARLY)
+# A released peer can be neither forked nor told to wait less, so only the newest release is not `slow`.
+_CASES = {
+    version: pytest.param(version, marks=[pytest.mark.slow] if version in EARLY else [])
+    for version in VARIABLES
+}
+
+each_release = pytest.mark.parametrize("version", list(_CASES.values()))
+each_early_release = pytest.mark.parametrize("version", [_CASES[version] for version in EARLY])
 
 
 def python_of(version: str) -> str:

@@ -139,6 +139,7 @@ def killed_at(step: int, work: Callable[[], object]) -> bool:
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 @pytest.mark.parametrize("is_folder", [False, True])
 @pytest.mark.usefixtures("staging")
+@pytest.mark.slow
 def test_kill_at_any_step_leaves_a_consistent_folder_that_is_still_ours(tmp_path: Path, is_folder: bool):
     def version(site: Site, text: bytes) -> tuple[Order, dict[str, bytes]]:
         if is_folder:
