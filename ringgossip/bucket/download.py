@@ -153,7 +153,7 @@ class Download:
                     self._apply_patches(overlay)
                 for index, old in self._base_chunks(list(indices)):
                     length = chunk_length(index, record.size, record.chunk_size)
-                    chunk = old if overlay is None else overlay.over(old, index * record.chunk_size, length)
+                    chunk = old if overlay is None else overlay.apply(old, index * record.chunk_size, length)
                     if not accept(index, chunk):
                         raise self._blame(index, old)
         except Damaged as damage:
@@ -365,7 +365,7 @@ class _Overlay:
             written = os.pwrite(self._descriptor, rest, offset)
             rest, offset = rest[written:], offset + written
 
-    def over(self, old: memoryview, offset: int, length: int) -> memoryview:
+    def apply(self, old: memoryview, offset: int, length: int) -> memoryview:
         """Return `length` bytes at `offset`: the changed pages laid over `old`."""
         pages = self._written[offset // PAGE_BYTES : -(-(offset + length) // PAGE_BYTES)]
         if len(old) == length and not any(pages):

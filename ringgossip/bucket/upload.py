@@ -131,7 +131,7 @@ class Uploader:
     def _to_keep(self, job: Upload, tip: _Tip | None, shrank: bool) -> int:
         """Show a version to the ledger. Return the latest sequence that has games of its own, or 0."""
         stored, lost = 0 if tip is None else tip.record.sequence, 0
-        if self._ledger is not None and not _is_plain(job.record):
+        if self._ledger is not None and not _is_not_sqlite(job.record):
             if tip is None or shrank:
                 self._ledger.forget(job.record)
             lost = self._ledger.add(job.record, stored, job.is_urgent)
@@ -159,13 +159,15 @@ class Uploader:
             self._rebased.add(record.key.hash)
 
     def _covered(self, record: Record) -> set[bytes]:
-        return set() if self._ledger is None or _is_plain(record) else self._ledger.covered(record)
+        return set() if self._ledger is None or _is_not_sqlite(record) else self._ledger.covered(record)
 
     def _noted(self, description: Description, tip: Record, covered: set[bytes]) -> Description:
         """Add the note to a base's description if no game of the chain that ends in `tip` is lost."""
         with suppress(Damaged):
             chain = self._index.chain(entry_of(tip))
-            if _is_plain(description.record):  # Within an epoch, each version begins with the one before.
+            if _is_not_sqlite(
+                description.record
+            ):  # Within an epoch, each version begins with the one before.
                 is_covered = why_shrunk(self._index.read(chain[-1])[0].record, description.record) is None
             else:
                 is_covered = all(one.root in covered for one in chain)
@@ -315,7 +317,7 @@ def stored_tip(index: Index, job: Upload) -> Stored | None:
     return min(same, key=lambda one: (one.root != job.record.root, one.entry != job.previous))
 
 
-def _is_plain(record: Record) -> bool:
+def _is_not_sqlite(record: Record) -> bool:
     """Return whether a version of a live kind is no SQLite database."""
     return record.is_jsonl or KINDS[record.kind].appends
 

@@ -261,7 +261,7 @@ def sync(path: Path) -> None:
 
 
 def inodes(path: Path) -> list[int | None]:
-    """Return the inodes of a database and its sidecars; None for each that is missing."""
+    """Return the inodes of a database and its journals; None for each that is missing."""
     found: list[int | None] = []
     for suffix in ("", "-wal", "-shm"):
         try:
@@ -272,6 +272,6 @@ def inodes(path: Path) -> list[int | None]:
 
 
 def remove(path: Path) -> None:
-    """Delete a database and its sidecars, those first: SQLite would apply them to the next file there."""
+    """Delete a database and its journals, those first: SQLite would apply them to the next file there."""
     for suffix in ("-journal", "-wal", "-shm", ""):
         Path(f"{path}{suffix}").unlink(missing_ok=True)

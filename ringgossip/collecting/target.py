@@ -101,7 +101,7 @@ class Target:
         if self.path.exists():
             remove(self._open_path)  # Another program created the file meanwhile: fill that one instead.
         else:
-            remove(self.path)  # Remove any sidecars that a deleted database left at this path.
+            remove(self.path)  # Remove any journals that a deleted database left at this path.
             sync(self._open_path)
             self._open_path.rename(self.path)
         self._open()
@@ -147,7 +147,7 @@ class Target:
         self._sequences.advance(self.path.stem, self.sequence)
 
     def is_intact(self) -> bool:
-        """Return whether the file and its sidecars are still those that we write, with no damage found."""
+        """Return whether the file and its journals are still those that we write, with no damage found."""
         return not self.is_damaged and inodes(self._open_path) == self._inodes
 
     def close(self) -> None:

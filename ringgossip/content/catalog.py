@@ -330,7 +330,7 @@ class Catalog:
         signer = self._certificates.get(peer_id)
         return signer is not None and self._order_against(signer) is not None
 
-    def is_over(self, key: ArtifactKey) -> bool:
+    def is_unlisted(self, key: ArtifactKey) -> bool:
         """Return whether an artifact is known but unlisted, so that no peer relies on a copy of it."""
         newest = self._records.get(key.kind, {}).get(key.hash)
         return self.archive.find(key.hash) is not None if newest is None else bool(self.unlisted(newest))

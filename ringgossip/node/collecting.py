@@ -201,7 +201,7 @@ class Collector:
                 for record in records
                 if record.kind == "games"
                 and not record.is_jsonl
-                and not core.query.is_over(record.key)
+                and not core.query.is_unlisted(record.key)
                 and not core.query.unlisted(record)
             ]
             return sorted(found, key=lambda record: (record.origin, record.name, -record.sequence))

@@ -49,7 +49,7 @@ class Contents:
 
     def _is_listed(self, record: Record) -> bool:
         query = self._engine.core.query
-        return not query.unlisted(record) and not query.is_over(record.key)
+        return not query.unlisted(record) and not query.is_unlisted(record.key)
 
     def published_at(self, record: Record) -> int:
         """Return when a version was published, in Unix seconds; for older releases, our copy's mtime."""

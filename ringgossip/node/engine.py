@@ -225,7 +225,9 @@ class Engine:
                 self._black_holes,
             )
             nursery.start_soon(self._mailbox.run, self._batch)
-            archived = map(self._core.query.record, filter(self._core.query.is_over, self.store.stray_keys()))
+            archived = map(
+                self._core.query.record, filter(self._core.query.is_unlisted, self.store.stray_keys())
+            )
             for record in dict.fromkeys((*self._core.query.records(), *filter(None, archived))):
                 self._disk.adopt(record)
             self.perform(self._core.start(trio.current_time()))

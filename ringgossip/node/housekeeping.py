@@ -127,15 +127,15 @@ class Housekeeping:
 
     async def _watch_certificate(self) -> None:
         await trio.sleep(_STARTUP_DELAY)
-        warned_at, was_over = -math.inf, False
+        warned_at, had_expired = -math.inf, False
         while True:
             # Reread the wall clock each time: the machine may suspend, and clocks get set.
             not_after = self._host.core.query.extended(self._certificate).not_after
             left, now = not_after - time.time(), trio.current_time()
             has_expired = left <= 0
             found = expiry(self._certificate, left, self._credentials)
-            if found and (has_expired != was_over or now >= warned_at + _WARN_INTERVAL):
-                warned_at, was_over = now, has_expired
+            if found and (has_expired != had_expired or now >= warned_at + _WARN_INTERVAL):
+                warned_at, had_expired = now, has_expired
                 self._host.perform([Tell(CertificateExpires(not_after, found.message))])
             await trio.sleep(
                 CERTIFICATE_INTERVAL if has_expired else min(CERTIFICATE_INTERVAL, left + _STARTUP_DELAY)

@@ -1,6 +1,6 @@
 """Dial-back test of whether other nodes can connect to us. It runs only on a user's request.
 
-A few linked members are asked to connect to each address in our node metadata (`Card`). They present a token
+A few linked members are asked to connect to each address in our node metadata. They present a token
 that only we know, so that another program at that address is not mistaken for us. We also send them datagrams
 of two sizes, which they echo. A member dials back only to addresses in the requester's signed metadata, and
 limits how often it does so.

@@ -241,7 +241,7 @@ class Reports:
             fewer, smaller = expired.get(kind, (0, 0))
             if count > fewer:
                 lacked.append((kind, count - fewer, max(0, size - smaller)))
-        arriving = tuple(one for one in report.arriving if not self._is_over(one[0]))
+        arriving = tuple(one for one in report.arriving if not self._is_unlisted(one[0]))
         found = report.problems
         if not lacked:  # Its sentence is probably about the expired artifacts.
             remedy = "its release still wants artifacts that have expired: upgrade it to end that"
@@ -264,9 +264,9 @@ class Reports:
             if not is_held and census.wanting(peer, one.key_hash, one.group.origin, False):
                 yield one
 
-    def _is_over(self, artifact: str) -> bool:
+    def _is_unlisted(self, artifact: str) -> bool:
         parts = artifact.split("/", 2)
-        return len(parts) == 3 and self._catalog.is_over(ArtifactKey(*parts))
+        return len(parts) == 3 and self._catalog.is_unlisted(ArtifactKey(*parts))
 
     # --- relaying ---------------------------------------------------------------------------------
 

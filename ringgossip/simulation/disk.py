@@ -81,7 +81,7 @@ class Disk:
     damaged: dict[tuple[bytes, int], bytes] = field(default_factory=dict)  # (root, index) -> actual hash
     lost: dict[tuple[ArtifactKey, int], None] = field(default_factory=dict)  # copies lost to faults
     tearing: bool = False  # The next crash leaves torn (partly written) chunks.
-    lying: bool = False  # Syncs report success but do nothing.
+    ignores_sync: bool = False  # Syncs report success but do nothing.
     write_error: str | None = None  # Every write fails with this reason while it is set.
     unreadable: bool = False  # Every read fails while this is set.
     false_chunks: float = 0.0  # The fraction of chunks that a Byzantine peer serves with wrong bytes.
@@ -127,7 +127,7 @@ class Disk:
 
     def sync(self) -> None:
         """Make all writes so far durable."""
-        if self.lying:
+        if self.ignores_sync:
             return
         if self._journal:
             for holding in self.holdings.values():
@@ -156,7 +156,7 @@ class Disk:
                 for index in range(gone.bit_length() if self.tearing else 0):
                     if gone >> index & 1:
                         self.damaged[partial.record.root, index] = b"torn".ljust(32, b"\0")
-        self.lying = False
+        self.ignores_sync = False
         self._rehash_partials()
         self.sync()
 

@@ -38,7 +38,7 @@ def _move(holdings: Holdings, record: Record, place: Place) -> None:
     before, after = place.path, layout.displaced_path(record)
     with holdings.renaming, contextlib.suppress(FileNotFoundError):
         if before != after:
-            remove_journals(holdings.copies.sidecars(record, before))
+            remove_journals(holdings.copies.journals(record, before))
             before.rename(after)
             place.path, place.kind = after, PlaceKind.KEPT
             holdings.files.reopen(place)

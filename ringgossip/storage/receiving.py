@@ -438,10 +438,10 @@ class Receiving:
             path = self._layout.replica_path(*record.key, kept=record.sequence)
         signature = partial.signature  # A reader may write to the file as soon as it is visible.
         assert signature is not None
-        sidecars = self._holdings.copies.sidecars(record, path)
-        remove_journals(sidecars)
+        journals = self._holdings.copies.journals(record, path)
+        remove_journals(journals)
         rename_into(folder, path.name, partial.path)
-        remove_journals(sidecars)  # A reader of the old file may have created new ones meanwhile.
+        remove_journals(journals)  # A reader of the old file may have created new ones meanwhile.
         found = Signature.of(os.stat(path.name, dir_fd=folder, follow_symlinks=False))
         yield
         folders.sync(folder)
@@ -589,8 +589,8 @@ class Receiving:
         with self._layout.replica_folder(*record.key, create=True) as (folder, base):
             before = self._retire_visible(record, lambda: None, path, folder, base)
             remove_journals(
-                self._holdings.copies.sidecars(record, path)
-                + self._holdings.copies.sidecars(record, place.path)
+                self._holdings.copies.journals(record, path)
+                + self._holdings.copies.journals(record, place.path)
             )
             with self._holdings.renaming:
                 os.rename(place.path, base, dst_dir_fd=folder)

@@ -179,9 +179,8 @@ class Store:
     def next_boot(self, wall_seconds: int) -> int:
         """Return a boot number higher than any earlier one; it is persisted unless the disk is full."""
         self._boot, self._boot_written = max(self._index.ask(tables.last_boot) + 1, wall_seconds), False
-        with contextlib.suppress(
-            NoRoom
-        ):  # The wall clock suffices for now; `why_unwritable` retries the write.
+        # The wall clock suffices for now; `why_unwritable` retries the write.
+        with contextlib.suppress(NoRoom):
             self._write_boot()
         return self._boot
 
@@ -449,7 +448,7 @@ class Store:
         self._receiving.abandon(root, keep)
 
     def drop(self, record: Record, superseded: bool = False, evicted: bool = False) -> bool:
-        """Delete a version; return False for a predecessor or an unknown one. Users' files stay.
+        """Delete a version; return False if it is a predecessor or is not stored. Users' files stay.
 
         With `superseded`, our own version stays on disk as a delta base until the next one is superseded.
         With `evicted` (by the `keep` policy), a predecessor is deleted too, and no spare or delta base is
@@ -515,7 +514,7 @@ class Store:
             return False
         if place.unsure:
             return None
-        discard_abandoned_writes(self._holdings.copies.sidecars(record, place.path))
+        discard_abandoned_writes(self._holdings.copies.journals(record, place.path))
         return True
 
     def signature_of(self, record: Record) -> Signature | None:

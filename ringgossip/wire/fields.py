@@ -42,7 +42,7 @@ Short = Annotated[bytes, Bytes(8, 8)]
 Count = Annotated[int, Whole()]
 Request = Annotated[int, Whole(2**32 - 1)]
 Packed = Annotated[bytes, Bytes(1000)]  # one encoded, signed artifact record
-NodeMetadata = Annotated[bytes, Bytes(1200)]  # one member's signed node metadata
+PackedMetadata = Annotated[bytes, Bytes(1200)]  # one member's signed node metadata
 Certificate = Annotated[bytes, Bytes(1024)]  # DER
 Indices = Annotated[tuple[Count, ...], Items(1024)]
 

@@ -21,8 +21,8 @@ from ringgossip.wire.fields import Hash as Hash
 from ringgossip.wire.fields import Indices as Indices
 from ringgossip.wire.fields import Items as Items
 from ringgossip.wire.fields import Message as Message
-from ringgossip.wire.fields import NodeMetadata as NodeMetadata
 from ringgossip.wire.fields import Packed as Packed
+from ringgossip.wire.fields import PackedMetadata as PackedMetadata
 from ringgossip.wire.fields import Peer as Peer
 from ringgossip.wire.fields import Request as Request
 from ringgossip.wire.fields import Short as Short
@@ -49,7 +49,7 @@ class Hello(Message):
     version: Annotated[int, Whole(2**16)]
     boot: Count
     nonce: Short
-    meta: NodeMetadata
+    meta: PackedMetadata
 
 
 @frozen
@@ -126,7 +126,7 @@ class Gossip(Message):
     """Membership gossip: state updates, changed node metadata, and certificates of new members."""
 
     updates: Updates
-    metas: Annotated[tuple[NodeMetadata, ...], Items(64)]
+    metas: Annotated[tuple[PackedMetadata, ...], Items(64)]
     certificates: Annotated[tuple[Certificate, ...], Items(64)]
 
 
@@ -157,7 +157,7 @@ class CardsWanted(Message):
 class Cards(Message):
     """Node metadata and certificates that the receiver lacks, and states that are newer than its own."""
 
-    metas: Annotated[tuple[NodeMetadata, ...], Items(100)]
+    metas: Annotated[tuple[PackedMetadata, ...], Items(100)]
     certificates: Annotated[tuple[Certificate, ...], Items(100)]
     states: Annotated[bytes, Bytes(25 * 5000, multiple=25)]
 

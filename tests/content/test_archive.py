@@ -56,7 +56,7 @@ def answers(catalog: Catalog) -> list[Any]:
         ):
             found.append(query(kind, name))
         for key in (ArtifactKey(kind, origin, name) for origin in ("alice", "bob")):
-            for ask in (catalog.get, catalog.is_over, catalog.sequence_after, catalog.room_for):
+            for ask in (catalog.get, catalog.is_unlisted, catalog.sequence_after, catalog.room_for):
                 found.append(ask(key))
     return found
 

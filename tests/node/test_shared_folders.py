@@ -504,7 +504,7 @@ async def names(
     if retired:
         catalog.add_certificate(Authority(CLUSTER).retire("alice"))
     share = ShareFolder(kind="models", folder=FOLDER, metadata={"board_type": "hex8"})
-    query = SimpleNamespace(record=catalog.get, unlisted=catalog.unlisted, is_over=catalog.is_over)
+    query = SimpleNamespace(record=catalog.get, unlisted=catalog.unlisted, is_unlisted=catalog.is_unlisted)
     core, pools = SimpleNamespace(query=query, name="alice"), SimpleNamespace(index=Index())
     records = ShareRecords(share, SimpleNamespace(core=core, pools=pools, store=store), None)
     found = {"a.pth": look, "b.pth": look}

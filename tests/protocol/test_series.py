@@ -137,7 +137,7 @@ def test_slow_node_finishes_and_keeps_one_checkpoint_until_gc_is_forced():
         world.publish(OLD, "models", f"c{step}", size=4000 * KB)
         world.run(2.5)
     [record] = core(world, READER).query.held()
-    assert core(world, READER).query.is_over(record.key)
+    assert core(world, READER).query.is_unlisted(record.key)
     assert core(world, READER).query.delivery(Slot.of(record.key), None) == record
     [row] = request(world, READER, GcRequest())
     assert row.obstacle

@@ -208,11 +208,11 @@ def test_s6_detects_confirmed_copy_that_never_existed() -> None:
 def test_s6_detects_confirmed_copy_that_is_not_synced() -> None:
     court = Court()
     pull(court.bob.disk, record_of())
-    court.bob.disk.lying = True
+    court.bob.disk.ignores_sync = True
     assert court.bob.disk.finalise(record_of(), keep_predecessor=False)[0]
     # software cannot detect a disk that fakes fsync
     court.step(court.alice, Tell(CopyConfirmed(TEXT, 1, "bob")))
-    court.bob.disk.lying = False
+    court.bob.disk.ignores_sync = False
     court.broken("S6", lambda: court.step(court.alice, Tell(CopyConfirmed(TEXT, 1, "bob"))))
     court.bob.disk.sync()
     court.step(court.alice, Tell(CopyConfirmed(TEXT, 1, "bob")))

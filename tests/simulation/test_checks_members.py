@@ -80,7 +80,7 @@ def test_s7_detects_unauthenticated_member() -> None:
     broken("S7", lambda: checks.announced(world.nodes[0], told))
     checks.announced(world.nodes[2], told)
     world.nodes[1].stranger = True  # an accepted member now belongs to another cluster
-    checks._checked_at.clear()
+    checks._last_members.clear()
     broken("S7", checks.check)
 
 

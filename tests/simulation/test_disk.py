@@ -97,7 +97,7 @@ def test_torn_chunk_is_found_by_rehashing(monkeypatch: pytest.MonkeyPatch) -> No
 def test_disk_that_fakes_fsync_loses_data_in_a_crash() -> None:
     disk, manifest = Disk(DiskTimes()), content()
     record = record_of(manifest)
-    disk.lying = True
+    disk.ignores_sync = True
     disk.begin(record, manifest)
     for index in range(8):
         disk.write(record.root, index)
@@ -105,7 +105,7 @@ def test_disk_that_fakes_fsync_loses_data_in_a_crash() -> None:
     assert disk.unsynced and disk.partials[record.root].synced == 0
     disk.put_record(record, ours=False)
     disk.crash(Random(3), lose_unsynced=True)
-    assert disk.partials[record.root].have != 0xFF and not disk.lying
+    assert disk.partials[record.root].have != 0xFF and not disk.ignores_sync
 
 
 def test_process_crash_keeps_unsynced_writes() -> None:

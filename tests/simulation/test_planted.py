@@ -205,9 +205,9 @@ def number_told_before_it_is_synced(patch: pytest.MonkeyPatch) -> None:
     put_record = Disk.put_record
 
     def unsynced(disk: Disk, record: Record, *, ours: bool) -> None:
-        disk.lying, before = True, disk.lying
+        disk.ignores_sync, before = True, disk.ignores_sync
         put_record(disk, record, ours=ours)
-        disk.lying = before
+        disk.ignores_sync = before
 
     patch.setattr(Disk, "put_record", unsynced)
 
@@ -243,9 +243,9 @@ def copy_not_synced(patch: pytest.MonkeyPatch) -> None:
     finalise = Disk.finalise
 
     def unsynced(disk: Disk, record: Record, *kept: bool) -> Any:
-        disk.lying, before = True, disk.lying
+        disk.ignores_sync, before = True, disk.ignores_sync
         answer = finalise(disk, record, *kept)
-        disk.lying = before
+        disk.ignores_sync = before
         return answer
 
     patch.setattr(Disk, "finalise", unsynced)

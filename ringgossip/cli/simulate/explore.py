@@ -20,7 +20,7 @@ def run(seeds: range, *, jobs: int, engine_name: str, scheduler: str | None, as_
     began, teller = monotonic(), ProgressPrinter(len(seeds), AGAIN)
     with engine(engine_name, jobs, scheduler) as executor:
         batch = sweep(EXPLORATION, seeds, executor, jobs=jobs, heard=teller.heard, waiting=teller.waiting)
-    teller.over()
+    teller.finish()
     seconds = monotonic() - began
     kinds: dict[str, list[int]] = {}
     for outcome in batch.failed:
@@ -51,7 +51,7 @@ def _shrunk(seed: int, budget: Budget) -> dict[str, Any]:
         shown.say(f"shrinking seed {seed}: {steps} steps after {budget.used} tries")
 
     story, outcome = shrink_story(seed, budget, tried)
-    shown.over()
+    shown.finish()
     about = f"Breaks {outcome.failure} with --seed {seed}."
     text = story_text({"story": story["story"], "about": about} | story)
     return {"seed": seed, "detail": outcome.detail, "yaml": text, "hash": outcome.hash, "tries": budget.used}

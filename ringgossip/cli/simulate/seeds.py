@@ -78,7 +78,7 @@ class RunProgress(Progress):
         print(f"\r{said} " if self._terminal else said, end="" if self._terminal else "\n",
               file=sys.stderr, flush=True)  # fmt: skip
 
-    def over(self) -> None:
+    def finish(self) -> None:
         """Clear the line."""
         if self._terminal:
             print("\r" + " " * 70 + "\r", end="", file=sys.stderr, flush=True)
@@ -98,7 +98,7 @@ def run_one(
     lines = Selection(only, story.names) if trace is not None else None
     shown = RunProgress()
     result = run_story(story, seed, trace=lines, progress=shown, timeline=report is not None or not as_json)
-    shown.over()
+    shown.finish()
     replay = f"{again} --seed {seed}"
     said = result.as_dict() | {"command": replay}
     # Print the result before writing files, so that a full disk cannot lose it.
@@ -114,7 +114,7 @@ def explain_promise(seed: int, name: str, *, story: Story, again: str, as_json: 
     """Print the outcome of one promise and the last events related to it."""
     shown = RunProgress()
     found = explain(story, seed, name, shown)
-    shown.over()
+    shown.finish()
     promise = found.promise
     events = [
         {"time": when, "peer": story.names[owner] if owner < len(story.names) else None, "text": text}
@@ -142,7 +142,7 @@ def shrink_seed(seed: int, *, story: Story, again: str, as_json: bool, path: Pat
     plan = plan_of(story, seed)
     shown = RunProgress()
     first = run_story(story, seed, plan=plan, progress=shown)
-    shown.over()
+    shown.finish()
     if first.passed:
         raise UsageError(f"seed {seed} keeps every promise: there is nothing to shrink")
     note(f"seed {seed} breaks {first.failure} with {len(plan)} faults; trying with fewer")
@@ -159,7 +159,7 @@ def shrink_seed(seed: int, *, story: Story, again: str, as_json: bool, path: Pat
         return same
 
     least = shrink(plan, fails, budget)
-    shown.over()
+    shown.finish()
     last = failing[repr(least)]
     saved = story_text(path, least, story, seed, last.failure)
     said: dict[str, Any] = {
@@ -363,7 +363,7 @@ class ProgressPrinter(Progress):
         """Handle a finished run."""
         if not outcome.passed and self._again:
             # Report it now, so that debugging can start while the remaining seeds run.
-            self.over()
+            self.finish()
             note(f"seed {outcome.seed} breaks {outcome.failure}: {outcome.detail}")
             note(f"    {self._again} --seed {outcome.seed}")
         self._print_progress()
@@ -395,7 +395,7 @@ class ProgressPrinter(Progress):
         else:
             note(line)
 
-    def over(self) -> None:
+    def finish(self) -> None:
         """Clear the live progress line."""
         if self._written:
             print("\r" + " " * self._written + "\r", end="", file=sys.stderr, flush=True)
@@ -421,7 +421,7 @@ def run_many(
             story, seeds, executor,
             jobs=jobs, keep=report is not None, heard=teller.heard, waiting=teller.waiting, progress=teller,
         )  # fmt: skip
-    teller.over()
+    teller.finish()
     seconds = monotonic() - began
     resume = f"{again} --seeds {batch.resume_at}..{seeds.stop - 1} --jobs {jobs}"
     if engine_name != "processes":

@@ -228,7 +228,7 @@ def run(
                 jobs=jobs, done=finished, heard=heard, waiting=lambda known: teller.waiting(*known),
                 progress=teller,
             )  # fmt: skip
-        teller.over()
+        teller.finish()
     wanted = set(product(range(len(cases)), seeds))
     # Report only the requested seeds: the CSV file may also hold rows for other seeds.
     rows = [

@@ -1,8 +1,8 @@
 """Check a game database: whether it is intact and safe to copy, and how many games it has.
 
-Databases are opened read-only through SQLite, which leaves the file, its sidecars (`-wal`, `-shm`,
+Databases are opened read-only through SQLite, which leaves the file, its journals (`-wal`, `-shm`,
 `-journal`) and its journal mode unchanged. A database is never read without its `-wal` or `-journal`. An idle
-WAL-mode database is opened with `immutable=1`, because SQLite would otherwise create sidecars.
+WAL-mode database is opened with `immutable=1`, because SQLite would otherwise create journals.
 
 Caution: closing any descriptor of a file drops all POSIX locks that the process holds on it. SQLite works
 around this, so a database that this process has open is accessed only through SQLite here. If a program links
@@ -122,7 +122,7 @@ def check_sqlite_integrity(
 
 
 def is_database_safe_to_sync(path: str | os.PathLike[str]) -> Verdict:
-    """Return whether the file at `path` is safe to copy by itself: no writer and no sidecar with data.
+    """Return whether the file at `path` is safe to copy by itself: no writer and no journal with data.
 
     An unsafe database can still be published, because `publish` takes a snapshot. A `<db>.writing` marker
     file younger than 300 s counts as a writer.
@@ -260,7 +260,7 @@ def check_header(header: bytes, size: int) -> str | None:
 def open_reading(path: Path, timeout: float = BUSY_TIMEOUT) -> sqlite3.Connection:
     """Open a database without changing anything on disk, waiting up to `timeout` seconds for locks.
 
-    Raises `ArtifactRefused` if reading it would create or change a sidecar.
+    Raises `ArtifactRefused` if reading it would create or change a journal.
     """
     try:
         return sqlite3.connect(_reading_uri(path), uri=True, timeout=timeout, isolation_level=None)
@@ -272,7 +272,7 @@ def _reading_uri(path: Path) -> str:
     """Return the read-only URI that suits the database's current state. Raises like `open_reading`."""
     if not path.is_file():
         raise ArtifactRefused("no such file")
-    path = path.resolve()  # sidecars are next to the real file, not next to a symlink
+    path = path.resolve()  # journals are next to the real file, not next to a symlink
     shared = Path(f"{path}-shm").exists()
     if _size(path, "-wal") and not shared:
         raise ArtifactRefused("it has a -wal but no -shm: publish it, which recovers it in a snapshot")
@@ -312,7 +312,7 @@ def size_with_wal(path: Path) -> int:
 
 
 def _size(path: Path, suffix: str) -> int:
-    # No separate existence check: a sidecar may disappear at any moment.
+    # No separate existence check: a journal may disappear at any moment.
     try:
         return Path(f"{path}{suffix}").stat().st_size
     except OSError:

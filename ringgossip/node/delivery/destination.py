@@ -410,7 +410,7 @@ class Destination:
                 entry = files.ledger.entries.get(path)
                 if entry is None or path == slot.path or entry.key.kind != slot.kind:
                     continue
-                if self._engine.core.query.is_over(entry.key):
+                if self._engine.core.query.is_unlisted(entry.key):
                     if await self._thread.call(partial(files.remove, path)):
                         log.info("%s is removed: it has ended, and its path is needed", self.folder / path)
                     removed = True
@@ -511,7 +511,9 @@ class Destination:
             self._awaiting[slot] = missing
             self.notes[slot.path] = f"waits until its target {missing[0].name} is delivered"
         elif (
-            chosen is Otherwise.HELD and entry is not None and not self._engine.core.query.is_over(entry.key)
+            chosen is Otherwise.HELD
+            and entry is not None
+            and not self._engine.core.query.is_unlisted(entry.key)
         ):
             self.notes[slot.path] = (
                 f"keeps version {entry.sequence} until {pointers[0].key.name} names another"

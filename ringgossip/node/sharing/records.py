@@ -59,7 +59,7 @@ class ShareRecords:
             if number % _BATCH == _BATCH - 1:
                 await trio.lowlevel.checkpoint()
             key = ArtifactKey(share.kind, self._engine.core.name, name)
-            if self._query.is_over(key) or (record := self._query.record(key)) is None:
+            if self._query.is_unlisted(key) or (record := self._query.record(key)) is None:
                 continue
             if name not in found:
                 # If a scanned file still has this ctime, only a symlink to it was deleted. A rename would

@@ -80,18 +80,18 @@ class Shares:
             nursery.start_soon(keep_running, f"sidecars in {share.folder}", sidecars.run)
         folder = self._folders[share] = SharedFolder(
             share,
-            partial(self._publish, readers),
-            scanners,
-            lambda event: engine.perform([Tell(event)]),
-            engine.config.min_interval_seconds,
-            records,
-            engine.contain,
-            self.skipped,
-            partial(engine.core.query.retired_certificates, engine.core.name),
-            publish_tiny,
-            self._deliveries,
-            sidecars,
-            self._folders.values(),
+            publish=partial(self._publish, readers),
+            publish_tiny=publish_tiny,
+            workers=scanners,
+            tell=lambda event: engine.perform([Tell(event)]),
+            min_interval=engine.config.min_interval_seconds,
+            records=records,
+            contain=engine.contain,
+            skipped=self.skipped,
+            ended=partial(engine.core.query.retired_certificates, engine.core.name),
+            deliveries=self._deliveries,
+            sidecars=sidecars,
+            others=self._folders.values(),
         )
         nursery.start_soon(keep_running, f"shared folder {share.folder}", folder.run)
         if share.fetch:

@@ -229,7 +229,7 @@ class Choice:
         if newest is None or not is_bundle(newest):
             return None, None
         if self._catalog.unlisted(newest) and not (
-            self._catalog.is_counted_out(newest) and self._catalog.is_over(record.key)
+            self._catalog.is_counted_out(newest) and self._catalog.is_unlisted(record.key)
         ):
             return None, None
         local = [self.readable(newest), *self._versions.held(newest.key)]

@@ -194,7 +194,7 @@ class RetryBackoff:
         if before:
             self._tries[key] = before
 
-    def over(self, key: ArtifactKey) -> Out:
+    def clear(self, key: ArtifactKey) -> Out:
         """Clear an artifact's backoff, because it is complete or was rejected permanently."""
         self.waiting.pop(key, None)
         return (

@@ -210,7 +210,7 @@ class Lifecycle:
 
     def refuse(self, pull: Pull, reason: str, keep: bool, now: float) -> Out:
         """Stop a download whose content is invalid, for good."""
-        over = self._backlog.backoff.over(pull.record.key) + self.delete_partials(
+        over = self._backlog.backoff.clear(pull.record.key) + self.delete_partials(
             self._backlog.quotas.discard(pull.record.key)
         )
         return [*over, *self._backlog.reject(pull.record, reason), *self.drop(pull, keep, now)]

@@ -167,7 +167,7 @@ class Phases:
         if pull is None or pull.record != record:
             return []
         out = self._search.withdraw_interest(pull)
-        out += self._backlog.backoff.over(record.key)
+        out += self._backlog.backoff.clear(record.key)
         self._scheduler.limit(record.key, None)
         newer = pull.newer
         self._lifecycle.end(pull)

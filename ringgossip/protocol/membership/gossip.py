@@ -47,11 +47,11 @@ _MASS_JOIN_PAUSE = 2.5  # gossip intervals between rounds during a mass join
 class BroadcastQueue(Generic[Item]):
     """A broadcast queue with at most one entry per member. O(1) per entry put or taken."""
 
-    __slots__ = ("_sent", "waiting")
+    __slots__ = ("_by_send_count", "waiting")
 
     def __init__(self) -> None:
         # The queued broadcasts, grouped by transmit count: item n holds those sent n times.
-        self._sent: list[dict[bytes, tuple[int, Item]]] = []
+        self._by_send_count: list[dict[bytes, tuple[int, Item]]] = []
         self.waiting: dict[bytes, int] = {}  # member key -> transmit count
 
     def __len__(self) -> int:
@@ -60,41 +60,41 @@ class BroadcastQueue(Generic[Item]):
     @property
     def unsent(self) -> int:
         """The number of broadcasts that have never been sent."""
-        return len(self._sent[0]) if self._sent else 0
+        return len(self._by_send_count[0]) if self._by_send_count else 0
 
     def put(self, key: bytes, size: int, item: Item) -> None:
         """Queue a broadcast of `size` bytes about a member, replacing any earlier one."""
         self.discard(key)
         self.waiting[key] = 0
-        if not self._sent:
-            self._sent.append({})
-        self._sent[0][key] = (size, item)
+        if not self._by_send_count:
+            self._by_send_count.append({})
+        self._by_send_count[0][key] = (size, item)
 
     def discard(self, key: bytes) -> None:
         """Drop the queued broadcast about a member, if any."""
         times = self.waiting.pop(key, None)
         if times is not None:
-            del self._sent[times][key]
+            del self._by_send_count[times][key]
 
     def known(self, key: bytes, times: int, limit: int) -> None:
         """Add `times` to a broadcast's transmit count, because a peer is spreading it too."""
         before = self.waiting.get(key)
         if before is None:
             return
-        entry = self._sent[before].pop(key)
+        entry = self._by_send_count[before].pop(key)
         after = before + times
         if after >= limit:
             del self.waiting[key]
             return
-        while after >= len(self._sent):
-            self._sent.append({})
-        self._sent[after][key] = entry
+        while after >= len(self._by_send_count):
+            self._by_send_count.append({})
+        self._by_send_count[after][key] = entry
         self.waiting[key] = after
 
     def take(self, room: int, limit: int) -> list[Item]:
         """Return up to `room` bytes of broadcasts, least sent first; drop each after `limit` sends."""
         taken: list[tuple[int, bytes, tuple[int, Item]]] = []
-        for times, level in enumerate(self._sent):
+        for times, level in enumerate(self._by_send_count):
             while level:
                 key, entry = level.popitem()
                 if entry[0] > room:
@@ -107,9 +107,9 @@ class BroadcastQueue(Generic[Item]):
             if times >= limit:
                 del self.waiting[key]
                 continue
-            if times == len(self._sent):
-                self._sent.append({})
-            self._sent[times][key] = entry
+            if times == len(self._by_send_count):
+                self._by_send_count.append({})
+            self._by_send_count[times][key] = entry
             self.waiting[key] = times
         return [entry[1] for _, _, entry in taken]
 

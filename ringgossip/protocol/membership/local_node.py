@@ -1,4 +1,4 @@
-"""The local node: its metadata (`NodeMetadata`), its incarnation, and clone detection.
+"""The local node: its metadata, its incarnation, and clone detection.
 
 Only this node raises its own incarnation, to refute a claim that it is not alive. If a false claim uses the
 maximum incarnation, the boot number is raised instead.

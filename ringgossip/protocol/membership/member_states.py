@@ -57,7 +57,7 @@ from ringgossip.protocol.timers import Deadlines
 
 Statement = tuple[int, int, int]  # boot, incarnation, state
 
-_MAX_PARKED = 256  # node metadata (`NodeMetadata`) entries waiting for a certificate
+_MAX_PARKED = 256  # node metadata entries waiting for a certificate
 _MAX_LEARNED = 512  # certificates received by gossip
 # On average `_WARNERS` members warn a suspect again, `_WARNING` probe intervals before its timeout.
 _WARNERS = 8
@@ -79,7 +79,6 @@ class MemberStates:
     """Applies updates and metadata about other members to the member table."""
 
     __slots__ = (
-        "_backoff",
         "_broadcaster",
         "_certificates",
         "_cluster",
@@ -88,6 +87,7 @@ class MemberStates:
         "_extended",
         "_learned",
         "_member_table",
+        "_parked",
         "_read",
         "_rng",
         "_routes",
@@ -130,7 +130,7 @@ class MemberStates:
         self._suspicions: dict[bytes, Suspicion] = {}
         # Members whose name another node took over: member key -> the new owner's generation.
         self._superseded: dict[bytes, int] = {}
-        self._backoff: dict[PeerId, tuple[NodeMetadata, Statement | None, Origin]] = {}
+        self._parked: dict[PeerId, tuple[NodeMetadata, Statement | None, Origin]] = {}
         self._learned: dict[PeerId, NodeCertificate] = {}
         self._read: dict[bytes, None] = {}  # DER certificates already parsed
         self._complained_at = -NEVER
@@ -337,10 +337,10 @@ class MemberStates:
         return certificate.generation if certificate is not None else 0
 
     def _park(self, meta: NodeMetadata, stated: Statement | None, origin: Origin) -> Out:
-        self._backoff.pop(meta.peer, None)
-        if len(self._backoff) >= _MAX_PARKED:
-            del self._backoff[next(iter(self._backoff))]
-        self._backoff[meta.peer] = (meta, stated, origin)
+        self._parked.pop(meta.peer, None)
+        if len(self._parked) >= _MAX_PARKED:
+            del self._parked[next(iter(self._parked))]
+        self._parked[meta.peer] = (meta, stated, origin)
         return [NeedCertificate(meta.peer, origin.peer)]
 
     # --- certificates ---------------------------------------------------------------------
@@ -362,7 +362,7 @@ class MemberStates:
         self._learned[certificate.peer_id] = certificate
         if len(self._learned) > _MAX_LEARNED:
             del self._learned[next(iter(self._learned))]
-        parked = self._backoff.pop(certificate.peer_id, None)
+        parked = self._parked.pop(certificate.peer_id, None)
         return self.admit(*parked, now) if parked is not None else []
 
     def learn(self, certificates: tuple[bytes, ...], sender: PeerId, now: float) -> Out:

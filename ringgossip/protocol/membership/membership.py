@@ -3,7 +3,7 @@
 This module dispatches messages and timers to the others in the package:
 
 - `failure_detector` probes members, and suspects them before declaring them dead.
-- `gossip` spreads state updates and node metadata (`NodeMetadata`).
+- `gossip` spreads state updates and node metadata.
 - `member_table` orders updates, so that all views converge.
 - `push_pull` compares member lists on joining, and when digests differ for longer than gossip takes. It also
   retries dead members, so that partitions heal.
@@ -238,7 +238,7 @@ class Membership:
         standing = self._standing(peer)
         return self._routes.address(standing) if standing is not None else None
 
-    def is_over(self, peer: PeerId) -> bool:
+    def has_certificate_ended(self, peer: PeerId) -> bool:
         """Return whether this member's certificate has expired or been revoked."""
         key = peer[:8]
         if key in self._table:

@@ -1,4 +1,4 @@
-"""Node metadata (`NodeMetadata`): a member's description of itself, signed so that relays cannot alter it.
+"""Node metadata: a member's description of itself, signed so that relays cannot alter it.
 
 The packed form is a 64-byte Ed25519 signature followed by the msgpack array
 

@@ -182,7 +182,7 @@ def receive(m: Machines, message: Message, sender: PeerId, source: Source, now: 
     """Check that a message may come by this route, pass it to its handler, and finish the input."""
     kind = type(message)
     if isinstance(source, Address):
-        if m.membership.is_over(sender):
+        if m.membership.has_certificate_ended(sender):
             # Links need no such check, because TLS verifies the certificate.
             reason = on_certificates.why_invalid(m, sender)
             return finish(m, on_links.outsider_refused(m, str(source), reason, now), now)

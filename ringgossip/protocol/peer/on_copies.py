@@ -116,7 +116,7 @@ def remove(m: Machines, leaving: RemoveCopy, now: float) -> Out:
     out: Out = []
     if newest:
         m.rules.forget(record.key)
-        out += [] if m.catalog.is_over(record.key) else m.flags.evict(record)
+        out += [] if m.catalog.is_unlisted(record.key) else m.flags.evict(record)
     out += m.earlier.removed(leaving) + no_longer_held(m, record, now)
     event = ArtifactEvicted(record.key.text, record.sequence, leaving.reason, names)
     return [*out, Evict(record), Tell(event)]

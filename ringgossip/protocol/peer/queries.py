@@ -85,7 +85,7 @@ class Queries(MemberQueries):
         self.named = m.catalog.named
         self.latest = m.catalog.latest
         self.unlisted = m.catalog.unlisted  # why a record is not listed; empty if it is
-        self.is_over = m.catalog.is_over
+        self.is_unlisted = m.catalog.is_unlisted
         self.set_root = m.catalog.added_root
         self.is_beyond_count = m.retention_rules.is_beyond_count
         pointing = Pointing(context, m.choice, m.history)
@@ -114,7 +114,6 @@ class Queries(MemberQueries):
         # Copies in the cluster.
         self.confirmed_holders = m.replica_map.confirmed  # holders of this version or a later one
         self.lost = m.survivors.lost
-        self.only_here = m.repair.only_here
         self.missing_copies = m.repair.missing_copies
         self.artifact = views.artifact_view
         self.artifacts = views.artifacts

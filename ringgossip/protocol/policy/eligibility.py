@@ -1,6 +1,6 @@
 """Decide whether a peer may receive a kind of data: yes, or no with a reason.
 
-The rules see a peer as a `Candidate`, built from its signed node metadata (`Card`) or, for this node, from
+The rules see a peer as a `Candidate`, built from its signed node metadata or, for this node, from
 its settings. Each peer advertises which kinds it refuses and why, and the others trust that, so all peers
 with the same metadata reach the same decision.
 

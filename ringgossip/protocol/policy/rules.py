@@ -1,7 +1,7 @@
 """This node's replication policy: what it wants, which peers it pushes to, and in what order.
 
 The decisions are made by `eligibility`, `wanting` and `weights`. This state machine keeps their inputs:
-candidates built from node metadata (`Card`), one `Census` per kind (cached until any metadata changes), the
+candidates built from node metadata, one `Census` per kind (cached until any metadata changes), the
 requested artifacts, and whether our disk is too full. When membership changes, the catalog is rescanned in
 small batches.
 

@@ -2,7 +2,7 @@
 
 A peer wants an artifact that it may receive if (a) its role wants the kind or one of its filters matches, (b)
 it was chosen as a holder because (a) yields too few copies, or (c) it was requested there. Each peer decides
-locally from the same node metadata (`Card`), and all reach the same answer: weighted rendezvous hashing needs
+locally from the same node metadata, and all reach the same answer: weighted rendezvous hashing needs
 no coordination, and when a member leaves only its copies move.
 
 Copies are counted per failure domain. A storage group is one domain, and the origin's own domain does not

@@ -309,7 +309,7 @@ class EarlierVersions:
                 record = next(iter(queue.records))
                 if self._transfer.is_progressing(record, now):
                     queue.until = now + _GIVE_UP
-                if now < queue.until and not self._is_covered(record) and not self._catalog.is_over(key):
+                if now < queue.until and not self._is_covered(record) and not self._catalog.is_unlisted(key):
                     self._versions.expect_predecessor(record)
                     out += self._history.fetch(record, now)
                     break

@@ -87,7 +87,9 @@ class Guard:
     def _awaits_collector(self, record: Record) -> bool:
         if not self._rules.settings.collects or not KINDS[record.kind].has_games or record in self._collected:
             return False
-        return not (record.is_jsonl or self._catalog.is_over(record.key) or self._catalog.unlisted(record))
+        return not (
+            record.is_jsonl or self._catalog.is_unlisted(record.key) or self._catalog.unlisted(record)
+        )
 
     # --- copies -----------------------------------------------------------------------------------
 
@@ -146,7 +148,7 @@ class Guard:
                 if other.sequence > record.sequence:
                     return False
             elif not is_bundle(other):
-                theirs, is_listed = other.life, not self._catalog.is_over(other.key)
+                theirs, is_listed = other.life, not self._catalog.is_unlisted(other.key)
                 is_later = (theirs.saved_at, theirs.modified_ns, other.name) > (
                     life.saved_at,
                     life.modified_ns,

@@ -164,7 +164,7 @@ class Versions:
         self._predecessors = 0
         self._unsettled: dict[ArtifactKey, None] = {}  # artifacts with a superseded version to check
         self._leases: dict[Record, float] = {}  # record -> expiry time, earliest first
-        self._to_pin: dict[ArtifactKey, Record] = {}  # see `pin_when_superseded`
+        self._to_keep: dict[ArtifactKey, Record] = {}  # see `keep_when_superseded`
         self._check_at = NEVER
 
     def restore(self, holdings: tuple[Record, ...], history: Container[Record] = ()) -> None:
@@ -219,9 +219,9 @@ class Versions:
     def _superseded(self, key: ArtifactKey) -> list[Record]:
         return [one for one, reason in self._older.get(key, {}).items() if reason is not Reason.PREDECESSOR]
 
-    def pin_when_superseded(self, record: Record) -> None:
+    def keep_when_superseded(self, record: Record) -> None:
         """Keep a version whatever its successor is, because a version between the two lacked some games."""
-        self._to_pin[record.key] = record
+        self._to_keep[record.key] = record
 
     def expect_predecessor(self, record: Record, is_expected: bool = True) -> None:
         """Keep a version as a predecessor when it arrives, also if a newer one is already here."""
@@ -296,7 +296,7 @@ class Versions:
         before = self._visible.get(record.key)
         if before is None or before.sequence > record.sequence:
             return None
-        if before != record and self._to_pin.get(record.key) == before:
+        if before != record and self._to_keep.get(record.key) == before:
             return "a version between the two had fewer games"
         return why_shrunk(before, record)
 
@@ -327,10 +327,10 @@ class Versions:
         self._remove_older(record)
         if before is None:
             self._mark(record.key, Reason.PASSING, now)
-        if before is not None and self._to_pin.get(record.key) == before:
-            del self._to_pin[record.key]
+        if before is not None and self._to_keep.get(record.key) == before:
+            del self._to_keep[record.key]
         if record in self._inventory.as_predecessors:
-            self.pin_when_superseded(record)
+            self.keep_when_superseded(record)
         if before is not None and before.sequence == record.sequence:
             self._inventory.remove(before)
             return before

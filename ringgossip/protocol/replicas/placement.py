@@ -258,7 +258,7 @@ class Placement:
         The chosen holders come first.
         """
         me, copies = self._rules.myself(), self._rules.settings.copies_of(record.kind)
-        if not me.zone or not copies or self._catalog.is_over(record.key):
+        if not me.zone or not copies or self._catalog.is_unlisted(record.key):
             return []
         holders = (peer for peer in self.living(self.confirmed(record)) if peer != self._me)
         others = [one for one in map(self._rules.candidate, holders) if one is not None]

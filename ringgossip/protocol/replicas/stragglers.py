@@ -47,7 +47,7 @@ class Stragglers:
         return is_wanted and self._transfer.is_progressing(record, now)
 
     def _stop(self, record: Record, now: float) -> Out:
-        return self._transfer.ended(record.key, now) if self._catalog.is_over(record.key) else []
+        return self._transfer.ended(record.key, now) if self._catalog.is_unlisted(record.key) else []
 
     def wake(self, now: float) -> Out:
         """Give up the downloads that have stalled, and forget those that have ended."""

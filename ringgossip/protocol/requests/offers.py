@@ -54,7 +54,7 @@ class PendingOffers:
             # Drop the oldest, so that a node that never returns cannot block offers to the others.
             oldest = next(iter(self._offers))
             first, (number, _) = next(iter(self._offers[oldest].items()))
-            out = self.over(oldest, first, number)
+            out = self.drop(oldest, first, number)
         self._count += not known
         self._offers.setdefault(node, {})[key] = (sequence, priority)
         return out
@@ -68,7 +68,7 @@ class PendingOffers:
         stored = flag_rows.store_offer(node, record.key, sequence, urgent)
         return [*self._put(node, record.key, sequence, urgent), stored]
 
-    def over(self, node: str, key: ArtifactKey, sequence: int) -> Out:
+    def drop(self, node: str, key: ArtifactKey, sequence: int) -> Out:
         """Drop the pending offer, because `node` answered it or has this version."""
         of_node = self._offers.get(node)
         if of_node is None or of_node.get(key, (sequence + 1, 0))[0] > sequence:
@@ -253,7 +253,7 @@ class Offers:
             if record is not None:
                 offers.setdefault(priority, []).append(entry_of(record))
             elif self._authorship.ready:
-                out += self._pending_offers.over(name, key, sequence)  # it is no longer listed
+                out += self._pending_offers.drop(name, key, sequence)  # it is no longer listed
         for priority, entries in offers.items():
             for start in range(0, len(entries), IN_ONE_OFFER):
                 part = b"".join(entries[start : start + IN_ONE_OFFER])
@@ -265,7 +265,7 @@ class Offers:
         record = self._catalog.with_key_hash(entry[:32]) if self._pending_offers else None
         if record is None:
             return []
-        return self._pending_offers.over(self._membership.name_of(peer), record.key, version_of(entry)[0])
+        return self._pending_offers.drop(self._membership.name_of(peer), record.key, version_of(entry)[0])
 
     # --- listing our versions ---------------------------------------------------------------------
 

@@ -215,7 +215,7 @@ class Checks:
             return
         if not disk.holds(key, event.sequence):
             self.fail("S6", node, f"counts a copy of {event.artifact} at {event.holder}, which has none")
-        if not disk.holds_synced(key, event.sequence) and not disk.lying:
+        if not disk.holds_synced(key, event.sequence) and not disk.ignores_sync:
             self.fail("S6", node, f"counts a copy of {event.artifact} at {event.holder} that is not synced")
 
     # --- before the disk acts -----------------------------------------------------------------
@@ -267,7 +267,7 @@ class Checks:
             self.fail("S2", node, f"evicts {holding.path}, which its user owns")
         others = [other for other in self._nodes if other is not node]
         # No copies are needed of withdrawn artifacts, or of those from a retired node.
-        if node.core is not None and node.core.query.is_over(record.key):
+        if node.core is not None and node.core.query.is_unlisted(record.key):
             return
         # For a predecessor or an author's snapshot, a later version elsewhere is no substitute.
         if not any(

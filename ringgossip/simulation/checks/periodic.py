@@ -141,7 +141,7 @@ class MemberChecks:
         self._seen: dict[tuple[int, int], dict[str, tuple[int, int]]] = {}
         # One shared tuple per distinct (boot, incarnation) pair, to save memory.
         self._beliefs: dict[tuple[int, int], tuple[int, int]] = {}
-        self._checked_at: dict[int, tuple[Member, ...]] = {}
+        self._last_members: dict[int, tuple[Member, ...]] = {}
         self._complaints: dict[tuple[int, int], int] = {}  # (observer, minute) -> `StrangerRefused` events
         # Suspicions that began while a partition separated observer and member. A death that follows such a
         # suspicion does not count as false.
@@ -237,9 +237,9 @@ class MemberChecks:
             if node.core is None:
                 continue
             boot, members = node.kernel.boot(node.index), node.core.query.members()
-            if self._checked_at.get(node.index) is members:
+            if self._last_members.get(node.index) is members:
                 continue  # This peer's member list has not changed since the last check.
-            self._checked_at[node.index] = members
+            self._last_members[node.index] = members
             for member in members:
                 self.believes(node, boot, member.name, (member.boot, member.incarnation))
                 if self._checks.node_named(member.name).stranger != node.stranger:

@@ -48,7 +48,7 @@ class Witness:
         checks.removals_are_judged = True
         for node in world.nodes:
             self._new_folder(node)
-        world.on_wipe.append(lambda node: self.check().wiped(node.name))
+        world.on_wipe.append(lambda node: self.updated_oracle().wiped(node.name))
         world.on_wipe.append(self._new_folder)
         world.before_boot.append(self._starts)
         checks.watch_before(Published, self._persisted)
@@ -63,7 +63,7 @@ class Witness:
         checks.watch(Abandon, self._abandons)
         checks.watch_event(ArtifactCompleted, self._arrived)
 
-    def check(self) -> Oracle:
+    def updated_oracle(self) -> Oracle:
         """Show the oracle the present state, and return it."""
         world, oracle, now = self._world, self.oracle, EPOCH + self._world.now
         boots = [world.kernel.boot(node.index) for node in world.nodes]
@@ -132,7 +132,7 @@ class Witness:
         self.oracle.fetched.add((node.name, key.name))
 
     def _persisted(self, node: Node, answer: Published) -> None:
-        record, oracle = answer.record, self.check()
+        record, oracle = answer.record, self.updated_oracle()
         cause, versions, known = self._asked.get(answer.ticket, (Cause.PEER, None, []))
         times = (
             one.life.published_at
@@ -158,11 +158,11 @@ class Witness:
     def _removes(self, node: Node, effect: Drop | Evict) -> None:
         holding = node.disk.holdings.get((effect.record.key, effect.record.sequence))
         if holding is not None and holding.record.root == effect.record.root:
-            self.check().removes(node.name, holding.record)
+            self.updated_oracle().removes(node.name, holding.record)
 
     def _drained(self, node: Node, effect: DrainAnswered) -> None:
         if not effect.report.below:
-            self.check().drained(node.name)
+            self.updated_oracle().drained(node.name)
 
     def _begins(self, node: Node, effect: Reserve) -> None:
         self._receiving[node.index, effect.record.root] = effect.record
@@ -172,7 +172,7 @@ class Witness:
         self._downloads[node.index].note(self._receiving[node.index, effect.root], EPOCH + self._world.now)
 
     def _completes(self, node: Node, effect: Finalise) -> None:
-        oracle, record = self.check(), effect.record
+        oracle, record = self.updated_oracle(), effect.record
         oracle.downloaded(node.name, record)
         self._downloads[node.index].ended(record, completed=True)
         rival = node.disk.holdings.get((record.key, record.sequence))
@@ -181,9 +181,9 @@ class Witness:
             oracle.removes(node.name, rival.record)
 
     def _arrived(self, node: Node, event: ArtifactCompleted) -> None:
-        self.check()  # The copy makes its version safe, even if its machine is lost a moment later.
+        self.updated_oracle()  # The copy makes its version safe, even if its machine is lost a moment later.
 
     def _abandons(self, node: Node, effect: Abandon) -> None:
         if (record := self._receiving.get((node.index, effect.root))) is not None:
-            self.check()
+            self.updated_oracle()
             self._downloads[node.index].ended(record, completed=False)

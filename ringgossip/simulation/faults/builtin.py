@@ -285,14 +285,14 @@ class LostWrites(Fault):
 
     def begin(self, world: World) -> End:
         node = world.nodes[self.peer]
-        node.disk.lying = True
+        node.disk.ignores_sync = True
         # This origin may now unknowingly sign two records with the same sequence.
         world.checks.forgetful[node.name] = None
 
         def cut() -> None:
-            if node.running and node.disk.lying:
+            if node.running and node.disk.ignores_sync:
                 world.crash(self.peer, machine=True)
-            node.disk.lying = False
+            node.disk.ignores_sync = False
 
         def end() -> None:
             cut()

@@ -41,7 +41,7 @@ class Users:
     def violations(self) -> Iterator[Violation]:
         """Yield what the oracle finds wrong with the cluster, if it has come to rest."""
         assert self.witness is not None
-        self.witness.check()
+        self.witness.updated_oracle()
         running = (node for node in self._world.nodes if node.running)
         return self.witness.outcome.violations(
             {node.name: self.chores[node.index].shown() for node in running}

@@ -262,7 +262,7 @@ def _still_wanted(world: World, times: Mapping[int, Sequence[tuple[int, float]]]
             node.index
             for node in there
             if node.core is not None
-            if not node.core.query.is_over(key) and node.name != record.origin
+            if not node.core.query.is_unlisted(key) and node.name != record.origin
             if not node.disk.holds(key, record.sequence) and node.core.query.wanting(record)
         ]
     return sum(
@@ -301,7 +301,7 @@ def _lost_with_machines(world: World) -> int:
         not any(node.disk.holds(publication.key, newest[publication.key.text]) for node in there)
         for publication in world.publications.values()
         if publication.record is not None and publication.record.sequence == newest[publication.key.text]
-        if not any(node.core is not None and node.core.query.is_over(publication.key) for node in there)
+        if not any(node.core is not None and node.core.query.is_unlisted(publication.key) for node in there)
     )
 
 

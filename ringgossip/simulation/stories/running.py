@@ -292,7 +292,7 @@ class Runner:
         if self._lifecycle is not None:
             self._lifecycle.check()
         if (witness := self.users.witness) is not None:
-            witness.check()
+            witness.updated_oracle()
             witness.outcome.note_ends()
         self.world.checks.user_files_untouched()
         for name, problems in self._story.hooks.always.items():

@@ -86,7 +86,7 @@ class Chores:
     def _collect(self, core: PeerCore) -> None:
         query = core.query
         held = (one for one in (*query.all_visible(), *query.kept()) if KINDS[one.kind].has_games)
-        read = [record for record in held if not query.is_over(record.key) and not query.unlisted(record)]
+        read = [record for record in held if not query.is_unlisted(record.key) and not query.unlisted(record)]
         self.collected.update(*(self._world.games.get(record.root, ()) for record in read))
         core.collector_read(read)
 

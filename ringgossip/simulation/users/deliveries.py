@@ -130,7 +130,7 @@ class Deliveries:
         self._entries[slot] = _Entry(
             record.key, record.sequence, record.stamp, is_link, epoch_of(record), taken, record, content
         )
-        oracle = self._witness.check()
+        oracle = self._witness.updated_oracle()
         self._witness.folder(self._node).placed(record, record.root if content is None else content.root)
         if not slot.origin and not (before and before.record and before.record.root == record.root):
             oracle.handed_out(self._node.name, record, EPOCH + self._world.now, delivered=True)

@@ -171,7 +171,7 @@ class User:
             return
         call = self._world.new_number()
         if witness is not None:
-            witness.check().asks_pin(
+            witness.updated_oracle().asks_pin(
                 node.name, key, call if pinned else None, self.published(name) is not None
             )
 
@@ -199,7 +199,7 @@ class User:
 
         def end(accepted: bool) -> None:
             if witness is not None:
-                witness.check().pinned(node.name, key, call, accepted)
+                witness.updated_oracle().pinned(node.name, key, call, accepted)
 
         restore(sign)
 
@@ -222,7 +222,7 @@ class User:
 
         def arrived(answer: answers.Arrived) -> None:
             if witness is not None and origin is None and answer.newer is None:
-                witness.check().handed_out(node.name, answer.record, asked_at, delivered=False)
+                witness.updated_oracle().handed_out(node.name, answer.record, asked_at, delivered=False)
 
         def fetch(record: Record) -> None:
             self.request("wait", answers.WaitRequest(*name, record.origin, None, record.sequence, timeout))
@@ -264,7 +264,7 @@ class User:
         def verified(record: Record) -> None:
             if self.files.all.get(name) == file:
                 if self._witness is not None:
-                    self._witness.check().offloads(key, file.manifest.root, copies, force)
+                    self._witness.updated_oracle().offloads(key, file.manifest.root, copies, force)
                 self._node.disk.sync()  # The core's note of the offload is on disk first.
                 self.files.delete(name)
                 self._node.give(VERB, 0, core.source_deleted, record)
@@ -290,7 +290,9 @@ class User:
         def collected(rows: list[answers.GcRow]) -> None:
             running.remove(force)
             if witness is not None:
-                witness.check().collected(node.name, [row.record for row in rows if not row.obstacle])
+                witness.updated_oracle().collected(
+                    node.name, [row.record for row in rows if not row.obstacle]
+                )
 
         own = frozenset(holding.record for holding in node.disk.holdings.values() if holding.of_user)
         self.request("gc", answers.GcRequest(False, force, own), collected)

@@ -92,7 +92,7 @@ class Copies:
             self.files.forget(gone)
             if gone.kind is not PlaceKind.USER:
                 with contextlib.suppress(OSError):
-                    sqlite_files.remove_journals(self.sidecars(record, gone.path))
+                    sqlite_files.remove_journals(self.journals(record, gone.path))
             if not keep(record, gone):
                 self.delete(gone)
         # The same content may also be stored in a second file, kept as a delta base.
@@ -188,12 +188,12 @@ class Copies:
 
         self.tidy(work)
 
-    def sidecars(self, record: Record, path: Path) -> list[Path]:
+    def journals(self, record: Record, path: Path) -> list[Path]:
         """Return the paths at which a reader's SQLite puts files beside this copy."""
         return [
             Path(f"{path}{suffix}")
             for suffix in (sqlite_files.JOURNAL_SUFFIXES if is_database(record) else ())
-            # Skip a sidecar name that is the name of another artifact.
+            # Skip a journal name that is the name of another artifact.
             if not self._table.versions(record.key._replace(name=record.name + suffix))
         ]
 

@@ -132,7 +132,7 @@ class Damage:
             if place.listing is not None:
                 self._copies.old_folders.remove(place.path, place.listing, damaged=keep)
             elif os.path.lexists(place.path):
-                sqlite_files.remove_journals(self._copies.sidecars(record, place.path))
+                sqlite_files.remove_journals(self._copies.journals(record, place.path))
                 (self._copies.layout.set_aside if keep or place.path.is_dir() else remove)(place.path)
             with self._lock:
                 self._damaged.pop(record.key, None)
