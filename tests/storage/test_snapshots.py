@@ -75,7 +75,7 @@ def test_snapshot_beside_a_writer_is_an_intact_committed_state(
 def test_checkpoint_during_a_kernel_copy_does_not_tear_it(helper: SnapshotHelper, tmp_path: Path) -> None:
     source = tmp_path / "games.db"
     rng = random.Random(1)
-    stopped = threading.Event()
+    stopped, committed = threading.Event(), threading.Event()
     with sqlite3.connect(source) as made:
         made.execute("PRAGMA journal_mode=WAL")
         made.execute("CREATE TABLE games (id INTEGER PRIMARY KEY, balance INTEGER, body BLOB)")
@@ -95,15 +95,18 @@ def test_checkpoint_during_a_kernel_copy_does_not_tear_it(helper: SnapshotHelper
                     (amount, rng.randrange(4000)),
                 )
             writer.execute("COMMIT")
+            committed.set()
             writer.execute(f"PRAGMA wal_checkpoint({rng.choice(['PASSIVE', 'RESTART', 'TRUNCATE'])})")
         writer.close()
 
     writing = threading.Thread(target=write)
     writing.start()
     try:
-        taken = [
-            helper.snapshot(source, tmp_path / f"copy{number}", chunk_size=CHUNK) for number in range(20)
-        ]
+        taken = []
+        for number in range(20):
+            committed.clear()
+            assert committed.wait(TIMEOUT)  # However slow the writer is, each snapshot has new content.
+            taken.append(helper.snapshot(source, tmp_path / f"copy{number}", chunk_size=CHUNK))
     finally:
         stopped.set()
         writing.join()

@@ -6,7 +6,6 @@ from ringgossip.config.settings import DeliverRule
 from ringgossip.content.pointers import Target, target_of
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.kinds import KINDS
-from ringgossip.protocol.catalog.rollback import is_rollback
 from ringgossip.simulation.oracle.safety import Oracle, Violation, label
 
 _GUARANTEE = "folders_right"
@@ -59,7 +58,7 @@ class Folder:
     def _overtakes_pointer(self, before: Record, record: Record) -> bool:
         """Return whether new content replaces the target of a pointer that no author has touched since."""
         ledger = self._ledger
-        if before.key != record.key or before.root == record.root or is_rollback(record):
+        if before.key != record.key or before.root == record.root or "rollback_of" in record.metadata:
             return False
         return not ledger.may_be_ended(before) and any(
             target_of(one) == _content(before)
