@@ -478,10 +478,17 @@ def revoke_command(
     machine. No file is moved or deleted on any node. To readmit NODE, enroll it again.
     """
     from ringgossip.identity.authority import retire
+    from ringgossip.identity.certificate import MAX_GENERATION, TOKEN_NAMES
 
     authority, data = locate(authority, data, output)
     name = name_of_token(name)
-    deliver(retire(authority, name, replaced=replaced)[0], name, output, data, as_json)
+    order, generation = retire(authority, name, replaced=replaced)
+    deliver(order, name, output, data, as_json)
+    if generation == MAX_GENERATION and not name.startswith(TOKEN_NAMES):
+        note(
+            f"warning: the token with which {name} joined still admits machines. If that machine was stolen, "
+            "also revoke the token, and give the others a new one"
+        )
 
 
 def name_of_token(given: str) -> str:

@@ -51,7 +51,7 @@ PARTS = {
     },
     "Concepts": {
         "concepts": "the glossary and the guarantees",
-        "placement": "which node gets what: roles, filters, copies and zones",
+        "placement": "which node gets what: roles, copies, and traffic between regions",
         "lifecycle": "which version you get, and what is deleted when",
         "security": "rights, quotas and the threat model",
     },

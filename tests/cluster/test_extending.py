@@ -58,5 +58,6 @@ def test_revoke_takes_any_joined_name_and_says_when_no_member_has_it(
     typo = run("revoke", cluster.authority, name[:-1] + "ab"[name[-1] == "a"], "--data", one.data)
     assert f"did you mean {name}?" in typo.stderr and "is shut out" not in typo.stdout
     assert "did you mean" in run("revoke", cluster.authority, "the-coordinatorrr", "-o", "-").stderr
-    assert f"{name} is shut out" in run("revoke", cluster.authority, name, "--data", one.data).stdout
+    revoked = run("revoke", cluster.authority, name, "--data", one.data)
+    assert f"{name} is shut out" in revoked.stdout and "revoke the token" in revoked.stderr
     until(lambda: spot.events("CertificateExpires", not_after=0), "the node to hear of it")
