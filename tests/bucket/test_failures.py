@@ -105,7 +105,7 @@ def test_each_failure_is_one_line_and_peers_still_replicate(
                     patch.delenv("AWS_SECRET_ACCESS_KEY")
                 elif name == "hung":
                     patch.setenv("AWS_SESSION_TOKEN", token)
-                nodes[name].start(wait=False, **({"program": IMPATIENT} if name == "hung" else {}))
+                nodes[name].start(wait=False, constants=IMPATIENT if name == "hung" else None)
         cluster.meet(*(node.ready() for node in nodes.values()))
 
         for node in nodes.values():
