@@ -38,8 +38,8 @@ class Facts:
     last_completed: float | None
     succeeded: int  # How many of the most recent downloads succeeded.
     failed: int
-    proven: int
-    disproven: int
+    verified: int
+    rejected: int
     worst_server: str  # the member that served the most bad chunks, or empty
     stalled: tuple[str, str, Stall] | None  # (artifact, reason, cause)
     storage: tuple[str, float] | None  # (last storage error, its time)
@@ -67,8 +67,8 @@ def problems_in(facts: Facts) -> Iterator[Problem]:
     if facts.storage is not None and facts.now - facts.storage[1] <= window:
         text, remedy = f"the disk: {facts.storage[0]}", "the peer resumes once the disk works"
         yield problem("disk_failed" if facts.missing and not facts.moving else "disk_error", text, remedy)
-    if facts.disproven > 0.1 * (facts.proven + facts.disproven):
-        text = f"{facts.disproven} of the last {facts.proven + facts.disproven} verifications failed"
+    if facts.rejected > 0.1 * (facts.verified + facts.rejected):
+        text = f"{facts.rejected} of the last {facts.verified + facts.rejected} verifications failed"
         if facts.worst_server:
             yield problem("bad_chunks", f"{text}, most of them from {facts.worst_server}", "check its disk")
         else:
@@ -90,7 +90,7 @@ def _not_arriving(facts: Facts, window: float) -> Iterator[Problem]:
         remedy = "bring a holder back: `ringgossip artifacts` lists the holders"
         if facts.stalled and facts.stalled[2] is Stall.BUDGET:
             remedy = "wait, or raise `budget:` there and send SIGHUP"
-        text = f"nothing arrived for {quiet:.0f} s while {_things(facts.missing)} missing"
+        text = f"nothing arrived for {quiet:.0f} s while {_artifacts_are(facts.missing)} missing"
         yield problem("nothing_arrives", f"{text} ({why or 'no reachable node serves them'})", remedy)
     elif facts.failed > facts.succeeded / 2:
         text = f"{facts.failed} of the last {facts.succeeded + facts.failed} transfers failed"
@@ -139,7 +139,7 @@ def summary_of(facts: Facts, listed: int, here: int) -> str:
 
 def _coming(facts: Facts) -> str:
     why = f" ({facts.stalled[0]} is stalled: {facts.stalled[1]})" if facts.stalled else ""
-    return f"{_things(facts.missing)} on the way{why}"
+    return f"{_artifacts_are(facts.missing)} on the way{why}"
 
 
 def _held(count: int, here: int) -> str:
@@ -150,7 +150,7 @@ def _held(count: int, here: int) -> str:
     return "the only artifact here" if count == 1 else f"all {count} artifacts here"
 
 
-def _things(count: int) -> str:
+def _artifacts_are(count: int) -> str:
     return count_text(count, "artifact is", "artifacts are")
 
 
@@ -196,8 +196,8 @@ class Watch:
             last_completed=tally.last_completed,
             succeeded=sum(tally.outcomes.values()),
             failed=len(tally.outcomes) - sum(tally.outcomes.values()),
-            proven=sum(tally.proofs),
-            disproven=len(tally.proofs) - sum(tally.proofs),
+            verified=sum(tally.verifications),
+            rejected=len(tally.verifications) - sum(tally.verifications),
             worst_server=max(tally.bad_chunks, key=tally.bad_chunks.__getitem__, default=""),
             stalled=None if stalled is None else (stalled[0], stalled[1].text, self._stall_cause(stalled[0])),
             refused=self._refused(members),

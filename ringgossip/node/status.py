@@ -210,7 +210,7 @@ class Monitor:
             "lost": self._engine.core.query.lost(),
             "recent_successes": facts.succeeded,
             "recent_failures": facts.failed,
-            "recent_bad": facts.disproven,
+            "recent_bad": facts.rejected,
             "disk": None if facts.storage is None else facts.storage[0],
         }
         return health_of(self.problems(facts), summary_of(facts, listed, here), details)

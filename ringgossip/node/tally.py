@@ -82,7 +82,8 @@ class Tally:
         self.durations: dict[str, Durations] = {}
         self.events: Counter[str] = Counter()
         self.outcomes: dict[str, bool] = {}  # recent downloads, by artifact; True if completed
-        self.proofs: deque[bool] = deque(maxlen=_RECENT)  # True: verified artifact; False: bad chunk or file
+        # True for a verified artifact, False for a bad chunk or file.
+        self.verifications: deque[bool] = deque(maxlen=_RECENT)
         self.last_completed: float | None = None
         self.stalled: dict[str, Noted] = {}
         self.storage: Noted | None = None
@@ -110,7 +111,7 @@ class Tally:
             case ArtifactCompleted():
                 self._completed(event, now)
             case ArtifactRejected():
-                self.proofs.append(False)
+                self.verifications.append(False)
                 self._failed(event.artifact)
                 self._began.pop(event.artifact, None)
                 self.stalled.pop(event.artifact, None)
@@ -122,7 +123,7 @@ class Tally:
                 size = self._sizes.get(event.artifact, 0)
                 self._count(self.bytes, (_kind(event.artifact), event.holder, SENT), size)
             case BadChunk():
-                self.proofs.append(False)
+                self.verifications.append(False)
                 self._count(self.failures, (_kind(event.artifact), event.name, RECEIVED), 1)
                 if len(self.bad_chunks) < _MAX_LABELS:
                     self.bad_chunks[event.name] += 1
@@ -170,7 +171,7 @@ class Tally:
     def _completed(self, event: ArtifactCompleted, now: float) -> None:
         kind, origin = _kind(event.artifact), _origin(event.artifact)
         _keep(self.outcomes, event.artifact, True, _RECENT)
-        self.proofs.append(True)
+        self.verifications.append(True)
         self.last_completed = now
         # A completed download shows that the disk works again.
         self.storage = None

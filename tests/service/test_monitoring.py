@@ -82,7 +82,7 @@ def test_bad_chunks_and_rejected_files_are_failed_verifications() -> None:
     counted.hear(events.BadChunk("vast-2", MODEL, 7))
     counted.hear(events.ArtifactRejected(MODEL, 1, "torn"))
     counted.hear(events.ArtifactCompleted(MODEL, 2, 5000, "/r"))
-    assert list(counted.proofs) == [False, False, True]
+    assert list(counted.verifications) == [False, False, True]
     assert counted.bad_chunks == {"vast-2": 1}
     assert counted.failures[("models", "vast-2", RECEIVED)] == 1
 

@@ -209,8 +209,7 @@ class Lifecycle:
         return out + self.drop(pull, keep=True, now=now)
 
     def refuse(self, pull: Pull, reason: str, keep: bool, now: float) -> Out:
-        """Stop a download whose content is invalid, for good."""
-        over = self._backlog.backoff.clear(pull.record.key) + self.delete_partials(
-            self._backlog.quotas.discard(pull.record.key)
-        )
-        return [*over, *self._backlog.reject(pull.record, reason), *self.drop(pull, keep, now)]
+        """Stop a download whose content is invalid, and do not retry it."""
+        out = self._backlog.backoff.clear(pull.record.key)
+        out += self.delete_partials(self._backlog.quotas.discard(pull.record.key))
+        return [*out, *self._backlog.reject(pull.record, reason), *self.drop(pull, keep, now)]

@@ -150,7 +150,7 @@ def _retired(m: Machines, proof: NodeCertificate) -> Problem:
     # A token node's name is tied to its key, so it needs a new key to rejoin.
     ends = ours.grant is not None and proof.name == ours.name
     remedy = "without the folder `credentials` in its data it joins anew" if ends else ours.renewal
-    return problem("node_retired", f"{why_ended(proof)}: nobody links with this peer any more", remedy)
+    return problem("node_retired", f"{why_ended(proof)}: all members refuse this peer", remedy)
 
 
 def why_invalid(m: Machines, peer: PeerId) -> str:
