@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from cluster import Cluster, Node, everywhere
 from deliveries import arrives, publish
-from releases import python_of
+from releases import each_release, python_of
 from waiting import TIMEOUT, until
 
 from ringgossip.content.record import Life, make_record
@@ -49,6 +49,25 @@ def write_ended(node: Node, author: Credentials, count: int, sequence: int, with
 
 def known(node: Node) -> int:
     return len(node.client.artifacts(unlisted=True))
+
+
+@pytest.mark.slow
+@each_release
+def test_released_newcomer_gets_listed_and_archived_records(
+    cluster: Cluster, tmp_path: Path, version: str
+) -> None:
+    """The listed records come first, followed by an empty `Records`, which no release used to get."""
+    ours, old = cluster.node("ours"), cluster.node("old")
+    gone = Credentials.load(enroll(cluster.authority, "gone", tmp_path / "gone"))
+    ours.start().stop()
+    write_ended(ours, gone, COUNT, sequence=5)
+    write_ended(ours, gone, 1, sequence=6, withdrawn=False)
+    (tmp_path / "hasty.py").write_text(HASTY)
+    ours.start(program=(str(tmp_path / "hasty.py"),))
+    until(lambda: ours.logs("archived"))
+    old.start(python=python_of(version))
+    until(lambda: old.counter("records_admitted") == COUNT)
+    assert old.counter("protocol_errors") == ours.counter("protocol_errors") == 0
 
 
 @pytest.mark.slow

@@ -133,6 +133,8 @@ async def test_expiry_message_counts_days(nodes) -> None:
     assert housekeeping.expiry(certificate, certificate.not_after - time.time(), Path("/x")) is None
     assert "in 20 days" in housekeeping.expiry(certificate, 20 * 86400.0, Path("/x")).text
     assert "in a day" in housekeeping.expiry(certificate, 86500.0, Path("/x")).text
+    codes = [housekeeping.expiry(certificate, left, Path("/x")).code for left in (1.0, 0.0)]
+    assert codes == ["certificate_expires", "certificate_expired"]
 
 
 async def test_removed_data_folder_is_reported(config, monkeypatch) -> None:

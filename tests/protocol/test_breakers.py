@@ -270,6 +270,7 @@ def test_one_sided_partition_opens_breaker_and_healing_closes_it() -> None:
     assert (answer.code, answer.hindrance) == ("role", "breaker")
     assert says(answer.sentence, "n0, the only node ... timed out ... again")
     assert core(world, 1).query.held_back(world.now) is not None
+    assert "holders_unreachable" in [one.code for one in core(world, 1).query.problems(world.now)]
     world.run(115.0 - world.now)
     assert "n1" in holders(world, "models", "n0", "best.pth")
     assert len(told(world, 1, BreakerClosed)) == 1

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 from cores import core, world_of
 
-from ringgossip.config.settings import Budget
+from ringgossip.config.settings import Budget, RetentionRule
 from ringgossip.content.record import ArtifactKey
 from ringgossip.protocol.explaining import Stall
 from ringgossip.protocol.settings import RuleSettings
@@ -33,3 +33,31 @@ def test_artifact_that_reaches_no_other_node_is_an_error_after_ten_minutes() -> 
     [found] = [one for one in core(world, 0).query.problems(world.nodes[0].clock()) if one.degrades]
     assert found.code == "no_other_copy" and KEY.text in found.text
     assert core(world, 1).query.stall_cause(KEY) is Stall.FAILURE
+
+
+def codes(world, index: int) -> list[str]:
+    return [one.code for one in core(world, index).query.problems(world.nodes[index].clock())]
+
+
+def test_count_that_cannot_expire_for_lack_of_copies_is_reported() -> None:
+    giver = replace(TAKER, retention=(RetentionRule(kind="models", match="*.pth", newest=1),))
+    slow = replace(TAKER, bandwidth=replace(TAKER.bandwidth, receive_bytes_per_second=1000.0))
+    world = world_of(PeerSpec("giver", rules=giver), PeerSpec("taker", rules=slow))
+    for name in ("a.pth", "b.pth"):
+        world.publish(0, "models", name, size=50_000_000)
+        world.run(5.0)
+    assert "newest_blocked" not in codes(world, 0)
+    world.run(700.0)
+    assert "newest_blocked" in codes(world, 0)
+
+
+def test_lifetime_that_passes_without_a_confirmed_clock_is_reported() -> None:
+    giver = replace(TAKER, retention=(RetentionRule(kind="models", match="*.pth", seconds=60),))
+    world = world_of(PeerSpec("giver", rules=giver), PeerSpec("taker", rules=TAKER))
+    world.publish(0, "models", KEY.name, size=1000)
+    world.run(5.0)
+    world.crash(1)
+    world.run(30.0)
+    assert "expiry_blocked" not in codes(world, 0)
+    world.run(700.0)
+    assert "expiry_blocked" in codes(world, 0)
