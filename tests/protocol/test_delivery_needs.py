@@ -1,5 +1,6 @@
 """`keep:` withholds only history from `deliver:`, and `status` names it."""
 
+import math
 from dataclasses import replace
 from functools import partial
 
@@ -26,6 +27,10 @@ class Folder:
         self.world = world_of(*[PeerSpec(f"n{index}", rules=one) for index, one in enumerate(rules)])
         self.kind, self.links, self.is_blocked = kind, links, False
         self.files: dict[str, Record] = {}
+        self.began_at = math.inf
+
+    def since(self, slot):
+        return self.began_at
 
     def slot_of(self, key):
         return Slot.of(key)
@@ -38,6 +43,7 @@ class Folder:
 
     def run(self, seconds: int) -> None:
         peer = core(self.world, READER)
+        self.began_at = min(self.began_at, self.world.nodes[READER].clock.wall())
         is_there = partial(peer.query.is_target_there, self, [self])
         for _ in range(seconds // 5):
             for slot in [Slot.of(record.key) for record in peer.query.records()]:
@@ -86,10 +92,28 @@ def test_history_is_withheld_and_named_but_a_delivered_path_is_updated():
     folder.run(10)
     folder.stop()
     folder.publish("best", "old", "new", size=20 * KB)
+    folder.began_at = math.inf  # Its rule is changed.
     folder.start()
     assert {name: one.sequence for name, one in folder.files.items()} == {"best": 2, "new": 1}
     assert "models/n0/old" in folder.problem("keep_withholds")
     assert "best" not in folder.problem("keep_withholds")
+
+
+def test_what_is_published_during_downtime_is_delivered():
+    folder = Folder(newest=1)
+    folder.run(10)
+    folder.stop()
+    folder.publish(*"abc")
+    folder.start()
+    assert (sorted(folder.files), folder.replicas()) == (list("abc"), ["c"])
+
+
+def test_rule_that_began_under_a_wrong_clock_withholds_nothing_new():
+    folder = Folder(bytes=KB)
+    folder.since = lambda slot: folder.began_at + 86_400
+    folder.publish("a")
+    folder.run(20)
+    assert list(folder.files) == ["a"]
 
 
 def test_links_follow_keep():
@@ -118,6 +142,16 @@ def test_growing_log_keeps_its_replica_until_it_rests():
     folder.run(200)
     assert (folder.files["log"].size, folder.replicas()) == (20 * KB, ["log"])
     folder.run(600)
+    assert folder.replicas() == []
+
+
+def test_log_with_long_pauses_keeps_its_replica_for_twice_as_long():
+    folder = Folder("files", bytes=KB)
+    for size in (10 * KB, 20 * KB):
+        folder.publish("log", size=size)
+        folder.run(900)
+    assert folder.replicas() == ["log"]
+    folder.run(1200)
     assert folder.replicas() == []
 
 

@@ -34,6 +34,7 @@ from ringgossip.storage.delivery.folder import (
     Unsettled,
     is_independent,
 )
+from ringgossip.storage.delivery.ledger import Ledger
 from ringgossip.storage.delivery.staging import LANES, Staging
 from ringgossip.storage.disk import only
 from ringgossip.storage.folders import FolderFiles, list_folder
@@ -589,3 +590,14 @@ def test_staging_moves_inside_when_a_remade_folder_is_on_another_mount(tmp_path:
     monkeypatch.setattr(Path, "rename", refuse)
     staging.prepare()
     assert staging.lanes[0].new.parent == tmp_path / "out"
+
+
+def test_rule_keeps_its_start_across_restarts_until_it_is_removed(tmp_path: Path) -> None:
+    def start(now: float, *rules: str) -> dict[str, float]:
+        with closing(Ledger(tmp_path / "ledger.db")) as ledger:
+            return ledger.apply_rules(rules, now)
+
+    assert start(1.0, "a") == {"a": 1.0}
+    assert start(2.0, "a", "b") == {"a": 1.0, "b": 2.0}
+    assert start(3.0, "b") == {"b": 2.0}
+    assert start(4.0, "a", "b") == {"a": 4.0, "b": 2.0}

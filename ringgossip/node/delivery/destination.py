@@ -7,7 +7,9 @@ finds those that another program deleted or modified.
 """
 
 import contextlib
+import json
 import math
+import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -140,6 +142,7 @@ class Destination:
         self._awaiting: dict[Slot, list[Target]] = {}  # pointers, with the targets that are missing
         self._may_have_older: dict[Slot, None] = {}  # those for which other nodes have yet to be asked
         self._waiters: dict[Slot, list[_Waiter]] = {}
+        self._since: dict[str, float] = {}  # the Unix time at which each rule first applied, by `_identity`
         self._is_laid_out = False  # whether the ledger's paths were compared with the rules in effect
         self._wake = trio.Event()
 
@@ -250,6 +253,11 @@ class Destination:
             roots += [*entry.taken, *(content.root for content in entry.contents if entry.signature)]
         return any(one.startswith(root) for one in roots)
 
+    def since(self, slot: Slot) -> float:
+        """Return the Unix time at which a slot's rule first applied, also in an earlier run; else inf."""
+        rule = self.rule_for(slot)
+        return math.inf if rule is None else self._since.get(_identity(rule), math.inf)
+
     def _satisfies(self, slot: Slot, waiter: _Waiter) -> bool:
         shown = self._users.get(slot.path) or self._entry(slot)
         if shown is None or slot in self._pending:
@@ -276,6 +284,7 @@ class Destination:
             now = trio.current_time()
             if not self._is_laid_out:
                 self._is_laid_out = True
+                await self._note_rules(files)
                 await self._remove_misplaced(files)
             if now >= sweep_at:
                 await self._sweep(files)
@@ -302,6 +311,13 @@ class Destination:
             else:
                 self._report("", "")
                 return files
+
+    async def _note_rules(self, files: DeliveryFolder) -> None:
+        rules = [_identity(rule) for rule in self._engine.config.deliver if rule.folder == self.folder]
+        try:
+            self._since = await self._thread.call(partial(files.ledger.apply_rules, rules, time.time()))
+        except OperationFailed as error:
+            log.warning("%s; `keep:` may withhold what was published before this start", error)
 
     async def _remove_misplaced(self, files: DeliveryFolder) -> None:
         """Remove what was delivered with another `by_node`, or programs would find it twice."""
@@ -725,6 +741,11 @@ def _carry_out(files: DeliveryFolder, jobs: Sequence[Callable[[], Order | None]]
     orders = one_by_one(list(jobs))
     outcomes = iter(files.deliver_all([one for one in orders if isinstance(one, Order)]))
     return [next(outcomes) if isinstance(one, Order) else one or False for one in orders]
+
+
+def _identity(rule: DeliverRule) -> str:
+    """Return what decides which names a rule needs. If that changes, the rule counts as a new one."""
+    return json.dumps([rule.kind, rule.match, rule.links])
 
 
 def _age(path: str, entry: Entry) -> tuple[int, int, str]:

@@ -29,6 +29,9 @@ class Folder(Protocol):
     def has(self, slot: Slot, root: str) -> bool:
         """Return whether a content whose root begins like this, in hex, was put into a slot."""
 
+    def since(self, slot: Slot) -> float:
+        """Return the Unix time at which a slot's rule first applied, also in an earlier run; else inf."""
+
 
 def first_usable(versions: Iterable[Record], delivered: Stamped | None, is_there: IsThere) -> Record | None:
     """Return the newest version whose target is there, unless that would be a step back."""

@@ -1,9 +1,13 @@
 """Where `keep:` meets `deliver:`.
 
 `keep:` limits replicas, and from a folder of copies it withholds only history: names that the folder never
-had, and that were published before this peer started. Any other version that the folder lacks is *needed*: it
-is downloaded whatever `keep:` says, and not evicted until it is delivered. So are its sidecars and, for a
-pointer, its target. Links end with their replicas, so they follow `keep:`. `status` names what is withheld.
+had, and that were published before its rule first applied and before this peer started. What appears while
+the peer is down is no history. Any other version that the folder lacks is *needed*: it is downloaded whatever
+`keep:` says, and not evicted until it is delivered. So are its sidecars and, for a pointer, its target. Links
+end with their replicas, so they follow `keep:`. `status` names what is withheld.
+
+Without a replica, an append costs all bytes of a file. So a growing file keeps its replica for twice its
+longest pause.
 
 Nothing here is stored: a driver reports each path again after a restart or a reload.
 """
@@ -11,7 +15,7 @@ Nothing here is stored: a driver reports each path again after a restart or a re
 from collections import Counter
 from collections.abc import Container, Iterator
 from itertools import islice
-from typing import Final
+from typing import Final, NamedTuple
 
 from ringgossip._base.text import names_text
 from ringgossip.content.order import is_older
@@ -26,6 +30,14 @@ from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import Out
 
 _MAX_COUNTED: Final = 1000  # withheld versions that one call of `status` counts
+_MAX_PAUSE: Final = 43_200.0  # seconds after which a file no longer counts as growing
+
+
+class _Growth(NamedTuple):
+    """When a live file last changed, and for how many seconds from then it keeps its replica."""
+
+    at: float
+    linger: float
 
 
 def _content(record: Record) -> Target:
@@ -46,16 +58,22 @@ class DeliveryNeeds:
         self._choice = choice
         self._lacking: dict[tuple[Folder, Slot], tuple[Record, tuple[Target, ...]]] = {}  # with its needs
         self._needed: Counter[Target] = Counter()
-        self._growing: dict[ArtifactKey, float] = {}  # until when a delivered live file keeps its replica
+        self._growth: dict[ArtifactKey, _Growth] = {}
 
     def is_needed(self, record: Record) -> bool:
         """Return whether a folder waits for this content."""
         return bool(self._needed) and record.origin != self._name and _content(record) in self._needed
 
     def growing(self, now: float) -> Container[ArtifactKey]:
-        """Return the delivered files that have just grown. Without a replica, an append costs all bytes."""
-        self._growing = {key: until for key, until in self._growing.items() if now < until}
-        return self._growing
+        """Return the delivered files that are expected to grow again."""
+        recent = self._growth.items()
+        self._growth = {key: one for key, one in recent if now < one.at + max(one.linger, _MAX_PAUSE)}
+        return {key for key, one in self._growth.items() if now < one.at + one.linger}
+
+    def _grows(self, record: Record, now: float) -> None:
+        last = self._growth.get(record.key, _Growth(now, 0.0))
+        linger = max(self._linger, last.linger, 2 * min(now - last.at, _MAX_PAUSE))
+        self._growth[record.key] = _Growth(now, linger if record.sequence > 1 else 0.0)
 
     def clear(self) -> None:
         """Forget all paths, because the rules may have changed."""
@@ -72,12 +90,12 @@ class DeliveryNeeds:
             # The versions of a marker differ only in their target.
             is_new_pointer = has is not None and target_of(record) is not None and is_older(has, record)
             is_lacking = is_new_pointer or not folder.has(slot, record.root.hex())
-            is_due = is_lacking and self._is_due(record, has, links)
+            is_due = is_lacking and self._is_due(record, has, links, folder.since(slot))
             needs = tuple(self._needs(record, is_lacking, is_due, is_there))
             if is_lacking or needs:
                 self._lacking[folder, slot] = record, needs
-            if is_due and KINDS[record.kind].live and record.sequence > 1:
-                self._growing[record.key] = now + self._linger
+            if is_due and KINDS[record.kind].live:
+                self._grows(record, now)
         self._needed.update(needs)
         self._needed.subtract(before)
         for need in before:
@@ -85,15 +103,15 @@ class DeliveryNeeds:
                 del self._needed[need]
         return [effect for need in needs if need not in before for effect in self._pull(need, now)]
 
-    def _is_due(self, record: Record, has: Delivered | None, links: bool) -> bool:
+    def _is_due(self, record: Record, has: Delivered | None, links: bool, since: float) -> bool:
         """Return whether a version that a folder lacks is delivered whatever `keep:` says."""
         if target_of(record) is None:
             if links:
                 return False
         elif record.sequence > 1:  # A pointer that moves is no history, unlike one marker per checkpoint.
             return True
-        started = self._clock.wall(self._started_at)
-        return has is not None or 0 < 1000 * started <= record.life.published_at
+        since = min(since, self._clock.wall(self._started_at))  # The stored time may be from a wrong clock.
+        return has is not None or 0 < 1000 * since <= record.life.published_at
 
     def _needs(self, record: Record, is_lacking: bool, is_due: bool, is_there: IsThere) -> Iterator[Target]:
         is_here = self._choice.readable(record) == record

@@ -1,5 +1,6 @@
 """What programs find in a machine's `deliver:` folder: inboxes, pointers, flat paths and logs."""
 
+import math
 from collections.abc import Iterator, Sequence
 
 from ringgossip.config.settings import DeliverRule
@@ -28,6 +29,7 @@ class Folder:
         self._ledger = oracle.ledger
         self._name = name
         self._rules = rules
+        self.began_at = math.inf  # Unix seconds; `keep:` may withhold names from before
         self.last: dict[Path, Record] = {}  # what each path holds or, in an inbox, held last
         self._taken: dict[Path, list[Record]] = {}  # what programs took from an inbox
         self._present: dict[Path, Record] = {}
@@ -114,11 +116,12 @@ class Folder:
         path = self._path(record.key)
         present, rule = self._present.get(path), self.rule(record.kind, record.name)
         is_limited = record.kind in self._oracle.machines[self._name].keeps
+        is_history = path not in self.last and record.life.published_at / 1e3 <= self.began_at
         return (
             any(_is_same(one, record) for one in self._taken.get(path, ()))
             or self._lacks_target(record, forgets=True)
             or (present is not None and present.key == record.key and self._is_named(present))
-            or (is_limited and (path not in self.last or rule is None or rule.links))
+            or (is_limited and (is_history or rule is None or rule.links))
         )
 
     def violations(self) -> Iterator[Violation]:

@@ -1,5 +1,6 @@
 """`deliver:` on a simulated machine, which has one folder. It asks the core as `node/delivery/` does."""
 
+import math
 from collections.abc import Sequence
 from functools import partial
 from typing import NamedTuple
@@ -49,7 +50,12 @@ class Deliveries:
         self._rules: Sequence[DeliverRule] = world.specs[node.index].deliver
         self._entries: dict[Slot, _Entry] = {}
         self._fetch_at: dict[Slot, float] = {}  # when a waiting pointer may look for earlier versions again
-        world.on_wipe.append(lambda wiped: self._entries.clear() if wiped is node else None)
+        self._since = math.inf  # by the machine's wall clock
+        world.on_wipe.append(self._wiped)
+
+    def _wiped(self, node: Node) -> None:
+        if node is self._node:
+            self._entries, self._since = {}, math.inf
 
     @property
     def files(self) -> dict[Slot, Record]:
@@ -70,6 +76,10 @@ class Deliveries:
         marks = () if entry is None else (*entry.taken, *map(taken_mark, filter(None, [entry.record])))
         return any(mark.startswith(root) for mark in marks)
 
+    def since(self, slot: Slot) -> float:
+        """Return the Unix time at which the rules first applied on this data folder."""
+        return self._since
+
     def take(self, name: Name) -> None:
         """Move the delivered files of a name away, as a program does with its inbox."""
         rule = self._rule(*name)
@@ -82,6 +92,9 @@ class Deliveries:
 
     def update(self, core: PeerCore) -> None:
         """Bring every path up to date."""
+        if self._since == math.inf:
+            self._since = self._node.clock.wall()
+            self._witness.folder(self._node).began_at = max(self._since, EPOCH + self._world.now)
         records = core.query.records() if self._rules else ()
         slots = filter(None, (self.slot_of(record.key) for record in records))
         for slot in dict.fromkeys((*slots, *self.files)):  # A delivered file's record may be archived.

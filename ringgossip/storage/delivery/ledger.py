@@ -1,12 +1,12 @@
 """The ledger of one delivery folder: which of its paths ringgossip put there, and with what content.
 
-It is an SQLite file in the data folder, mirrored in memory. One thread writes it; any thread may read
-`entries`.
+It also notes since when each rule applies. It is an SQLite file in the data folder, mirrored in memory. One
+thread writes it; any thread may read `entries`.
 """
 
 import json
 import sqlite3
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -138,13 +138,26 @@ class Ledger:
             if not self._sidecars.get(subject, True):
                 del self._sidecars[subject]
 
+    def apply_rules(self, rules: Iterable[str], now: float) -> dict[str, float]:
+        """Store the rules in effect; return the Unix time since which each has applied without a break."""
+        try:
+            self._database.execute("CREATE TABLE IF NOT EXISTS rules (rule TEXT PRIMARY KEY, since REAL)")
+            stored = dict(self._database.execute("SELECT rule, since FROM rules"))
+        except sqlite3.Error as error:
+            raise StoreError(f"{self._file} cannot be written: {error}") from None
+        since = {rule: stored.get(rule, now) for rule in rules}
+        if since != stored:
+            self._write("DELETE FROM rules WHERE rule = ?", [(one,) for one in stored.keys() - since], True)
+            self._write("REPLACE INTO rules VALUES (?, ?)", list(since.items()), True)
+        return since
+
     def _remember(self, path: str, entry: Entry) -> None:
         self._retarget(path, entry.target)
         self.entries[path] = entry
         if entry.subject:
             self._sidecars.setdefault(entry.subject, set()).add(path)
 
-    def _write(self, statement: str, rows: Sequence[tuple[str, ...]], durable: bool) -> None:
+    def _write(self, statement: str, rows: Sequence[tuple[object, ...]], durable: bool) -> None:
         try:
             self._database.execute(f"PRAGMA synchronous={'FULL' if durable else 'NORMAL'}")
             with self._database:  # commits, or rolls back after an error
