@@ -1,8 +1,9 @@
 #!/usr/bin/env python3
-"""Measure what an append to a large JSON Lines file costs its author and a receiver.
+"""Measure what an append to a large JSON Lines file, or to a log, costs its author and a receiver.
 
 Two peers run on this machine. Each round appends 1 MB of games and publishes the file. Bytes read and
 written are those of all system calls on files (`/proc/PID/io`), so they include the page cache and the index.
+The last rows publish the same file as the kind `files`, which the receiver also delivers as a copy.
 
     python benchmarks/jsonl.py             files of 100 MB and 1 GB: 2 minutes
     python benchmarks/jsonl.py --quick     10 MB: a self-check
@@ -36,10 +37,12 @@ def costs(peer: RunningPeer) -> list[float]:
     return [int(io["rchar"]) / 1e6, int(io["wchar"]) / 1e6, peer.cpu()]
 
 
-def measure(folder: Path, size: int, rounds: int) -> list[list[str]]:
+def measure(folder: Path, kind: str, size: int, rounds: int) -> list[list[str]]:
     source, rng, samples = folder / "games.jsonl", random.Random(1), []
     append(source, size, rng)
-    with cluster(folder, 2) as (author, receiver):
+    is_log = kind == "files"
+    deliver = f"deliver: [{{kind: files, folder: {folder / 'logs'}}}]\n" if is_log else ""
+    with cluster(folder, 2, own=("", deliver)) as (author, receiver):
 
         def totals() -> list[float]:
             wire = receiver.client.status()["counters"]["chunk_bytes_received"] / 1e6
@@ -49,14 +52,18 @@ def measure(folder: Path, size: int, rounds: int) -> list[list[str]]:
             append(source, _APPENDED, rng)
             time.sleep(1.0)
             before = totals()
-            artifact = author.client.publish("games", source, copies=1, timeout=600).artifact
+            artifact = author.client.publish(kind, source, copies=1, timeout=600).artifact
+            older = artifact.sequence - 1
+            copy = receiver.client.wait_for(
+                kind, source.name, newer_than=older, timeout=600, delivered=is_log
+            )
             samples.append([after - earlier for earlier, after in zip(before, totals())])
-        replica = receiver.wait_complete("games", author.name, source.name, artifact.sequence, 60)
-        if not filecmp.cmp(source, replica, shallow=False):
+        if not filecmp.cmp(source, str(copy.path), shallow=False):
             raise SystemExit("the copy differs")
     later = list(zip(*samples[_WARM_UP:]))
     rows = {"first": samples[0], "append, median": map(median, later), "append, worst": map(max, later)}
-    return [[f"{size // 10**6} MB: {what}", *(f"{one:.2f}" for one in row)] for what, row in rows.items()]
+    title = f"{kind}, {size // 10**6} MB"
+    return [[f"{title}: {what}", *(f"{one:.2f}" for one in row)] for what, row in rows.items()]
 
 
 def main() -> int:
@@ -65,11 +72,12 @@ def main() -> int:
     parser.add_argument("--folder", help="where to work; default: the temporary folder")
     options = parser.parse_args()
     rows = []
-    for size in (10**7,) if options.quick else (10**8, 10**9):
+    sizes = (10**7,) if options.quick else (10**8, 10**9)
+    for kind, size in (*(("games", size) for size in sizes), ("files", sizes[-1])):
         with scratch(options.folder) as folder:
-            rows += measure(folder, size, 1 if options.quick else 9)
+            rows += measure(folder, kind, size, 1 if options.quick else 9)
     each = ["MB read", "MB written", "CPU s"]
-    print("Cost of appending 1 MB: the author, the receiver, chunks on the wire, and time to the receipt")
+    print("Cost of appending 1 MB: the author, the receiver, chunks on the wire, and time to the copy")
     print(table(["file", *each, *each, "MB sent", "seconds"], rows))
     return 0
 
