@@ -4,12 +4,8 @@
 python benchmarks/idle.py            10 peers, 30 seconds
 python benchmarks/idle.py --quick    3 peers, 5 seconds: a self-check
 
-An idle peer was measured at 3.0 ms of CPU per second. That meets the target of 0.5 % of a core, but is
-twice the 1.5 ms that `membership.py` aims for. The event loop wakes about four times a second, at 0.5 ms
-each with ten peers in one process, and more in a separate process with cold caches. SWIM itself needs
-three wakeups (two datagrams and the probe), which is the floor for this design. The other 0.8 are link
-maintenance (0.2), comparing holder lists (0.4, until they back off), link monitoring (0.13) and
-comparing catalogs (0.06).
+The cost is that of about four wakeups a second. SWIM itself needs three (two datagrams and the probe), which
+is the floor for this design. The rest maintains links, and compares holder lists and catalogs.
 """
 
 import argparse

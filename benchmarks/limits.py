@@ -9,10 +9,6 @@ second, before and during the transfer.
 
     python benchmarks/limits.py           10 s per limit: 5, 20 and 60 MB/s at either side; every kind at 20
     python benchmarks/limits.py --quick   three limits for 2 s, one changed in mid-transfer: a self-check
-
-Measured on an otherwise idle machine: 0.997 to 1.006 of the limit in all twelve rows. No probe was lost;
-the median round trip stayed at 0.9 ms or less, and p99 below 5.1 ms. Without a limit: 243 MB/s, and
-probes took 1.6 ms (median) and 8.6 ms (p99).
 """
 
 import argparse

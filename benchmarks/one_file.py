@@ -4,21 +4,11 @@
 "Ours" runs from the `publish` call until the copy is verified, synced and visible at B, over TLS. CPU
 seconds cover both ends. The tools alternate, because machine load varies: compare ratios, not seconds.
 Each tool's output is dropped from the page cache before the next starts: in a VM, growing the page
-cache costs any writer 2.4 s/GiB (measured).
+cache is expensive for any writer.
 
-Our CPU seconds for 1 GiB on 2 cores of an EPYC without AVX-512, from `perf` and thread clocks
-(load average 2-3; 4.9 in total, 3.9 at best, versus 2.4 to 2.5 for rsync + fsync):
-
-    publication              0.55  hash 0.42, read 0.13
-    A, sending thread        1.4   hash 0.4, encrypt 0.3, socket 0.35, read 0.15, Python 0.2
-    B, receiving thread      2.0   hash 0.4, decrypt 0.3, socket 0.3, write 0.5, Python 0.2
-    both event loops         0.9   about 240 Python calls per chunk at each end, with cold caches
-    B, fdatasync and index   0.1
-
-Keeping a chunk on one core matters: passing chunks between threads took 5.7 to 7.8. Chunks of 2 and
-4 MiB need fewer Python calls but took longer (4.2 and 4.5 versus 3.9). With preallocation (`fallocate`),
-an idle machine took 4.2 versus rsync's 2.5. Fewer event loop iterations would still help; three hashes,
-encryption and decryption alone take 1.8 s.
+Unlike rsync's daemon, we hash each byte three times (to publish, send and receive it) and encrypt it. That
+is over a third of our CPU time; the event loops take a fifth. Two things do not help: passing a chunk between
+threads, which loses the cache of its core, and chunks of 2 or 4 MiB, although they need fewer Python calls.
 
     python benchmarks/one_file.py               2 GiB, 3 rounds
     python benchmarks/one_file.py --quick       64 MiB, 1 round: a self-check

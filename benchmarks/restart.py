@@ -4,9 +4,6 @@
 Startup ends when the control socket answers. Bytes read are the kernel's `rchar` after the peer has
 rescanned its folder: they should cover modules and the index, but none of the files.
 
-Measured at a load average of 3: publishing took 225 s (linear, 7 ms of CPU per file). After a restart
-the peer answered in 16 s (6.5 s of CPU) and read 68 MB; the files total 328 MB.
-
     python benchmarks/restart.py           20,000 files of 16 KiB
     python benchmarks/restart.py --quick   100 files: a self-check
 """

@@ -6,17 +6,8 @@
 - D: 256 MiB to eight peers, every upload capped at 20 MB/s. The fluid bound is
   max(F / u, N F / (u + N u)) (Mundinger, Weber, Weiss 2008): no scheme is faster.
 
-CPU seconds per GiB delivered in C, from thread clocks (load average 4.5; 7.5 in total):
-
-    receiving threads     3.5   2.5 in the kernel, mostly writing four copies to memory that the VM must
-                                first get from its host (rsync too: 2.9 to 4.7 in total, unencrypted)
-    five event loops      2.2   per chunk a request, a reply and three announcements; at 12 MB/s per
-                                link these are not batched
-    sending threads       1.6
-    fdatasync and index   0.15
-
-Two cores thus need 7 to 8 s for 2 GiB; plain rsync takes about 4 s (3.3 to 5.8). With all peers equally
-CPU-bound, the seed uploads about 1.35 copies.
+In C, about half of the CPU time goes to the receiving threads, mostly to the kernel's page cache, and a third
+to the event loops: each chunk costs a request, a reply and announcements.
 
     python benchmarks/swarm.py            C, then D
     python benchmarks/swarm.py --quick    D with 16 MiB and three peers: a self-check
