@@ -4,7 +4,8 @@
 A small Llama trains in bf16 with `save_total_limit=2` and writes into a shared folder. After each save it
 waits until a second peer has the checkpoint, as real steps take minutes. The same seeded run is shared
 under one name (`as:`), and under the Trainer's own names with `retention: newest: 2`. Disk use counts a
-peer's data folder and the deleted files that it holds open, but not its index.
+peer's data folder and the deleted files that it holds open, but not its index. The link is limited to
+1 Gbit/s: loopback is faster than the compressor, so it would get no deltas.
 
     python benchmarks/trainer.py                  20 checkpoints of a model of 34 MB, with the optimizer state
     python benchmarks/trainer.py --only-model     without the optimizer state
@@ -87,6 +88,7 @@ def measure(options: argparse.Namespace, one_name: bool) -> Run:
             f"kind: models, folder: {top / 'run'}, match: 'checkpoint-*', folders: true, settle_seconds: 2"
         )
         keys = f"share: [{{{share}{', as: policy' * one_name}}}]\n"
+        keys += "bandwidth: {send_bytes_per_second: 125 MB/s}\n"
         if not one_name:
             keys += "retention: [{kind: models, match: 'checkpoint-*', newest: 2}]\n"
         with cluster(top, 2, only_first=keys) as (author, receiver):
