@@ -255,7 +255,8 @@ def measure(row: Row, line: Path, folder: str | None, seconds: int, compare: str
         source, size = home / "weights.pth", row.mb * 10**6
         random_file(source, size)
         if compare != "none":
-            rivals = [(16, "cubic"), *([(4, "bbr")] if row.bbr and has_bbr() else [])]
+            rivals = [(16, "cubic"), *([(4, "bbr"), (1, "bbr")] if row.bbr and has_bbr() else [])]
+            rivals += [(1, "cubic")] if compare == "all" else []
             rates = {
                 f"{count} {name.upper()}": plain(on, count, name, size, seconds) for count, name in rivals
             }
@@ -277,7 +278,7 @@ def main() -> int:
     rows = {name: ROWS[name] for name in options.rows}
     if options.quick:
         rows, options.rounds, options.seconds = {"loss": replace(ROWS["loss"], mb=20)}, 1, 2
-    columns = "4 BBR", "16 CUBIC", "rsync", "aria2", "ours"
+    columns = "4 BBR", "16 CUBIC", "1 BBR", "1 CUBIC", "rsync", "aria2", "ours"
     lines = []
     with scratch(options.folder) as folder:
         if problem := prepare(folder / "line"):
