@@ -7,7 +7,7 @@ are counted on a loop device for the receiver (`--disk`, needs root), because /p
 2 MB for a 4 KiB block (measured: 33.6 MB reported for 0.5 MB written).
 
     python benchmarks/new_versions.py                       1 GiB and 250 MB, 3 versions of each
-    python benchmarks/new_versions.py --mb 10000 --mb 250   other sizes
+    python benchmarks/new_versions.py --mb 5000 --mb 250    other sizes
     python benchmarks/new_versions.py --kills 5             one file of 300 MB, its receiver killed 5 times
     python benchmarks/new_versions.py --quick               64 and 16 MB: a self-check
 """

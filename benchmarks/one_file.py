@@ -72,13 +72,15 @@ def rsync_and_sync(daemon: subprocess.Popen[bytes], url: str, source: Path, targ
 
 def ours(peers: list[RunningPeer], source: Path, number: int) -> Sample:
     start, cpu = time.monotonic(), sum(peer.cpu() for peer in peers)
-    name = f"file-{number}.pth"
+    name = f"{'x' * (number + 1)}.pth"  # A name that differs only in digits would be sent as a delta.
     peers[0].client.publish("models", source, name=name, timeout=600)
     copy = peers[1].wait_complete("models", "node-0", name, 1, 600)
     wall = time.monotonic() - start
     cpu = sum(peer.cpu() for peer in peers) - cpu
     subprocess.run(["cmp", source, copy], check=True)
     forget_cache(copy)
+    if peers[1].client.status()["counters"]["chunk_bytes_received"] < (number + 1) * source.stat().st_size:
+        raise SystemExit("the file was not sent whole")
     return wall, cpu, float(max(peer.peak() for peer in peers))
 
 
@@ -111,15 +113,11 @@ def main() -> int:
                     run("cp + fsync", partial(copy_and_sync, source, target), target)
                 if daemon is not None:
                     run("rsync + fsync", partial(rsync_and_sync, daemon, url, source, target), target)
-                # Known chunks are not downloaded again, so modify every chunk. Work on a copy: a peer repairs
-                # a published file that is overwritten, which would be measured too.
-                shutil.copyfile(source, target)
+                # Known chunks are not downloaded again, so each round has new content. It is a new file: a
+                # peer repairs a published file that is overwritten, which would be measured too.
                 forget_cache(source)
-                source = target.rename(folder / f"source-{number}.pth")
-                with source.open("r+b") as file:
-                    for place in range(0, size, 2**20):
-                        os.pwrite(file.fileno(), os.urandom(16), place)
-                    os.fsync(file.fileno())
+                source = folder / f"source-{number}.pth"
+                random_file(source, size)
                 run("ours (TLS, verified, fsync)", partial(ours, peers, source, number))
         finally:
             if daemon is not None:
