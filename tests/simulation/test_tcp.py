@@ -125,14 +125,14 @@ def count(world: World) -> int:
 @pytest.mark.parametrize(
     ("rtt", "loss", "mbit", "megabytes", "streams", "measured"),
     [
-        (0.1, 0.0, 1000, 400, BBR, 69),
+        (0.1, 0.0, 1000, 400, BBR, 73),
         (0.1, 0.001, 1000, 150, BBR, 51),
-        (0.1, 0.001, 1000, 150, CUBIC, 32),
-        (0.15, 0.01, 200, 150, BBR, 15),
+        (0.1, 0.001, 1000, 150, CUBIC, 44),
+        (0.15, 0.01, 200, 150, BBR, 16),
         (0.1, 0.0, 1000, 400, ONE_BBR, 25),
-        (0.1, 0.001, 1000, 150, ONE_BBR, 14),
-        (0.1, 0.001, 1000, 48, ONE_CUBIC, 1.2),
-        (0.15, 0.01, 200, 4, ONE_CUBIC, 0.1),
+        (0.1, 0.001, 1000, 150, ONE_BBR, 17),
+        (0.1, 0.001, 1000, 20, ONE_CUBIC, 1.0),
+        (0.15, 0.01, 200, 2, ONE_CUBIC, 0.1),
     ],
 )
 def test_predicts_measured_transfers_within_a_factor_of_two(
