@@ -254,8 +254,9 @@ def test_delivered_log_beyond_keep_catches_up_after_a_restart(nodes: list[Node])
     a, b = nodes
     log = save(srv(a, "logs/big.log"), "small")
     arrives(srv(b, "logs/big.log"), "small")
-    reload(a, copies=1)  # What has too few copies is pulled in any case.
-    reload(b, copies=1, keep=[{"kind": "files", "seconds": 1}])
+    reload(a, copies=0)  # Otherwise its repair cycle offers the logs, and such an offer overrides `keep:`.
+    until(lambda: a.logs("reloaded: copies"), "the reload")
+    reload(b, copies=0, keep=[{"kind": "files", "seconds": 1}])
     b.stop()
     save(log, "small, and more")
     save(srv(a, "logs/missed.log"), "new")
