@@ -109,6 +109,13 @@ class Verbs:
         """Return the newest version of one artifact, or None if it is unknown."""
         return next(iter(self.artifacts(kind, unlisted=True, origin=origin, name=name)), None)
 
+    @immediate()
+    def signed_by(self, name: str, *, generation: int | None = None) -> list[Artifact]:
+        """Return the listed artifacts that revoking a node or token would unlist.
+
+        With `generation`, leave out what the node published with the credentials of a later enrollment.
+        """
+
     def collected(
         self,
         board_type: str | None = None,

@@ -62,8 +62,8 @@ GROUPS = {
         "enroll": ("ringgossip.cli.authority", "write the credentials of one node"),
         "token": ("ringgossip.cli.authority", "print a token with which machines can join"),
         "extend": ("ringgossip.cli.extend", "move the end of a token, without touching its machines"),
-        "revoke": ("ringgossip.cli.authority", "revoke a node's credentials, or a token"),
-        "retire": ("ringgossip.cli.authority", "unlist everything a removed node published"),
+        "revoke": ("ringgossip.cli.retire", "revoke a node's credentials, or a token"),
+        "retire": ("ringgossip.cli.retire", "unlist everything a removed node published"),
         "rotate-keys": ("ringgossip.cli.authority", "give all members a new gossip key"),
     },
 }

@@ -1,15 +1,13 @@
-"""The commands that use the cluster's authority: init, enroll, token, retire, revoke and rotate-keys."""
+"""The commands that use the cluster's authority: init, enroll, token and rotate-keys."""
 
-import difflib
 import os
 import shlex
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
 
 import click
 
 from ringgossip._base.locations import AUTHORITY, CREDENTIALS
-from ringgossip._base.text import bytes_text, names_text, utc_text
+from ringgossip._base.text import utc_text
 from ringgossip.cli.options import (
     configured_data,
     data_option,
@@ -21,9 +19,6 @@ from ringgossip.cli.options import (
 )
 from ringgossip.cli.output import emit, note
 from ringgossip.errors import PeerGone, UsageError
-
-if TYPE_CHECKING:
-    from ringgossip.client import Artifact
 
 
 def locate(place: Path, data: Path | None, output: Path | None = None) -> tuple[Path, Path | None]:
@@ -310,185 +305,6 @@ def _default_seeds(data: Path | None) -> tuple[str, ...]:
     if not found:
         raise UsageError("the local peer knows no permanent member as a seed: give --seeds HOST:PORT,...")
     return tuple(found[:_MAX_SEEDS])
-
-
-# --- retire -----------------------------------------------------------------------------------
-# The authority (the folder that `init` created) signs a retirement order. The peer that receives the order
-# gossips it, so the authority's key need not be on a machine with a peer: `-o FILE` writes the order and
-# `ringgossip retire FILE` submits it. Both accept `-` as the file, for a pipe through ssh.
-
-
-@click.command("retire")
-@click.argument("place", metavar="DIR|FILE", type=click.Path(path_type=Path))
-@click.option("--node", metavar="NAME", help="The node to retire; required with DIR.")
-@click.option(
-    "-o", "--output", metavar="FILE", type=click.Path(path_type=Path), help="Write the signed order to FILE."
-)
-@click.option("--dry-run", is_flag=True, help="Only list the artifacts that would be hidden; needs --node.")
-@data_option
-@json_option
-def retire_command(
-    place: Path, node: str | None, output: Path | None, dry_run: bool, data: Path | None, as_json: bool
-) -> None:
-    """Unlist everything that a permanently removed node published.
-
-    The retirement order is signed with the authority in DIR, or read from FILE. With --data it is sent to the
-    local peer, which forwards it to all nodes. No file is moved or deleted, but the node's artifacts are
-    hidden on every node. To keep them available, do not retire the node: a dead node needs no action. If the
-    machine comes back, enroll it again.
-    """
-    place, data = locate(place, data, output)
-    if dry_run:
-        if node is None:
-            raise UsageError("--dry-run needs the node's name: add --node NAME")
-        with local_client(data) as client:
-            hidden = _hidden(client.artifacts(origin=node))
-        shown = {"node": node, "order": None, "handed": False, "hidden": hidden}
-        emit(shown, as_json, lambda: _hidden_text(f"Retiring {node} would hide", hidden))
-        return
-    order, name = (
-        _signed(place, node) if place.is_dir() or node is not None else (_read_retirement(place), "")
-    )
-    deliver(order, name, output, data, as_json)
-
-
-def deliver(order: bytes, node: str, output: Path | None, data: Path | None, as_json: bool) -> None:
-    """Write an order to `output`, submit it to the peer in `data`, or both; print the result."""
-    from ringgossip.identity.certificate import TOKEN_NAMES
-
-    if output is None and data is None:
-        data = configured_data()
-        if data is None:
-            raise UsageError("the order has no destination: give a peer with --data DIR, or use -o FILE")
-    result: dict[str, Any] = {"node": node, "order": None, "handed": False}
-    if output is not None and str(output) == "-":
-        from ringgossip.identity.files import pem_of
-
-        click.echo(pem_of(order).decode(), nl=False)
-        return
-    if output is not None:
-        _write_retirement(output, order)
-        result["order"] = str(output.absolute())
-    if data is not None:
-        with local_client(data) as client:
-            before = client.artifacts()
-            names = {member["name"] for member in client.members()} | {one.origin for one in before}
-            result |= {**client.retire(order), "handed": True}
-            # Ask for the unlisted artifacts of single nodes only: those of all may be millions.
-            listed = {one.text for one in client.artifacts()}
-            origins = {result["node"], *(one.origin for one in before if one.text not in listed)}
-            after = [one for origin in origins for one in client.artifacts(unlisted=True, origin=origin)]
-            names |= {one.origin for one in after}
-            retired = {one.text for one in after if one.unlisted == "retired"}
-            result["hidden"] = _hidden([one for one in before if one.text in retired])
-        result["known"] = result["node"] in names or result["node"].startswith(TOKEN_NAMES)
-        if not result["known"]:
-            close = difflib.get_close_matches(result["node"], sorted(names), n=1, cutoff=0.8)
-            hint = f"did you mean {close[0]}?" if close else "`ringgossip members` lists them"
-            note(f"warning: no member is named {result['node']}; {hint}")
-    emit(result, as_json, lambda: _retirement_text(result))
-
-
-def _signed(folder: Path, node: str | None) -> tuple[bytes, str]:
-    from ringgossip.identity.authority import retire
-
-    if node is None:
-        raise UsageError(f"name the node of {folder} to retire: add --node NAME")
-    return retire(folder, node)[0], node
-
-
-def _read_retirement(file: Path) -> bytes:
-    from ringgossip.identity.files import single_pem
-
-    content = read_input(file)
-    try:
-        return single_pem(content)
-    except ValueError:
-        how = "`ringgossip retire DIR --node NAME -o FILE` writes one"
-        raise UsageError(f"{file} is not an order that retires a node: {how}") from None
-
-
-def _write_retirement(file: Path, order: bytes) -> None:
-    from ringgossip.identity.files import PUBLIC, pem_of, write_atomic
-
-    try:
-        file.absolute().parent.mkdir(parents=True, exist_ok=True)
-        write_atomic(file, pem_of(order), PUBLIC)
-    except OSError as error:
-        raise UsageError(f"{file} cannot be written: {error.strerror}") from None
-
-
-def _hidden(artifacts: "list[Artifact]") -> list[dict[str, Any]]:
-    ordered = sorted(artifacts, key=lambda one: (one.lost, one.text))
-    return [{"artifact": one.text, "size": one.size, "lost": one.lost} for one in ordered]
-
-
-def _hidden_text(opening: str, hidden: list[dict[str, Any]]) -> str:
-    """Describe the artifacts that a retirement unlists: count, size, and how many live nodes still hold."""
-    if not hidden:
-        return f"{opening} nothing."
-    available = sum(not one["lost"] for one in hidden)
-    what = "1 artifact" if len(hidden) == 1 else f"{len(hidden)} artifacts"
-    size = bytes_text(sum(one["size"] for one in hidden))
-    names = names_text([one["artifact"] for one in hidden], 5)
-    return f"{opening} {what} ({size}), {available} of them held by living nodes: {names}."
-
-
-def _retirement_text(result: dict[str, Any]) -> str:
-    if result["handed"] and not result["known"]:
-        return f"The order was submitted, and applies if {result['node']} ever connects."
-    if result["handed"]:
-        return (
-            f"{result['node']} is shut out: all nodes reject it, and its artifacts are unlisted; "
-            f"files stay where they are.\n{_hidden_text('This hides', result['hidden'])}"
-        )
-    file = result["order"]
-    return (
-        f"The order that retires {result['node']} is in {file}.\n"
-        f"It will hide everything that {result['node']} published, also what other nodes hold.\n"
-        f"Give it to a peer:\n  ringgossip retire {file} --data DIR"
-    )
-
-
-# --- revoke -----------------------------------------------------------------------------------
-# `revoke` signs the same kind of order as `ringgossip retire`.
-
-
-@click.command("revoke")
-@click.argument("authority", metavar="AUTHORITY", type=click.Path(path_type=Path, file_okay=False))
-@click.argument("name", metavar="NODE|TOKEN")
-@click.option(
-    "--replaced", is_flag=True, help="Revoke only NODE's older credentials, and keep its latest enrollment."
-)
-@click.option(
-    "-o", "--output", metavar="FILE", type=click.Path(path_type=Path), help="Write the signed order to FILE."
-)
-@data_option
-@json_option
-def revoke_command(
-    authority: Path, name: str, replaced: bool, output: Path | None, data: Path | None, as_json: bool
-) -> None:
-    """Revoke the credentials of a node, or of all nodes that joined with a token, and unlist their artifacts.
-
-    AUTHORITY is the folder that `ringgossip init` created. TOKEN is the token's name (`token-...`), the token
-    itself, @FILE to read it from a file, or - to read it from standard input.
-
-    With --data the order is sent to the local peer, which forwards it to all nodes; offline nodes receive it
-    when they return. With -o it is written to a file, for `ringgossip retire FILE --data DIR` on another
-    machine. No file is moved or deleted on any node. To readmit NODE, enroll it again.
-    """
-    from ringgossip.identity.authority import retire
-    from ringgossip.identity.certificate import MAX_GENERATION, TOKEN_NAMES
-
-    authority, data = locate(authority, data, output)
-    name = name_of_token(name)
-    order, generation = retire(authority, name, replaced=replaced)
-    deliver(order, name, output, data, as_json)
-    if generation == MAX_GENERATION and not name.startswith(TOKEN_NAMES):
-        note(
-            f"warning: the token with which {name} joined still admits machines. If that machine was stolen, "
-            "also revoke the token, and give the others a new one"
-        )
 
 
 def name_of_token(given: str) -> str:

@@ -36,7 +36,8 @@ PARTS = {
         "history": "roll back a bad model, or fetch an older version",
         "space": "free disk space on one node",
         "members": "add, restrict and remove nodes",
-        "renting": "add rented machines with a token, and extend or revoke it",
+        "renting": "add rented machines with a token, and extend or replace it",
+        "revoking": "lock out a stolen machine, or revoke a token",
         "spot": "survive the loss of a spot instance or a trainer",
         "bucket": "keep a copy in S3 or on a NAS, and give all machines back",
         "networks": "connect nodes behind NAT and firewalls",
@@ -56,7 +57,7 @@ PARTS = {
         "security": "rights, quotas and the threat model",
     },
     "Reference": {
-        "configuration": "every key of node.yaml, and the environment variables",
+        "configuration": "every key of node.yaml, such as bandwidth limits; variables; reloading",
         "commands": "every command, its exit codes and what --json prints",
         "python": "the client and the embedded peer: methods, events and errors",
         "problems": "problem codes, log lines and the answers of explain",

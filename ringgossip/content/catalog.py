@@ -326,6 +326,16 @@ class Catalog:
             return 0
         return sum(one.name == name and bool(self._order_against(one)) for one in self._certificates.values())
 
+    def signed_by(self, name: str, generation: int | None) -> Iterator[Record]:
+        """Yield the listed records of a token's nodes, or of a node up to this generation (None: all)."""
+        signers = {
+            peer
+            for peer, one in self._certificates.items()
+            if (one.name == name and (generation is None or one.generation <= generation))
+            or (one.grant is not None and one.grant.token == name)
+        }
+        return (record for record in self.listed() if record.signer in signers)
+
     def _is_retired(self, peer_id: PeerId) -> bool:
         signer = self._certificates.get(peer_id)
         return signer is not None and self._order_against(signer) is not None

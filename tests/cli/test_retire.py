@@ -110,6 +110,9 @@ def test_a_node_whose_machine_is_gone_is_retired_by_the_authority(
     assert said == {"node": "carol", "order": str(order), "handed": False}
     hidden = run(capsys, "retire", authority, "--node", "carol", "--dry-run", "--data", bob.data)["hidden"]
     assert f"models/carol/{model.name}" in [one["artifact"] for one in hidden]
+    for words in (["retire", order], ["revoke", authority, "carol"]):
+        assert run(capsys, *words, "--dry-run", "--data", bob.data)["hidden"] == hidden
+    assert not bob.client.signed_by("carol", generation=0)
     assert model.name in names(capsys, alice), "an order in a drawer changes nothing"
     handed = run(capsys, "retire", order, "--data", bob.data)
     assert (handed["node"], handed["generation"], handed["handed"]) == ("carol", 1, True)

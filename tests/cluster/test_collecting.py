@@ -2,7 +2,6 @@
 
 import json
 import os
-import re
 import shutil
 import signal
 import sqlite3
@@ -16,7 +15,7 @@ import selfplay
 import yaml
 from cluster import Cluster, Node
 from collected import make
-from manual import TEXTS
+from manual import blocks
 from selfplay import moves_of
 from waiting import until
 
@@ -46,10 +45,6 @@ def play(cluster: Cluster, folder: Path, number: int) -> "subprocess.Popen[bytes
 def collected_ids(trainer: Node) -> set[str]:
     found = trainer.client.collected(board_type="hex8", num_players=2)
     return {game.game_id for game in found.since(0)}
-
-
-def blocks(page: str, language: str) -> list[str]:
-    return re.findall(rf"```{language}\n(.*?)```", TEXTS[page], re.DOTALL)
 
 
 def printed(program: str, node: Node, folder: Path, *arguments: str) -> list[str]:

@@ -8,9 +8,11 @@ import sys
 from pathlib import Path
 
 import pytest
+import selfplay
 from cluster import Cluster, Node, each, everywhere, free_port, probe_rounds
 from facts import says
 from games import large_games
+from manual import blocks
 from releases import python_of
 from waiting import until
 
@@ -78,6 +80,41 @@ def token_of(cluster: Cluster, *seeds: Node, **options: str) -> dict[str, object
 def model(folder: Path, name: str) -> Path:
     (folder / name).write_bytes(os.urandom(100_000))
     return folder / name
+
+
+def test_the_manual_revokes_a_token_and_keeps_the_honest_games(cluster: Cluster, tmp_path: Path) -> None:
+    hub = cluster.node("hub", role="training").start()
+    token = token_of(cluster, hub, names="spot-*")
+    (tmp_path / "spot.token").write_text(str(token["token"]))
+    honest, stolen = (Machine(cluster, str(token["token"]), number).start() for number in (1, 2))
+    for number, machine in enumerate((honest, honest, stolen)):  # The second begins a new epoch.
+        games, lines = selfplay.Selfplay(tmp_path / f"{number}.db"), tmp_path / f"{number}.jsonl"
+        games.play(f"g{number}", number)
+        lines.write_text(f'{{"id": {number}}}\n')
+        for path in (games.path, lines):
+            published = machine.client.publish("games", path, name=f"games{path.suffix}", replace=True)
+            everywhere((hub,), published.artifact)
+    honest.stop()
+    stolen.stop()
+    theirs = sorted(one.text for one in hub.client.artifacts())
+    hub.client.publish("models", model(tmp_path, "best.pth"))
+    for words in (["revoke", cluster.authority], ["retire", tmp_path, "--node"]):
+        hidden = command(*words, token["name"], "--dry-run", "--data", hub.data)["hidden"]
+        assert [one["artifact"] for one in hidden] == theirs
+    assert len(hub.client.artifacts("games")) == 4
+
+    script = "\n".join(blocks("revoking.md", "bash")[-2:]).replace("spot-k3v7oxq2mdya", stolen.name)
+    script = script.replace(" authority ", f" {cluster.authority} ").replace(
+        "/data/ringgossip", str(hub.data)
+    )
+    program = f'ringgossip() {{ "$0" -m ringgossip "$@"; }}\n{script}'
+    subprocess.run(["bash", "-ec", program, sys.executable], cwd=tmp_path, check=True, timeout=120)
+    kept = hub.client.artifacts("games")
+    assert [one.origin for one in kept] == ["hub"] * 4
+    assert all(honest.name in one.name and one.metadata["games_total"] == 1 for one in kept)
+    collector = cluster.node("collector", role="training", collect=True).start()
+    collected = collector.client.collected("hex8", 2)
+    until(lambda: {game.game_id for game in collected.since(0)} == {"g0", "g1"}, "both epochs")
 
 
 def test_token_admits_machines_until_it_is_revoked(cluster: Cluster, tmp_path: Path) -> None:

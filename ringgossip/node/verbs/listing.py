@@ -55,6 +55,11 @@ class ListingVerbs:
         record = find_record(self._engine.core, ArtifactKey(normalise_kind(kind), origin, name))
         return None if record is None else local_artifact(self._engine, record)
 
+    def signed_by(self, name: str, *, generation: int | None = None) -> list[Artifact]:
+        """Return the listed artifacts that revoking a node or token would unlist."""
+        records = self._engine.core.query.signed_by(name, generation)
+        return [local_artifact(self._engine, record) for record in records]
+
     def collected(
         self,
         board_type: str | None = None,

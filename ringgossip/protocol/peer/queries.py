@@ -82,6 +82,7 @@ class Queries(MemberQueries):
         self.records = m.catalog.records  # without the archived ones
         self.with_archived = m.catalog.with_archived
         self.listed = m.catalog.listed
+        self.signed_by = m.catalog.signed_by
         self.named = m.catalog.named
         self.latest = m.catalog.latest
         self.unlisted = m.catalog.unlisted  # why a record is not listed; empty if it is
