@@ -92,7 +92,7 @@ def test_games_of_three_live_writers_are_collected_despite_kills(cluster: Cluste
 def test_collected_command_shows_the_path_and_new_games(cluster: Cluster, tmp_path: Path) -> None:
     node = selfplay.Selfplay(tmp_path / "selfplay.db")
     for number in range(3):
-        node.play(f"g{number}", number)
+        node.play(f"g{number}", number, created_at=f"2026-03-1{number}")
     trainer = cluster.node("trainer", collect={"enabled": True}).start()
     trainer.client.publish("games", str(node.path))
 
@@ -130,14 +130,14 @@ def test_collected_command_shows_the_path_and_new_games(cluster: Cluster, tmp_pa
 
     assert exported() == ["g0 6 new", "g1 6 new", "g2 6 new"]
     assert exported() == []
-    node.play("g3", 3)
+    node.play("g3", 3, created_at="2026-01-01")
     trainer.client.publish("games", str(node.path))
     until(lambda: trainer.client.collected("hex8", 2).games == 4, "the new game")
     assert exported() == ["g3 6 new"]
 
-    # Its other example reads the newest N games, or all if there are fewer.
-    assert printed(window, trainer, tmp_path, "2") == ["g2 6", "g3 6"]
-    assert printed(window, trainer, tmp_path, "9") == ["g0 6", "g1 6", "g2 6", "g3 6"]
+    # Its other example reads the newest N games, or all if there are fewer. The oldest arrived last.
+    assert printed(window, trainer, tmp_path, "2", "2") == ["g2 g1"] * 2
+    assert printed(window, trainer, tmp_path, "9", "1") == ["g2 g1 g0 g3"]
 
 
 def test_the_manual_rates_models_from_the_matches_of_two_workers(cluster: Cluster, tmp_path: Path) -> None:
