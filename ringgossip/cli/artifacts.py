@@ -450,7 +450,15 @@ def _copies_text(result: dict[str, Any]) -> str:
     rows = [[short["artifact"], short["copies"], short["wanted"]] for short in below[:50]]
     more = f"\nand {len(below) - 50} more" if len(below) > 50 else ""
     shown = table(["artifact", "copies elsewhere", "wanted"], rows)
-    return f"{result['copied']} artifacts were copied in {took}; {len(below)} have too few:\n{shown}{more}"
+    only_here = ", ".join(sorted({short["artifact"].split("/")[0] for short in below if not short["copies"]}))
+    advice = (
+        f"Some {only_here} have no copy on a living node or in a bucket. Start a node that may receive them, "
+        "list their kind in the `kinds` of `bucket:`, or raise --deadline."
+        if only_here
+        else "Each has at least one copy elsewhere. For more, start further nodes or raise --deadline."
+    )
+    summary = f"{result['copied']} artifacts were copied in {took}; {len(below)} have too few:"
+    return f"{summary}\n{shown}{more}\n{advice}"
 
 
 # --- explain ----------------------------------------------------------------------------------

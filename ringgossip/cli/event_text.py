@@ -143,7 +143,8 @@ def _sentence(event: Event) -> str:
         case events.AuthorChanged():
             return (
                 f"{event.kind}/{event.name} comes from {event.origin} now, and came from {event.before} "
-                f"before; if {event.origin} should not publish it, enroll that node again with --may"
+                f"before; that is normal after a rollback or a new trainer, but if {event.origin} should not "
+                "publish it, enroll that node again with --may"
             )
         case events.ArtifactNotPermitted():
             return f"{_version(event)} is not listed: its author may not publish it"

@@ -10,6 +10,7 @@ from peers import PeerProcess, make_cluster, write_config
 from waiting import until
 
 from ringgossip.cli import main
+from ringgossip.cli.artifacts import text_of
 
 Captured = pytest.CaptureFixture[str]
 Pair = tuple[PeerProcess, PeerProcess]
@@ -68,6 +69,10 @@ def test_drain_reports_under_replicated_artifacts(pair: Pair, capsys: Captured) 
     alice, boss = pair
     answer = as_json(capsys, "drain", "--deadline", 5, "--data", alice.data, code=1)
     assert [short["artifact"] for short in answer["below"]] == ["npz/alice/x.npz"]
+    copied = {"artifact": "models/alice/m", "copies": 1, "wanted": 2}
+    advice = text_of(answer | {"below": [*answer["below"], copied]}).splitlines()[-1]
+    assert "npz" in advice and "`kinds`" in advice and "models" not in advice
+    assert "`kinds`" not in text_of(answer | {"below": [copied]})
     assert alice.client.status()["sync"]["below_copies"] == 1
     assert as_json(capsys, "drain", "--data", boss.data)["complete"]
 

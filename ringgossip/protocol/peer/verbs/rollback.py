@@ -37,7 +37,8 @@ def roll_back(m: Machines, ticket: int, request: RollbackRequest) -> Task[Rolled
     if named is not None and not m.choice.listed(Slot(named.kind, "", named.name)):
         raise OperationFailed(
             f"cannot roll {kind} {name} back to version {sequence}: it points to {named.name}, which has "
-            "expired or is withdrawn, so no node would deliver it; first bring that back with `pin`"
+            "expired or is withdrawn, so no node would deliver it; first `pin` that on its author, or "
+            "publish a copy of it under that name, for example from `files/` in the bucket"
         )
     reader = m.rules.reader(m.me)
     if reader is not None and not reader.may_read(*target.key):
