@@ -373,7 +373,7 @@ class SyncResult(Result):
 class DrainResult(Result):
     """The result of a drain. `below` lists under-replicated artifacts, those most at risk first.
 
-    `unpublished` lists the paths in shared folders whose changes could not be published in time.
+    `unpublished` lists the paths in shared folders whose changes were refused, or not published in time.
     """
 
     complete: bool

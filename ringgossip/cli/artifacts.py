@@ -438,7 +438,8 @@ def text_of(result: dict[str, Any]) -> str:
     paths = [printable(path) for path in result.get("unpublished", ())]
     if not paths:
         return _copies_text(result)
-    lines = ["Not published in time; wait for the writer, or raise --deadline:", *paths[:50]]
+    advice = "If `ringgossip status` gives no reason, wait for the writer or raise --deadline"
+    lines = [f"Not published. {advice}:", *paths[:50]]
     return "\n  ".join(lines) + f"\nOf what is published: {_copies_text(result)}"
 
 
@@ -451,11 +452,10 @@ def _copies_text(result: dict[str, Any]) -> str:
     more = f"\nand {len(below) - 50} more" if len(below) > 50 else ""
     shown = table(["artifact", "copies elsewhere", "wanted"], rows)
     only_here = ", ".join(sorted({short["artifact"].split("/")[0] for short in below if not short["copies"]}))
+    state = f"Some {only_here} have no copy elsewhere" if only_here else "Each has a copy elsewhere"
     advice = (
-        f"Some {only_here} have no copy on a living node or in a bucket. Start a node that may receive them, "
-        "list their kind in the `kinds` of `bucket:`, or raise --deadline."
-        if only_here
-        else "Each has at least one copy elsewhere. For more, start further nodes or raise --deadline."
+        f"{state}. Start a node that may receive them, raise --deadline, or add their kind to the `kinds` of "
+        "`bucket:` and restart that peer."
     )
     summary = f"{result['copied']} artifacts were copied in {took}; {len(below)} have too few:"
     return f"{summary}\n{shown}{more}\n{advice}"

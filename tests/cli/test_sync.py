@@ -72,7 +72,7 @@ def test_drain_reports_under_replicated_artifacts(pair: Pair, capsys: Captured) 
     copied = {"artifact": "models/alice/m", "copies": 1, "wanted": 2}
     advice = text_of(answer | {"below": [*answer["below"], copied]}).splitlines()[-1]
     assert "npz" in advice and "`kinds`" in advice and "models" not in advice
-    assert "`kinds`" not in text_of(answer | {"below": [copied]})
+    assert "no copy" not in text_of(answer | {"below": [copied]})
     assert alice.client.status()["sync"]["below_copies"] == 1
     assert as_json(capsys, "drain", "--data", boss.data)["complete"]
 

@@ -49,3 +49,28 @@ async def test_drain_copies_the_last_games_files_and_sidecars(config, tmp_path, 
             assert held["own.jsonl"].read_text().count("\n") == 2
             assert (result.complete, result.unpublished) == (False, (str(folder / "torn.slow"),))
             assert "torn.slow could be published" in caplog.text
+
+
+async def test_drain_is_incomplete_while_a_shared_file_is_refused(config, tmp_path, publishes_at_once):
+    folder = tmp_path / "shared"
+    folder.mkdir()
+    (folder / "damaged.npz").write_bytes(b"no archive")
+    (folder / "withdrawn.bin").write_bytes(b"weights")
+    (folder / "outside.bin").symlink_to(__file__)
+    share = (
+        ShareFolder(kind="npz", folder=folder, match="*.npz", settle_seconds=0),
+        ShareFolder(kind="models", folder=folder, match="*.bin", settle_seconds=0),
+        ShareFolder(kind="games", folder=tmp_path / "never-created"),
+    )
+    settings, skipped = (
+        config("alice", share=share, copies=0),
+        [folder / "damaged.npz", folder / "outside.bin"],
+    )
+    async with open_peer(settings) as peer:
+        result = await peer.drain(TIMEOUT)
+        assert (result.complete, result.unpublished) == (False, tuple(map(str, skipped)))
+        await peer.withdraw("models/alice/withdrawn.bin")
+        (folder / "withdrawn.bin").touch()
+        for path in skipped:
+            path.unlink()
+        assert (await peer.drain(TIMEOUT)).complete

@@ -32,6 +32,7 @@ class Shares:
         self._publisher = publisher
         self._deliveries = deliveries
         self.skipped = Skipped()  # the files in shared folders that are not published
+        self.started = trio.Event()  # until then, `folders` is empty
         self._records: dict[ShareFolder, ShareRecords] = {}
         self._folders: dict[ShareFolder, SharedFolder] = {}
 
@@ -62,6 +63,7 @@ class Shares:
     async def run(self) -> None:
         """Publish the finished files in the shared folders, until cancelled."""
         shares = self._engine.config.share
+        self.started.set()  # Waiters resume after the loop below, which has no checkpoint.
         async with trio.open_nursery() as nursery:
             for share in shares:
                 self._start(share, nursery)

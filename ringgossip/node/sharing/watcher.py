@@ -89,6 +89,7 @@ class SharedFolder:
         self._records = records
         self._skipped = skipped or Skipped()
         self._complained = False
+        self._unreadable: list[str] = []  # what the last scan found, but had to skip
         self._scan_now = trio.Event()
 
     async def run(self) -> None:
@@ -103,8 +104,9 @@ class SharedFolder:
                 except (OSError, RuntimeError) as error:  # a symlink loop raises RuntimeError
                     self._complain(error)
                     found, skipped = {}, {"": f"the folder cannot be read: {reason(error)}"}
+                    self._unreadable = [] if isinstance(error, FileNotFoundError) else [""]
                 else:
-                    self._complained = False
+                    self._complained, self._unreadable = False, list(skipped)
                 now = trio.current_time()
                 if self._ended() != ended:
                     ended, first = self._ended(), True
@@ -128,7 +130,8 @@ class SharedFolder:
         """Publish what the folder holds now; return the paths that are still unpublished at `deadline`.
 
         Databases skip their pacing. Other files keep their settle time, because a torn file must never
-        become the newest version. Files that appear later are not waited for.
+        become the newest version. Files that appear later are not waited for. Nor are refused and unreadable
+        ones, but those are returned, because they would be lost with the machine.
         """
         began = self.settling.flushed_at = trio.current_time()
         self._scan_now.set()
@@ -144,7 +147,8 @@ class SharedFolder:
                 await self._sidecars.flush()
         if pending is None:
             return [self.share.folder]
-        return [self.share.folder / name for name in self.settling.unpublished(pending, began)]
+        names = {*self.settling.unpublished(pending, began), *self.settling.refused, *self._unreadable}
+        return [self.share.folder / name for name in names]
 
     async def _first_scan(self, found: Mapping[str, Signature], now: float) -> None:
         """Note which files existed at startup, and which of them are already published."""

@@ -146,6 +146,7 @@ class SyncVerbs:
 
     async def drain(self, deadline: float | None = None) -> DrainResult:
         """Publish what is pending in shared folders, and copy what only this node holds to others."""
+        await self._shares.started.wait()
         self._engine.require_open()
         seconds = self._engine.config.drain_seconds if deadline is None else deadline
         seconds = require_positive(seconds, "deadline")
@@ -177,7 +178,9 @@ class SyncVerbs:
         finally:
             self._engine.reports.pop(ticket, None)
         if unpublished:
-            remedy = "stop the writer first, raise drain_seconds, or lower settle_seconds"
+            remedy = (
+                "unless it was refused, stop the writer first, raise drain_seconds or lower settle_seconds"
+            )
             log.warning("the drain ended before %s could be published: %s", names_text(unpublished), remedy)
         return drain_result(answers[0], unpublished)
 
