@@ -169,6 +169,18 @@ def test_rollback_of_a_pointer_whose_target_has_expired_is_refused():
         request(world, READER, RollbackRequest("models", "latest", 1))
 
 
+def test_rollback_of_a_pointer_needs_the_content_that_it_named():
+    world = cluster(TAKES, TAKES)
+    for _ in range(2):
+        save(world, OLD, 1, versions=3)
+        named = Target.of("models", "c1", core(world, OLD).query.latest("models", "c1").root.hex())
+        publish_with(world, OLD, "models", "latest", life=Life(versions=3), metadata=named.metadata)
+    with pytest.raises(OperationFailed, match="points to c1"):
+        request(world, READER, RollbackRequest("models", "latest", 1))
+    request(world, READER, RollbackRequest("models", "c1", 1))
+    assert request(world, READER, RollbackRequest("models", "latest", 1)).record.sequence == 3
+
+
 def test_expiry_of_the_version_that_it_replaced_does_not_make_a_file_a_leftover():
     world = cluster(rule(1, "own"), TAKES)
     save(world, OLD, 1)

@@ -34,11 +34,15 @@ def roll_back(m: Machines, ticket: int, request: RollbackRequest) -> Task[Rolled
     if counting and counting.root == target.root and _is_available(m, counting):
         return RolledBack(counting, unchanged=True)
     named = target_of(target)
-    if named is not None and not m.choice.listed(Slot(named.kind, "", named.name)):
+    listed = [] if named is None else m.choice.listed(Slot(named.kind, "", named.name))
+    if named is not None and not any(one.root.hex().startswith(named.root) for one in listed):
+        state, remedy = "has expired or is withdrawn", "`pin` it on its author"
+        if listed:
+            state, remedy = "has other content now", "roll that back"
         raise OperationFailed(
-            f"cannot roll {kind} {name} back to version {sequence}: it points to {named.name}, which has "
-            "expired or is withdrawn, so no node would deliver it; first `pin` that on its author, or "
-            "publish a copy of it under that name, for example from `files/` in the bucket"
+            f"cannot roll {kind} {name} back to version {sequence}: it points to {named.name}, which "
+            f"{state}, so no node would deliver it; first {remedy}, or publish a copy under that name, "
+            "such as one from the bucket (`ringgossip help bucket`)"
         )
     reader = m.rules.reader(m.me)
     if reader is not None and not reader.may_read(*target.key):
