@@ -77,11 +77,16 @@ def _preview(name: str, generation: int | None, data: Path | None, as_json: bool
             hidden = _hidden(client.artifacts(origin=name))  # Older peers answer this too.
         else:
             hidden = _hidden(client.signed_by(name, generation=generation))
+        names = {member["name"] for member in client.members()}
+    if not (hidden or name in names or name.startswith(TOKEN_NAMES)):
+        _warn_unknown(name, names)
     shown = {"node": name, "order": None, "handed": False, "hidden": hidden}
     emit(shown, as_json, lambda: _hidden_text(f"Retiring {name} would hide", hidden))
 
 
-def deliver(order: bytes, node: str, output: Path | None, data: Path | None, as_json: bool) -> None:
+def deliver(
+    order: bytes, node: str, output: Path | None, data: Path | None, as_json: bool, replaced: bool = False
+) -> None:
     """Write an order to `output`, submit it to the peer in `data`, or both; print the result."""
     from ringgossip.identity.certificate import TOKEN_NAMES
 
@@ -112,10 +117,14 @@ def deliver(order: bytes, node: str, output: Path | None, data: Path | None, as_
             result["hidden"] = _hidden([one for one in before if one.text in retired])
         result["known"] = result["node"] in names or result["node"].startswith(TOKEN_NAMES)
         if not result["known"]:
-            close = difflib.get_close_matches(result["node"], sorted(names), n=1, cutoff=0.8)
-            hint = f"did you mean {close[0]}?" if close else "`ringgossip members` lists them"
-            note(f"warning: no member is named {result['node']}; {hint}")
-    emit(result, as_json, lambda: _retirement_text(result))
+            _warn_unknown(result["node"], names)
+    emit(result, as_json, lambda: _retirement_text(result, replaced))
+
+
+def _warn_unknown(node: str, names: set[str]) -> None:
+    close = difflib.get_close_matches(node, sorted(names), n=1, cutoff=0.8)
+    hint = f"did you mean {close[0]}?" if close else "`ringgossip members` lists them"
+    note(f"warning: no member is named {node}; {hint}")
 
 
 def _read_retirement(file: Path) -> "NodeCertificate":
@@ -162,18 +171,19 @@ def _hidden_text(opening: str, hidden: list[dict[str, Any]]) -> str:
     return text
 
 
-def _retirement_text(result: dict[str, Any]) -> str:
+def _retirement_text(result: dict[str, Any], replaced: bool) -> str:
+    node = f"{result['node']} with its older credentials" if replaced else result["node"]
     if result["handed"] and not result["known"]:
         return f"The order was submitted, and applies if {result['node']} ever connects."
     if result["handed"]:
         return (
-            f"{result['node']} is shut out: all nodes reject it, and its artifacts are unlisted; "
+            f"{node} is shut out: all nodes reject it, and its artifacts are unlisted; "
             f"files stay where they are.\n{_hidden_text('This hides', result['hidden'])}"
         )
     file = result["order"]
     return (
-        f"The order that retires {result['node']} is in {file}.\n"
-        f"It will hide everything that {result['node']} published, also what other nodes hold.\n"
+        f"The order that retires {node} is in {file}.\n"
+        f"It will hide everything that {node} published, also what other nodes hold.\n"
         f"Give it to a peer:\n  ringgossip retire {file} --data DIR"
     )
 
@@ -217,7 +227,7 @@ def revoke_command(
     if dry_run:
         _preview(name, generation, data, as_json)
         return
-    deliver(order, name, output, data, as_json)
+    deliver(order, name, output, data, as_json, replaced)
     if generation == MAX_GENERATION and not name.startswith(TOKEN_NAMES):
         note(
             f"warning: this does not revoke the token with which {name} joined; "

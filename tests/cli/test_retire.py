@@ -125,6 +125,21 @@ def test_a_node_whose_machine_is_gone_is_retired_by_the_authority(
     assert model.name not in names(capsys, bob)
 
 
+def test_preview_warns_of_an_unknown_name(folder: Path, capsys: Captured, peers: Peers) -> None:
+    assert (
+        main(["retire", str(folder), "--node", "alise", "--dry-run", "--data", str(peers["bob"].data)]) == 0
+    )
+    assert "did you mean alice" in capsys.readouterr().err
+
+
+def test_revoking_replaced_credentials_says_so(folder: Path, tmp_path: Path, capsys: Captured) -> None:
+    authority = str(folder / "authority")
+    for _ in range(2):
+        run(capsys, "enroll", authority, "--node", "dave")
+    assert main(["revoke", authority, "dave", "--replaced", "-o", str(tmp_path / "order")]) == 0
+    assert "older credentials" in capsys.readouterr().out
+
+
 def test_a_mistake_is_one_line(folder: Path, tmp_path: Path, capsys: Captured, peers: Peers) -> None:
     authority, data = folder / "authority", peers["alice"].data
     assert "did you mean 'carol'" in complaint(
