@@ -268,7 +268,9 @@ def test_with_reflinks_a_clone_is_updated_and_no_spare_is_kept(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, written: list[int]
 ) -> None:
     def clone(source: int, target: int) -> bool:
+        before = len(written)
         disk.copy_range(source, 0, SIZE, target, 0)
+        del written[before:]  # A reflink writes nothing; this copy does, without `os.copy_file_range`.
         return True
 
     monkeypatch.setattr("ringgossip.storage.spares.clone", clone)
