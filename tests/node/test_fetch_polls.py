@@ -172,6 +172,24 @@ async def test_failed_login_names_its_cause(far: Machines) -> None:
         await far.fetcher().poll()
 
 
+@pytest.mark.parametrize(
+    "symptom",
+    [
+        "[Receiver] safe_write failed to write 6 bytes to fd 4: Broken pipe (32)",
+        "[Receiver] safe_read failed to read 4 bytes: Connection reset by peer (104)",
+        "safe_write failed to write 4 bytes to socket: Broken pipe (32)",
+        "[Receiver] write error: Broken pipe (32)",
+    ],
+)
+async def test_failed_login_is_reported_instead_of_the_broken_pipe(far: Machines, symptom: str) -> None:
+    """What the real rsync prints depends on whether ssh exits before or after its first write."""
+    rsync = far.top / "rsync"
+    rsync.write_text(f"#!/bin/sh\necho 'denied (publickey)' >&2; echo 'rsync: {symptom}' >&2; exit 12\n")
+    rsync.chmod(0o755)
+    with pytest.raises(OperationFailed, match="publickey"):
+        await far.fetcher().poll()
+
+
 async def test_listing_with_escapes_and_paths_that_leave_the_folder(tmp_path: Path) -> None:
     tree = parse_listing(
         b"drwxr-xr-x          4,096 2026/01/01 00:00:00 .\n"

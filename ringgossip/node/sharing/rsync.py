@@ -26,7 +26,10 @@ _NOISE: Final = (
     "rsync error:",
     "rsync warning:",
     "file has vanished:",
+    # How rsync notices that ssh has exited depends on timing. ssh has printed the cause before.
     "rsync: connection unexpectedly closed",
+    "rsync: safe_",  # safe_read or safe_write
+    "rsync: [Receiver] safe_",
     "rsync: [Receiver] write error: Broken pipe",
 )
 _LINE: Final = re.compile(rb"([-dl])\S{9} +([\d,.]+) (\d+)/(\d+)/(\d+) (\d+):(\d+):(\d+) (.+)")
