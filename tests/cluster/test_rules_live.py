@@ -147,7 +147,8 @@ def test_termination_notice_file_triggers_a_drain(
     assert noticed["source"].endswith("/gone")
     [drained] = until(lambda: node.events("DrainCompleted"), "the drain to end")
     assert drained["below"] == []
-    assert sum(nodes[name].holds(artifact) for name in ("train", "play-1", "play-2")) >= 2
+    # The first two copies end the drain. vast-2 wants the file too, and may be faster than a lasting node.
+    assert sum(other.holds(artifact) for other in nodes.values() if other is not node) >= 2
     assert node.alive, "the provider ends it, not we"
 
 
