@@ -108,7 +108,8 @@ def start_peer(config: PeerConfig | Path | None, token: str = "") -> Started:
         else:
             with theirs:
                 process = _start_process(python, label, theirs)
-            ours.sendall(json.dumps(order).encode() + b"\n")
+            with contextlib.suppress(ConnectionError):  # The child has died; `_answer` reports why.
+                ours.sendall(json.dumps(order).encode() + b"\n")
         answer = _answer(ours, process)
     except BaseException:
         # The child exits when it sees the socket close.
@@ -165,7 +166,10 @@ def _answer(child_end: socket.socket, process: Process | None) -> Mapping[str, A
     while True:
         line = lines.next()
         if line is None:
-            received = child_end.recv(65536)
+            try:
+                received = child_end.recv(65536)
+            except ConnectionError:  # The child died before it had read its order.
+                received = b""
             if not received:
                 if process is not None:
                     process.wait()

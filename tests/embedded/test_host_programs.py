@@ -11,7 +11,8 @@ import pytest
 
 import ringgossip
 from ringgossip.api.connection import lock_holder
-from ringgossip.embedded.launching import find_python, module_path
+from ringgossip.embedded.launching import find_python, module_path, start_peer
+from ringgossip.errors import PeerGone
 
 # No `__main__` guard, as is common: a child that imported the script would start another peer.
 SCRIPT = """
@@ -115,3 +116,16 @@ def test_data_loader_workers_can_use_the_peer(node: Path) -> None:
             return int(_healthy(node))
 
     assert sum(int(each.sum()) for each in data.DataLoader(Positions(), num_workers=2)) == 4
+
+
+@pytest.mark.parametrize("size", [10, 4_000_000], ids=["after the order was sent", "while it is sent"])
+def test_interpreter_that_dies_at_its_start_names_its_cause(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, size: int
+) -> None:
+    python = tmp_path / "python"
+    python.write_text("#!/bin/sh\ndd bs=1 count=1; echo 'no libpython' >&2; exit 127\n")
+    python.chmod(0o755)
+    monkeypatch.setattr(sys, "executable", str(python))
+    cause = ": no libpython" if hasattr(os, "memfd_create") else ""  # Otherwise stderr is not captured.
+    with pytest.raises(PeerGone, match=f"exit code 127{cause}"):
+        start_peer(None, token="x" * size)
