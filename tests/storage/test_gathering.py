@@ -253,16 +253,22 @@ def test_only_changes_are_read_across_many_wal_resets(helper, source, tmp_path) 
     def read_by_helper() -> int:
         return int(Path(f"/proc/{helper.pid}/io").read_text().split()[1])
 
+    def is_idle() -> bool:
+        threads = Path(f"/proc/{helper.pid}/task").glob("*/stat")
+        try:
+            return all(stat.read_text().rpartition(")")[2].split()[0] == "S" for stat in threads)
+        except OSError:  # A thread of the last snapshot has just ended.
+            return False
+
     with closing(sqlite3.connect(source, isolation_level=None)) as database:
         database.execute("PRAGMA wal_autocheckpoint=1")
         database.execute("UPDATE games SET body = randomblob(3000) WHERE id = 0")
         database.execute("CREATE INDEX by_balance ON games(balance)")  # Counting reads only this.
         under = take(helper, source, tmp_path / "base")
         for row in range(500, ROWS, 500):
+            before = read_by_helper()
             database.execute("UPDATE games SET body = randomblob(3000) WHERE id = ?", (row,))
-            for _ in range(3):  # until the helper has certainly seen the commit
-                before = read_by_helper()
-                until(lambda before=before: read_by_helper() > before, "the helper to poll the WAL")
+            until(lambda before=before: read_by_helper() > before and is_idle(), "the helper to read the WAL")
         before = read_by_helper()
         one = take(helper, source, tmp_path / "copy", under.hashes)
         assert read_by_helper() - before < one.size / 3

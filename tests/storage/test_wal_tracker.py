@@ -5,7 +5,7 @@ import sqlite3
 from pathlib import Path
 from typing import IO
 
-from ringgossip.storage.snapshots.changes import WalTracker
+from ringgossip.storage.snapshots.tracking import WalTracker
 
 
 class Writer:
@@ -94,16 +94,14 @@ def follow(path: Path, seed: int) -> int:
     rng = random.Random(seed)
     page_size = rng.choice((512, 1024, 4096))
     writer = Writer(path, rng, page_size)
-    tracker = WalTracker(Path(f"{path}-wal"))
+    tracker = WalTracker(path)
     before: list[bytes] = []
     known = 0
     for _ in range(120):
         for _ in range(rng.choice((0, 1, 1, 2, 5))):
             writer.act()
-            if rng.random() < 0.2:
+            if seed % 2 or rng.random() < 0.2:
                 tracker.catch_up(writer.index())
-            elif seed % 2 and (index := writer.index()) is not None:
-                tracker.poll(index)
         tracker.begin(writer.index())
         now = writer.pages(page_size)
         changed = tracker.changed(writer.index())
@@ -113,6 +111,7 @@ def follow(path: Path, seed: int) -> int:
             same = min(len(before), len(now))
             assert [at for at in range(same) if before[at] != now[at] and at + 1 not in changed] == [], seed
         before = now
+    tracker.close()
     writer.database.close()
     for index in writer.opened:
         index.close()

@@ -15,211 +15,6 @@ from ringgossip.errors import StoreError
 from ringgossip.storage.disk import copy_range, prefetch, read_at, write_at, write_changed
 from ringgossip.storage.snapshots.reader import reading
 
-# --- which pages changed ----------------------------------------------------------------------
-# Determine from the WAL alone which pages of a live database changed since its last snapshot.
-#
-# Each commit appends its changed pages to the WAL as frames, so the new changes are the frames after the last
-# one seen. Once all frames are checkpointed, the next writer resets the WAL and overwrites it from the start.
-# The first salt in the header counts these resets, and each frame carries the salts of its generation, so the
-# surviving frames of the previous generation can still be read. SQLite's transaction counter shows whether
-# any were missed: it must match the number of commit frames found.
-#
-# A busy writer resets its WAL every few seconds, so a large database's WAL is polled between snapshots.
-#
-# Whenever something may have been missed (two resets, overwritten frames, a truncated or recreated WAL),
-# every page counts as changed. No lock is taken, so writers are never blocked.
-#
-# Source: SQLite, "WAL-mode File Format", sections 2.1, 2.2 and 4.
-
-HEADER_BYTES: Final = 48  # the WAL-index header, stored twice at the start of the `-shm`
-_HEADER: Final = struct.Struct("=IIIBBHII8s8s8s")
-_WAL_HEADER_BYTES: Final = 32
-_SALTED_FRAME: Final = struct.Struct(">II8s")  # page number, database size after a commit, salts
-_FRAME_HEADER_BYTES: Final = 24
-_ATTEMPTS: Final = 10  # retries, because the two header copies are not written atomically
-_MAX_FRAMES: Final = 1 << 18  # With more frames, reading the whole database is as fast.
-
-
-@dataclass(frozen=True, slots=True)
-class Position:
-    """The end of the WAL: `frames` frames are committed in the generation identified by `salts`."""
-
-    transactions: int  # counted since the first connection opened the database
-    salts: bytes
-    frames: int
-    page_size: int
-
-    @property
-    def resets(self) -> int:
-        return int.from_bytes(self.salts[:4], "big")
-
-
-def read_position(index: int) -> Position | None:
-    """Read the end of the WAL from the open `-shm`; None if its header is being written or invalid."""
-    for _attempt in range(_ATTEMPTS):
-        found = os.pread(index, 2 * HEADER_BYTES, 0)
-        first = found[:HEADER_BYTES]
-        if len(found) == 2 * HEADER_BYTES and first == found[HEADER_BYTES:]:
-            break
-    else:
-        return None
-    _, _, transactions, is_made, _, page_size, frames, _, _, salts, checksum = _HEADER.unpack(first)
-    if not is_made or _checksum(first[:-8]) != checksum:
-        return None
-    return Position(transactions, salts, frames, 65536 if page_size == 1 else page_size)
-
-
-def _checksum(data: bytes) -> bytes:
-    one = two = 0
-    for first, second in struct.iter_unpack("=II", data):
-        one = (one + first + two) & 0xFFFFFFFF
-        two = (two + second + one) & 0xFFFFFFFF
-    return struct.pack("=II", one, two)
-
-
-@dataclass(slots=True)
-class Changes:
-    """The changed page numbers (1-based). If `missed` is set, any other page may have changed too."""
-
-    pages: set[int] = field(default_factory=set)
-    missed: bool = False
-
-    def add(self, other: "Changes") -> None:
-        self.pages |= other.pages
-        self.missed = self.missed or other.missed
-
-
-class WalTracker:
-    """Tracks the changed pages in one database's WAL.
-
-    `index` arguments are a descriptor of the `-shm`, or None. The caller owns that descriptor, because
-    closing any descriptor of the file drops this process's locks on it.
-    """
-
-    __slots__ = ("_at", "_failed_polls", "_file", "_fresh", "_since", "_wal")
-
-    def __init__(self, wal: Path) -> None:
-        self._wal = wal
-        self._at: Position | None = None
-        self._file = (0, 0)  # the WAL's (device, inode)
-        # Pages changed between the last snapshot and the start of the current one.
-        self._since = Changes(missed=True)
-        self._fresh = Changes()  # Pages changed since the current snapshot started.
-        self._failed_polls = 0  # consecutive failed polls
-
-    def begin(self, index: int | None) -> None:
-        """Mark the start of a snapshot attempt; later commits may be missing from that snapshot."""
-        self.catch_up(index)
-        self._since.add(self._fresh)
-        self._fresh = Changes()
-
-    def changed(self, index: int | None) -> set[int] | None:
-        """Return all pages that may differ from the last snapshot in a WAL copied since `begin`."""
-        self.catch_up(index)
-        if self._since.missed or self._fresh.missed:
-            return None
-        return self._since.pages | self._fresh.pages
-
-    def finish(self) -> None:
-        """Mark the snapshot as complete, making it the reference for the next one."""
-        self._since, self._fresh = self._fresh, Changes()
-
-    def catch_up(self, index: int | None) -> None:
-        """Record the pages committed since the last call; set `missed` if they cannot be determined."""
-        now, file = self._where(index)
-        if not self._advance(now, file):
-            self._fresh.missed, self._at, self._file = True, now, file
-
-    def poll(self, index: int) -> bool:
-        """Read new frames between snapshots, before they are overwritten; return whether the WAL moved.
-
-        A writer may be in the middle of a reset, so the first few failures do not set `missed`.
-        """
-        if read_position(index) == self._at:
-            return False
-        self._failed_polls = 0 if self._advance(*self._where(index)) else self._failed_polls + 1
-        if self._failed_polls >= _ATTEMPTS:
-            self._failed_polls = 0
-            self.catch_up(index)
-        return True
-
-    @property
-    def missed(self) -> bool:
-        """Whether the next snapshot must read everything, which makes polling pointless until then."""
-        return self._fresh.missed
-
-    def _where(self, index: int | None) -> tuple[Position | None, tuple[int, int]]:
-        """Return the end of the WAL, and its (device, inode)."""
-        try:
-            found = self._wal.stat()
-            return None if index is None else read_position(index), (found.st_dev, found.st_ino)
-        except OSError:
-            return None, (0, 0)
-
-    def _advance(self, now: Position | None, file: tuple[int, int]) -> bool:
-        try:
-            if self._at is None or now is None or file != self._file or not self._follow(self._at, now):
-                return False
-        except OSError:
-            return False
-        self._at = now
-        return True
-
-    def _follow(self, before: Position, now: Position) -> bool:
-        """Record the pages of all frames between two positions; return False if some are lost."""
-        with self._wal.open("rb", buffering=0) as file:
-            wal = file.fileno()
-            # A program in exclusive locking mode writes the WAL without updating the `-shm`.
-            if os.pread(wal, _WAL_HEADER_BYTES, 0)[16:24] != now.salts:
-                return False
-            if now.salts == before.salts:
-                return self._note(wal, before.frames, now.frames, now) is not None
-            if now.resets != (before.resets + 1) % 2**32 or now.page_size != before.page_size:
-                return False
-            rest = self._note(wal, before.frames, before.frames, before)
-            commits = self._note(wal, 0, now.frames, now)
-            if rest is None or commits is None or not before.transactions:
-                return False
-            return rest + commits == (now.transactions - before.transactions) % 2**32
-
-    def _note(self, wal: int, first: int, least: int, time: Position) -> int | None:
-        """Record the frames of the generation `time`, starting at `first`; return the number of commits.
-
-        Only commits before frame `least` are counted, or all if `first == least`. Returns None if there are
-        too many frames, or fewer than `least` because the WAL was reset during the read.
-        """
-        commits = 0
-        for number in range(first, least + _MAX_FRAMES):
-            frame = _read_frame(wal, number, time.page_size)
-            if frame is None or frame[2] != time.salts:
-                return commits if number >= least else None
-            self._fresh.pages.add(frame[0])
-            if frame[1] and (number < least or first == least):
-                commits += 1
-        return None
-
-
-def _read_frame(wal: int, number: int, page_size: int) -> tuple[int, int, bytes] | None:
-    """Return a frame's page number, size after commit and salts; None past the last complete frame."""
-    at = _WAL_HEADER_BYTES + number * (_FRAME_HEADER_BYTES + page_size)
-    header = os.pread(wal, _SALTED_FRAME.size, at)  # A writer may truncate the file at any time.
-    if len(header) < _SALTED_FRAME.size or os.fstat(wal).st_size < at + _FRAME_HEADER_BYTES + page_size:
-        return None
-    page, size, salts = _SALTED_FRAME.unpack(header)
-    return page, size, salts
-
-
-def length_in_use(wal: int) -> int:
-    """Return the length in bytes of the WAL's current generation; later frames are stale."""
-    header = os.pread(wal, _WAL_HEADER_BYTES, 0)
-    page_size = int.from_bytes(header[8:12], "big")
-    number = 0
-    while page_size and (frame := _read_frame(wal, number, page_size)) and frame[2] == header[16:24]:
-        number += 1
-    return _WAL_HEADER_BYTES + number * (_FRAME_HEADER_BYTES + page_size)
-
-
-# --- storing deltas -------------------------------------------------------------------------------
 # The new snapshot is a sparse file with the changed chunks at their original offsets. The other chunks are
 # read from an earlier full snapshot, the base, which is kept as long as it is needed (`storage/holdings/`).
 # A base is never modified, so a later snapshot cannot corrupt a published one.
@@ -228,11 +23,14 @@ def length_in_use(wal: int) -> int:
 # is known to contain are neither read nor written.
 #
 # A database in WAL mode is never copied in full for this. If its WAL shows which pages changed since the last
-# snapshot (see above), only those are read, plus the chunks that differ from the base. Otherwise every chunk
+# snapshot (`tracking.py`), only those are read, and what differs from the base. Otherwise every chunk
 # is read and hashed, and written only if it differs or has a page in the WAL. SQLite then checkpoints our
 # copy of the WAL into our sparse file, and those chunks are hashed again. Meanwhile the games are counted in
 # the same committed state (`reader.py`). Measured per GiB: 1.5 CPU seconds, against 2.2 for making a full
 # copy and examining that.
+#
+# A pass over the database need not see one state. If the file was written meanwhile, the next pass reads only
+# the pages that changed since the previous one began, until a pass is short enough to be undisturbed.
 #
 # Source: SQLite, "WAL-mode File Format", sections 2.1 and 4.
 
@@ -243,9 +41,12 @@ MAX_SHARE: Final = 0.5
 _MAX_SHARE_PER_VERSION: Final = 0.1
 READERS: Final = 2
 _FRAME: Final = struct.Struct(">II")  # page number; for a commit, the database size in pages
+_WAL_HEADER_BYTES: Final = 32
+_FRAME_HEADER_BYTES: Final = 24
 _STEP_BYTES: Final = 1 << 20
 _CHECK_STEPS: Final = 8
 _UNKNOWN: Final = bytes(HASH_BYTES)  # until `settle` hashes the chunk
+_STALE: Final = b"\xff" * HASH_BYTES  # The target's chunk must be written again.
 
 
 def copy_changed(whole: Path, sparse: Path, size: int, chunk_size: int, changed: list[int]) -> None:
@@ -273,6 +74,7 @@ class Gathering:
     hashes: bytearray = field(default_factory=bytearray)
     whole: bool = False  # Result: so much changed that a full snapshot was written.
     read_all: bool = True  # Result: every chunk was read, not only the changed ones.
+    resumable: bool = False  # The target holds a complete pass, which the next one can bring up to date.
     _again: set[int] = field(default_factory=set)
     _there: bytes = b""
 
@@ -287,15 +89,21 @@ class Gathering:
     ) -> None:
         """Fill `target`, a new or recycled file, from `source` (open as `file`) and our copy of its WAL.
 
-        `pages` are all pages that may differ from the state `before`, or None if unknown.
+        `pages` are all pages that may differ from the state `before` or, if `resumable`, from the last pass;
+        None if unknown.
 
-        `source` must not be written meanwhile; `check(done, total)` raises if it was.
+        The result is one state only if `source` is not written meanwhile. `check(done, total)` may raise to
+        abort the pass. An error of `examine` is raised only after the pass, because a write can cause it.
         """
         size = os.fstat(file).st_size
         total = chunk_count(size, self.chunk_size)
         # Use the target's known hashes only once: a retry would find the file half written.
         self._there, self.there = self.there, b""
-        if self.base and 512 * target.stat().st_blocks > MAX_SHARE * size:
+        resumed, self.resumable, before = self.resumable and pages is not None, False, self.before
+        stale = self._again
+        if self.whole and resumed:
+            self.base = b""  # The target is a full file already.
+        if self.base and not resumed and 512 * target.stat().st_blocks > MAX_SHARE * size:
             os.truncate(target, 0)  # Empty the recycled file, because a delta would reuse little of its data.
             self._there = b""
         # Rehash later: the first chunk (its header is rewritten) and those at the current and final end.
@@ -305,14 +113,21 @@ class Gathering:
         ends = (size, int.from_bytes(header[28:32], "big") * page_size)
         self._again = {0, *(max(0, end - 1) // self.chunk_size for end in ends)}
         self._again |= _chunks_in_wal(wal, self.chunk_size)
-        wanted = self._wanted(pages, page_size, total)
-        self.read_all = wanted is None
+        touched = None if pages is None else _chunks_of(pages, page_size, self.chunk_size)
+        if resumed and touched is not None:
+            before, there = bytes(self.hashes), bytearray(self.hashes)
+            for index in stale | touched:
+                if index * HASH_BYTES < len(there):
+                    there[index * HASH_BYTES : (index + 1) * HASH_BYTES] = _STALE
+            self._there = bytes(there)
+        wanted = self._wanted(before, touched, total)
+        self.read_all = wanted is None or (resumed and self.read_all)
         if wanted is None:
             self.hashes = bytearray(total * HASH_BYTES)
             step = max(1, -(-total // READERS))
             parts = [[range(at, min(total, at + step))] for at in range(0, total, step)]
         else:
-            self.hashes = bytearray(self.before[: total * HASH_BYTES].ljust(total * HASH_BYTES, b"\0"))
+            self.hashes = bytearray(before[: total * HASH_BYTES].ljust(total * HASH_BYTES, b"\0"))
             prefetch(file, sorted(wanted), self.chunk_size)
             runs = list(_runs(sorted(wanted)))
             parts = [runs[first::READERS] for first in range(READERS)]
@@ -322,11 +137,14 @@ class Gathering:
             if wanted is not None and self._there and not self.base:
                 prefetch(new.fileno(), sorted(wanted), self.chunk_size)
             results = [readers.submit(self._gather, file, new.fileno(), size, part, check) for part in parts]
-            with reading(source, wal) as reader:
-                self.examine(reader)
-            for result in results:
-                result.result()
-            self.whole = not self.base or self._complete_file(file, new.fileno(), size)
+            try:
+                with reading(source, wal) as reader:
+                    self.examine(reader)
+            finally:
+                for result in results:
+                    result.result()
+                self.whole = not self.base or self._complete_file(file, new.fileno(), size)
+                self.resumable = True
 
     def _complete_file(self, source: int, target: int, size: int) -> bool:
         """Complete the file if too many chunks differ for a delta; return whether it is now full."""
@@ -341,16 +159,13 @@ class Gathering:
             copy_range(source, at, min(size, run.stop * self.chunk_size) - at, target, at)
         return True
 
-    def _wanted(self, pages: set[int] | None, page_size: int, total: int) -> set[int] | None:
+    def _wanted(self, before: bytes, touched: set[int] | None, total: int) -> set[int] | None:
         """Return the chunks to read (changed, or missing from the file), or None to read all."""
-        if pages is None or not self.before:
+        if touched is None or not before:
             return None
-        wanted = set(self._again)
-        for page in pages:
-            start = (page - 1) * page_size
-            wanted.update(range(start // self.chunk_size, (start + page_size - 1) // self.chunk_size + 1))
-        wanted.update(changed_chunks(self.before, self._there or self.base))
-        wanted.update(range(len(self.before) // HASH_BYTES - 1, total))
+        wanted = self._again | touched
+        wanted.update(changed_chunks(before, self._there or self.base))
+        wanted.update(range(len(before) // HASH_BYTES - 1, total))
         wanted = {index for index in wanted if index < total}
         return wanted if len(wanted) <= MAX_SHARE * total else None
 
@@ -408,6 +223,16 @@ def _runs(indices: list[int]) -> Iterator[range]:
         if place == len(indices) or indices[place] != index + 1:
             yield range(indices[first], index + 1)
             first = place
+
+
+def _chunks_of(pages: set[int], page_size: int, chunk_size: int) -> set[int]:
+    """Return the chunks that overlap these pages, which count from 1."""
+    return {
+        index
+        for page in pages
+        if page
+        for index in range((page - 1) * page_size // chunk_size, (page * page_size - 1) // chunk_size + 1)
+    }
 
 
 def _chunks_in_wal(wal: Path, chunk_size: int) -> set[int]:

@@ -21,26 +21,22 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, nullcontext, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 from queue import SimpleQueue
 from typing import Any, BinaryIO
 
-from ringgossip._base.backoff import Backoff
 from ringgossip._base.durable import sync_file
 from ringgossip.content.chunks import HASH_BYTES, hash_stream
 from ringgossip.content.kinds.games import GameCounts, count_games, schema_too_new, size_with_wal, uri_of
 from ringgossip.content.manifest import changed_chunks
 from ringgossip.errors import ArtifactRefused, RinggossipError, StoreError
 from ringgossip.storage.disk import store_error, sync_data
-from ringgossip.storage.snapshots.changes import (
-    MAX_SHARE,
-    Gathering,
-    WalTracker,
-    copy_changed,
-)
+from ringgossip.storage.snapshots.changes import MAX_SHARE, Gathering, copy_changed
+from ringgossip.storage.snapshots.file_events import file_events
 from ringgossip.storage.snapshots.samples import Sample, file_identity, is_begun_again, take_sample
 from ringgossip.storage.snapshots.source import copy_database, fingerprint, make_standalone, real_path
+from ringgossip.storage.snapshots.tracking import WalTracker
 
 # A forked child of the peer can keep our stdin open after the peer dies, so also poll the parent pid.
 PARENT_CHECK_SECONDS = 5.0
@@ -62,9 +58,9 @@ MAX_REMEMBERED = 32
 # Interval between full reads, which catch programs that write the file without SQLite and its WAL.
 READ_ALL_SECONDS = 3600.0
 
-# Seconds between polls of large databases' WALs: (right after a commit, maximum when idle).
-POLL_SECONDS = (0.02, 0.1)
-# Polling pauses once a request has run this long, or its reads would hide a hang from the peer.
+# Minimum seconds between two reads of a WAL that is only being appended to.
+POLL_SECONDS = 0.02
+# Following pauses once a request has run this long, or its reads would hide a hang from the peer.
 POLL_BESIDE_REQUEST = 300.0
 
 Answer = tuple[dict[str, Any], bytes]
@@ -79,9 +75,6 @@ class Remembered:
     hashes: bytes = b""
     chunk_size: int = 0
     read_all: float = 0.0
-    large: bool = False
-    # Held while using the tracker or the `-shm`, because closing that file would drop a snapshot's lock.
-    turn: threading.Lock = field(default_factory=threading.Lock)
 
 
 _remembered: dict[Path, Remembered] = {}
@@ -91,61 +84,65 @@ def _remember(path: Path) -> Remembered:
     """Return the tracked state of this database; it is reset if the file was replaced."""
     found = path.stat()
     known, file = _remembered.pop(path, None), (found.st_dev, found.st_ino)
-    if known is None or known.file != file:
-        known = Remembered(file, WalTracker(Path(f"{path}-wal")), read_all=time.monotonic())
+    if known is not None:
+        _catch_up(path, known.tracker)
+    if known is None or known.file != file or known.tracker.lost:
+        if known is not None:
+            known.tracker.close()
+        known = Remembered(file, WalTracker(path), read_all=time.monotonic())
     _remembered[path] = known
     while len(_remembered) > MAX_REMEMBERED:
-        del _remembered[next(iter(_remembered))]
+        _remembered.pop(next(iter(_remembered))).tracker.close()
     return known
 
 
-class WalPoller:
-    """A thread that polls the WALs of large databases, and sleeps while there are none."""
+class WalFollower:
+    """A thread that reads the WALs of the remembered databases when they are written, and else sleeps."""
 
     def __init__(self) -> None:
-        self._wanted = threading.Event()
         self._until = math.inf
-        with suppress(RuntimeError):  # Thread limit reached; polling is only an optimisation.
-            threading.Thread(target=self._run, daemon=True).start()
+        # Without the thread, more WALs are missed, and each miss costs a pass over the database.
+        with suppress(RuntimeError):
+            if file_events().fd >= 0:
+                threading.Thread(target=self._run, daemon=True).start()
 
     @contextmanager
     def beside_request(self) -> Iterator[None]:
         self._until = time.monotonic() + POLL_BESIDE_REQUEST
-        self._wanted.set()
         yield
         self._until = math.inf
-        self._wanted.set()
 
     def _run(self) -> None:
-        backoff, idle_polls = Backoff(*POLL_SECONDS), 0
-        while self._wanted.wait():
-            time.sleep(backoff.delay(1 + idle_polls))
-            self._wanted.clear()
+        events, due = file_events(), 0.0
+        timeout: float | None = None
+        while True:
+            select.select([events.fd], [], [], timeout)
             if (now := time.monotonic()) > self._until:
+                time.sleep(1.0)
                 continue
-            followed = [
-                (path, known)
-                for path, known in _remembered.copy().items()
-                if known.large and not known.tracker.missed and now < known.read_all + READ_ALL_SECONDS
-            ]
-            written = sum(_poll(path, known) for path, known in followed)
-            idle_polls = 0 if written else idle_polls + 1
-            if followed or self._until < math.inf:
-                self._wanted.set()
+            with events.lock:
+                events.read()
+                followed = _remembered.copy()
+                for path, known in followed.items():
+                    if known.tracker.is_urgent or (known.tracker.has_events and now >= due):
+                        _catch_up(path, known.tracker)
+                # Catching up reads further events, which then no longer wake `select`.
+                waits = [known.tracker for known in followed.values() if known.tracker.has_events]
+                timeout = min((0.0 if one.is_urgent else POLL_SECONDS for one in waits), default=None)
+            if now >= due:
+                due = now + POLL_SECONDS
 
 
-def _poll(path: Path, known: Remembered) -> bool:
-    """Record new commits unless the database is being copied; return whether there were any."""
-    if not known.turn.acquire(blocking=False):
-        return False
+def _catch_up(path: Path, tracker: WalTracker) -> None:
     try:
-        with Path(f"{path}-shm").open("rb", buffering=0) as index:
-            return known.tracker.poll(index.fileno())
+        index = os.open(f"{path}-shm", os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
     except OSError:
-        known.tracker.catch_up(None)
-        return False
+        tracker.catch_up(None)
+        return
+    try:
+        tracker.catch_up(index)
     finally:
-        known.turn.release()
+        os.close(index)
 
 
 def take_snapshot(
@@ -180,9 +177,9 @@ def take_snapshot(
         seen.append((counts, take_sample(database, file), begun_again))
 
     known, gathering = _remember(path), None
-    known.large = path.stat().st_size > check_up_to
+    is_large = path.stat().st_size > check_up_to
     # SQLite's integrity check needs a full file, so a delta is built directly only for a large database.
-    if known.large if base else there:
+    if is_large or (there and not base):
         recent = known.chunk_size == chunk_size and started < known.read_all + READ_ALL_SECONDS
         before = known.hashes if recent else b""
         gathering = Gathering(base, chunk_size, examine, before, there, often)
@@ -192,8 +189,7 @@ def take_snapshot(
     early = nullcontext() if base and gathering is None else _synced(target)
     try:
         with early, ThreadPoolExecutor(HASHERS) as hashers:
-            with known.turn:
-                copied = copy_database(path, target, max_stall, lock_timeout, gathering, known.tracker)
+            copied = copy_database(path, target, max_stall, lock_timeout, gathering, known.tracker)
             size = make_standalone(target)
             if gathering is not None and copied.gathered:
                 settled = hashers.submit(gathering.settle, target, size)
@@ -215,8 +211,7 @@ def take_snapshot(
     except BaseException:
         target.unlink(missing_ok=True)
         raise
-    with known.turn:
-        known.tracker.finish()
+    known.tracker.finish()
     known.hashes, known.chunk_size = hashes, chunk_size
     if gathering is None or not copied.gathered or gathering.read_all:
         known.read_all = started
@@ -260,11 +255,7 @@ def _keep_changed(target: Path, size: int, chunk_size: int, hashes: bytes, base:
 
 def take_fingerprint(source: str, blob: bytes) -> Answer:
     """Return the fingerprint of `source`, which changes with every commit."""
-    path = real_path(Path(source))
-    known = _remembered.get(path)
-    if known is not None:
-        _poll(path, known)
-    return {}, fingerprint(path)
+    return {}, fingerprint(real_path(Path(source)))
 
 
 def sample_copy(source: str, blob: bytes) -> Answer:
@@ -426,10 +417,10 @@ def main() -> None:
     os.dup2(2, 1)
     requests: SimpleQueue[Answer] = SimpleQueue()
     threading.Thread(target=read_requests, args=(sys.stdin.buffer, requests), daemon=True).start()
-    poller = WalPoller()
+    follower = WalFollower()
     while True:
         request = requests.get()
-        with poller.beside_request():
+        with follower.beside_request():
             facts, blob = answer(*request)
         try:
             out.write(json.dumps({**facts, "blob": len(blob)}).encode() + b"\n")

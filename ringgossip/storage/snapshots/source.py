@@ -12,6 +12,10 @@ not blocked:
 | WAL mode, in use | a read lock in the `-shm`: checkpoints wait; commits and closing do not |
 | WAL mode, closed; rollback mode | no lock: `stat` before and after, and retry if it was written |
 
+A write does not void the copy of a database whose changed pages are tracked: the next attempt reads only
+those (`changes.py`). So a first attempt that must read the whole file takes no lock, which would make a
+truncating checkpoint wait for its whole busy timeout.
+
 SQLite's own readers also lock the database file. We do not, because the last connection could then not
 checkpoint when it closes, and would leave a main file without the newest games.
 
@@ -40,8 +44,9 @@ from ringgossip.content.kinds.games import HEADER_BYTES, schema_too_new
 from ringgossip.content.kinds.jsonl import why_not_database
 from ringgossip.errors import ArtifactRefused, RinggossipError, SnapshotPostponed, StoreError
 from ringgossip.storage.disk import Signature, copy_range, read_at, store_error
-from ringgossip.storage.snapshots.changes import Gathering, WalTracker, length_in_use, wal_pages
+from ringgossip.storage.snapshots.changes import Gathering, wal_pages
 from ringgossip.storage.snapshots.reader import can_read
+from ringgossip.storage.snapshots.tracking import WalTracker, length_in_use
 
 # Longer than the granularity of file timestamps (at most 10 ms), so a later write changes the mtime.
 STILL_SECONDS: Final = 0.02
@@ -164,14 +169,20 @@ def copy_database(
     be blocked for more than `max_stall` seconds or blocks us for more than `lock_timeout`, and `StoreError`
     on a disk error.
     """
-    started, attempts = time.monotonic(), 0
+    started, attempts, has_passed = time.monotonic(), 0, False
     while True:
         elapsed = time.monotonic() - started
-        insist = attempts >= FREE_ATTEMPTS or elapsed > FREE_SECONDS
+        # Attempts that read only the changed pages are cheap, so only their time is limited.
+        is_cheap = gathering is not None and tracker is not None and tracker.is_following
+        insist = (attempts >= FREE_ATTEMPTS and not is_cheap) or elapsed > FREE_SECONDS
         try:
-            return _copy(source, destination, insist, max_stall, lock_timeout, gathering, tracker)
+            return _copy(
+                source, destination, insist, not attempts, max_stall, lock_timeout, gathering, tracker
+            )
         except Again as again:
             attempts += 1
+            if gathering is not None and gathering.resumable and not has_passed:
+                started, has_passed = time.monotonic(), True  # The first pass may take minutes.
             if insist and time.monotonic() - started > lock_timeout:
                 raise SnapshotPostponed(f"{source} {again}") from None
 
@@ -180,6 +191,7 @@ def _copy(
     source: Path,
     destination: Path,
     insist: bool,
+    is_first: bool,
     max_stall: float,
     timeout: float,
     gathering: Gathering | None,
@@ -193,7 +205,8 @@ def _copy(
             index = _hold_off_checkpoints(source, held) if wal_mode else None
             locked = None
             if gathering is not None and (insist or not wal_mode or not can_read()):
-                gathering.there = b""  # The destination is overwritten below, so forget its old chunk hashes.
+                # The destination is overwritten below, so forget what it holds.
+                gathering.there, gathering.resumable = b"", False
             if insist:
                 # Pre-copy without the lock, so that only differences are written while it is held.
                 with _opened(source) as file:
@@ -212,7 +225,7 @@ def _copy(
                     raise Again("is written continuously by other programs")
 
             if not stalls:
-                time.sleep(STILL_SECONDS)
+                time.sleep(_timestamp_tick(before) + STILL_SECONDS)
                 if not wal_mode and _holder(file, fcntl.F_RDLCK) is not None:
                     # The lock holder may have written part of a transaction.
                     raise Again("is locked by another program")
@@ -223,8 +236,10 @@ def _copy(
             gathered = gathering is not None and wal_mode and not stalls and can_read()
             if gathered and gathering is not None:
                 try:
-                    pages = None if tracker is None else tracker.changed(index)
-                    gathering.gather(source, file.fileno(), beside, destination, pages, check)
+                    pages = None if tracker is None else tracker.changed(index, gathering.resumable)
+                    if pages is None and is_first and index is not None and tracker and tracker.is_following:
+                        _lock_read_mark(index, fcntl.F_UNLCK)
+                    _gather(source, file.fileno(), beside, destination, pages, check, gathering, tracker)
                 except (RinggossipError, sqlite3.Error):
                     check(1, 1)  # A concurrent write can cause any error; retry in that case.
                     raise
@@ -247,6 +262,40 @@ def _copy(
     finally:
         beside.unlink(missing_ok=True)
     return Copied("wal" if wal_mode else "rollback", stall, gathered)
+
+
+def _gather(
+    source: Path,
+    file: int,
+    wal: Path,
+    destination: Path,
+    pages: set[int] | None,
+    check: Callable[[int, int], None],
+    gathering: Gathering,
+    tracker: WalTracker | None,
+) -> None:
+    """Make one pass. A write to `source` aborts it only if the tracker cannot name the changed pages."""
+
+    def check_unless_followed(done: int, total: int) -> None:
+        if tracker is None or not tracker.is_following:
+            check(done, total)
+
+    try:
+        gathering.gather(source, file, wal, destination, pages, check_unless_followed)
+    finally:
+        if tracker is not None and gathering.resumable:
+            tracker.finish_pass()
+    check(1, 1)
+
+
+def _timestamp_tick(signature: Signature) -> float:
+    """Return for how many seconds a write may leave these file times unchanged, beyond `STILL_SECONDS`.
+
+    Some network file systems store whole seconds, and FAT only even ones.
+    """
+    if signature.mtime % 10**9 or signature.ctime % 10**9:
+        return 0.0
+    return 1.0 if signature.mtime // 10**9 % 2 else 2.0
 
 
 def _is_in_wal_mode(source: Path) -> bool:
@@ -288,11 +337,21 @@ def _hold_off_checkpoints(source: Path, held: ExitStack) -> int | None:
     except OSError:
         return None
     try:
-        fcntl.lockf(shm, fcntl.LOCK_SH | fcntl.LOCK_NB, 1, _READ_MARK_0)
+        _lock_read_mark(shm.fileno(), fcntl.F_RDLCK)
     except OSError:
         time.sleep(STILL_SECONDS)
         raise Again("is in the middle of a long checkpoint") from None
     return shm.fileno()
+
+
+def _lock_read_mark(index: int, kind: int) -> None:
+    """Take or release the lock that blocks checkpoints, without waiting. Raises `OSError`."""
+    if sys.platform == "linux":
+        # Unlike a POSIX lock, this one survives when the tracker's thread closes the same file.
+        fcntl.fcntl(index, fcntl.F_OFD_SETLK, struct.pack("hhqqi4x", kind, os.SEEK_SET, _READ_MARK_0, 1, 0))
+    else:
+        operation = fcntl.LOCK_UN if kind == fcntl.F_UNLCK else fcntl.LOCK_SH | fcntl.LOCK_NB
+        fcntl.lockf(index, operation, 1, _READ_MARK_0)
 
 
 def _locked(source: Path, wal_mode: bool, held: ExitStack, timeout: float) -> FileIO | None:

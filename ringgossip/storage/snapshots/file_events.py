@@ -1,0 +1,128 @@
+"""Report, in the order in which they happened, the writes to databases and their WALs (inotify(7)).
+
+The kernel queues an event before the system call that caused it returns, and merges only equal neighbours.
+It reports nothing that another machine does, so only local file systems are watched.
+"""
+
+import ctypes
+import errno
+import os
+import struct
+from dataclasses import dataclass, field
+from enum import StrEnum
+from functools import cache
+from pathlib import Path
+from threading import RLock
+from typing import Final
+
+from ringgossip.storage.openers import is_local
+
+_MODIFY, _MOVED, _CREATE, _DELETE, _MOVE_SELF = 0x2, 0x40 | 0x80, 0x100, 0x200, 0x800
+_OVERFLOW, _IGNORED = 0x4000, 0x8000
+_EVENT: Final = struct.Struct("iIII")  # watch descriptor, mask, cookie, length of the name
+
+
+class FileEvent(StrEnum):
+    """One letter each, so that a regular expression can match a sequence of them."""
+
+    WAL_CREATED = "C"
+    WAL_WRITTEN = "W"  # or truncated
+    WAL_DELETED = "X"
+    DATABASE_WRITTEN = "D"
+    INDEX_RESIZED = "S"  # The `-shm` grew, or was emptied for a recovery. Other writes use a mapping.
+    LOST = "L"  # A file was renamed or replaced, or the queue overflowed: the watch is useless from here on.
+
+
+_BY_SUFFIX: Final = {
+    (b"-wal", _CREATE): FileEvent.WAL_CREATED,
+    (b"-wal", _MODIFY): FileEvent.WAL_WRITTEN,
+    (b"-wal", _DELETE): FileEvent.WAL_DELETED,
+    (b"-shm", _MODIFY): FileEvent.INDEX_RESIZED,
+}
+
+
+@dataclass(slots=True, eq=False)
+class Watch:
+    """The watch descriptors of one database, and its events that the owner has not taken yet."""
+
+    name: bytes
+    folder: int
+    file: int  # Watching the inode also shows writes through a hard link in another folder.
+    events: list[FileEvent] = field(default_factory=list)
+
+    def classify(self, descriptor: int, mask: int, name: bytes) -> FileEvent | None:
+        if mask & _OVERFLOW or (descriptor in (self.folder, self.file) and mask & (_IGNORED | _MOVE_SELF)):
+            return FileEvent.LOST
+        if descriptor == self.file:
+            return FileEvent.DATABASE_WRITTEN
+        if descriptor != self.folder or not name.startswith(self.name):
+            return None
+        suffix = name[len(self.name) :]
+        if (not suffix and mask != _MODIFY) or (suffix == b"-wal" and mask & _MOVED):
+            return FileEvent.LOST
+        return _BY_SUFFIX.get((suffix, mask))
+
+
+class FileEvents:
+    """One inotify instance for all databases, because Linux allows a user only 128. Hold `lock` to use it."""
+
+    def __init__(self) -> None:
+        self.lock = RLock()
+        self._libc = ctypes.CDLL(None, use_errno=True)
+        self._watches: list[Watch] = []
+        start = getattr(self._libc, "inotify_init1", None)
+        self.fd: int = -1 if start is None else start(os.O_NONBLOCK | os.O_CLOEXEC)  # -1: unavailable
+
+    def watch(self, database: Path) -> Watch:
+        """Start to queue the events of `database`. Raises `OSError` if they would be incomplete."""
+        folder = os.open(database.parent, os.O_RDONLY | os.O_CLOEXEC)
+        try:
+            if self.fd < 0 or not is_local(folder):
+                raise OSError(errno.ENOTSUP, "inotify is unavailable for its file system")
+        finally:
+            os.close(folder)
+        self.read()
+        of_folder = self._add(database.parent, _MODIFY | _MOVED | _CREATE | _DELETE | _MOVE_SELF)
+        self._watches.append(watch := Watch(os.fsencode(database.name), of_folder, -1))
+        try:
+            watch.file = self._add(database, _MODIFY)
+        except OSError:
+            self.unwatch(watch)
+            raise
+        return watch
+
+    def _add(self, path: Path, mask: int) -> int:
+        descriptor: int = self._libc.inotify_add_watch(self.fd, os.fsencode(path), mask)
+        if descriptor < 0:
+            raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+        return descriptor
+
+    def unwatch(self, watch: Watch) -> None:
+        self._watches.remove(watch)
+        needed = {descriptor for other in self._watches for descriptor in (other.folder, other.file)}
+        for descriptor in {watch.folder, watch.file} - needed:
+            self._libc.inotify_rm_watch(self.fd, descriptor)
+
+    def read(self) -> None:
+        """Move all events that the kernel has queued to their watches."""
+        while self.fd >= 0:
+            try:
+                data, at = os.read(self.fd, 1 << 16), 0
+            except BlockingIOError:
+                return
+            while at < len(data):
+                descriptor, mask, _, length = _EVENT.unpack_from(data, at)
+                at += _EVENT.size + length
+                name = data[at - length : at].rstrip(b"\0")
+                for watch in self._watches:
+                    event = watch.classify(descriptor, mask, name)
+                    if event is not None and watch.events[-1:] != [event]:
+                        watch.events.append(event)
+            if len(data) < 1 << 15:  # The read had room for more, so the queue was empty.
+                return
+
+
+@cache
+def file_events() -> FileEvents:
+    """Return this process's instance."""
+    return FileEvents()

@@ -1,0 +1,270 @@
+"""Snapshots follow writers that close, reset their WAL or die, and each one is a committed state.
+
+The writers are processes that run one statement at a time, and the tests decide when the tracker catches up.
+So each order of events is reproducible, on a machine of any speed.
+"""
+
+import os
+import random
+import sqlite3
+import subprocess
+import sys
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from ringgossip.content.chunks import hash_stream
+from ringgossip.content.manifest import changed_chunks
+from ringgossip.storage.disk import Signature
+from ringgossip.storage.snapshots import changes, process, source
+from ringgossip.storage.snapshots.file_events import file_events
+
+pytestmark = pytest.mark.linux
+
+CHUNK, ROWS = 8192, 400
+CLOSE, DIE = "close", "die"
+READ, TRUNCATE = "SELECT count(*) FROM games", "PRAGMA wal_checkpoint(TRUNCATE)"
+FILL = f"""CREATE TABLE games(id INTEGER PRIMARY KEY, body TEXT);
+    WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < {ROWS})
+    INSERT INTO games SELECT i, printf('%2500d', i) FROM n"""
+WORKER = """import sqlite3, sys
+database = None
+for line in sys.stdin:
+    if line == "close\\n":
+        database = database and database.close()
+    else:
+        if database is None:
+            database = sqlite3.connect(sys.argv[1], isolation_level=None, timeout=0)
+            database.executescript("PRAGMA synchronous=OFF; PRAGMA cache_size=4")
+        database.executescript(line)
+    print(flush=True)"""
+
+
+def update(row):
+    return f"UPDATE games SET body = printf('%2500d', body + 1000) WHERE id = {row}"
+
+
+def rows(database):
+    return database.execute("SELECT * FROM games").fetchall()
+
+
+class Live:
+    """A database with its writers, a model of its committed states, and the helper's work on it."""
+
+    def __init__(self, folder, monkeypatch):
+        folder.mkdir()
+        self.path, self.workers, self.taken = folder / "games.db", {}, 0
+        self.model = sqlite3.connect(":memory:", isolation_level=None, check_same_thread=False)
+        self.model.executescript(FILL)
+        with closing(sqlite3.connect(self.path)) as database:
+            database.executescript(f"{FILL}; PRAGMA journal_mode=WAL")
+        self.states, self.base, self.base_hashes = [rows(self.model)], b"", b""
+        self.during, self.chunks_read = [], 0
+        gather = changes.Gathering._gather
+
+        def disturbed(gathering, file, target, size, parts, check):
+            self.chunks_read += sum(map(len, parts))
+            gather(gathering, file, target, size, parts, check)
+            if self.during:
+                self.during.pop(0)()
+
+        monkeypatch.setattr(changes, "READERS", 1)
+        monkeypatch.setattr(changes.Gathering, "_gather", disturbed)
+
+    def run(self, *steps, worker=0, notice=lambda: True):
+        for step in steps:
+            if worker not in self.workers:
+                command = [sys.executable, "-S", "-c", WORKER, self.path]
+                self.workers[worker] = subprocess.Popen(command, stdin=-1, stdout=-1, text=True)
+            if step == DIE:
+                with self.workers.pop(worker) as dying:
+                    dying.kill()
+            else:
+                print(step, file=self.workers[worker].stdin, flush=True)
+                assert self.workers[worker].stdout.readline(), step
+                if step.startswith(("UPDATE", "INSERT", "DELETE")):
+                    self.model.execute(step)
+                    self.states.append(rows(self.model))
+            if notice() and self.path in process._remembered:
+                process._catch_up(self.path, process._remembered[self.path].tracker)
+
+    def snapshot(self):
+        """Take and verify a snapshot; return the share of the database that was read for it."""
+        self.states, self.chunks_read, self.taken = self.states[-1:], 0, self.taken + 1
+        target = self.path.with_name(f"copy{self.taken}")
+        facts, hashes = process.take_snapshot(
+            *(str(self.path), str(target), CHUNK, 2.0, 1.0, 0, False, False, ""),
+            *(len(self.base_hashes), self.base_hashes),
+        )
+        image = bytearray(target.read_bytes())
+        if facts["only_changes"]:
+            for index in set(range(len(hashes) // 32)) - set(changed_chunks(hashes, self.base_hashes)):
+                image[index * CHUNK : (index + 1) * CHUNK] = self.base[index * CHUNK : (index + 1) * CHUNK]
+            target.write_bytes(image)
+        else:
+            self.base, self.base_hashes = image, hashes
+        with target.open("rb", buffering=0) as file:
+            assert hash_stream(file, facts["size"], CHUNK) == hashes
+        with closing(sqlite3.connect(target)) as copy:
+            assert copy.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
+            found = rows(copy)
+        assert any(found == state for state in self.states)
+        assert facts["games_total"] == len(found)
+        target.unlink()
+        return self.chunks_read * CHUNK / facts["size"]
+
+    def close(self):
+        for worker in list(self.workers):
+            self.run(DIE, worker=worker)
+        self.model.close()
+        process._remembered.pop(self.path).tracker.close()
+
+
+@pytest.fixture
+def live(tmp_path, monkeypatch):
+    monkeypatch.setattr(source, "FREE_SECONDS", float("inf"))
+    with closing(Live(tmp_path / "live", monkeypatch)) as live:
+        yield live
+
+
+FOLLOWED = {
+    "closes": [update(100), CLOSE, update(300), CLOSE],
+    "records a game": [READ, CLOSE, update(100), CLOSE, TRUNCATE, CLOSE],
+    "connects for each move": [step for row in range(100, 140) for step in (update(row), CLOSE)],
+    "truncates": [update(100), TRUNCATE, update(300), TRUNCATE, CLOSE],
+    "resets": ["PRAGMA wal_autocheckpoint=1", update(100), update(200), update(300)],
+    "is killed": [update(100), DIE, TRUNCATE, update(300), CLOSE],
+}
+
+
+@pytest.mark.parametrize("writer", FOLLOWED)
+def test_only_changes_are_read(live, writer):
+    live.snapshot()
+    live.run(*FOLLOWED[writer])
+    assert live.snapshot() < 0.25
+
+
+def test_connections_that_write_nothing_need_not_be_caught(live):
+    live.snapshot()
+    live.run(READ, CLOSE, TRUNCATE, CLOSE, notice=lambda: False)
+    assert live.snapshot() < 0.25
+
+
+def test_wal_that_was_not_caught_causes_one_pass(live):
+    live.snapshot()
+    live.run(update(100), CLOSE, notice=lambda: False)
+    assert live.snapshot() >= 1
+    live.run(update(200), CLOSE)
+    assert live.snapshot() < 0.25
+
+
+def test_pass_converges_while_the_writer_goes_on(live):
+    live.during = [lambda row=row: live.run(update(row), CLOSE) for row in range(20, 300, 20)]
+    assert 1 < live.snapshot() < 2
+    assert not live.during
+
+
+def test_first_pass_does_not_block_a_truncating_checkpoint(live):
+    live.run(update(100))
+    sizes = []
+    live.during = [lambda: (live.run(TRUNCATE), sizes.append(Path(f"{live.path}-wal").stat().st_size))]
+    live.snapshot()
+    assert sizes == [0]
+
+
+def test_commits_after_a_recovery_are_not_taken_for_known(live):
+    """The successor's transaction counter reaches the value that one commit of the killed writer would."""
+    live.run(update(1))
+    live.snapshot()
+    large = "UPDATE games SET body = printf('%2500d', 0) WHERE id % 20 = 0"
+    live.run(DIE, "PRAGMA wal_autocheckpoint=10", large, update(2), notice=lambda: False)
+    live.snapshot()
+
+
+def test_without_events_a_reset_is_a_miss(live, monkeypatch):
+    monkeypatch.setattr(file_events(), "fd", -1)
+    live.run(update(1))
+    live.snapshot()
+    live.run(update(100))
+    assert live.snapshot() < 0.25
+    live.run(update(200), TRUNCATE, update(300), notice=lambda: False)
+    assert live.snapshot() >= 1
+
+
+def test_write_through_a_link_in_another_folder_is_a_miss(live, tmp_path):
+    os.link(live.path, tmp_path / "link.db")
+    live.snapshot()
+    with closing(sqlite3.connect(tmp_path / "link.db", isolation_level=None)) as database:
+        database.execute(update(100))
+    live.model.execute(update(100))
+    live.states.append(rows(live.model))
+    assert live.snapshot() >= 1
+
+
+def test_overflow_of_the_event_queue_is_a_miss(live):
+    live.snapshot()
+    queued = int(Path("/proc/sys/fs/inotify/max_queued_events").read_text())
+    if queued > 100_000:
+        pytest.skip("the queue is too long to fill quickly")
+    with live.path.with_name("a").open("wb", 0) as one, live.path.with_name("b").open("wb", 0) as other:
+        for _ in range(queued // 2 + 1):
+            one.write(b"."), other.write(b".")
+    live.run(update(100), CLOSE, notice=lambda: False)
+    assert live.snapshot() >= 1
+
+
+def test_tracker_leaves_no_descriptor_open(live):
+    live.snapshot()
+    live.run(READ, CLOSE)
+    before = len(list(Path("/dev/fd").iterdir()))
+    live.run(*FOLLOWED["connects for each move"])
+    assert len(list(Path("/dev/fd").iterdir())) <= before
+
+
+@pytest.mark.parametrize(("mtime", "tick"), [(7 * 10**9, 1), (8 * 10**9, 2), (8 * 10**9 + 1, 0)])
+def test_copy_waits_out_coarse_file_times(live, monkeypatch, mtime, tick):
+    live.snapshot()
+    slept = []
+    monkeypatch.setattr(source.time, "sleep", slept.append)
+    monkeypatch.setattr(Signature, "of", lambda found: Signature(found.st_size, mtime, mtime, found.st_ino))
+    live.snapshot()
+    assert tick + source.STILL_SECONDS in slept
+
+
+@pytest.mark.parametrize("seed", range(int(os.environ.get("RINGGOSSIP_SEEDS", "6"))))
+def test_random_writers_give_only_committed_states(live, seed):
+    rng = random.Random(seed)
+    attention = rng.choice((0.5, 0.9, 1.0))
+
+    def act():
+        worker, row = rng.randrange(1 + seed % 2), rng.randrange(1, ROWS)
+        steps = rng.choice(
+            [[update(row)]] * 6
+            + [[update(row), CLOSE]] * 6
+            + [
+                [READ, CLOSE],
+                [TRUNCATE],
+                [update(row), TRUNCATE, CLOSE],
+                [update(row), DIE],
+                [f"PRAGMA wal_autocheckpoint={rng.choice((1, 5, 20))}", update(row), update(ROWS - row)],
+                [f"PRAGMA journal_size_limit={32 + 4120 * rng.randrange(4)}", "PRAGMA wal_checkpoint"],
+                [f"UPDATE games SET body = printf('%2500d', body + 1) WHERE id % 40 = {row % 40}"],
+                [f"BEGIN; UPDATE games SET body = printf('%2600d', 0) WHERE id % 20 = {row % 20}; ROLLBACK"],
+                [f"DELETE FROM games WHERE id BETWEEN {row} AND {row + 5}"],
+                ["INSERT INTO games(body) SELECT body FROM games ORDER BY id LIMIT 7"],
+                ["VACUUM"] if rng.random() < 0.3 else [READ],
+            ]
+        )
+        if not seed % 2 and is_between and rng.random() < 0.04:
+            steps = ["PRAGMA journal_mode=DELETE", update(row), "PRAGMA journal_mode=WAL"]
+        live.run(*steps, worker=worker, notice=lambda: rng.random() < attention)
+
+    shares = []
+    for _ in range(25):
+        is_between = True
+        for _ in range(rng.randrange(4)):
+            act()
+        is_between, live.during = False, [act] * rng.choice((0, 0, 1, 3))
+        shares.append(live.snapshot())
+    assert min(shares) < 0.5
