@@ -363,11 +363,21 @@ def rests_after(lengths) -> list[float]:
     return rests
 
 
-@pytest.mark.parametrize("lengths", [[1.0, 30.0, 0.2, 5.0], [0.5] * 1000, [3.0] * 100, [0.01] * 100])
+@pytest.mark.parametrize("lengths", [[1.0, 6.0, 0.2, 5.0], [0.5] * 1000, [3.0] * 100, [0.01] * 100])
 def test_snapshots_take_a_tenth_of_the_time_with_a_minute_of_slack(lengths) -> None:
     rests = rests_after(lengths)
     for count in range(1, len(lengths) + 1):
         assert -1e-6 <= 9 * sum(lengths[:count]) - sum(rests[:count]) <= 60 + 1e-6
+
+
+def test_one_long_pass_in_half_an_hour_has_no_cooldown() -> None:
+    pacer = SnapshotPacer()
+    pacer.finished(100.0, 100.0)
+    assert pacer.allowed(100.0)
+    pacer.finished(130.0, 30.0)
+    assert pacer.due == pytest.approx(130 + 9 * 30 - 60)
+    pacer.finished(3700.0, 100.0)
+    assert pacer.allowed(3700.0)
 
 
 def test_cooldown_after_a_slow_snapshot_is_spread_over_later_ones() -> None:

@@ -28,6 +28,9 @@ SHARE_OF_TIME = 0.1  # Snapshots of one source take at most 10 % of the time.
 _SHORT_COOLDOWN = 2.5
 _INSTALMENTS = 50  # Each cooldown is extended by 1/50 of the total cooldown that is still outstanding.
 MAX_DEFERRED = 60.0  # maximum deferred cooldown, in seconds
+# Once in this many seconds, a snapshot whose cooldown would exceed `MAX_DEFERRED` gets none. That covers the
+# first pass over a large database and the hourly one, which would otherwise delay its games by minutes.
+_FREE_PASS_SECONDS = 1800.0
 # quick_check reads 0.2-1.5 GB/s, so up to this size it takes about a second. For larger databases the chunk
 # hashes still guarantee a faithful copy, but the integrity of the source is not checked.
 CHECK_UP_TO = 256 << 20
@@ -78,10 +81,10 @@ class SnapshotPacer:
     delay new games for ten times its length.
     """
 
-    __slots__ = ("_rested_at", "due")
+    __slots__ = ("_free_pass_at", "_rested_at", "due")
 
     def __init__(self) -> None:
-        self.due = self._rested_at = float("-inf")
+        self.due = self._rested_at = self._free_pass_at = float("-inf")
 
     def allowed(self, now: float) -> bool:
         """Return whether a snapshot may start."""
@@ -89,6 +92,8 @@ class SnapshotPacer:
 
     def finished(self, now: float, seconds: float) -> None:
         """Note that a snapshot, or an attempt at one, ended `now` and took `seconds`."""
+        if seconds / SHARE_OF_TIME - seconds > MAX_DEFERRED and now >= self._free_pass_at:
+            self._free_pass_at, seconds = now + _FREE_PASS_SECONDS, 0.0
         self._rested_at = max(self._rested_at, now - seconds) + seconds / SHARE_OF_TIME
         owed = self._rested_at - now
         self.due = now + max(min(owed, _SHORT_COOLDOWN + owed / _INSTALMENTS), owed - MAX_DEFERRED)
