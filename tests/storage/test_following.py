@@ -112,6 +112,7 @@ class Live:
         assert any(found == state for state in self.states)
         assert facts["games_total"] == len(found)
         target.unlink()
+        self.note = facts["check_note"]
         return self.chunks_read * CHUNK / facts["size"]
 
     def close(self):
@@ -190,6 +191,7 @@ def test_without_events_a_reset_is_a_miss(live, monkeypatch):
     assert live.snapshot() < 0.25
     live.run(update(200), TRUNCATE, update(300), notice=lambda: False)
     assert live.snapshot() >= 1
+    assert "cannot be watched" in live.note
 
 
 def test_write_through_a_link_in_another_folder_is_a_miss(live, tmp_path):

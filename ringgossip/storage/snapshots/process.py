@@ -216,6 +216,8 @@ def take_snapshot(
     if gathering is None or not copied.gathered or gathering.read_all:
         known.read_all = started
     counts, sample, begun_again = seen[-1]
+    if is_large and known.tracker.unwatched:
+        note += f"; most snapshots read all of it, because it cannot be watched: {known.tracker.unwatched}"
     facts = {
         "size": size,
         "games_total": counts.total,

@@ -237,7 +237,8 @@ def _copy(
             if gathered and gathering is not None:
                 try:
                     pages = None if tracker is None else tracker.changed(index, gathering.resumable)
-                    if pages is None and is_first and index is not None and tracker and tracker.is_following:
+                    is_long = is_first and (pages is None or not gathering.before)
+                    if is_long and index is not None and tracker is not None and tracker.is_following:
                         _lock_read_mark(index, fcntl.F_UNLCK)
                     _gather(source, file.fileno(), beside, destination, pages, check, gathering, tracker)
                 except (RinggossipError, sqlite3.Error):
