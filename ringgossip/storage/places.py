@@ -72,6 +72,7 @@ class Place:
     descriptors: int = 1  # file descriptors held by its open handle
     used_as_base: float = -math.inf  # when we last made a delta from it, on the monotonic clock
     patched: bool = False  # It was downloaded as deltas of the previous version.
+    own_ctime: int = 0  # The ctime that our own last change left; any other means a foreign change.
 
     @property
     def size(self) -> int:
@@ -81,6 +82,20 @@ class Place:
         """Mark all chunks as unverified, as for files written by an earlier process."""
         self.verified = BitSet(chunk_count(self.size, self.chunk_size))
         return self
+
+    def has_own_ctime(self) -> bool:
+        """Return whether no other program has changed the file, not even with its mtime restored."""
+        return self._ctime() == self.own_ctime != 0
+
+    def note_own_ctime(self) -> None:
+        """Record the ctime after we linked or renamed a file for which `has_own_ctime` held."""
+        self.own_ctime = self._ctime()
+
+    def _ctime(self) -> int:
+        try:
+            return Signature.of(self.path.lstat()).ctime
+        except OSError:
+            return 0
 
     def is_verified(self, index: int) -> bool:
         if self.kind in (PlaceKind.USER, PlaceKind.PREFIX):

@@ -429,6 +429,8 @@ class Receiving:
             return partial.orphan_inode or twin(self._orphan(record), partial)
 
         folder, before = folders.of(*record.key), None
+        visible = (one for one in self._holdings.table.versions(record.key) if one.path == path)
+        untouched = [one for one in visible if one.has_own_ctime()]
         if not is_late and self._is_newest(record):
             kind = PlaceKind.REPLICA
             before = self._retire_visible(record, orphan, path, folder, path.name)
@@ -443,11 +445,13 @@ class Receiving:
         rename_into(folder, path.name, partial.path)
         remove_journals(journals)  # A reader of the old file may have created new ones meanwhile.
         found = Signature.of(os.stat(path.name, dir_fd=folder, follow_symlinks=False))
+        if before is not None and before in untouched:
+            before.note_own_ctime()
         yield
         folders.sync(folder)
         if found.inode != partial.inode:  # It was copied to another file system.
             return Place(kind, path, found, record.root, record.chunk_size).unverified(), before
-        return Place(kind, path, signature, record.root, record.chunk_size), before
+        return Place(kind, path, signature, record.root, record.chunk_size, own_ctime=found.ctime), before
 
     def _make_folder_visible(
         self, record: Record, partial: Partial, is_late: bool

@@ -7,8 +7,8 @@ file system with reflinks, a clone of the visible version serves that purpose in
 Readers must not be affected. A file that was visible is reused only if the kernel reports that no process has
 it open or mapped, and if it has no other hard link. Otherwise a new file is written.
 
-A chunk of a spare counts only if this process hashed it and the file's signature has not changed since. All
-other chunks are compared with the verified ones, and written where they differ.
+A chunk of a spare counts only if we hashed it and the file's signature has not changed since (`hashed.py`
+covers restarts). All other chunks are compared with the verified ones, and written where they differ.
 
 A crash leaves either the spare or a partial file of the new version: the index lists the chunks that the two
 have in common, and only other chunks are overwritten.
@@ -117,6 +117,11 @@ class Spares:
         except OSError:
             return None
 
+    def idle(self) -> list[IdleFile]:
+        """Return all idle files."""
+        with self._lock:
+            return list(self._idle.values())
+
     def of_artifact(self, record: Record) -> list[tables.PartialRow]:
         """Return the rows of the idle files of any version of this artifact."""
         with self._lock:
@@ -154,14 +159,16 @@ class Spares:
             # Write the index row before the rename: after a crash in between, the file is still the old
             # version.
             self._index.ask(lambda database: tables.put_partial(database, row))
+            untouched = place.has_own_ctime()
             place.path.rename(path)
+            ctime = Signature.of(path.lstat()).ctime if untouched else 0
             # Make the rename durable, so that overwritten data can never appear at the old path.
             sync_folder(place.path.parent)
             sync_folder(path.parent)
         except (OSError, StoreError):
             self._index.call(bound(tables.drop_partial, root=record.root))
             return False
-        self.put(row, place.hashed, place.signature)
+        self.put(row, place.hashed, place.signature._replace(ctime=ctime))
         return True
 
     def _is_worth_keeping(self, record: Record, place: Place) -> bool:

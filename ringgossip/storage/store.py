@@ -40,6 +40,7 @@ from ringgossip.storage.disk import (
     remove,
     store_error,
 )
+from ringgossip.storage.hashed import restore_hashed, save_hashed
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.index import Index, IndexBroken, IndexDamaged
 from ringgossip.storage.layout import Layout, Space
@@ -100,6 +101,7 @@ class Store:
         self._boot, self._boot_written = 0, True
         try:
             self.restored: Restored = restore(self._holdings, self._receiving, on_problem)
+            restore_hashed(self._holdings, self._spares)
             self._strays = Strays(self._holdings)
             self._sources = Sources(self._holdings, self.restored.store)
             self._is_open = True
@@ -624,8 +626,10 @@ class Store:
 
     def close(self) -> None:
         """Sync partial downloads, stop the snapshot helper, close the index and release the lock."""
-        self._is_open = False
+        was_open, self._is_open = self._is_open, False
         self._receiving.close()
+        if was_open:
+            save_hashed(self._holdings, self._spares)
         self._helper.close()
         self._holdings.close()
         self._index.close()

@@ -296,6 +296,19 @@ def changes(database: sqlite3.Connection) -> dict[bytes, ChangesRow]:
     }
 
 
+def put_hashed(database: sqlite3.Connection, hashed: dict[tuple[bytes, Signature], int]) -> None:
+    """Replace the stored bit sets of verified chunks, which are keyed by a file's root and signature."""
+    rows = [(root.hex(), signature, hex(chunks)) for (root, signature), chunks in hashed.items()]
+    database.execute("INSERT OR REPLACE INTO meta VALUES('hashed', ?)", (json.dumps(rows),))
+
+
+def hashed(database: sqlite3.Connection) -> dict[tuple[bytes, Signature], int]:
+    """Return what `put_hashed` stored."""
+    row = database.execute("SELECT value FROM meta WHERE key = 'hashed'").fetchone()
+    rows = [] if row is None else json.loads(row[0])
+    return {(bytes.fromhex(root), Signature(*fields)): int(chunks, 16) for root, fields, chunks in rows}
+
+
 def put_header(database: sqlite3.Connection, root: bytes, header: bytes) -> None:
     """Keep the header of a database for as long as its manifest."""
     database.execute("INSERT OR IGNORE INTO headers VALUES(?, ?)", (root, header))

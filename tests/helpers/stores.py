@@ -127,3 +127,5 @@ def flip(path: Path, offset: int) -> None:
         file.seek(offset)
         file.write(bytes([byte[0] ^ 1]))
     os.utime(path, ns=(found.st_atime_ns, found.st_mtime_ns))
+    while path.stat().st_ctime_ns == found.st_ctime_ns:  # The same outcome however coarse the clock is.
+        os.utime(path, ns=(found.st_atime_ns, found.st_mtime_ns))

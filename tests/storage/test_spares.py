@@ -6,9 +6,11 @@ import fcntl
 import os
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from stores import MIB, content, fill, manifest_of, read_all, receive, record_of
+from stores import flip as flip_keeping_mtime
 
 from ringgossip.content.chunks import compress
 from ringgossip.content.record import Record
@@ -195,9 +197,7 @@ def test_versions_are_received_when_readers_cannot_be_detected(
 
 
 @linux
-def test_a_spare_outlives_a_restart_and_its_chunks_are_verified_before_use(
-    tmp_path: Path, written: list[int]
-) -> None:
+def test_a_spare_outlives_a_restart(tmp_path: Path, written: list[int]) -> None:
     with Store.open(tmp_path / "data") as store:
         first = Receiver(store)
         first.receive(FIRST)
@@ -214,6 +214,78 @@ def test_a_spare_outlives_a_restart_and_its_chunks_are_verified_before_use(
         place = store._holdings.table.version(record)
         assert place is not None and place.verified is None
         assert path.read_bytes() == read_all(store, record) == THIRD
+
+
+def stopped_with_spare(data: Path) -> tuple[Path, Path]:
+    """Receive two versions and close the store; return the replica and the spare."""
+    with Store.open(data) as store:
+        receiver = Receiver(store)
+        receiver.receive(FIRST)
+        return receiver.receive(SECOND), receiver.spares[0]
+
+
+def reusable_chunks(store: Store, data: bytes, sequence: int) -> int:
+    """Receive a version; return how many chunks its download had at the start, without reading any."""
+    manifest = manifest_of(data, CHUNK)
+    record, before = record_of(manifest, "games.bin", sequence), store._holdings.table.all_places()
+    store.reserve(record)
+    have, _ = store.begin_partial(record, manifest)
+    list(store.copy_local(record.root))
+    for index in range(manifest.chunk_count):
+        store.verify_and_write(record.root, index, memoryview(data)[index * CHUNK :][:CHUNK], None)
+    assert store.finalise(record).read_bytes() == data
+    for place in before:
+        store.drop(place.records[0])
+    return have.bit_count()
+
+
+@linux
+@pytest.mark.parametrize("restarts", [1, 2])
+def test_restart_keeps_unchanged_replica_and_spare_verified(tmp_path: Path, restarts: int) -> None:
+    stopped_with_spare(tmp_path / "data")
+    for _ in range(restarts - 1):
+        Store.open(tmp_path / "data").close()
+    with Store.open(tmp_path / "data") as store:
+        assert reusable_chunks(store, THIRD, 3) == 129 - 3
+        assert reusable_chunks(store, changed(THIRD, MIB), 4) == 129 - 2
+
+
+@linux
+@pytest.mark.parametrize("edited", ["replica", "spare"])
+def test_edit_that_keeps_the_mtime_of_a_stopped_store_is_not_inherited(tmp_path: Path, edited: str) -> None:
+    flip_keeping_mtime(stopped_with_spare(tmp_path / "data")[edited == "spare"], 7 * MIB)
+    with Store.open(tmp_path / "data") as store:
+        counts = reusable_chunks(store, THIRD, 3), reusable_chunks(store, changed(THIRD, MIB), 4)
+        assert counts[edited == "replica"] == 0
+
+
+@linux
+@pytest.mark.parametrize("edited", ["replica", "spare"])
+def test_edit_that_keeps_the_mtime_before_the_stop_is_not_inherited(tmp_path: Path, edited: str) -> None:
+    with Store.open(tmp_path / "data") as store:
+        receiver = Receiver(store)
+        first = receiver.receive(FIRST)
+        if edited == "replica":
+            flip_keeping_mtime(first, 7 * MIB)
+        receiver.receive(SECOND)
+        if edited == "spare":
+            flip_keeping_mtime(receiver.spares[0], 7 * MIB)
+    with Store.open(tmp_path / "data") as store:
+        assert reusable_chunks(store, THIRD, 3) == 0
+
+
+@linux
+@pytest.mark.parametrize(("age", "reusable"), [(1.9, 0), (2.0, 129 - 3)])
+def test_whole_second_ctime_is_trusted_only_if_two_seconds_old_at_the_stop(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, age: float, reusable: int
+) -> None:
+    of = disk.Signature.of
+    monkeypatch.setattr(disk.Signature, "of", lambda found: of(found)._replace(ctime=10**9))
+    clock = SimpleNamespace(time_ns=lambda: int((1 + age) * 10**9), sleep=lambda _: None)
+    monkeypatch.setattr("ringgossip.storage.hashed.time", clock)
+    stopped_with_spare(tmp_path / "data")
+    with Store.open(tmp_path / "data") as store:
+        assert reusable_chunks(store, THIRD, 3) == reusable
 
 
 def test_an_evicted_artifact_leaves_no_spare(receiver: Receiver) -> None:

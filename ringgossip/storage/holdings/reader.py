@@ -2,7 +2,8 @@
 
 `inspect` compares a file's size, modification time and inode with what we recorded. If they differ, the place
 becomes `unsure`: every chunk is hashed again before it is used, and `verify` hashes the rest. Otherwise a
-chunk that this process wrote or hashed is trusted. A user's own file is hashed at every read.
+chunk that this process wrote or hashed, or that `hashed.py` restored, is trusted. A user's own file is hashed
+at every read.
 """
 
 import contextlib

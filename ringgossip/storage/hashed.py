@@ -1,0 +1,81 @@
+"""Carry the verified chunks of large replicas and spares over a restart, so that none is hashed again.
+
+A store that closes records them with each file's whole signature. The next process trusts them only if size,
+mtime, ctime and inode are all unchanged. A file is recorded only if its ctime is that of our own last change,
+and is older than one tick of the file system's clock: a write within that tick could leave it as it is.
+
+After a crash, the entries of the last clean stop still hold for the files that have not changed since.
+"""
+
+import contextlib
+import time
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from ringgossip._base.bit_set import BitSet
+from ringgossip.content.chunks import chunk_count
+from ringgossip.errors import StoreError
+from ringgossip.storage import tables
+from ringgossip.storage.disk import Signature
+from ringgossip.storage.holdings import Holdings
+from ringgossip.storage.places import Place, PlaceKind
+from ringgossip.storage.spares import SPARE_FROM, Spares
+
+_COARSE_TICK: Final = 2 * 10**9  # nanoseconds; that of vfat
+_FINE_TICK: Final = 20 * 10**6  # nanoseconds; twice the longest kernel tick
+
+
+def save_hashed(holdings: Holdings, spares: Spares) -> None:
+    """Record the verified chunks; call this when no download is open. On an error, they are hashed again."""
+    files = [
+        (place.root, place.path, place.signature._replace(ctime=place.own_ctime), place.hashed)
+        for place in _large_replicas(holdings)
+    ]
+    files += [
+        (idle.row.record.root, holdings.layout.part(idle.row.record.root), idle.signature, idle.hashed)
+        for idle in spares.idle()
+        if idle.signature is not None and idle.hashed and idle.row.record.size >= SPARE_FROM
+    ]
+    if not files:
+        return
+    time.sleep(_FINE_TICK / 1e9)  # A download may have been written to a moment ago.
+    hashed = {
+        (root, signature): chunks
+        for root, path, signature, chunks in files
+        if _settled_signature(path) == signature
+    }
+    with contextlib.suppress(StoreError):
+        holdings.index.ask(partial(tables.put_hashed, hashed=hashed))
+
+
+def restore_hashed(holdings: Holdings, spares: Spares) -> None:
+    """Mark the recorded chunks of unchanged files as verified; call this after `recovery.restore`."""
+    hashed = holdings.index.ask(tables.hashed)
+    for place in _large_replicas(holdings):
+        place.own_ctime = place.signature.ctime
+        if chunks := hashed.get((place.root, place.signature)):
+            place.verified = BitSet.of(chunk_count(place.size, place.chunk_size), chunks)
+    for idle in spares.idle():
+        if idle.signature is not None and (chunks := hashed.get((idle.row.record.root, idle.signature))):
+            spares.put(idle.row, chunks & int.from_bytes(idle.row.have, "little"), idle.signature)
+
+
+def _large_replicas(holdings: Holdings) -> list[Place]:
+    return [
+        place
+        for place in holdings.table.all_places()
+        if place.kind in (PlaceKind.REPLICA, PlaceKind.KEPT) and place.size >= SPARE_FROM
+        if place.listing is None and not place.unsure
+    ]
+
+
+def _settled_signature(path: Path) -> Signature | None:
+    """Return a file's signature if every later write must change it."""
+    now = time.time_ns()
+    try:
+        found = Signature.of(path.lstat())
+    except OSError:
+        return None
+    tick = _FINE_TICK if found.ctime % 10**7 else _COARSE_TICK  # exFAT counts in steps of 10 ms.
+    return found if now - found.ctime >= tick else None
