@@ -207,7 +207,7 @@ class Receiving:
     def _siblings(self, record: Record) -> list[Partial]:
         """Open and return the idle partial files of other versions of the same artifact."""
         opened = []
-        for row in self._spares.of_artifact(record):
+        for row in self._spares.of_artifact(record, held=False):
             manifest = self._holdings.manifests.get(row.record.root)
             path = self._layout.part(row.record.root)
             if manifest is not None and manifest.chunk_size == record.chunk_size and path.exists():
@@ -389,7 +389,7 @@ class Receiving:
             self._plans.pop(record.root, None)
         partial.close()
         self._space.release(record.root)
-        self._spares.forget_older(record)
+        self._spares.forget_older(record, keep_held=True)
         self._became_visible(record, place)
         return place.path
 

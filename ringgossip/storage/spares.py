@@ -5,7 +5,8 @@ little from its predecessors, so a spare is updated in place and only the change
 file system with reflinks, a clone of the visible version serves that purpose instead.
 
 Readers must not be affected. A file that was visible is reused only if the kernel reports that no process has
-it open or mapped, and if it has no other hard link. Otherwise a new file is written.
+it open or mapped, and if it has no other hard link. Otherwise a new file is written, and the one in use stays
+as a second spare for a while: a reader that moves from version to version then costs only that one file.
 
 A chunk of a spare counts only if we hashed it and the file's signature has not changed since (`hashed.py`
 covers restarts). All other chunks are compared with the verified ones, and written where they differ.
@@ -27,6 +28,7 @@ from dataclasses import dataclass, replace
 from functools import partial as bound
 from pathlib import Path
 from threading import Lock, RLock
+from time import monotonic
 from typing import Final
 
 from ringgossip._base.bit_set import BitSet
@@ -51,6 +53,7 @@ from ringgossip.storage.places import Place, PlaceKind
 # chunks. Both are estimates: a smaller file is quick to write in full, and less overlap saves little.
 SPARE_FROM: Final = 4 * 2**20
 _MIN_COMMON: Final = 0.5
+_HELD_SECONDS: Final = 600.0  # How long a spare that a reader had open is kept beside another; an estimate.
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,6 +73,7 @@ class IdleFile:
     row: tables.PartialRow
     hashed: int = 0
     signature: Signature | None = None  # the file's signature when `hashed` was recorded
+    held_at: float | None = None  # when a reader last prevented its reuse, on the monotonic clock
 
     def is_unchanged(self, found: Signature | None) -> bool:
         """Return whether `hashed` still holds for a file with this signature."""
@@ -122,10 +126,10 @@ class Spares:
         with self._lock:
             return list(self._idle.values())
 
-    def of_artifact(self, record: Record) -> list[tables.PartialRow]:
-        """Return the rows of the idle files of any version of this artifact."""
-        with self._lock:
-            return [idle.row for idle in self._idle.values() if idle.row.record.key == record.key]
+    def of_artifact(self, record: Record, held: bool = True) -> list[tables.PartialRow]:
+        """Return the rows of this artifact's idle files; with `held`, also those that a reader had open."""
+        idle = (one for one in self.idle() if one.row.record.key == record.key)
+        return [one.row for one in idle if held or one.held_at is None]
 
     def find_chunk(self, keys: Container[ArtifactKey], index: int, hash_: bytes) -> memoryview | None:
         """Return chunk `index` of a spare of one of these artifacts, if it has this hash."""
@@ -235,6 +239,8 @@ class Spares:
             # Only a complete file can have been visible to readers.
             with self._reading:
                 in_use = _is_whole(before) and not is_sole_opener(fd)
+            if in_use:
+                idle = replace(idle, held_at=monotonic())
             if not ours or found.st_nlink != 1 or in_use:
                 raise StoreError(f"{path} is in use")
             trusted = idle.hashed if idle.is_unchanged(Signature.of(found)) else 0
@@ -303,14 +309,28 @@ class Spares:
         return True
 
     def tidy(self) -> None:
-        """Delete spares while the disk is low on space."""
+        """Delete second spares that were not needed in time, and any while the disk is low on space."""
+        for idle in self.idle():
+            is_due = idle.held_at is not None and monotonic() - idle.held_at >= _HELD_SECONDS
+            if is_due and len(self.of_artifact(idle.row.record)) > 1:
+                with self._lock:  # A download may have taken it meanwhile.
+                    is_idle = self._idle.pop(idle.row.record.root, None) is not None
+                if is_idle:
+                    self.forget(idle.row.record.root)
         while self.length and not self._space.is_plenty():
             self.evict()
 
-    def forget_older(self, record: Record) -> None:
-        """Delete the idle files of this version and of earlier ones."""
+    def forget_older(self, record: Record, keep_held: bool = False) -> None:
+        """Delete the idle files of this version and of earlier ones.
+
+        With `keep_held`, the newest one that a reader had open stays.
+        """
+        held = [
+            one.row for one in self.idle() if one.row.record.key == record.key and one.held_at is not None
+        ]
+        kept = max(held, key=lambda row: row.record.sequence) if held and keep_held else None
         for row in self.of_artifact(record):
-            if row.record.sequence <= record.sequence:
+            if row.record.sequence <= record.sequence and row is not kept:
                 self.forget(row.record.root)
 
     def forget(self, root: bytes) -> None:

@@ -1,5 +1,6 @@
 """A new version reuses an older version's file (a spare) without disturbing any reader."""
 
+import contextlib
 import ctypes
 import errno
 import fcntl
@@ -162,6 +163,35 @@ def test_reader_keeps_seeing_the_version_it_opened(
     receiver.receive(changed(THIRD, 7 * MIB))
     assert read() == FIRST
     close()
+
+
+@linux
+def test_reader_that_moves_between_versions_costs_one_more_file(receiver: Receiver) -> None:
+    data, path, inodes = FIRST, receiver.store.path_of(receiver.held[0]), set[int]()
+    assert path is not None
+    for turn in range(4):
+        with path.open("rb") as reader:
+            seen = data
+            for step in range(3):
+                data = changed(data, (3 * turn + step) * CHUNK)
+                inodes.add(receiver.receive(data).stat().st_ino)
+                assert {one.stat().st_ino for one in receiver.spares} >= {os.fstat(reader.fileno()).st_ino}
+            assert reader.read() == seen
+    assert len(inodes) == 3
+
+
+@linux
+def test_several_readers_leave_two_spares_and_in_the_end_one(
+    receiver: Receiver, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with contextlib.ExitStack() as readers:
+        for step in range(5):
+            readers.enter_context(receiver.receive(changed(FIRST, step * CHUNK)).open("rb"))
+    receiver.store._spares.tidy()
+    assert len(receiver.spares) == 2
+    monkeypatch.setattr("ringgossip.storage.spares._HELD_SECONDS", 0.0)
+    receiver.store._spares.tidy()
+    assert len(receiver.spares) == 1
 
 
 def test_hard_linked_replica_is_not_recycled(receiver: Receiver, tmp_path: Path) -> None:
