@@ -53,7 +53,8 @@ class Live:
     """A database with its writers, a model of its committed states, and the helper's work on it."""
 
     def __init__(self, folder, monkeypatch):
-        folder.mkdir()
+        folder.mkdir(parents=True)
+        self.copies = folder.parents[1]
         self.path, self.workers, self.taken = folder / "games.db", {}, 0
         self.model = sqlite3.connect(":memory:", isolation_level=None, check_same_thread=False)
         self.model.executescript(FILL)
@@ -92,7 +93,7 @@ class Live:
     def snapshot(self):
         """Take and verify a snapshot; return the share of the database that was read for it."""
         self.states, self.chunks_read, self.taken = self.states[-1:], 0, self.taken + 1
-        target = self.path.with_name(f"copy{self.taken}")
+        target = self.copies / f"copy{self.taken}"
         facts, hashes = process.take_snapshot(
             *(str(self.path), str(target), CHUNK, 2.0, 1.0, 0, False, False, ""),
             *(len(self.base_hashes), self.base_hashes),
@@ -125,7 +126,7 @@ class Live:
 @pytest.fixture
 def live(tmp_path, monkeypatch):
     monkeypatch.setattr(source, "FREE_SECONDS", float("inf"))
-    with closing(Live(tmp_path / "live", monkeypatch)) as live:
+    with closing(Live(tmp_path / "run" / "live", monkeypatch)) as live:
         yield live
 
 
@@ -202,6 +203,34 @@ def test_write_through_a_link_in_another_folder_is_a_miss(live, tmp_path):
     live.model.execute(update(100))
     live.states.append(rows(live.model))
     assert live.snapshot() >= 1
+
+
+def test_backup_copied_over_the_database_of_a_killed_writer_is_a_miss(live):
+    backup, state = live.path.read_bytes(), live.states[-1]
+    live.run(update(100), CLOSE, update(1))
+    live.snapshot()
+    live.run(DIE)
+    live.path.write_bytes(backup)
+    for suffix in ("-wal", "-shm"):
+        Path(f"{live.path}{suffix}").unlink()
+    live.states.append(state)
+    assert live.snapshot() >= 1
+
+
+def test_folder_above_replaced_during_a_pass_is_a_miss(live, tmp_path):
+    """No event reports this, because it is not the database's own folder that moves."""
+    other = tmp_path / "other" / "live"
+    other.mkdir(parents=True)
+    (other / live.path.name).write_bytes(live.path.read_bytes())
+    live.run(update(100), CLOSE)
+
+    def replace():
+        live.path.parents[1].rename(tmp_path / "old")
+        other.parent.rename(live.path.parents[1])
+        live.states = [first]
+
+    first, live.during = live.states[0], [replace]
+    live.snapshot()
 
 
 def test_overflow_of_the_event_queue_is_a_miss(live):

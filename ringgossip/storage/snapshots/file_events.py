@@ -18,7 +18,7 @@ from typing import Final
 from ringgossip.storage.openers import is_local
 
 _MODIFY, _MOVED, _CREATE, _DELETE, _MOVE_SELF = 0x2, 0x40 | 0x80, 0x100, 0x200, 0x800
-_OVERFLOW, _IGNORED = 0x4000, 0x8000
+_CLOSE_WRITE, _OVERFLOW, _IGNORED = 0x8, 0x4000, 0x8000
 _EVENT: Final = struct.Struct("iIII")  # watch descriptor, mask, cookie, length of the name
 
 
@@ -29,6 +29,7 @@ class FileEvent(StrEnum):
     WAL_WRITTEN = "W"  # or truncated
     WAL_DELETED = "X"
     DATABASE_WRITTEN = "D"
+    DATABASE_CLOSED = "K"  # by a program that could write it
     INDEX_RESIZED = "S"  # The `-shm` grew, or was emptied for a recovery. Other writes use a mapping.
     LOST = "L"  # A file was renamed or replaced, or the queue overflowed: the watch is useless from here on.
 
@@ -54,7 +55,7 @@ class Watch:
         if mask & _OVERFLOW or (descriptor in (self.folder, self.file) and mask & (_IGNORED | _MOVE_SELF)):
             return FileEvent.LOST
         if descriptor == self.file:
-            return FileEvent.DATABASE_WRITTEN
+            return FileEvent.DATABASE_WRITTEN if mask & _MODIFY else FileEvent.DATABASE_CLOSED
         if descriptor != self.folder or not name.startswith(self.name):
             return None
         suffix = name[len(self.name) :]
@@ -85,7 +86,7 @@ class FileEvents:
         of_folder = self._add(database.parent, _MODIFY | _MOVED | _CREATE | _DELETE | _MOVE_SELF)
         self._watches.append(watch := Watch(os.fsencode(database.name), of_folder, -1))
         try:
-            watch.file = self._add(database, _MODIFY)
+            watch.file = self._add(database, _MODIFY | _CLOSE_WRITE)
         except OSError:
             self.unwatch(watch)
             raise

@@ -70,7 +70,6 @@ Answer = tuple[dict[str, Any], bytes]
 class Remembered:
     """The state kept for one database: its last snapshot's chunk hashes, and the changes since."""
 
-    file: tuple[int, int]
     tracker: WalTracker
     hashes: bytes = b""
     chunk_size: int = 0
@@ -82,15 +81,14 @@ _remembered: dict[Path, Remembered] = {}
 
 def _remember(path: Path) -> Remembered:
     """Return the tracked state of this database; it is reset if the file was replaced."""
-    found = path.stat()
-    known, file = _remembered.pop(path, None), (found.st_dev, found.st_ino)
+    known = _remembered.get(path)
     if known is not None:
         _catch_up(path, known.tracker)
-    if known is None or known.file != file or known.tracker.lost:
-        if known is not None:
-            known.tracker.close()
-        known = Remembered(file, WalTracker(path), read_all=time.monotonic())
-    _remembered[path] = known
+    if known is None or known.tracker.lost:
+        known = Remembered(WalTracker(path), read_all=time.monotonic())
+    with file_events().lock:
+        _remembered.pop(path, None)  # The order is that of use.
+        _remembered[path] = known
     while len(_remembered) > MAX_REMEMBERED:
         _remembered.pop(next(iter(_remembered))).tracker.close()
     return known

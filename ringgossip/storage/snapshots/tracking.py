@@ -10,6 +10,7 @@ Only checkpointed frames disappear, so the order of events shows whether we have
 | since the WAL was last read | verdict |
 |---|---|
 | the database was written without a WAL, or beside one that we could not open | missed |
+| a program opened, wrote and closed the database without touching the WAL, as `cp` does | missed |
 | the generation is the same | read on |
 | it is another, and no write of the WAL was followed by a checkpoint and then a reset | read the new one |
 | it is the next, and the rest of the old one has survived (`_read_survivors`) | read both |
@@ -33,6 +34,7 @@ from ringgossip.storage.snapshots.file_events import FileEvent, Watch, file_even
 # Sequences of `FileEvent`. The event of a reset may still be on its way after the first.
 _CHECKPOINTED: Final = re.compile("^[^W]*W[^D]*D")
 _RESET_AFTERWARDS: Final = re.compile("^[^W]*W[^D]*D[^W]*W")
+_COPIED_OVER: Final = "KDK"
 
 HEADER_BYTES: Final = 48  # the WAL-index header, stored twice at the start of the `-shm`
 _HEADER: Final = struct.Struct("=IIIBBHII8s8s8s")
@@ -110,11 +112,13 @@ class WalTracker:
     """
 
     def __init__(self, database: Path) -> None:
-        self._path = Path(f"{database}-wal")
+        self._database, self._path = database, Path(f"{database}-wal")
+        self._file = database.stat()
+        self._last_events: str = FileEvent.DATABASE_CLOSED  # the last three, without repetitions
         self._source = file_events()
         self._watch: Watch | None = None
         self.unwatched = ""  # why events are unavailable
-        self.lost = False  # The events broke off, so only a new tracker can follow the database.
+        self.lost = False  # The file was replaced or its events broke off: it needs a new tracker.
         self._wal: _Wal | None = _Wal()  # None while the database has none
         self._fresh = Changes()  # since the current attempt at a snapshot began
         # Until then, from the beginning of the last snapshot, and from that of the last complete pass.
@@ -176,6 +180,8 @@ class WalTracker:
         """Record the pages written since the last call; set `missed` if they cannot be determined."""
         with self._source.lock:
             try:
+                if not os.path.samestat(self._database.stat(), self._file):
+                    self.close()  # No event reports that a folder further up was replaced.
                 for _attempt in range(_ATTEMPTS):
                     self._apply_events()
                     if self.lost:
@@ -203,6 +209,9 @@ class WalTracker:
             if event is FileEvent.LOST:
                 self.close()
                 return
+            if not self._last_events.endswith(event):
+                self._last_events = self._last_events[-2:] + event
+                self._fresh.missed |= self._last_events == _COPIED_OVER
             if event in (FileEvent.WAL_CREATED, FileEvent.WAL_DELETED):
                 if self._wal is not None:
                     self._read(self._wal, None, deleted=True)
