@@ -194,7 +194,7 @@ class Attempts:
             if kind.has_games:
                 now = trio.current_time()
                 seconds = now - started if reading is None else reading
-                self.settling.pacers.setdefault(name, SnapshotPacer()).finished(now, seconds)
+                self.settling.pacers.setdefault(name, SnapshotPacer()).finished(now, seconds, reading is None)
 
 
 def _resolve(top: Path, names: Iterable[str]) -> dict[str, Path]:

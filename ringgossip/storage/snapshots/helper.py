@@ -90,9 +90,9 @@ class SnapshotPacer:
         """Return whether a snapshot may start."""
         return now >= self.due
 
-    def finished(self, now: float, seconds: float) -> None:
-        """Note that a snapshot, or an attempt at one, ended `now` and took `seconds`."""
-        if seconds / SHARE_OF_TIME - seconds > MAX_DEFERRED and now >= self._free_pass_at:
+    def finished(self, now: float, seconds: float, failed: bool = False) -> None:
+        """Note that a snapshot, or a `failed` attempt at one, ended `now` and took `seconds`."""
+        if not failed and seconds / SHARE_OF_TIME - seconds > MAX_DEFERRED and now >= self._free_pass_at:
             self._free_pass_at, seconds = now + _FREE_PASS_SECONDS, 0.0
         self._rested_at = max(self._rested_at, now - seconds) + seconds / SHARE_OF_TIME
         owed = self._rested_at - now
