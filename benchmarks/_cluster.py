@@ -45,8 +45,10 @@ def family(pid: int) -> list[int]:
     """Return the ids of a process and all its descendants."""
     found = [pid]
     for parent in found:
-        for task in Path(f"/proc/{parent}/task").glob("*/children"):
-            found += [int(child) for child in task.read_text().split()]
+        with contextlib.suppress(OSError):  # The process has exited.
+            for task in Path(f"/proc/{parent}/task").iterdir():
+                with contextlib.suppress(OSError):  # The thread has exited.
+                    found += [int(child) for child in (task / "children").read_text().split()]
     return found
 
 
@@ -57,6 +59,16 @@ def cpu_seconds(pid: int) -> float:
         with contextlib.suppress(OSError):
             total += sum(int(field) for field in _stat(one)[11:15])
     return total / _TICKS
+
+
+def io_bytes(pid: int) -> tuple[int, int]:
+    """Return the bytes that a process and its descendants have read and written with system calls."""
+    read = written = 0
+    for one in family(pid):
+        with contextlib.suppress(OSError):
+            counts = dict(line.split(": ") for line in Path(f"/proc/{one}/io").read_text().splitlines())
+            read, written = read + int(counts["rchar"]), written + int(counts["wchar"])
+    return read, written
 
 
 def peak_bytes(pid: int) -> int:

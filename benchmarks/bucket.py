@@ -35,7 +35,7 @@ from statistics import median
 from typing import NamedTuple
 
 from _cluster import RunningPeer, cluster, random_file, resident_bytes, scratch, table, wait_until
-from changes import add_games
+from _games import add_games
 
 from ringgossip.events import ArtifactCompleted, TransferStarted
 from ringgossip.protocol.catalog.authorship import ALONE

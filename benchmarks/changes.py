@@ -20,7 +20,6 @@ daemon, 4 KiB blocks, `--inplace`) transfers the same change between the old and
 import argparse
 import contextlib
 import fcntl
-import json
 import os
 import random
 import shutil
@@ -30,13 +29,12 @@ import struct
 import subprocess
 import sys
 import time
-import uuid
 from collections.abc import Iterator
 from pathlib import Path
 from statistics import median
 
 from _cluster import RunningPeer, cluster, free_port, scratch, table
-from database_update import change, make_database
+from _games import add_games
 
 _INSIDE = "RINGGOSSIP_BENCHMARK_NAMESPACE"
 _LINE = "1gbit"
@@ -44,55 +42,33 @@ _SLOW = 20_000_000  # bytes per second
 
 Sample = tuple[float, int]  # seconds, bytes
 
-SCHEMA = """
-CREATE TABLE IF NOT EXISTS games (game_id TEXT PRIMARY KEY, board_type TEXT, num_players INTEGER,
-    created_at TEXT, game_status TEXT, winner INTEGER, total_moves INTEGER, metadata_json TEXT);
-CREATE INDEX IF NOT EXISTS games_by_board ON games(board_type, num_players);
-CREATE TABLE IF NOT EXISTS game_players (game_id TEXT, player_number INTEGER, player_type TEXT,
-    PRIMARY KEY (game_id, player_number));
-CREATE TABLE IF NOT EXISTS game_initial_state (game_id TEXT PRIMARY KEY, initial_state_json TEXT);
-CREATE TABLE IF NOT EXISTS game_moves (game_id TEXT, move_number INTEGER, turn_number INTEGER,
-    player INTEGER, move_type TEXT, move_json TEXT, timestamp TEXT, think_time_ms INTEGER, move_probs TEXT,
-    PRIMARY KEY (game_id, move_number));
-CREATE INDEX IF NOT EXISTS moves_by_turn ON game_moves(game_id, turn_number);
-"""
+PAGE = 4096
 
 
-def add_games(path: Path, count: int, rng: random.Random, moves: int = 40) -> None:
-    """Commit games as self-play programs do: JSON values, and random text keys that scatter writes."""
-    with contextlib.closing(sqlite3.connect(path)) as database:
-        database.execute("PRAGMA journal_mode=WAL")
-        database.executescript(SCHEMA)
-        for _ in range(count):
-            game = str(uuid.UUID(int=rng.getrandbits(128), version=4))
-            at = f"2026-01-{rng.randrange(1, 29):02}T{rng.randrange(24):02}:{rng.randrange(60):02}:00"
-            row = (
-                game,
-                "hex8",
-                2,
-                at,
-                "completed",
-                rng.randrange(2),
-                moves,
-                json.dumps({"seed": rng.random()}),
-            )
-            database.execute("INSERT INTO games VALUES (?,?,?,?,?,?,?,?)", row)
-            database.executemany("INSERT INTO game_players VALUES (?,?,'ai')", [(game, 1), (game, 2)])
-            board = json.dumps({"board": [rng.randrange(3) for _ in range(400)]})
-            database.execute("INSERT INTO game_initial_state VALUES (?,?)", (game, board))
+def make_database(path: Path, size: int) -> sqlite3.Connection:
+    """Return an open WAL database of about `size` bytes whose rows are one incompressible page each."""
+    database = sqlite3.connect(path)
+    database.execute("PRAGMA journal_mode=WAL")
+    database.execute("CREATE TABLE rows (id INTEGER PRIMARY KEY, body BLOB)")
+    rows = size // PAGE
+    for start in range(0, rows, 4096):
+        with database:
             database.executemany(
-                "INSERT INTO game_moves VALUES (?,?,?,?,'place',?,?,?,?)",
-                [(game, n, n, n % 2, _move(rng), at, rng.randrange(900), _policy(rng)) for n in range(moves)],
+                "INSERT INTO rows VALUES (?, ?)",
+                ((row, os.urandom(PAGE - 64)) for row in range(start, min(rows, start + 4096))),
             )
-        database.commit()
+    database.execute("PRAGMA wal_checkpoint(TRUNCATE)")
+    return database
 
 
-def _move(rng: random.Random) -> str:
-    return json.dumps({"to": [rng.randrange(9), rng.randrange(9)], "id": f"{rng.getrandbits(128):032x}"})
-
-
-def _policy(rng: random.Random) -> str:
-    return json.dumps({f"{rng.randrange(9)},{rng.randrange(9)}": round(rng.random(), 4) for _ in range(20)})
+def change(database: sqlite3.Connection, share: float, rng: random.Random) -> None:
+    """Rewrite the fraction `share` of the rows; each row fills one page."""
+    (rows,) = database.execute("SELECT count(*) FROM rows").fetchone()
+    chosen = rng.sample(range(rows), int(rows * share))
+    with database:
+        database.executemany(
+            "UPDATE rows SET body = ? WHERE id = ?", ((os.urandom(PAGE - 64), row) for row in chosen)
+        )
 
 
 # --- the link -------------------------------------------------------------------------------------

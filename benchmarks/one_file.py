@@ -13,6 +13,7 @@ threads, which loses the cache of its core, and chunks of 2 or 4 MiB, although t
     python benchmarks/one_file.py               2 GiB, 3 rounds
     python benchmarks/one_file.py --quick       64 MiB, 1 round: a self-check
     python benchmarks/one_file.py --no-compare  ours alone, for profiling
+    python benchmarks/one_file.py --kills 5     what is sent twice of 300 MB if B is killed 5 times
 """
 
 import argparse
@@ -27,7 +28,7 @@ from functools import partial
 from pathlib import Path
 from statistics import median
 
-from _cluster import RunningPeer, cluster, cpu_seconds, free_port, random_file, scratch, table
+from _cluster import RunningPeer, cluster, cpu_seconds, free_port, random_file, scratch, table, wait_until
 
 Sample = tuple[float, float, float]  # wall seconds, CPU seconds, peak bytes
 
@@ -84,6 +85,38 @@ def ours(peers: list[RunningPeer], source: Path, number: int) -> Sample:
     return wall, cpu, float(max(peer.peak() for peer in peers))
 
 
+def kill(folder: Path, size: int, kills: int) -> float:
+    """Return the fraction of a file that is sent twice when its receiver is killed `kills` times."""
+    source = folder / "net.bin"
+    random_file(source, size)
+    with cluster(folder, 2) as [author, receiver]:
+
+        def sent() -> int:
+            return int(author.client.status()["counters"].get("chunk_bytes_sent", 0))
+
+        def is_sent(amount: int) -> bool:
+            return sent() >= amount
+
+        command = [sys.executable, "-m", "ringgossip", "peer", "--config", folder / "node-1.yaml"]
+        process = receiver.process
+        try:
+            author.client.publish("models", source, timeout=600)
+            for number in range(kills):
+                at = size * (number + 1) // (kills + 1)
+                wait_until(partial(is_sent, at), 60, "the transfer")
+                process.kill()
+                process.wait()
+                with (folder / "node-1.log").open("ab") as log:
+                    process = subprocess.Popen(command, stdout=log, stderr=log)
+                print(f"  killed after {sent() / 1e6:.0f} MB", file=sys.stderr)
+            replica = receiver.data / "replicas/models/node-0/net.bin"
+            wait_until(replica.exists, 120, "the file")
+            return sent() / size - 1
+        finally:
+            process.terminate()
+            process.wait()
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--quick", action="store_true")
@@ -91,7 +124,15 @@ def main() -> int:
     parser.add_argument("--mib", type=int)
     parser.add_argument("--rounds", type=int)
     parser.add_argument("--folder", help="where to work; default: the temporary folder")
+    parser.add_argument("--kills", type=int, help="how many times to kill the receiver of a 300 MB file")
     options = parser.parse_args()
+    if options.kills:
+        twice = []
+        for _ in range(options.rounds or 3):
+            with scratch(options.folder) as folder:
+                twice.append(kill(folder, 300 * 10**6, options.kills))
+        print(f"300 MB, its receiver killed {options.kills} times: {median(twice):.1%} sent twice {twice}")
+        return 0
     size = (options.mib or (64 if options.quick else 2048)) * 2**20
     rounds = options.rounds or (1 if options.quick else 3)
     samples: dict[str, list[Sample]] = {}

@@ -23,7 +23,7 @@ from pathlib import Path
 from statistics import median
 
 from _cluster import RunningPeer, cluster, scratch, table, wait_until
-from changes import add_games
+from _games import add_games
 
 _FILE_BYTES = 10_000
 _GAME_SECONDS = 0.2
