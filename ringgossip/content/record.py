@@ -59,6 +59,8 @@ JSONL_EPOCH: Final = "jsonl_epoch"  # the metadata key that marks games in JSON 
 # Databases mark their epoch with the same key, because 0.3.0 keeps the predecessor whenever it changes.
 EPOCH: Final = JSONL_EPOCH
 FILE_EPOCH: Final = "file_epoch"  # The same for the kind `files`, whose predecessors are not kept.
+FROM_RULE: Final = 1
+FROM_PUBLISHER: Final = 2
 
 _DOMAIN: Final = b"ringgossip record 1\0"
 _KEY_CONTEXT: Final = "ringgossip artifact key"
@@ -127,6 +129,9 @@ class Life(NamedTuple):
     cutoff_count: int = 0
     renamed: bool = False  # Set in a withdrawal if the file was renamed; the name then keeps its history.
     one_version: bool = False  # The publisher asked for one version, so no rule raises `versions`.
+    # Since 0.5.0:
+    lifetime_from: int = 0  # `FROM_RULE` or `FROM_PUBLISHER`; 0: unknown
+    offloaded: bool = False  # No later version replaces this one. Games have epochs instead.
 
     @property
     def saved_at(self) -> int:
@@ -255,6 +260,19 @@ def publication_of(record: Record) -> tuple[bytes, int, int]:
     return record.root, 0 if published_at else record.stamp, published_at
 
 
+def is_offloaded(record: Record, later: Record) -> bool:
+    """Return whether a version was offloaded, and `later` does not stand in for it as an amendment does."""
+    return record.life.offloaded and not (later.life.offloaded and later.root == record.root)
+
+
+def outlasts_expiry(record: Record, newest: Record) -> bool:
+    """Return whether a version was offloaded for good, so that a later file's expiry must not delete it."""
+    life = record.life
+    return (
+        life.offloaded and record.root != newest.root and (life.pinned or not (life.lifetime or life.series))
+    )
+
+
 def make_record(
     *,
     kind: str,
@@ -288,6 +306,9 @@ def make_record(
             kind, origin, name, sequence, stamp, store, size, chunk_size, root, packed_metadata, signer,
         )  # fmt: skip
         extended = (*fields, withdrawn, _encoded(life))
+        if life.lifetime_from and _length(msgpack.packb(extended)) > MAX_RECORD_BYTES:
+            life = life._replace(lifetime_from=0)  # rather than refuse what fitted in 0.4.0
+            extended = (*fields, withdrawn, _encoded(life))
         if (
             life.series
             and not (life.newest or life.cutoff)
