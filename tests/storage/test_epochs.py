@@ -80,9 +80,28 @@ def test_games_in_progress_may_change() -> None:
     assert not verdict(SCHEMAS["moves"], "INSERT INTO game_moves SELECT game_id, 10, 'x' FROM games")
 
 
-def test_without_games_only_the_file_is_compared() -> None:
-    assert not verdict("CREATE TABLE t(x)", "INSERT INTO t VALUES(1)")
-    assert verdict("CREATE TABLE t(x)", file="another")
+@pytest.mark.parametrize("schema", ["moves", "rows", "no key", "no rowid"])
+def test_loss_of_the_newest_games_is_a_new_start(schema: str) -> None:
+    assert verdict(SCHEMAS[schema], "DELETE FROM games WHERE game_id > 198")
+    assert not verdict(SCHEMAS[schema], "DELETE FROM games WHERE game_id = 200")
+
+
+@pytest.mark.parametrize("key", [KEYED, ""])
+def test_reuse_of_the_newest_ids_is_a_new_start_but_an_edit_is_not(key: str) -> None:
+    replay = "UPDATE game_moves SET move_json = 'other' WHERE game_id "
+    assert verdict(with_moves(key), replay + "> 170")
+    assert not verdict(with_moves(key), replay + "IN (1, 100, 200)")
+
+
+def test_flags_on_the_newest_games_are_no_new_start() -> None:
+    assert not verdict(SCHEMAS["rows"], "UPDATE games SET body = 'exported' WHERE game_id > 170")
+
+
+def test_without_games_another_file_must_have_the_sampled_rows() -> None:
+    export = "CREATE TABLE t(x); CREATE TABLE [order](x); INSERT INTO [order] VALUES(1);" + fill_sql("t", "i")
+    assert not verdict(export, "INSERT INTO t VALUES(1)", file="another")
+    for loss in ("DELETE FROM t WHERE x = 200", "UPDATE [order] SET x = 2", "DROP TABLE t"):
+        assert verdict(export, loss, file="another") and not verdict(export, loss)
     for empty in ("", "CREATE TABLE games(x)"):
         assert not verdict(empty, SCHEMAS["rows"], new=True, file="another")
 

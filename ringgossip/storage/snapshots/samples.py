@@ -4,8 +4,8 @@ A new database may reuse ids, so a sampled game is compared by content: by its l
 them, else by the values of its row that were not NULL. A game in progress may change in any way; without
 moves to compare, it counts only in a sample that has no other games.
 
-Every query is an index lookup, so the cost does not depend on the size of the database. Without a usable
-table `games`, only the identity of the file is compared.
+Every query is an index lookup, so the cost does not depend on the size of the database. Without a
+table `games`, the same file continues the database, and so does another that has all sampled rows.
 """
 
 import contextlib
@@ -22,6 +22,8 @@ from ringgossip.content.chunks import hash_bytes
 
 _SPREAD: Final = 12  # games at even distances
 _NEWEST: Final = 4  # The newest games outlive the pruning of old ones.
+_REWOUND: Final = 2  # The owner may edit or delete its last game; the loss of this many means a restore.
+_MAX_TABLES: Final = 64
 _MOVES: Final = 16  # The last moves are compared, because many games share an opening.
 _MIN_MOVES: Final = 5  # Fewer moves do not identify a game.
 _MAX_KEY_BYTES: Final = 1024
@@ -61,6 +63,8 @@ class Sample(msgspec.Struct, array_like=True):
     key: list[str] = []
     columns: list[str] = []
     link: str = ""  # the column of `game_moves` with a game's key
+    is_ordered: bool = False  # `games` begins with the newest
+    tables: "list[Sample] | None" = None  # without a table `games`: a sample of each table
 
     def pack(self) -> bytes:
         return msgspec.msgpack.encode(self)
@@ -92,16 +96,21 @@ def take_sample(database: sqlite3.Connection, file: str) -> Sample:
             return Sample(file, [])
         if "games" in tables:
             return _sample_games(database, file)
+        if len(tables) <= _MAX_TABLES:
+            names = sorted(name for name in tables if not name.startswith("sqlite_"))
+            return Sample(file, tables=[_filled(database, _describe(database, file, one)) for one in names])
     return Sample(file)
 
 
 def is_begun_again(database: sqlite3.Connection, file: str, earlier: Sample) -> bool:
     """Return whether `database` does not continue the version that `earlier` was taken from."""
     if earlier.games is None:
-        return file != earlier.file
+        return file != earlier.file and not _has_rows(database, file, earlier)
     settled = [game for game in earlier.games if not game.in_progress or game.last_move is not None]
     try:
         found = [_is_same(database, earlier, game, file) for game in settled or earlier.games]
+        if _is_rewound(database, file, earlier):
+            return True
     except (sqlite3.Error, UnicodeError):
         return True
     present = [same for same in found if same is not None]
@@ -118,9 +127,13 @@ def _sample_games(database: sqlite3.Connection, file: str) -> Sample:
     if links and {"move_number", "move_json"} <= moves:
         if len(sample.key) == 1 and sample.key != ["rowid"] and _is_indexed(database, "game_moves", links[0]):
             sample.link = links[0]
-        elif _keys(database, of_moves := _describe(database, file, "game_moves")):
+        elif _keys(database, of_moves := _describe(database, file, "game_moves"))[0]:
             sample = of_moves  # Finding one game's moves would scan the table, so sample single moves.
-    keys = _keys(database, sample)
+    return _filled(database, sample)
+
+
+def _filled(database: sqlite3.Connection, sample: Sample) -> Sample:
+    keys, sample.is_ordered = _keys(database, sample)
     games = [_read(database, sample, key) for key in keys if len(repr(key)) <= _MAX_KEY_BYTES]
     found = [game for game in games if game is not None]
     sample.games = found if found or not keys else None
@@ -137,7 +150,7 @@ def _describe(database: sqlite3.Connection, file: str, table: str) -> Sample:
 
 def _columns(database: sqlite3.Connection, table: str) -> list[tuple[str, int]]:
     """Return each column's name and its position in the primary key, or 0."""
-    return [(row[1], row[5]) for row in database.execute(f"PRAGMA table_info({table})")]
+    return [(row[1], row[5]) for row in database.execute(f"PRAGMA table_info({_quoted(table)})")]
 
 
 def _is_indexed(database: sqlite3.Connection, table: str, column: str) -> bool:
@@ -146,20 +159,21 @@ def _is_indexed(database: sqlite3.Connection, table: str, column: str) -> bool:
     return database.execute(query, (table, column)).fetchone() is not None
 
 
-def _keys(database: sqlite3.Connection, sample: Sample) -> list[tuple[Any, ...]]:
-    """Return the keys of the rows to sample."""
-    run, key = database.execute, [_column(name) for name in sample.key]
-    select = f"SELECT {', '.join(key)} FROM {sample.table} AS t"
+def _keys(database: sqlite3.Connection, sample: Sample) -> tuple[list[tuple[Any, ...]], bool]:
+    """Return the keys of the rows to sample, and whether they are in order from the newest to the oldest."""
+    run, table, key = database.execute, _quoted(sample.table), [_column(name) for name in sample.key]
+    select = f"SELECT {', '.join(key)} FROM {table} AS t"
     try:
         rows = run(f"{select} ORDER BY t._rowid_ DESC LIMIT {_NEWEST}").fetchall()
     except sqlite3.OperationalError:  # WITHOUT ROWID: only the ends of the primary key are cheap to find.
-        ends = (f"{select} ORDER BY {key[0]} {order} LIMIT {_SPREAD}" for order in ("ASC", "DESC"))
-        return list(dict.fromkeys(row for query in ends for row in run(query)))
-    first, last = (run(f"SELECT {end}(_rowid_) FROM {sample.table}").fetchone()[0] for end in ("min", "max"))
-    for step in range(_SPREAD if rows else 0):
+        ends = (f"{select} ORDER BY {key[0]} {order} LIMIT {_SPREAD}" for order in ("DESC", "ASC"))
+        rows = list(dict.fromkeys(row for query in ends for row in run(query)))
+        return rows, all(isinstance(row[0], int) for row in rows)
+    first, last = (run(f"SELECT {end}(_rowid_) FROM {table}").fetchone()[0] for end in ("min", "max"))
+    for step in reversed(range(_SPREAD if rows else 0)):
         position = first + (last - first) * step // _SPREAD
         rows += run(f"{select} WHERE t._rowid_ >= ? ORDER BY t._rowid_ LIMIT 1", (position,))
-    return list(dict.fromkeys(rows))
+    return list(dict.fromkeys(rows)), True
 
 
 def _read(database: sqlite3.Connection, sample: Sample, key: Sequence[Any]) -> _Game | None:
@@ -181,6 +195,29 @@ def _read(database: sqlite3.Connection, sample: Sample, key: Sequence[Any]) -> _
 # --- comparing ------------------------------------------------------------------------------------
 
 
+def _has_rows(database: sqlite3.Connection, file: str, earlier: Sample) -> bool:
+    """Return whether every row that was sampled from a database without games is still there."""
+    with contextlib.suppress(sqlite3.Error, UnicodeError):
+        return earlier.tables is not None and all(
+            table.games is not None and all(_is_same(database, table, row, file) for row in table.games)
+            for table in earlier.tables
+        )
+    return False
+
+
+def _is_rewound(database: sqlite3.Connection, file: str, earlier: Sample) -> bool:
+    """Return whether the newest finished games are gone or have other moves, as after a restore."""
+    of_moves = earlier.table == "game_moves"
+    count = _NEWEST + 1 if of_moves else _REWOUND  # The newest moves all belong to one game.
+    newest = [game for game in earlier.games or () if earlier.is_ordered and not game.in_progress][:count]
+    for game in newest:
+        same = _is_same(database, earlier, game, file)
+        # A changed row alone says nothing: programs often set flags on their latest games.
+        if same or (same is not None and game.last_move is None and not of_moves):
+            return False
+    return len(newest) == count
+
+
 def _is_same(database: sqlite3.Connection, sample: Sample, game: _Game, file: str) -> bool | None:
     """Return whether the game with this key is still the sampled one; None if there is none."""
     row = _row(database, sample, game.key)
@@ -196,7 +233,7 @@ def _is_same(database: sqlite3.Connection, sample: Sample, game: _Game, file: st
 def _row(database: sqlite3.Connection, sample: Sample, key: Sequence[Any]) -> tuple[Any, ...] | None:
     values = ", ".join(map(_tail, sample.columns))
     where = " AND ".join(f"{_column(name)} = ?" for name in sample.key)
-    query = f"SELECT {values} FROM {sample.table} AS t WHERE {where} LIMIT 1"
+    query = f"SELECT {values} FROM {_quoted(sample.table)} AS t WHERE {where} LIMIT 1"
     rows: list[tuple[Any, ...]] = database.execute(query, key).fetchall()
     return rows[0] if rows else None
 
@@ -210,7 +247,11 @@ def _moves(database: sqlite3.Connection, sample: Sample, game: Any, last: int) -
 
 def _column(name: str) -> str:
     # Qualified, because SQLite reads an unknown name in double quotes as a string.
-    return 't."' + name.replace('"', '""') + '"'
+    return f"t.{_quoted(name)}"
+
+
+def _quoted(name: str) -> str:
+    return '"' + name.replace('"', '""') + '"'
 
 
 def _tail(column: str) -> str:
