@@ -157,11 +157,12 @@ class Verbs:
         """
 
     @waiting()
-    def withdraw(self, artifact: str, *, timeout: Seconds = 60.0) -> Artifact:
+    def withdraw(self, artifact: str, *, up_to: int | None = None, timeout: Seconds = 60.0) -> Artifact:
         """Unlist one of this node's artifacts (`kind/origin/name`) and stop replicating it.
 
         No file is deleted, and the call is idempotent. Publishing the artifact again lists it again. Raises
         `UsageError` for a malformed artifact name, and `OperationFailed` for another node's artifact.
+        With `up_to`, end only that older version and those before it, such as offloaded ones.
         """
 
     @waiting()
@@ -190,7 +191,8 @@ class Verbs:
         """Publish a file or folder, wait until `copies` non-ephemeral nodes verify it, then delete it.
 
         Raises `OperationFailed` or `TimedOut`, and keeps the file, if it changes, has a writer, will expire
-        (unless `force`), or too few nodes verify it. Returns `artifact`, `sequence`, `holders` and `deleted`.
+        (unless `force`), or too few nodes verify it. Returns `artifact`, `sequence`, `holders`, `deleted`
+        and `warnings`.
         """
 
     @waiting(streamed=("removed", "kept"))

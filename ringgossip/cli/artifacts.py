@@ -227,6 +227,7 @@ def receipt_text(receipt: "Receipt") -> str:
 
 @click.command("withdraw")
 @click.argument("artifact")
+@click.option("--up-to", metavar="N", type=click.IntRange(1), help="End only the older versions up to N.")
 @click.option(
     "--timeout",
     metavar="S",
@@ -237,18 +238,21 @@ def receipt_text(receipt: "Receipt") -> str:
 )
 @data_option
 @json_option
-def withdraw_command(artifact: str, timeout: float, data: Path | None, as_json: bool) -> None:
+def withdraw_command(
+    artifact: str, up_to: int | None, timeout: float, data: Path | None, as_json: bool
+) -> None:
     """Unlist ARTIFACT (kind/origin/name), which this node published.
 
     Nodes stop listing and downloading it, and stop warning about its copy count. No file is moved or deleted
     on any node. Publish it again to list it again.
     """
     with local_client(data) as client:
-        ended = client.withdraw(artifact, timeout=timeout)
+        ended = client.withdraw(artifact, up_to=up_to, timeout=timeout)
+    which = f"with version {ended.sequence}" if up_to is None else f"up to version {up_to}"
     emit(
         {"artifact": ended.as_dict()},
         as_json,
-        lambda: f"{ended.text} is withdrawn with version {ended.sequence}; files stay where they are.",
+        lambda: f"{ended.text} is withdrawn {which}; files stay where they are.",
     )
 
 

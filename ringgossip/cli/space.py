@@ -8,7 +8,7 @@ import click
 
 from ringgossip._base.text import bytes_text, printable
 from ringgossip.cli.options import Seconds, data_option, json_option, local_client
-from ringgossip.cli.output import emit, table
+from ringgossip.cli.output import emit, note, table
 
 _MAX_ROWS = 50
 
@@ -56,6 +56,8 @@ def offload_command(kind: str, path: Path, data: Path | None, as_json: bool, **o
             )
         return f"Deleted {what}: {holders} verified version {done['sequence']} of {done['artifact']}."
 
+    for warning in done.get("warnings", ()):
+        note(f"warning: {warning}")
     emit(done, as_json, text)
 
 

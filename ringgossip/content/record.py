@@ -139,6 +139,11 @@ class Life(NamedTuple):
         return min(self.modified_ns // 10**6, self.published_at)
 
     @property
+    def given_lifetime(self) -> int:
+        """The lifetime, unless it came from a rule."""
+        return 0 if self.lifetime_from == FROM_RULE else self.lifetime
+
+    @property
     def expires_at(self) -> int:
         """When the artifact expires, in Unix seconds; 0: never."""
         if self.pinned or not self.lifetime or not self.published_at:

@@ -131,7 +131,7 @@ class DiskEffects:
     def persist(self, effect: Persist) -> None:
         """Write a record to the index. Pending records of other nodes share one transaction."""
         record = effect.record
-        if record.store != self._store.restored.store:
+        if effect.is_received or record.store != self._store.restored.store:
             self.adopt(record)
             self._unwritten.append(record)
             self._write_more()

@@ -51,6 +51,7 @@ class Publication:
     # True if the file was already in its shared folder at startup, so it may be outdated.
     preexisting: bool = False
     restores: bool = False  # bring back the expired version of this file, pinned
+    offloaded: bool = False  # see `Life.offloaded`
     modified_ns: int | None = (
         None  # Refuse a source with another mtime: `metadata` is about this state of it.
     )
@@ -115,11 +116,13 @@ class Publisher:
             if each.signed is not None:
                 each.signed.set()
 
-    async def withdraw(self, key: ArtifactKey, deadline: float, renamed: bool = False) -> Record:
+    async def withdraw(
+        self, key: ArtifactKey, deadline: float, renamed: bool = False, up_to: int | None = None
+    ) -> Record:
         """Withdraw one of this node's artifacts, and return its last record."""
         core = self._engine.core
         [answer] = await self._ask(
-            [(lambda ticket, now: core.withdraw(ticket, key, now, renamed), None)], deadline
+            [(lambda ticket, now: core.withdraw(ticket, key, now, renamed, up_to), None)], deadline
         )
         if answer is None:
             raise TimedOut(f"{key.text} is not withdrawn yet: its record is not on disk")
@@ -243,7 +246,9 @@ class Publisher:
     def _sign(self, one: Prepared, what: Publication, ticket: int, now: float) -> list[Effect]:
         content = (one.size, one.chunk_size, one.root, one.metadata)
         life = Life(modified_ns=one.modified_ns, versions=what.versions or 1, lifetime=what.lifetime)
-        life = life._replace(preexisting=what.preexisting, one_version=what.versions == 1)
+        life = life._replace(
+            preexisting=what.preexisting, one_version=what.versions == 1, offloaded=what.offloaded
+        )
         draft = Draft(ticket, one.kind, one.name, *content, revive=what.revive, life=life)
         draft = replace(draft, begun_again=one.begun_again, restores=what.restores)
         return self._engine.core.publish(draft, now)

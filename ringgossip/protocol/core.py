@@ -217,6 +217,7 @@ class Persist:
     """Write a record to the index. Our own records are synced to disk before `record_persisted`."""
 
     record: Record
+    is_received: bool = False  # After a restore, a record from a peer may have our store id too.
 
 
 @frozen

@@ -135,7 +135,7 @@ class DiskEffects:
 
     def _persist(self, effect: Persist) -> None:
         disk, record = self.disk, effect.record
-        if record.store != disk.store:
+        if effect.is_received or record.store != disk.store:
             disk.put_record(record, ours=False)
             self.sync_soon()
             return

@@ -56,7 +56,6 @@ from ringgossip.storage.folders import (
     remove_all,
 )
 from ringgossip.storage.holdings import Holdings
-from ringgossip.storage.holdings.table import is_database
 from ringgossip.storage.index import Pending
 from ringgossip.storage.places import Place, PlaceKind
 from ringgossip.storage.snapshots.jsonl import GrowingSource, JsonlSource, Previous
@@ -220,8 +219,10 @@ class Publishing:
             place = next(same, None)
 
         changes = None if place is None else self.holdings.copies.changes_row(place)
-        before = self.holdings.table.before(record) if place is not None and is_database(record) else None
-        kept = before if before is not None and why_shrunk(before, record) else None
+        before = self.holdings.table.before(record) if place is not None else None
+        held = None if before is None else self.holdings.table.version(before)
+        can_stay = held is not None and held.kind is not PlaceKind.USER
+        kept = before if before is not None and can_stay and why_shrunk(before, record) else None
 
         def work(database: sqlite3.Connection) -> None:
             if kept is not None:

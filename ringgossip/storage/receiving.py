@@ -542,9 +542,9 @@ class Receiving:
 
     def _rename_version(self, record: Record, place: Place, keep_predecessor: bool) -> Path:
         shown = None
+        if keep_predecessor:
+            self._keep_visible(record)
         if place.kind is PlaceKind.KEPT and self._is_newest(record):
-            if keep_predecessor:
-                self._keep_visible(record)
             try:
                 shown = self._make_visible_again(record, place)
             except OSError as problem:

@@ -93,7 +93,9 @@ def _finish_renames(holdings: Holdings) -> None:
             if found is not None and found.inode == row.inode and found.size == row.record.size:
                 kind = PlaceKind.REPLICA if kept is None or row.record.is_folder else PlaceKind.KEPT
                 # A late database may be an earlier epoch. If it is not, comparing its games removes it.
-                is_predecessor = kind is PlaceKind.KEPT and is_database(row.record)
+                is_predecessor = kind is PlaceKind.KEPT and (
+                    is_database(row.record) or row.record.life.offloaded
+                )
                 held = tables.HoldingRow(row.record, kind.value, layout.shown(path), found, is_predecessor)
 
                 def work(database: sqlite3.Connection, held: tables.HoldingRow = held) -> None:

@@ -43,13 +43,20 @@ async def offload(
     await workers.call(original.require_unused)
     result = {"artifact": key.text, "path": str(path), "bytes": original.size, "dry_run": dry_run}
     if dry_run:
-        return result | {"deleted": False, "sequence": None, "holders": candidates}
+        return result | {"deleted": False, "sequence": None, "holders": candidates, "warnings": []}
 
-    # Reuse the metadata and retention settings, so that an unchanged file stays the same version.
+    # Reuse the metadata and retention settings, so that an unchanged file needs only an amendment.
     metadata = {} if before is None else before.metadata
     versions = life.versions if life.versions > 1 or life.one_version else 0
     publication = Publication(
-        kind, path, key.name, metadata, revive=False, versions=versions, lifetime=life.lifetime
+        kind,
+        path,
+        key.name,
+        metadata,
+        revive=False,
+        versions=versions,
+        lifetime=life.given_lifetime,
+        offloaded=not KINDS[kind].has_games,
     )
     answer, prepared = only(await publisher.publish([publication], workers, deadline))
     record = answer.record
@@ -63,7 +70,8 @@ async def offload(
     await engine.pools.index.call(lambda: None)  # The core's note of the offload is on disk before this.
     await workers.call(original.delete)
     engine.perform(core.source_deleted(record, trio.current_time()))
-    return result | {"deleted": True, "sequence": record.sequence, "holders": holders}
+    warnings = core.query.offload_warnings(record, holders)
+    return result | {"deleted": True, "sequence": record.sequence, "holders": holders, "warnings": warnings}
 
 
 def _original(path: Path, kind: str, data: Path) -> Original:

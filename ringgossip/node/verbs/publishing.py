@@ -189,12 +189,12 @@ class PublishingVerbs:
             snapshot_seconds=snapshot_seconds,
         )
 
-    async def withdraw(self, artifact: str, *, timeout: float = 60.0) -> Artifact:
+    async def withdraw(self, artifact: str, *, up_to: int | None = None, timeout: float = 60.0) -> Artifact:
         """Unlist one of this node's artifacts (`kind/origin/name`) and stop replicating it."""
         self._engine.require_open()
         key = artifact_key(self._engine.core, artifact)
         return local_artifact(
-            self._engine, await self._publisher.withdraw(key, trio.current_time() + timeout)
+            self._engine, await self._publisher.withdraw(key, trio.current_time() + timeout, up_to=up_to)
         )
 
     async def pin(self, artifact: str, *, timeout: float = 60.0) -> Artifact:

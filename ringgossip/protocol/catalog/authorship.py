@@ -3,7 +3,8 @@
 A sequence is persisted before it is announced, so a crash cannot give one sequence to two contents. A fresh
 store may have lost its history. It therefore first completes one catalog exchange (or is alone for ten
 seconds), then continues above every record of its own that it has seen. If an old record with a higher
-sequence turns up later, this store republishes its version above it.
+sequence turns up later, this store republishes its version above it. A store that was restored from a backup
+has lost part of its history too. It treats each record that it never wrote like one of another store.
 
 A withdrawal is numbered and signed like a publication, and a later publication takes the next sequence. So
 does an amendment, which changes a version's retention terms but keeps its stamp, so that it never changes
@@ -53,7 +54,13 @@ class _PublishQueue:
     """The publication queue of one artifact; one record is written at a time."""
 
     writing: tuple[int, Record] | None = None
+    requested: Draft | None = None  # the draft of that record, before it inherited anything
     waiting: deque[Draft] = field(default_factory=deque)
+
+
+def _is_from_backup(ours: Record, lost: Record) -> bool:
+    """Return whether a restored store had published `ours` before `lost`, and not since the restore."""
+    return ours.store == lost.store and ours.life.published_at <= lost.life.published_at
 
 
 class Authorship:
@@ -163,10 +170,20 @@ class Authorship:
         out = [] if bundle is None else self.withdraw(REPUBLICATION, bundle.key, now, end)
         return out + self.publish(draft, now)
 
+    def end_older(self, ticket: int, key: ArtifactKey, up_to: int, now: float) -> Out:
+        """Withdraw the older versions of one of our artifacts, up to this sequence. The newest stays."""
+        known = self._catalog.get(key)
+        if known is None or key.origin != self._signer.certificate.name:
+            return self.withdraw(ticket, key, now)  # It names the reason for the refusal.
+        if not 0 < up_to < known.sequence:
+            reason = f"--up-to must name a version before the newest, which is {known.sequence}"
+            return [PublishRefused(ticket, reason)]
+        return self.amend(ticket, known, known.life._replace(since=up_to), now)
+
     def _write_next(self, key: ArtifactKey, queue: _PublishQueue) -> Out:
         out: Out = []
         while queue.waiting and queue.writing is None:
-            draft = queue.waiting.popleft()
+            draft = queue.requested = queue.waiting.popleft()
             known = self._catalog.get(key)
             draft = self._completed(key, draft, known)
             if known is not None and draft.restores and known.root != draft.root:
@@ -179,7 +196,11 @@ class Authorship:
                 out.append(Published(draft.ticket, known, unchanged=True, leftover=True))
                 continue
             if known is not None and not draft.forced and self._same(known, draft):
-                out.append(Published(draft.ticket, known, unchanged=True))
+                if draft.life.offloaded and not draft.amends and known.root == draft.root:
+                    marked = known.life._replace(offloaded=True)
+                    queue.waiting.appendleft(replace(draft, life=marked, amends=True))
+                else:
+                    out.append(Published(draft.ticket, known, unchanged=True))
                 continue
             order = self._catalog.ended(self._signer.certificate)
             if order is not None and order.retires:
@@ -237,15 +258,8 @@ class Authorship:
             self._catalog.recall(key.hash)  # Writing this record deletes the archived one from the index.
             if self._blind is not None and not (draft.amends or draft.withdrawn or KINDS[key.kind].live):
                 self._blind[key] = None
-            if (
-                known is not None
-                and known.store != self._store
-                and KINDS[key.kind].has_games
-                and (draft.amends or draft.withdrawn)
-            ):
-                out += self._flags.offload(
-                    key, sequence
-                )  # It gets our store's id, but its file was never here.
+            if known is not None and known.store != self._store and (draft.amends or draft.withdrawn):
+                out += self._flags.detach(key, sequence)  # It gets our store id, but its file was never here.
             out.append(Persist(record))
         if not queue.waiting and queue.writing is None:
             self._queues.pop(key, None)
@@ -257,9 +271,13 @@ class Authorship:
             draft = self._with_terms(
                 replace(draft, life=draft.life._replace(pinned=draft.life.pinned or draft.restores))
             )
-        is_source_gone = known is not None and (known.store != self._store or self._flags.is_offloaded(key))
+        is_source_gone = known is not None and self._is_detached(known)
         draft = with_epoch(known, draft, self._catalog.sequence_after(key), is_source_gone)
         return draft if known is None else following(known, draft, self._catalog.unlisted(known))
+
+    def _is_detached(self, known: Record) -> bool:
+        """Return whether no file on this machine descends from our newest version."""
+        return known.store != self._store or self._flags.is_detached(known.key)
 
     def _stamp(self, key: ArtifactKey, draft: Draft, known: Record | None) -> int:
         if draft.stamp is not None:
@@ -285,7 +303,7 @@ class Authorship:
             return False
         if known.root == draft.root or self._catalog.unlisted(known) == "not_permitted":
             return False
-        is_from_elsewhere = known.store != self._store or is_rollback(known)
+        is_from_elsewhere = self._is_detached(known) or is_rollback(known)
         is_valid = known.life.published_at > 0 and self._catalog.unlisted(known) != "retired"
         return is_from_elsewhere and is_valid and is_leftover(draft.life, known)
 
@@ -323,12 +341,12 @@ class Authorship:
         queue.writing = None
         return ticket
 
-    def again(self, ticket: int, record: Record) -> Out:
+    def again(self, key: ArtifactKey) -> Out:
         """Renumber a record that was overtaken, while being persisted, by one from our previous store."""
-        draft = draft_of(ticket, record)
-        queue = self._queues.setdefault(record.key, _PublishQueue())
-        queue.waiting.appendleft(draft)
-        return self._write_next(record.key, queue)
+        queue = self._queues[key]
+        assert queue.requested is not None
+        queue.waiting.appendleft(queue.requested)
+        return self._write_next(key, queue)
 
     def next_after(self, key: ArtifactKey) -> Out:
         """Write the next queued publication of this artifact, if any."""
@@ -343,7 +361,7 @@ class Authorship:
         return [PublishRefused(ticket, reason, again=True, by_disk=True), *self.next_after(record.key)]
 
     def met(self, record: Record, ours: Record | None, now: float) -> Out:
-        """Republish our version above an admitted record that our previous store (a lost disk) made.
+        """Republish our version above a received record of ours, which this store has lost or never had.
 
         `ours` is this store's last publication of the artifact. It is also republished if it has our current
         credentials and `record` has older ones: anyone with a copy of our disk has both the old credentials
@@ -351,9 +369,9 @@ class Authorship:
         """
         me = self._signer.certificate.peer_id
         copied = ours is not None and ours.signer == me != record.signer
-        if ours is None or ours.store != self._store or (record.store == self._store and not copied):
+        if ours is None or ours.store != self._store:
             return []
-        if not copied and self._had_ended(ours, record):
+        if not copied and (self._had_ended(ours, record) or _is_from_backup(ours, record)):
             return []
         return self.publish(draft_of(REPUBLICATION, ours), now)
 
@@ -364,9 +382,9 @@ class Authorship:
         return is_only_found and has_ended and ours.root == earlier.root and not KINDS[ours.kind].live
 
     def tied(self, rival: Record, now: float) -> Out:
-        """Sign above a record of our previous store that has our sequence, and lost the tie."""
+        """Sign above a record of ours that this store never wrote, and that lost a tie of sequences."""
         ours = self._catalog.get(rival.key)
-        if ours is None or ours.store != self._store or rival.store == self._store or self.is_busy(ours.key):
+        if ours is None or ours.store != self._store or self.is_busy(ours.key):
             return []
         if rival.signer == ours.signer and self._had_ended(ours, rival):
             series = rival.series if self._catalog.is_counted_out(rival) else 0
@@ -374,7 +392,7 @@ class Authorship:
             return self.withdraw(REPUBLICATION, ours.key, now, end._replace(series=series))
         if rival.withdrawn or ours.withdrawn or rival.root == ours.root:
             return []
-        if not KINDS[ours.kind].live and is_leftover(ours.life, rival):
+        if not KINDS[ours.kind].live and (is_leftover(ours.life, rival) or _is_from_backup(ours, rival)):
             return self.publish(rollback_draft(REPUBLICATION, rival, rival, ours, self._wall(now)), now)
         draft = replace(draft_of(REPUBLICATION, ours), begun_again=True, forced=True, stamp=ours.stamp)
         return self.publish(draft, now) if self._inventory.holds(ours) else []

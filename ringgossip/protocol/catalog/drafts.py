@@ -27,7 +27,12 @@ def following(known: Record, draft: Draft, unlisted: str) -> Draft:
     life = draft.life._replace(since=known.sequence if has_ended else before.since)
     if before.cutoff > life.cutoff and life.series in (0, before.series):
         life = life._replace(series=before.series, cutoff=before.cutoff, cutoff_count=before.cutoff_count)
+    if not (draft.withdrawn or has_ended):
+        is_same = draft.root == known.root
+        is_inherited = before.offloaded and (is_same or draft.amends)
+        life = life._replace(offloaded=is_inherited or (life.offloaded and (is_same or not draft.amends)))
     if draft.amends:
+        life = life._replace(since=max(life.since, draft.life.since))
         published_at = before.published_at or life.published_at
         life = life._replace(published_at=published_at, modified_ns=before.modified_ns)
         life = life._replace(preexisting=before.preexisting, position=before.position or life.position)
@@ -47,20 +52,20 @@ def following(known: Record, draft: Draft, unlisted: str) -> Draft:
 def with_epoch(known: Record | None, draft: Draft, sequence: int, is_source_gone: bool) -> Draft:
     """Mark a database's draft with its epoch: the sequence that began it, or nothing for the first.
 
-    `is_source_gone`: the file of `known` was offloaded, or belonged to another data folder.
+    `is_source_gone`: the file of `known` was offloaded, or this data folder never had it.
     """
-    if (
-        not KINDS[draft.kind].has_games
-        or is_jsonl_name(draft.kind, draft.name)
-        or draft.amends
-        or draft.withdrawn
-    ):
+    if not KINDS[draft.kind].has_games or draft.amends or draft.withdrawn:
         return draft
-    metadata = without_epoch(draft.metadata)
-    if known is not None:
-        is_new = draft.begun_again or (is_source_gone and known.root != draft.root)
-        if is_new or EPOCH in known.metadata:
-            metadata[EPOCH] = sequence if is_new else known.metadata[EPOCH]
+    metadata, before = without_epoch(draft.metadata), None if known is None else known.metadata.get(EPOCH)
+    is_new = known is not None and (draft.begun_again or (is_source_gone and known.root != draft.root))
+    if is_jsonl_name(draft.kind, draft.name):
+        # The store names the epochs of JSON Lines. A restored one continues an epoch whose end it has lost.
+        stem = str(draft.metadata.get(EPOCH)).partition("+")[0]
+        if before is None or str(before).partition("+")[0] != stem:
+            return draft
+        metadata[EPOCH] = f"{stem}+{sequence}" if is_new else before
+    elif is_new or before is not None:
+        metadata[EPOCH] = sequence if is_new else before
     return replace(draft, metadata=metadata)
 
 

@@ -4,19 +4,19 @@ A rule with `newest: N` defines a series. It expires one of our names once N new
 ordered by the mtime of their source, but no later than their publication. With `authors: all`, it also signs
 a cutoff that ends the older names of other authors (`content/cutoffs.py`).
 
-A rule that is added later also reaches artifacts that were published without terms, by an amendment; terms
-that a version already has change only with its next version.
+A rule that is added later also reaches artifacts that were published without terms, by an amendment. So does
+raising or removing `seconds`. Other terms that a version already has change only with its next version.
 """
 
 from dataclasses import replace
 from typing import Final
 
 from ringgossip.config.settings import RetentionRule
-from ringgossip.content.record import ArtifactKey, Life, Record, series_id
+from ringgossip.content.record import FROM_PUBLISHER, FROM_RULE, ArtifactKey, Life, Record, series_id
 from ringgossip.content.sidecars import bundle_life, is_bundle, subject_of
 from ringgossip.filters import fits, globs_of
 from ringgossip.problems import Problem, problem
-from ringgossip.protocol.catalog.authorship import REPUBLICATION, Authorship
+from ringgossip.protocol.catalog.authorship import ALONE, REPUBLICATION, Authorship
 from ringgossip.protocol.catalog.series import Series
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, Draft, Out
@@ -38,6 +38,7 @@ class RetentionRules:
         self._flags = context.flags
         self._placement = context.placement
         self._authorship = authorship
+        self._started = context.started_at
         # Our listed artifacts, so that a pass skips the expired ones; None until a pass needs it.
         self._own: dict[ArtifactKey, None] | None = None
         self._stuck: dict[RetentionRule, float] = {}  # rule -> since when too few of its names are safe
@@ -57,12 +58,15 @@ class RetentionRules:
         return next((rule for rule in self._matching(kind, name) if rule.newest is not None), None)
 
     def _terms(self, key: ArtifactKey, life: Life) -> Life:
-        """Fill in each term that is not set from the first rule that sets it."""
+        """Fill in each unset term from the first rule that sets it, and extend a rule's lifetime."""
         rules = self._matching(key.kind, key.name)
         if life.versions == 1 and not life.one_version:
             life = life._replace(versions=next((rule.versions for rule in rules if rule.versions), 1))
-        if not life.lifetime:
-            life = life._replace(lifetime=next((rule.seconds for rule in rules if rule.seconds), 0))
+        seconds = next((rule.seconds for rule in rules if rule.seconds), 0)
+        if seconds > life.lifetime and life.lifetime_from != FROM_PUBLISHER:
+            life = life._replace(lifetime=seconds, lifetime_from=FROM_RULE)
+        elif not seconds and life.lifetime_from == FROM_RULE:
+            life = life._replace(lifetime=0, lifetime_from=0)
         rule = self._counting(key.kind, key.name)
         if rule is not None and rule.authors == "all" and not life.newest:
             life = life._replace(series=_series_of(rule), newest=rule.newest or 0)
@@ -76,7 +80,8 @@ class RetentionRules:
     def applied(self, draft: Draft) -> Draft:
         """Return a new version with our rules applied; terms that the publisher gave take precedence."""
         key = ArtifactKey(draft.kind, self._name, draft.name)
-        life = self._terms(key, draft.life)
+        is_given = draft.life.lifetime and not draft.life.lifetime_from
+        life = self._terms(key, draft.life._replace(lifetime_from=FROM_PUBLISHER) if is_given else draft.life)
         if (rule := self._counting(key.kind, key.name)) is not None and not life.series:
             life = life._replace(series=_series_of(rule))
         if life.newest and not life.position:
@@ -94,7 +99,7 @@ class RetentionRules:
             return
         if record is not None and record.origin == self._name and self._own is not None:
             self._own[record.key] = None
-        if self._rules.settings.retention or (record is None and self._flags.has_pins()):
+        if self._rules.settings.retention or record is None or record.life.lifetime_from == FROM_RULE:
             self._due = min(self._due, now + _DELAY)
 
     def wake(self, now: float) -> Out:
@@ -102,7 +107,8 @@ class RetentionRules:
         if now < self._due:
             return []
         self._due = NEVER
-        if not self._authorship.ready:
+        # After a restore, our records are outdated until the first exchange.
+        if not self._authorship.ready or not (self._authorship.informed or now >= self._started + ALONE):
             self._due = now + _DELAY
             return []
         listed = self._listed()

@@ -29,7 +29,9 @@ def rollback_draft(ticket: int, target: Record, current: Record, own: Record | N
     # next rollback needs.
     terms = current.life
     life = Life(modified_ns=int(wall * 1e9), versions=terms.versions, lifetime=terms.lifetime)
-    life = life._replace(one_version=terms.one_version)
+    life = life._replace(
+        one_version=terms.one_version, lifetime_from=terms.lifetime_from if current == own else 0
+    )
     content = (target.size, target.chunk_size, target.root, metadata)
     return Draft(ticket, target.kind, target.name, *content, life=life)
 

@@ -58,6 +58,7 @@ from ringgossip.protocol.core import Signer
 # problems         Reads and writes the typed problems and the figures of a status report.
 # lifecycle        Supports expiry and older versions, and the related messages.
 # epochs           Accepts offers of the earlier versions of databases.
+# offloads         Keeps and repairs offloaded versions of every kind when their names are reused.
 # extend           Accepts the orders that extend tokens.
 # streams:<count>  Accepts chunks in segments, on up to <count> bulk connections.
 # want:<filter>    Downloads the part of a kind that this filter selects (see `filters.py`).
@@ -81,6 +82,7 @@ JSONL = "jsonl"
 NDJSON = "ndjson"
 LIFECYCLE = "lifecycle"
 EPOCHS = "epochs"
+OFFLOADS = "offloads"
 EXTENSIONS = "extend"
 _KIND = "kind:"
 _HTTPS = "https:"
@@ -101,6 +103,7 @@ def our_abilities(
         EXTENSIONS,
         PROBLEMS,
         NDJSON,
+        OFFLOADS,
         f"{_STREAMS}{streams}",
     )
     words = (TOKENS, SHOWS_ITSELF, REPORTS, KNOCKS, BRIDGES, FOLDERS, JSONL, LIFECYCLE, EPOCHS, *others)

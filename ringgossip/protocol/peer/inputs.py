@@ -426,9 +426,13 @@ class PeerCore:
         out = m.bucket.awaited(draft.kind, draft.name, now) if m.bucket.is_loading() else []
         return finish(m, out + m.authorship.publish(draft, now), now)
 
-    def withdraw(self, ticket: int, key: ArtifactKey, now: float, renamed: bool = False) -> list[Effect]:
+    def withdraw(
+        self, ticket: int, key: ArtifactKey, now: float, renamed: bool = False, up_to: int | None = None
+    ) -> list[Effect]:
         """Withdraw one of our artifacts; `Published` (with the withdrawal) or `PublishRefused` answers."""
         m = self.machines
+        if up_to is not None:
+            return finish(m, m.authorship.end_older(ticket, key, up_to, now), now)
         return finish(m, m.authorship.withdraw(ticket, key, now, Life(renamed=renamed)), now)
 
     def pin(self, ticket: int, key: ArtifactKey, pinned: bool, now: float) -> list[Effect]:

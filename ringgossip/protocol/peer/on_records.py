@@ -4,7 +4,7 @@ from collections.abc import Iterable
 
 from ringgossip.config.settings import PRIORITIES
 from ringgossip.content.order import is_older
-from ringgossip.content.record import ArtifactKey, Record, publication_of
+from ringgossip.content.record import MAX_SEQUENCE, ArtifactKey, Record, publication_of
 from ringgossip.events import (
     ArtifactAnnounced,
     ArtifactConflict,
@@ -103,7 +103,9 @@ def verified(m: Machines, batch: int, reasons: tuple[str | None, ...], now: floa
     result = m.admission.records_verified(batch, reasons)
     out = result.effects
     for record, sender, before in result.records:
-        out.append(Persist(record))
+        # We know every record that this index wrote, so this one is from a lost disk, or from after a backup.
+        out += m.flags.detach(record.key, record.sequence) if m.versions.is_ours(record) else []
+        out.append(Persist(record, is_received=True))
         out += admitted(m, record, before, sender, now)
     for record in result.older:
         out += m.history.verified(record) + m.earlier.verified(record, now)
@@ -145,7 +147,7 @@ def admitted(m: Machines, record: Record, before: Record | None, sender: PeerId 
     m.membership.catalog_changed()
     out += m.rumors.tell(record, now, but=sender)
     if record.origin == m.name:
-        out += m.authorship.met(record, before, now)
+        out += [] if sender is None else m.authorship.met(record, before, now)
     elif not KINDS[record.kind].live:
         out += m.authorship.rival_admitted(record, now)
     if not listed:
@@ -233,10 +235,11 @@ def persisted(m: Machines, record: Record, now: float) -> Out:
     if ticket is None:
         return []
     before = m.catalog.get(record.key)
-    m.catalog.admit(record)
+    if before is None or before.sequence < record.sequence or record.sequence == MAX_SEQUENCE:
+        m.catalog.admit(record)
     if m.catalog.get(record.key) != record:
-        return m.authorship.again(ticket, record)
-    out = m.flags.offload(record.key, 0) if before is not None and before.root != record.root else []
+        return m.authorship.again(record.key)
+    out = m.flags.detach(record.key, 0) if before is not None and before.root != record.root else []
     amended = before is not None and (before.root, before.stamp) == (record.root, record.stamp)
     if amended and before is not None:  # Leftovers share a stamp, so compare the times too.
         amended = before.life.published_at in (0, record.life.published_at)

@@ -194,6 +194,10 @@ class Queries(MemberQueries):
         """Return who could verify a copy for `offload`. Raises `OperationFailed` if the file must stay."""
         return offload.plan(self._m, key, copies, force)
 
+    def offload_warnings(self, record: Record, holders: list[str]) -> list[str]:
+        """Return what the user must know about the holders that verified an offloaded version."""
+        return offload.warnings(self._m, record, holders)
+
     def is_restorable(self, key: ArtifactKey) -> bool:
         """Return whether this is an expired artifact of ours, which a pin brings back from its file."""
         newest = self.record(key)

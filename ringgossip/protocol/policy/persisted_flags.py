@@ -15,7 +15,7 @@ EVICTED = "evicted"
 EXPECTED = "expected"  # requested before it was published; an empty origin matches any origin
 URGENCY = "priority"  # flag for a request's priority, stored as its index in `PRIORITIES` plus one
 PINNED = "pinned"  # exempt from expiry and `keep:` on this node; the stored value is always 1
-OFFLOADED = "offloaded"  # the version of our database whose file `offload` deleted
+DETACHED = "offloaded"  # a version of ours whose file is not here: offloaded, or lost with a disk
 
 # Entries per flag. Equals the artifact limit per origin, and bounds what a peer's offers can store here.
 _MAX_ENTRIES = 200_000
@@ -29,7 +29,7 @@ class PersistedFlags:
 
     def __init__(self, restored: FlagRows = ()) -> None:
         self._tables: dict[str, dict[ArtifactKey, int]] = {
-            flag: {} for flag in (ASKED, EVICTED, EXPECTED, URGENCY, PINNED, OFFLOADED)
+            flag: {} for flag in (ASKED, EVICTED, EXPECTED, URGENCY, PINNED, DETACHED)
         }
         for key, flag, sequence in restored:
             if flag in self._tables:
@@ -47,21 +47,17 @@ class PersistedFlags:
         """Return whether a user pinned this artifact on this node."""
         return key in self._tables[PINNED]
 
-    def has_pins(self) -> bool:
-        """Return whether a user pinned anything on this node."""
-        return bool(self._tables[PINNED])
-
     def pin(self, key: ArtifactKey, pinned: bool) -> list[Effect | Notice]:
         """Set or clear a pin."""
         return self._put(PINNED, key, 1) if pinned else self._forget(PINNED, key)
 
-    def is_offloaded(self, key: ArtifactKey) -> bool:
-        """Return whether `offload` has deleted the file of our newest version."""
-        return key in self._tables[OFFLOADED]
+    def is_detached(self, key: ArtifactKey) -> bool:
+        """Return whether the next file of this name will not descend from our newest version."""
+        return key in self._tables[DETACHED]
 
-    def offload(self, key: ArtifactKey, sequence: int) -> list[Effect | Notice]:
-        """Record that the file of this version is offloaded; with 0, that another has taken its name."""
-        return self._put(OFFLOADED, key, sequence) if sequence else self._forget(OFFLOADED, key)
+    def detach(self, key: ArtifactKey, sequence: int) -> list[Effect | Notice]:
+        """Record that the file of this version is not here; with 0, that another has taken its name."""
+        return self._put(DETACHED, key, sequence) if sequence else self._forget(DETACHED, key)
 
     def ask(self, record: Record, priority: str = "normal") -> list[Effect | Notice]:
         """Record a request for this version or a later one, and cancel any earlier eviction."""

@@ -1,4 +1,4 @@
-"""Replicate the earlier versions of databases whose games the newest version lacks.
+"""Replicate the earlier versions whose data the newest lacks: those of games, and offloaded files.
 
 The catalog names only the newest version, so repair does not cover these. Their holders offer them with the
 signed record: an earlier epoch always, any other predecessor in a drain. One holder is responsible, as in
@@ -9,14 +9,14 @@ receiver keeps the version as a predecessor, and remembers when it lets one go.
 from dataclasses import dataclass, field
 from typing import Final
 
-from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.content.record import ArtifactKey, Record, is_offloaded
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
 from ringgossip.protocol import flag_rows
 from ringgossip.protocol.bucket.contents import BUCKET
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, BucketVersionsNeeded, Cause, Out, RemoveCopy
-from ringgossip.protocol.membership.node_metadata import EPOCHS
+from ringgossip.protocol.membership.node_metadata import EPOCHS, OFFLOADS
 from ringgossip.protocol.policy.eligibility import Candidate
 from ringgossip.protocol.policy.wanting import rendezvous, wanted_kinds
 from ringgossip.protocol.replicas.guard import Guard
@@ -57,8 +57,22 @@ class _Queue:
     records: dict[Record, None] = field(default_factory=dict)
 
 
+def ability_to_keep(record: Record) -> str:
+    """Return the ability of the peers that keep and repair this version after its name was reused."""
+    return EPOCHS if _is_database(record) else OFFLOADS
+
+
+def _is_database(record: Record) -> bool:
+    return KINDS[record.kind].has_games and not record.is_jsonl
+
+
+def _is_replicated(record: Record) -> bool:
+    """Return whether a version may still need copies when it is not the newest."""
+    return KINDS[record.kind].live or record.life.offloaded
+
+
 class EarlierVersions:
-    """The state machine that offers and fetches earlier versions of databases."""
+    """The state machine that offers and fetches earlier versions."""
 
     def __init__(
         self,
@@ -101,9 +115,9 @@ class EarlierVersions:
             if record.sequence > self._history.ended_at(newest)
         ]
 
-    def _is_capable(self, peer: PeerId) -> bool:
+    def _is_capable(self, peer: PeerId, record: Record) -> bool:
         member = self._membership.member(peer)
-        return member is not None and EPOCHS in member.facts.abilities
+        return member is not None and ability_to_keep(record) in member.facts.abilities
 
     def _places(self, record: Record) -> dict[object, None]:
         """Return the other failure domains that have the games of a version."""
@@ -128,7 +142,7 @@ class EarlierVersions:
         found = [
             one
             for one in self._placement.receivers(newest)
-            if self._is_capable(one.peer) and not self._replica_map.has_copy(one.peer, record)
+            if self._is_capable(one.peer, record) and not self._replica_map.has_copy(one.peer, record)
             if one.peer not in answers.covered and one.place not in places
             if now >= answers.declined.get((one.peer, True), now)
         ]
@@ -148,7 +162,11 @@ class EarlierVersions:
             is_needed = missing > 0 and one.place not in places
             if is_needed:
                 places[one.place], missing = None, missing - 1
-            elif record.kind not in wanted_kinds(one) or (one.peer, False) in answers.declined:
+            elif (
+                not _is_database(record)
+                or record.kind not in wanted_kinds(one)
+                or (one.peer, False) in answers.declined
+            ):
                 continue
             answers.offered[one.peer] = is_needed
             out += self._unsent.say(one.peer, EarlierOffer(record.packed, is_needed))
@@ -184,9 +202,9 @@ class EarlierVersions:
                 origin = self._placement.living(filter(None, [self._membership.peer_named(record.origin)]))
                 for peer in origin:
                     out += [] if peer == self._me else self._unsent.say(peer, Records((record.packed,)))
-            elif is_earlier_epoch(record, newest) and KINDS[record.kind].live:
-                others = filter(self._is_capable, self._placement.living(self._replica_map.holders(record)))
-                if all(self._me <= peer for peer in others):
+            elif is_earlier_epoch(record, newest):
+                others = self._placement.living(self._replica_map.holders(record))
+                if all(self._me <= peer for peer in others if self._is_capable(peer, record)):
                     self._below += self._shortage(record)
                     more = self._offer(record, newest, now) if offers < _MAX_OFFERS else []
                     out, offers = out + more, offers + bool(more)
@@ -209,7 +227,7 @@ class EarlierVersions:
         places = self._places(record)
         if not self._versions.is_ours(record) or len(places) < self._wanted(record, places):
             return []
-        removal = RemoveCopy(record, Cause.SOURCE_DELETED, "its database was begun again")
+        removal = RemoveCopy(record, Cause.SOURCE_DELETED, "its file was begun again")
         return self._retention.release(removal, now)
 
     def drain(self, now: float) -> tuple[Out, list[Short], bool]:
@@ -220,7 +238,7 @@ class EarlierVersions:
             self._drain_at = now + _DRAIN_INTERVAL
         bucket = self._placement.bucket
         for record, newest in self._held():
-            shortage = self._shortage(record) if KINDS[record.kind].live else []
+            shortage = self._shortage(record) if _is_replicated(record) else []
             # As with newest versions, another holder repairs what is not ours.
             if not shortage or (shortage[0].copies and record.origin != self._rules.myself().name):
                 continue
@@ -242,12 +260,15 @@ class EarlierVersions:
         """Return whether we hold a version, or its games in another one."""
         if self._had.get(record.key, {}).get(record.sequence) == _REDUNDANT:
             return True
-        return any(one.root == record.root for one in self._versions.held(record.key))
+        return any(
+            one.root == record.root and not is_offloaded(record, one)
+            for one in self._versions.held(record.key)
+        )
 
     def offered(self, record: Record, is_needed: bool, sender: PeerId, refusal: str) -> tuple[Out, bool]:
         """Answer an offer; also return whether to verify its record. `refusal` is that of our rules."""
         newest = self._catalog.get(record.key)
-        if newest is None or newest.sequence <= record.sequence or not KINDS[record.kind].live:
+        if newest is None or newest.sequence <= record.sequence or not _is_replicated(record):
             return [], False
         if self._is_covered(record):
             code = "present"
@@ -325,7 +346,7 @@ class EarlierVersions:
     def removed(self, removal: RemoveCopy) -> Out:
         """Remember why we let an earlier version go, so that it is not fetched again."""
         record, newest = removal.record, self._catalog.get(removal.record.key)
-        if newest is None or self._catalog.unlisted(newest) or not KINDS[record.kind].live:
+        if newest is None or self._catalog.unlisted(newest) or not _is_replicated(record):
             return []
         if removal.cause is not Cause.CONTAINED and why_shrunk(record, newest) is None:
             return []

@@ -15,6 +15,7 @@ that it is carried out, so whatever happened since the proposal counts. A propos
 
 - A pledge is for the same content, or for a later version that has all its games. A lasting node needs one
   from a lasting node, unless the bucket has the version.
+- An offloaded version stays when a later file of its name expires or is renamed.
 - `keep:` leaves the last lasting copy outside the author's zone.
 - After an expiry by count, the newest checkpoint of a series that we hold stays, and so does one that a peer
   is downloading. Sidecars stay with their file.
@@ -27,7 +28,7 @@ superseded version stays.
 from collections.abc import Callable, Collection, Iterable
 from typing import Final
 
-from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.content.record import ArtifactKey, Record, outlasts_expiry
 from ringgossip.content.sidecars import is_bundle, subject_of
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
@@ -46,6 +47,7 @@ LAST_OUTSIDE: Final = "no other lasting node outside its author's zone holds it"
 LAST_OF_SERIES: Final = "it is the newest checkpoint of its series on this node"
 WITH_SUBJECT: Final = "the file of these sidecars is still here"
 RENAMED: Final = "its file was renamed, and `versions` keeps the history"
+OFFLOADED: Final = "it was offloaded, and only a later file of its name has ended"
 UNREAD: Final = "the collector has yet to read it"
 
 _MAX_PLEDGES: Final = 100_000
@@ -105,6 +107,8 @@ class Guard:
             return PINNED
         if cause is Cause.FORCED_GC:
             return ""
+        if cause in (Cause.EXPIRED, Cause.GC) and self._outlasts_its_name(record):
+            return OFFLOADED
         if cause in (Cause.EXPIRED, Cause.GC) and self.is_last_of_series(record):
             return LAST_OF_SERIES
         if cause is Cause.GC and self._is_history_of_renamed(record):
@@ -129,7 +133,7 @@ class Guard:
             return "" if newest is None else self._catalog.unlisted(newest)
         if self._versions.reason(record) is not Reason.PREDECESSOR:
             return ""
-        if not KINDS[record.kind].live:
+        if not KINDS[record.kind].live and not record.life.offloaded:
             return "superseded"
         return "withdrawn" if record.sequence <= newest.life.since else ""
 
@@ -160,6 +164,12 @@ class Guard:
                     return False
         return True
 
+    def _outlasts_its_name(self, record: Record) -> bool:
+        newest = self._catalog.get(record.key)
+        if newest is None or not outlasts_expiry(record, newest):
+            return False
+        return self._catalog.is_renamed(newest) or self._catalog.unlisted(newest) == "expired"
+
     def _is_history_of_renamed(self, record: Record) -> bool:
         newest = self._catalog.get(record.key)
         return newest is not None and self._catalog.is_renamed(newest) and record.life.versions > 1
@@ -181,7 +191,7 @@ class Guard:
             return False
         last = record
         if not record.is_jsonl:
-            if not is_earlier_epoch(record, newest):
+            if not is_earlier_epoch(record, newest) or outlasts_expiry(record, newest):
                 return False
             epoch = (one for one in self._versions.held(record.key) if not is_earlier_epoch(record, one))
             last = max([record, *epoch], key=lambda one: one.sequence)
@@ -206,7 +216,7 @@ class Guard:
             return ""
         # Ending a node's credentials says nothing about the value of its data.
         is_given_up = newest is not None and (newest.withdrawn or ended not in ("", "retired", "superseded"))
-        if cause is Cause.KEEP and is_given_up:
+        if cause is Cause.KEEP and is_given_up and not record.life.offloaded:
             return ""
         if not holders:
             return NO_HOLDER
@@ -224,7 +234,8 @@ class Guard:
 
     def needs_exact(self, record: Record) -> bool:
         """Return whether only this very version, and no later one, can stand in for our copy."""
-        return self._versions.visible(record.key) != record or self._placement.is_irreplaceable(record)
+        is_older = self._versions.visible(record.key) != record
+        return is_older or record.life.offloaded or self._placement.is_irreplaceable(record)
 
     def irreplaceable(self) -> list[tuple[Record, Record]]:
         """Return our copies whose data their listed artifact's newest record may lack, with that record.

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 
 from ringgossip._base.bit_set import BitSet
-from ringgossip.content.record import EPOCH, ArtifactKey, Record, publication_of
+from ringgossip.content.record import EPOCH, ArtifactKey, Record, is_offloaded, publication_of
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.core import NEVER, Drop, Effect, Finalise, Notice
@@ -112,9 +112,11 @@ class Inventory:
 
 def why_shrunk(before: Record, record: Record) -> str | None:
     """Return why `record` may lack data that its predecessor has, or None if it safely replaces it."""
+    if is_offloaded(before, record):
+        return "the earlier file was offloaded"
     if before.root == record.root or KINDS[record.kind].appends:
         return None
-    if before.store != record.store:
+    if before.store != record.store or before.sequence == record.sequence:  # A restored store reuses numbers.
         if KINDS[record.kind].live:
             return "its origin published it from another data folder"
         # Authors of 0.3.0 publish a leftover over their own version from another data folder.
@@ -134,9 +136,9 @@ def why_shrunk(before: Record, record: Record) -> str | None:
 
 
 def is_earlier_epoch(record: Record, later: Record) -> bool:
-    """Return whether a database was begun again between two of its versions."""
-    if record.root == later.root or not KINDS[record.kind].has_games or record.is_jsonl:
-        return False
+    """Return whether a file was begun again between two of its versions, so that both need copies."""
+    if record.root == later.root or not KINDS[record.kind].has_games:
+        return is_offloaded(record, later)
     return record.metadata.get(EPOCH) != later.metadata.get(EPOCH)
 
 

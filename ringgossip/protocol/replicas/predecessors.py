@@ -32,6 +32,11 @@ class Stays(NamedTuple):
     retry_at: float = 0.0
 
 
+_OFFLOADED: Final = Stays(
+    "it was offloaded; `withdraw --up-to` on its author, and then `gc --force`, remove it"
+)
+
+
 class _Compared(NamedTuple):
     missing: GameId | None
     problem: str
@@ -62,12 +67,15 @@ class Predecessors:
         self._due = now + INTERVAL
 
     def kept(self) -> list[tuple[Record, Stays]]:
-        """Return the kept predecessors of databases, each with why it stays."""
+        """Return the kept predecessors of databases, and offloaded files, each with why it stays."""
         unknown = Stays("it has not been compared yet")
-        return [(record, self._stays.get(record, unknown)) for record in self._records()]
+        return [
+            (one, _OFFLOADED if one.life.offloaded else self._stays.get(one, unknown))
+            for one in self._records()
+        ]
 
     def _records(self) -> list[Record]:
-        return [record for record in self._versions.predecessors() if KINDS[record.kind].live]
+        return [one for one in self._versions.predecessors() if KINDS[one.kind].live or one.life.offloaded]
 
     def wake(self, now: float) -> Out:
         """Begin a round, or continue it after a removal."""
@@ -123,7 +131,7 @@ class Predecessors:
             self._stays[record] = Stays(f"its author keeps {visible.life.versions} versions")
         elif self._is_outlived(record):
             yield self._removal(record, Cause.OUTLIVED, "it has expired")
-        elif new and self._now >= before.retry_at:
+        elif new and not record.life.offloaded and self._now >= before.retry_at:
             found = (yield CompareGames(record, new, before.witness)) if before.witness else _Compared((), "")
             if found == ((), ""):
                 found = yield CompareGames(record, others, ())

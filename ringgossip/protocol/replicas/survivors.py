@@ -50,8 +50,7 @@ class Substitution:
     def substitute(self, record: Record) -> Record | None:
         """Return the version to download in place of a wanted one; None if there is nothing to get."""
         held = self._versions.visible(record.key)
-        is_twin = held is not None and held.sequence == record.sequence and held.store != record.store
-        if held is not None and is_twin and why_shrunk(held, record):
+        if held is not None and held.sequence == record.sequence and why_shrunk(held, record):
             return None  # It would overwrite our copy; `earlier.py` has its author renumber it.
         if record.key not in self._fallbacks or self._catalog.get(record.key) != record:
             return record

@@ -13,6 +13,7 @@ from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import Out, VerifyCopy
 from ringgossip.protocol.membership.node_metadata import LIFECYCLE
 from ringgossip.protocol.policy.eligibility import Candidate, may_push
+from ringgossip.protocol.replicas.earlier import ability_to_keep
 from ringgossip.protocol.replicas.replica_map import entry_of
 from ringgossip.protocol.replicas.retention import Retention
 from ringgossip.wire.messages import Verified, VerifyWanted
@@ -72,6 +73,11 @@ class Verification:
         by_disk = {each.place: each for each in self._holders(check) if check.answers.get(each.peer)}
         return list(by_disk.values())
 
+    def will_keep(self, peer: PeerId, record: Record) -> bool:
+        """Return whether a member's release keeps and repairs an offloaded version whose name is reused."""
+        member = self._membership.member(peer)
+        return member is not None and ability_to_keep(record) in member.facts.abilities
+
     def _holders(self, check: Check) -> list[Candidate]:
         record = check.record
         eligible = self.eligible(record.kind, record)
@@ -88,6 +94,7 @@ class Verification:
         }
         done = {each.place: None for each in self.verified(check)}
         # Prefer holders that never refused, and use no more disks than needed.
+        holders.sort(key=lambda each: not self.will_keep(each.peer, record))
         holders.sort(key=lambda each: (check.answers.get(each.peer) is False, each.peer not in check.asked))
         for holder in holders:
             if holder.place in done or len(done) >= check.copies:

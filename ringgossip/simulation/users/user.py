@@ -99,6 +99,7 @@ class User:
         revive: bool = True,
         preexisting: bool = False,
         restores: bool = False,
+        offloaded: bool = False,
         target: Target | None = None,
         then: _Then = _nothing,
     ) -> None:
@@ -111,7 +112,9 @@ class User:
             again = partial(
                 self.publish, name, versions=versions, lifetime=lifetime, revive=revive, target=target
             )
-            self._waiting[turn].append(partial(again, preexisting=preexisting, restores=restores, then=then))
+            self._waiting[turn].append(
+                partial(again, preexisting=preexisting, restores=restores, offloaded=offloaded, then=then)
+            )
             return
         if self._witness is not None:
             self._waiting[turn] = []
@@ -131,7 +134,7 @@ class User:
             cause = Cause.PIN if restores else Cause.FOUND if is_found else Cause.USER
             self._witness.asks(node, ticket, cause, versions)
         life = Life(modified_ns=file.modified_ns, versions=versions or 1, lifetime=lifetime)
-        life = life._replace(preexisting=preexisting, one_version=versions == 1)
+        life = life._replace(preexisting=preexisting, one_version=versions == 1, offloaded=offloaded)
         manifest, facts = file.manifest, {"games_total": len(file.games)} if file.games else {}
         metadata = {**file.metadata, **facts, **({} if target is None else target.metadata)}
         content = (manifest.size, manifest.chunk_size, manifest.root, metadata)
@@ -277,7 +280,14 @@ class User:
         before = core.query.record(key)
         life = NO_LIFE if before is None or before.withdrawn else before.life
         versions = life.versions if life.versions > 1 or life.one_version else None
-        self.publish(name, versions=versions, lifetime=life.lifetime, revive=False, then=published)
+        self.publish(
+            name,
+            versions=versions,
+            lifetime=life.given_lifetime,
+            offloaded=not KINDS[name[0]].has_games,
+            revive=False,
+            then=published,
+        )
 
     def gc(self, force: bool) -> None:
         """Remove the copies of what has ended."""

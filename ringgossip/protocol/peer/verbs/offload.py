@@ -6,7 +6,7 @@ answer is the permission to delete the file.
 
 from typing import Final
 
-from ringgossip.content.record import NO_LIFE, ArtifactKey, Life
+from ringgossip.content.record import NO_LIFE, ArtifactKey, Life, Record
 from ringgossip.errors import OperationFailed, TimedOut
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.bucket.contents import BUCKET_NAME
@@ -49,9 +49,9 @@ def offload(m: Machines, request: OffloadRequest) -> Task[list[str]]:
             holders = [holder.name for holder in m.verification.verified(check)]
             holders += [BUCKET_NAME] * (bucket and m.bucket.is_verified(record, now))
             if len(holders) >= copies:
-                if KINDS[key.kind].has_games and not m.flags.is_offloaded(key):
+                if KINDS[key.kind].has_games and not m.flags.is_detached(key):
                     # The next file of this name starts a new epoch.
-                    yield Pause(m.flags.offload(key, record.sequence), now)
+                    yield Pause(m.flags.detach(key, record.sequence), now)
                     continue
                 _require_lasting(m, key, record.life, request.force, request.root)
                 return sorted(holders)
@@ -64,6 +64,17 @@ def offload(m: Machines, request: OffloadRequest) -> Task[list[str]]:
             yield Pause(out, min(deadline, now + _RESEND))
     finally:
         m.verification.end(check)
+
+
+def warnings(m: Machines, record: Record, holders: list[str]) -> list[str]:
+    """Return a warning if the holders or the bucket's writers may lose a version whose name is reused."""
+    peers = list(filter(None, map(m.membership.peer_named, holders)))
+    peers += m.placement.bucket.key_holders.writers() if BUCKET_NAME in holders else []
+    older = sorted({m.membership.name_of(one) for one in peers if not m.verification.will_keep(one, record)})
+    text = (
+        f"the older release on {', '.join(older)} may lose this version if you reuse its name: upgrade first"
+    )
+    return [text] if older else []
 
 
 def _require_lasting(
