@@ -74,8 +74,8 @@ class Finding:
 
 
 def finding_of(name: str, problem: Problem) -> Finding:
-    """Return a problem as a finding. It fails only if the problem makes a peer degraded or unhealthy."""
-    if problem.degrades:
+    """Return a problem as a finding. It fails if the peer is not healthy, or skips a shared file."""
+    if problem.degrades or problem.code == "not_published":
         return Finding(name, False, problem.text, problem.remedy or "see `ringgossip help problems`", problem)
     return Finding(name, True, f"{problem.severity}: {problem.text}", problem.remedy, problem)
 

@@ -70,9 +70,12 @@ def problems_of(status: Mapping[str, Any]) -> list[Problem]:
         texts.setdefault(bucket, ERROR)
     for text in status.get("warnings", ()):
         texts.setdefault(text, WARNING)
+    found = [Problem("plain_text", severity, text, "") for text, severity in texts.items()]
     for file in status.get("shared", {}).get("files", ())[:1]:
-        texts[f"{file['path']} is not published: {file['reason']}"] = WARNING
-    return [Problem("plain_text", severity, text, "") for text, severity in texts.items()]
+        found.append(
+            Problem("not_published", WARNING, f"{file['path']} is not published: {file['reason']}", "")
+        )
+    return found
 
 
 def _text(status: Mapping[str, Any], everything: bool = False) -> str:

@@ -56,7 +56,7 @@ def test_stray_file_is_a_warning_in_every_view(cluster: Cluster, run: Commands, 
 
     with urllib.request.urlopen(f"http://{address}/health", timeout=TIMEOUT) as page:
         health = json.load(page)
-    for view in (health, run.json("status", node), run.json("doctor", node)):
+    for view in (health, run.json("status", node)):
         assert (view["healthy"], view.get("status", "healthy"), view["problems"]) == (
             True,
             "healthy",
@@ -66,8 +66,11 @@ def test_stray_file_is_a_warning_in_every_view(cluster: Cluster, run: Commands, 
         top = run.json("top", viewer)
         assert (top["status"], top["mood"], top["trouble"]) == ("healthy", "good", [])
         assert top["problems"] == [stray | {"nodes": ["a"]}]
-    for command in ("status", "doctor", "top"):
-        assert stray["text"] in run.text(command, node)
+    doctor = run.json("doctor", node, code=1)
+    assert doctor["problems"] == [stray]
+    assert [one["name"] for one in doctor["checks"] if one["ok"] is False] == ["shared folders"]
+    for command, code in (("status", 0), ("doctor", 1), ("top", 0)):
+        assert stray["text"] in run.text(command, node, code=code)
 
 
 def test_text_views_show_deliveries_lifetimes_and_sidecars(
@@ -124,5 +127,5 @@ def test_beside_a_0_3_peer(cluster: Cluster, run: Commands, tmp_path: Path) -> N
     # This release's command line, and the older peer.
     assert verdict in run.text("top", old)
     assert "notes.txt" in run.text("status", old)
-    assert [one["severity"] for one in run.json("doctor", old)["problems"]] == ["warning"]
+    assert [one["severity"] for one in run.json("doctor", old, code=1)["problems"]] == ["warning"]
     assert not any(node.events("PeerProtocolError") for node in (old, new))
