@@ -11,13 +11,15 @@ VARIABLES = {
     "0.1.0": "RINGGOSSIP_RELEASED",
     "0.2.0": "RINGGOSSIP_RELEASED_0_2",
     "0.3.0": "RINGGOSSIP_RELEASED_0_3",
+    "0.4.0": "RINGGOSSIP_RELEASED_0_4",
 }
+NEWEST = list(VARIABLES)[-1]
 # These know nothing of expiry, version history, read rights, filters, JSON Lines, sidecars or buckets.
 EARLY = ("0.1.0", "0.2.0")
 
 # A released peer can be neither forked nor told to wait less, so only the newest release is not `slow`.
 _CASES = {
-    version: pytest.param(version, marks=[pytest.mark.slow] if version in EARLY else [])
+    version: pytest.param(version, marks=[] if version == NEWEST else [pytest.mark.slow])
     for version in VARIABLES
 }
 
