@@ -267,6 +267,7 @@ class ReplicaSettings:
         300.0  # a push that is unconfirmed by then has failed; equals the default sync timeout
     )
     drain_patience: Seconds = 2.0  # in a drain, an offer with no result by then goes to another peer
+    leaving: Seconds = 3600.0  # how long after a drain no node relies on this one's copies
     pledge: Seconds = 600.0  # how long a holder keeps a copy that it pledged to keep
     evict_interval: Seconds = 60.0  # how often the `keep` rules are evaluated
     shared_disk_interval: Seconds = 30.0  # how often to check for other nodes' files on a shared disk

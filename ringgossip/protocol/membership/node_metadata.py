@@ -60,6 +60,7 @@ from ringgossip.protocol.core import Signer
 # epochs           Accepts offers of the earlier versions of databases.
 # offloads         Keeps and repairs offloaded versions of every kind when their names are reused.
 # extend           Accepts the orders that extend tokens.
+# leaving          Has begun a drain, so no node may rely on its copies.
 # streams:<count>  Accepts chunks in segments, on up to <count> bulk connections.
 # want:<filter>    Downloads the part of a kind that this filter selects (see `filters.py`).
 # https:<port>     Has an HTTPS port, which also accepts links.
@@ -84,6 +85,7 @@ LIFECYCLE = "lifecycle"
 EPOCHS = "epochs"
 OFFLOADS = "offloads"
 EXTENSIONS = "extend"
+LEAVING = "leaving"
 _KIND = "kind:"
 _HTTPS = "https:"
 _STREAMS = "streams:"

@@ -60,6 +60,7 @@ class Candidate:
     # Refusals from its metadata, kind -> code. None: derive them from the other fields.
     refuses: Mapping[str, str] | None = field(default=None, hash=False)
     zone: str = ""
+    leaving: bool = False  # It has begun a drain, and its machine may be destroyed at any time.
 
     def is_outside(self, zone: str) -> bool:
         """Return whether it is in another zone. A node without a zone is neither inside nor outside."""

@@ -9,7 +9,7 @@ small batches.
   that metadata like any other member's, so all peers reach the same answer.
 - Kinds that our role wants are pulled immediately. Artifacts that we were chosen to hold wait until
   membership is stable: a node that has just started sees no peers, and would choose itself for everything.
-- A lost member's copies still count during a grace period, because most lost members return.
+- A lost member's copies still count for repair during a grace period, because most lost members return.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -31,6 +31,7 @@ from ringgossip.protocol.membership.node_metadata import (
     COMPRESSION,
     FOLDERS,
     JSONL,
+    LEAVING,
     NDJSON,
     PLANES,
     REFERRALS,
@@ -129,6 +130,7 @@ class Rules:
         self._is_needed = is_needed  # by `deliver:`, whatever `keep:` says (see `delivery_needs`)
         self._short: dict[ArtifactKey, int] = {}  # under-replicated versions wanted despite `keep:`
         self.bucket_ability = ""  # advertises our access to the bucket; see `bucket/key_holders.py`
+        self.is_leaving = False  # during a drain, and for a while after it
         self.overdue_until = 0.0  # Unix seconds by our unconfirmed clock, or 0; see `replicas/expiry.py`
         self._refused: dict[tuple[PeerId, str], str] = {}  # last reported refusal code per (peer, kind)
         self._settled_at = now + timing.first_choice
@@ -183,12 +185,13 @@ class Rules:
         me = self.myself()
         kinds = kinds_of(self._facts.abilities)
         refuses = refusals(me, kinds, self.settings.disk)
+        words = {self.bucket_ability, LEAVING if self.is_leaving else ""} - {""}
         return replace(
             self._facts,
             state=self.settings.state,
             refuses=tuple((kind, refuses[kind]) for kind in kinds if kind in refuses),
             wants=tuple(kind for kind in KINDS if kind in kinds and kind in wanted_kinds(me)),
-            abilities=with_filters(self._facts.abilities | ({self.bucket_ability} - {""}), me.filters),
+            abilities=with_filters(self._facts.abilities | words, me.filters),
         )
 
     def change_facts(self, facts: MemberFacts) -> None:
@@ -271,6 +274,7 @@ class Rules:
             reader=self.reader(peer),
             refuses=dict(facts.refuses) | unknown_kinds(facts.abilities) | _unknown(set_, facts.abilities),
             zone=facts.zone,
+            leaving=LEAVING in facts.abilities,
         )
 
     def is_inside(self, peer: PeerId) -> bool:

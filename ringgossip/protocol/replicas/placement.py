@@ -72,6 +72,12 @@ class Placement:
         alive = self._membership.alive()
         return [peer for peer in peers if peer in alive]
 
+    def staying(self, peers: Iterable[PeerId]) -> list[Candidate]:
+        """Return those of these peers that we may rely on: alive, not leaving, and on another disk."""
+        mine = self._rules.myself().place
+        candidates = filter(None, map(self._rules.candidate, self.living(peers)))
+        return [one for one in candidates if not one.leaving and one.place != mine]
+
     def held_sequence(self, key: ArtifactKey) -> int:
         """Return the sequence of the newest version held here; 0 if there is none."""
         held = self._versions.visible(key)
