@@ -6,7 +6,6 @@ separate job stores that same version whole, so that patches never wait for a ba
 """
 
 import tempfile
-import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
 from functools import lru_cache, partial
@@ -14,6 +13,7 @@ from itertools import takewhile
 from pathlib import Path
 from typing import Final, NamedTuple, Protocol
 
+from ringgossip._base.clock import monotonic
 from ringgossip.bucket import layout
 from ringgossip.bucket.backend import PART_BYTES, Bytes, prefetched
 from ringgossip.bucket.download import Content, Download, local_manifest, require_present
@@ -121,7 +121,7 @@ class Uploader:
             if tip is not None and not job.is_urgent:
                 description = self._noted(description, tip.record, self._covered(record))
             self._put_whole(description, remember=True)
-        new = (new or _Tip(record, (), 0, 0, time.monotonic()))._replace(kept=description.kept)
+        new = (new or _Tip(record, (), 0, 0, monotonic()))._replace(kept=description.kept)
         self._tips.pop(key_hash, None)
         self._tips[key_hash] = new
         if len(self._tips) > _MAX_TIPS:
@@ -176,7 +176,7 @@ class Uploader:
 
     def _tip(self, job: Upload, is_live: bool) -> tuple[_Tip | None, str]:
         """Return the stored version to build on, if any, and the damage that was found in it."""
-        record, index, now = job.record, self._index, time.monotonic()
+        record, index, now = job.record, self._index, monotonic()
         tip = self._tips.get(record.key.hash)
         if record.key.hash in self._rebased:
             self._rebased.discard(record.key.hash)

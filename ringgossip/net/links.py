@@ -202,7 +202,7 @@ class Links:
         # Each peer's links in opening order; the last is current.
         self._current: dict[PeerId, list[Link]] = {}
         self._limiter = AcceptLimiter()
-        self._budget = StreamBudget(streams or Streams())
+        self._budget = StreamBudget(streams or Streams(), has_threads=readers.mailbox.executor is None)
         self._dials = trio.CapacityLimiter(MAX_DIALS)
         self.bridges = Relays(host, self.current, self._accept_relayed, nursery)
         self._starvation_logged_at = -math.inf

@@ -56,7 +56,8 @@ _MAX_ACKS = 1024  # in one message
 class StreamBudget:
     """The limits and resources that the bulk connections of all links share."""
 
-    def __init__(self, settings: Streams) -> None:
+    def __init__(self, settings: Streams, *, has_threads: bool = True) -> None:
+        self.has_threads = has_threads  # Bulk connections need threads; without them, chunks use the link.
         self.settings = settings
         self.plaintext = BufferPool(PLAIN_BYTES)  # shared by the channels of all links
         files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -214,7 +215,7 @@ class LinkStreams:
     def open(self, count: int) -> None:
         """Open connections until there are `count`, if we dialled the link and the limits allow it."""
         link, now = self._link, trio.current_time()
-        if not link.dialled or link.ended or now < self._open_at:
+        if not link.dialled or link.ended or now < self._open_at or not self._budget.has_threads:
             return
         if not (self.connections or self._opening or self._host.core.may_open_bulk(link.peer, now)):
             self._open_at = now + RETRY_PAUSE

@@ -22,6 +22,8 @@ from ringgossip.errors import OperationFailed, PeerGone
 T = TypeVar("T")
 A = TypeVar("A")
 Call = Callable[[], None]
+# Replaces the threads: it gets a pool's name and a job, and runs each pool's jobs in order in trio's thread.
+Executor = Callable[[str, Call], None]
 
 # Usual maximum delay of `post_later` in seconds: half of the 20 ms of work that links are granted ahead.
 PAUSE = 0.010
@@ -31,7 +33,8 @@ _BATCH = 64
 class Mailbox:
     """A FIFO queue of calls that other threads post for execution in trio's thread."""
 
-    def __init__(self) -> None:
+    def __init__(self, executor: Executor | None = None) -> None:
+        self.executor = executor
         self._token = trio.lowlevel.current_trio_token()
         self._calls: deque[Call] = deque()
         self._ringing = False
@@ -110,6 +113,8 @@ class Workers:
         self._max_threads = threads
         self.mailbox = mailbox
         self._post = mailbox.post_later if patient else mailbox.post
+        if mailbox.executor is not None:
+            self._max_threads, self._post = 0, mailbox.post_here
         self._jobs: queue.SimpleQueue[Call | None] = queue.SimpleQueue()
         self._threads: list[threading.Thread] = []
         self._waiting = 0  # jobs that were submitted and are not done; touched in trio's thread only
@@ -143,7 +148,10 @@ class Workers:
             else:
                 self._post(lambda: self._finish(done, result))
 
-        self._jobs.put(work)
+        if self.mailbox.executor is None:
+            self._jobs.put(work)
+        else:
+            self.mailbox.executor(self._name, work)
 
     async def call(self, job: Callable[[], T], unwanted: Callable[[T], None] | None = None) -> T:
         """Run `job` in a thread and return its result or raise its error.

@@ -5,7 +5,6 @@ Nothing here shares a thread pool with replication, so a bucket that hangs delay
 
 import queue
 import threading
-import time
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cached_property, partial
@@ -13,6 +12,7 @@ from typing import Any, Final
 
 import trio
 
+from ringgossip._base.clock import monotonic
 from ringgossip._base.text import printable
 from ringgossip.bucket.backend import Backend, BucketError, Counted
 from ringgossip.bucket.s3 import NoKeys
@@ -99,14 +99,14 @@ class BucketDriver:
                 lambda: self._host.perform(core.chunks_copied(root, chunks, 0, trio.current_time()))
             )
 
-        report_at = time.monotonic() + _SIGN_OF_LIFE
+        report_at = monotonic() + _SIGN_OF_LIFE
 
         def throttle(length: int) -> int:
             nonlocal report_at
             if length:
                 return self._take_turn(partial(self._charge_received, effect.ticket, length))
-            if time.monotonic() >= report_at:
-                report_at = time.monotonic() + _SIGN_OF_LIFE
+            if monotonic() >= report_at:
+                report_at = monotonic() + _SIGN_OF_LIFE
                 self._mailbox.post(lambda: done(Progress()))
             return 0
 

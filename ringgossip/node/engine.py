@@ -6,7 +6,6 @@ the core stops the peer; any other fails only the affected task (`node/faults.py
 """
 
 import resource
-import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -16,6 +15,7 @@ from typing import Any
 
 import trio
 
+from ringgossip._base.clock import wall_time
 from ringgossip.config import PeerConfig
 from ringgossip.content.record import Record
 from ringgossip.errors import PeerGone, RinggossipError
@@ -496,4 +496,4 @@ def _within_open_files(settings: ProtocolSettings) -> ProtocolSettings:
 
 def boot_of(store: Store) -> int:
     """Return a new boot number, higher than that of any earlier start of this peer. Blocks on the disk."""
-    return store.next_boot(int(time.time()))
+    return store.next_boot(int(wall_time()))

@@ -1,12 +1,12 @@
 """A peer's health: the problems that only its events reveal, and the summary of a healthy peer."""
 
-import time
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
 import trio
 
+from ringgossip._base.clock import wall_time
 from ringgossip._base.text import count_text
 from ringgossip.content.record import ArtifactKey
 from ringgossip.node.engine import Engine
@@ -160,7 +160,7 @@ def health_of(problems: Iterable[Problem], summary: str, details: dict[str, Any]
     status = verdict(found)
     message = summary if status == HEALTHY else found[0].message
     return Health(
-        status != UNHEALTHY, status, message, time.time(), details, tuple(map(Problem.to_json, found))
+        status != UNHEALTHY, status, message, wall_time(), details, tuple(map(Problem.to_json, found))
     )
 
 

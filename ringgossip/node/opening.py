@@ -21,8 +21,8 @@ from ringgossip.errors import CredentialsError, OperationFailed, PeerGone
 from ringgossip.identity import Address
 from ringgossip.identity.credentials import Credentials
 from ringgossip.identity.web import load_web_identity
-from ringgossip.net.ports import open_ports, open_tcp
-from ringgossip.net.thread_pools import Mailbox, ThreadPools
+from ringgossip.net.ports import Ports, open_ports, open_tcp
+from ringgossip.net.thread_pools import Executor, Mailbox, ThreadPools
 from ringgossip.net.tls import HttpsPort
 from ringgossip.node.collecting import Collector
 from ringgossip.node.delivery.deliveries import Deliveries
@@ -85,17 +85,24 @@ class _StoreReports:
 
 
 @asynccontextmanager
-async def open_runtime_peer(config: PeerConfig | str | Path, *, embedded: bool = True) -> AsyncIterator[Peer]:
+async def open_runtime_peer(
+    config: PeerConfig | str | Path,
+    *,
+    embedded: bool = True,
+    ports: Ports | None = None,
+    executor: Executor | None = None,
+) -> AsyncIterator[Peer]:
     """Run a peer for the duration of the block; on exit it leaves the cluster gracefully.
 
     `embedded` means that the peer shares its process with a program that may stall, so it asks other members
-    for a longer failure detection timeout.
+    for a longer failure detection timeout. The peer takes over `ports` instead of binding `listen`. With an
+    `executor` it has neither worker threads nor bulk connections, so it can run in virtual time.
 
     Raises `ConfigError`, `CredentialsError`, `StoreError` or `OperationFailed` before anything is sent. If
     the peer later stops on an error, the block is cancelled and the error is raised.
     """
     try:
-        async with _opened(config, embedded) as peer:
+        async with _opened(config, embedded, ports, executor) as peer:
             yield peer
     except BaseExceptionGroup as group:
         # The nursery is an implementation detail: give the caller the plain exception.
@@ -105,11 +112,13 @@ async def open_runtime_peer(config: PeerConfig | str | Path, *, embedded: bool =
 
 
 @asynccontextmanager
-async def _opened(config: PeerConfig | str | Path, embedded: bool) -> AsyncIterator[Peer]:
+async def _opened(
+    config: PeerConfig | str | Path, embedded: bool, ports: Ports | None, executor: Executor | None
+) -> AsyncIterator[Peer]:
     settings = config if isinstance(config, PeerConfig) else load_config(Path(config))
     credentials = Credentials.load(settings.credentials, extendable=True)
     _check_identity(settings, credentials)
-    ports = open_ports(settings.listen)
+    ports = ports or open_ports(settings.listen)
     try:
         reports = _StoreReports()
         store = await trio.to_thread.run_sync(
@@ -122,7 +131,7 @@ async def _opened(config: PeerConfig | str | Path, embedded: bool) -> AsyncItera
                 on_lost=reports.lost,
             )
         )
-        mailbox = Mailbox()
+        mailbox = Mailbox(executor)
         pools = ThreadPools(mailbox)
         web = None
         try:

@@ -9,6 +9,7 @@ from typing import Any
 
 import trio
 
+from ringgossip._base.clock import wall_time
 from ringgossip._base.log import log
 from ringgossip._base.text import count_text
 from ringgossip.config import PeerConfig
@@ -217,7 +218,7 @@ class Monitor:
 
     def problems(self, facts: Facts) -> list[Problem]:
         """Return the one list that every view shows: the problems of all subsystems."""
-        engine, core, now, wall = self._engine, self._engine.core, trio.current_time(), time.time()
+        engine, core, now, wall = self._engine, self._engine.core, trio.current_time(), wall_time()
         found = [
             *self._fixed,
             *problems_in(facts),

@@ -1,10 +1,10 @@
 """Feeds the wall clock and the date to the core."""
 
-import time
 from collections.abc import Callable
 
 import trio
 
+from ringgossip._base.clock import wall_time
 from ringgossip.protocol.core import (
     Effect,
 )
@@ -16,12 +16,12 @@ _DAY = 86400
 
 def today() -> int:
     """Return the days since 1970-01-01 UTC."""
-    return int(time.time()) // _DAY
+    return int(wall_time()) // _DAY
 
 
 async def watch_calendar(core: PeerCore, perform: Callable[[list[Effect]], None]) -> None:
     """Periodically pass the wall clock time and the date to the core."""
     while True:
-        perform(core.clock_read(time.time(), trio.current_time()))
+        perform(core.clock_read(wall_time(), trio.current_time()))
         perform(core.day_changed(today(), trio.current_time()))
         await trio.sleep(_CALENDAR_INTERVAL)

@@ -13,9 +13,9 @@ from functools import partial
 from itertools import count
 from pathlib import Path
 from threading import Lock
-from time import monotonic
 from typing import Final
 
+from ringgossip._base.clock import monotonic
 from ringgossip.content.folders import Listing
 from ringgossip.content.record import ArtifactKey
 from ringgossip.storage import tables

@@ -16,10 +16,10 @@ import stat
 from collections.abc import Callable
 from pathlib import Path
 from threading import Condition, Lock, Thread
-from time import monotonic
 from typing import Final, NamedTuple
 
 from ringgossip._base.bit_set import BitSet, bits_of, full_set, set_of
+from ringgossip._base.clock import monotonic, wait
 from ringgossip.content.chunks import HASH_BYTES, chunk_length, hash_bytes
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record
@@ -484,7 +484,7 @@ class Keeper:
             with self._wake:
                 if self._closed:
                     return
-                self._wake.wait(SYNC_SECONDS / 4 if self._partials() else TIDY_SECONDS)
+                wait(self._wake, SYNC_SECONDS / 4 if self._partials() else TIDY_SECONDS)
             now = monotonic()
             for partial in self._partials():
                 try:

@@ -7,9 +7,9 @@ hold, the core decides: it waits until the version is safe. A copy kept only as 
 import os
 from functools import partial
 from threading import Lock
-from time import monotonic
 from typing import Final
 
+from ringgossip._base.clock import monotonic
 from ringgossip.content.record import Record
 from ringgossip.storage import tables
 from ringgossip.storage.holdings import Holdings

@@ -28,10 +28,10 @@ from dataclasses import dataclass, replace
 from functools import partial as bound
 from pathlib import Path
 from threading import Lock, RLock
-from time import monotonic
 from typing import Final
 
 from ringgossip._base.bit_set import BitSet
+from ringgossip._base.clock import monotonic
 from ringgossip.content.chunks import chunk_count, hash_bytes
 from ringgossip.content.manifest import Manifest, changed_chunks
 from ringgossip.content.record import ArtifactKey, Record

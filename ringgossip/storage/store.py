@@ -14,9 +14,9 @@ import sqlite3
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from pathlib import Path
-from time import monotonic
 from typing import IO, Final
 
+from ringgossip._base.clock import monotonic
 from ringgossip.content.chunks import chunk_count, chunk_length
 from ringgossip.content.folders import Listing
 from ringgossip.content.manifest import Manifest

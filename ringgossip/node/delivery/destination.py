@@ -9,7 +9,6 @@ finds those that another program deleted or modified.
 import contextlib
 import json
 import math
-import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -21,6 +20,7 @@ from typing import Final, NamedTuple
 import trio
 
 from ringgossip._base.backoff import Backoff
+from ringgossip._base.clock import wall_time
 from ringgossip._base.log import log
 from ringgossip._base.text import names_text
 from ringgossip.config import DeliverRule, ShareFolder
@@ -315,7 +315,7 @@ class Destination:
     async def _note_rules(self, files: DeliveryFolder) -> None:
         rules = [_identity(rule) for rule in self._engine.config.deliver if rule.folder == self.folder]
         try:
-            self._since = await self._thread.call(partial(files.ledger.apply_rules, rules, time.time()))
+            self._since = await self._thread.call(partial(files.ledger.apply_rules, rules, wall_time()))
         except OperationFailed as error:
             log.warning("%s; `keep:` may withhold what was published before this start", error)
 

@@ -12,7 +12,6 @@ import math
 import os
 import re
 import stat
-import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -22,6 +21,7 @@ from typing import Final
 
 import trio
 
+from ringgossip._base.clock import wall_time
 from ringgossip.config import ShareFolder
 from ringgossip.content.chunks import hash_bytes
 from ringgossip.content.record import ArtifactKey, Life, Record
@@ -331,4 +331,4 @@ def _resolved(path: Path) -> Path:
 
 def _age(time_ns: int) -> float:
     """Return the seconds between a file time and now; a file server's clock may be ahead of ours."""
-    return abs(time.time_ns() - time_ns) / 1e9
+    return abs(wall_time() - time_ns / 1e9)

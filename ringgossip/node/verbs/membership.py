@@ -1,10 +1,10 @@
 """The verbs about the other members: their state, their reports, and the authority's orders."""
 
-import time
 from typing import Any
 
 import trio
 
+from ringgossip._base.clock import wall_time
 from ringgossip.node.engine import Engine
 from ringgossip.node.results import (
     overview_to_json,
@@ -66,7 +66,7 @@ class MembershipVerbs:
                 await trio.sleep(_ECHO_RETRY)
                 self._engine.require_open()
                 engine.perform(core.ask_reachability(True, trio.current_time()))
-        return [reach_to_json(each, time.time() - trio.current_time()) for each in heard]
+        return [reach_to_json(each, wall_time() - trio.current_time()) for each in heard]
 
     def retire(self, order: bytes) -> Retired:
         """Submit the cluster authority's signed order to retire a node. It is gossiped to every peer."""

@@ -29,6 +29,7 @@ from itertools import count, repeat
 from pathlib import Path, PurePosixPath
 from typing import Final
 
+from ringgossip._base.clock import monotonic
 from ringgossip._base.durable import sync_file
 from ringgossip._base.log import log
 from ringgossip.content.chunks import hash_bytes
@@ -212,7 +213,7 @@ class DeliveryFolder:
 
     def _seen(self, path: str, signature: Signature) -> _Foreign:
         if path not in self._foreign or self._foreign[path].signature != signature:
-            self._foreign[path] = _Foreign(signature, time.monotonic())
+            self._foreign[path] = _Foreign(signature, monotonic())
         return self._foreign[path]
 
     def _require_replaceable(self, path: str, signature: Signature, order: Order, is_new: bool) -> None:
@@ -223,7 +224,7 @@ class DeliveryFolder:
         unpublished = path == order.path and not (
             order.published is not None and self._has(path, signature, Content.of(order.published))
         )
-        if time.monotonic() < self._seen(path, signature).since + order.settle + order.grace * unpublished:
+        if monotonic() < self._seen(path, signature).since + order.settle + order.grace * unpublished:
             raise Unsettled(f"{what} {why}")
         if stat.S_ISDIR((self.folder / path).lstat().st_mode) and not order.source.record.is_folder:
             raise Blocked(f"{what} is a folder; move it away")

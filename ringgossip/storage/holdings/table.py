@@ -6,9 +6,9 @@ it, even if it is no longer the copy of any version.
 
 import re
 from threading import RLock
-from time import monotonic
 from typing import Final
 
+from ringgossip._base.clock import monotonic
 from ringgossip.content.chunks import TINY_BYTES
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.kinds import KINDS
