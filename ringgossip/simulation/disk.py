@@ -179,6 +179,15 @@ class Disk:
         self._journal.clear()
         self.store = b""
 
+    def copy_from(self, other: "Disk") -> None:
+        """Fill this empty store with the index and the complete copies of another."""
+        self.store = other.store
+        for table in ("records", "archived", "certificates", "flags", "manifests"):
+            getattr(self, table).update(getattr(other, table))
+        for holding in other.holdings.values():
+            self._hold(replace(holding))
+        self.sync()
+
     # --- index ---------------------------------------------------------------------------
 
     def stage(self, manifest: Manifest, path: str, of_user: bool) -> None:

@@ -37,6 +37,7 @@ class _Drawing:
         # Themes take turns by number, so a new theme leaves the stories of other seeds as they are.
         self._is_pipeline = seed % 3 == 0
         self._is_failover = seed % 7 == 6
+        self._is_forking = seed % 11 == 1
         self._zoning = Random(derive(seed, "zones")) if seed % 5 == 4 else None
         self._limiting = Random(derive(seed, "keep")) if seed % 6 == 3 else None
         self._names = list("abcde"[: self._one((3, 3, 4, 4, 5))])
@@ -263,6 +264,14 @@ class _Drawing:
     def _offload(self) -> None:
         self._task("offload", self._file() | {"copies": self._one((1, 1, 2))} | self._maybe(0.2, force=True))
 
+    def _reuse(self) -> None:
+        """Offload a file, and write another under its name."""
+        file = self._file()
+        self._task("offload", file | {"copies": 1} | self._maybe(0.3, force=True))
+        self._now += self._one(_GAPS[3:])
+        games = {"games": 12} if file["kind"] == "games" else {}
+        self._task("save" if self._sharing else "publish", file | self._size() | games)
+
     def _rollback(self) -> None:
         if (file := self._artifact())["kind"] == "models":
             self._task("rollback", {"by": file["by"], "name": file["name"], "back": self._one((1, 1, 2))})
@@ -299,6 +308,10 @@ class _Drawing:
             self._present = [new if name == old else name for name in self._present]
             self._authors = [new if name == old else name for name in self._authors]
         self._task("replace", keys)
+
+    def _restore(self) -> None:
+        keys = {"peers": self._victim(), "backup": round(self._now * self._one((0.3, 0.6, 0.9)), 2)}
+        self._task("replace", keys | {"seconds": self._one((1, 8))} | self._maybe(0.3, keep_files=True))
 
     def _terminate(self) -> None:
         name = self._one(self._present)
@@ -383,6 +396,7 @@ class _Drawing:
         steps += self._some((self._slow_disk, self._power_cut, self._enroll), 0.15)
         steps += self._some((*games, *commands, self._replace), 0.4)
         steps += [self._take] * self._one((1, 3)) if self._is_pipeline else []
+        steps += [self._reuse, self._restore] * 2 if self._is_forking else []
         self._write()
         for _ in range(self._one((10, 16, 24))):
             self._now += self._one(_GAPS)

@@ -111,6 +111,8 @@ class Ledger:
         self.signed: dict[ArtifactKey, dict[Record, Cause]] = {}  # in the order of signing
         self.version_of: dict[Record, Version] = {}
         self.versions: list[Version] = []
+        self.offloaded: set[Record] = set()  # the records whose file `offload` deleted, and their amendments
+        self.wiped_at: dict[str, float] = {}  # when each machine last lost its disk
 
     @property
     def slack(self) -> float:
@@ -128,6 +130,7 @@ class Ledger:
             return
         same = [one for one in self.versions if (one.key, one.root) == (record.key, record.root)]
         if same and cause in (Cause.PEER, Cause.PIN):
+            self.offloaded |= {record} if same[-1].records[-1] in self.offloaded else set()
             same[-1].records.append(record)
             self.version_of[record] = same[-1]
             return
@@ -145,7 +148,10 @@ class Ledger:
 
     def _is_leftover(self, found: Version, other: Version) -> bool:
         theirs = other.records[0]
-        if theirs.store == found.records[0].store and "rollback_of" not in theirs.metadata:
+        is_same_disk = theirs.store == found.records[0].store and other.at > self.wiped_at.get(
+            theirs.origin, 0
+        )
+        if is_same_disk and "rollback_of" not in theirs.metadata:
             return False  # The user has overwritten the very file that `other` was published from.
         published = min(other.at, theirs.life.published_at / 1e3)
         return found.records[0].life.modified_ns / 1e9 + self.slack < published
@@ -190,7 +196,9 @@ class Ledger:
     def may_be_aged(self, record: Record) -> bool:
         """Return whether a lifetime that the artifact has had since this record has passed."""
         ends = [one.expires_at for one in self.since(record) if one.expires_at]
-        if KINDS[record.kind].live:  # An earlier epoch ages from its own last version.
+        if (
+            KINDS[record.kind].live or record in self.offloaded
+        ):  # An earlier epoch ages from its own last version.
             lifetimes = (one.life.lifetime for one in self.since(record) if one.expires_at)
             ends += [record.life.published_at // 1000 + lifetime for lifetime in lifetimes]
         return any(end <= self.now + self.slack for end in ends)
@@ -234,5 +242,5 @@ class Ledger:
         """Return whether `copies` have a version's data: all its games, or else it or a later version."""
         if self.games.get(record.root):
             return self.games_of([record]) <= self.games_of(copies)
-        later = self.since(record)
+        later = [] if record in self.offloaded else self.since(record)
         return any(one.root == record.root or one in later for one in copies)

@@ -61,6 +61,7 @@ class Outcome:
             yield from self._listing(here)
             yield from self.folders[here.name].violations()
             yield from self._space(here, shown[here.name])
+            yield from self._offloaded(here)
         yield from self._games(shown)
 
     def _counting(self, here: Machine, shown: Shown) -> Iterator[Violation]:
@@ -175,7 +176,8 @@ class Outcome:
             if newest.life.pinned or here.unlisted(newest) or self._may_be_leased(here, key):
                 continue
             versions = max(ledger.max_versions(ledger.version_of[one]) for one in held)
-            if not KINDS[key.kind].live and len({one.root for one in held}) > versions:
+            roots = {one.root for one in held if not one.life.offloaded}
+            if not KINDS[key.kind].live and len(roots) > versions:
                 yield Violation("space_returns", "more versions stay than `versions` keeps", what)
             # Of a database, `versions` keeps that many superseded versions and that many predecessors.
             if KINDS[key.kind].has_games and self._redundant(held) > 2 * (versions - 1):
@@ -210,6 +212,17 @@ class Outcome:
             for place, mine in enumerate(games[:-1])
             if mine
         )
+
+    def _offloaded(self, here: Machine) -> Iterator[Violation]:
+        """Check that offloaded files are copied, also after their names were reused."""
+        ledger, running = self._ledger, self._running()
+        stores = [one for one in self._oracle.machines.values() if one.running or one.name == BUCKET]
+        for record in here.held:
+            if record in ledger.offloaded and not ledger.may_be_ended(record):
+                eligible = (one for one in running if one.lasting and one.name != record.origin)
+                wanted = min(here.copies, sum(one.wants_all(record.kind) for one in eligible))
+                if sum(ledger.covers(one.held, record) for one in stores) < wanted:
+                    yield Violation("epochs_kept", "an offloaded file has too few copies", label(record))
 
     def _games(self, shown: Mapping[str, Shown]) -> Iterator[Violation]:
         """Check that games which a running node has are copied, also those of earlier epochs."""

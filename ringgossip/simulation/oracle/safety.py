@@ -67,6 +67,7 @@ class Oracle:
 
     def wiped(self, name: str) -> None:
         """Forget what was stored in a data folder that is now empty."""
+        self.ledger.wiped_at[name] = self.ledger.now
         self.pins = {pin for pin in self.pins if pin[0] != name}
         self.offloaded = {version for version in self.offloaded if version.key.origin != name}
         self.returned = {record for record in self.returned if record.origin != name}
@@ -185,6 +186,7 @@ class Oracle:
         by_count = any(rule.newest for rule in matching(here.retention, key)) and not newest.life.pinned
         if not force and (newest.expires_at or newest.withdrawn or by_count):
             raise Violation("nothing_lost", "offload deleted a file that will expire", key.text)
+        self.ledger.offloaded.add(newest)
         self.offloaded.add(self.ledger.version_of[newest])
         self.returned = {record for record in self.returned if record.key != key}
         self.fetched.discard((key.origin, key.name))
@@ -194,7 +196,11 @@ class Oracle:
         others = [one for _, one in self._elsewhere(name, _DRAIN_SECONDS, removed=True)]
         for record in self.machines[name].held:
             # A rollback supersedes it too, although others have that content only as an older version.
-            later = [record] if KINDS[record.kind].live else self.ledger.since(record)
+            later = (
+                [record]
+                if KINDS[record.kind].live or record in self.ledger.offloaded
+                else self.ledger.since(record)
+            )
             if not any(self.ledger.covers(others, one) for one in later) and not self.ledger.may_be_ended(
                 record
             ):

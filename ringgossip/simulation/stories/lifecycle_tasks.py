@@ -67,7 +67,10 @@ class Users:
             case tasks.Drain():
                 return lambda: self.chores[index].drain(task.seconds)
             case tasks.Replace():
-                return lambda: self._replace(task, index)
+                backups: list[Callable[[], None]] = []
+                if task.backup is not None and task.successor is None:
+                    self._world.kernel.after(task.backup, lambda: backups.append(user.back_up()))
+                return lambda: self._replace(task, index, backups)
         name, who = (task.kind, task.name), getattr(task, "origin", None)
         origin = None if who is None else story.names[story.peers_of(who)[0]]
         match task:
@@ -132,7 +135,7 @@ class Users:
 
     # --- machines ---------------------------------------------------------------------------------
 
-    def _replace(self, task: tasks.Replace, index: int) -> None:
+    def _replace(self, task: tasks.Replace, index: int, backups: list[Callable[[], None]]) -> None:
         world, old = self._world, self.users[index].files
         if index in world.gone:
             return
@@ -150,4 +153,6 @@ class Users:
             kept["models", leftover] = File(manifest, self._file_time(new, _MONTH))
         for name, file in kept.items():
             self.users[new].files.write(name, file)
+        for restore in backups:
+            restore()
         world.kernel.after(task.seconds, world.arrive, new)

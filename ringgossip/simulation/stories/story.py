@@ -552,6 +552,7 @@ class Replace(Block):
     seconds: Time = 5.0
     keep_files: Switch = False  # The user's files are on a volume that survives.
     leftovers: list[ArtifactName] = Field(default_factory=list)  # month-old models in the new machine's image
+    backup: Time | None = None  # The new machine gets the data folder and the files of this earlier time.
     at: Time = 10.0
 
 

@@ -16,6 +16,7 @@ from ringgossip.protocol.core import Draft, Effect, Published, PublishRefused
 from ringgossip.protocol.peer import PeerCore
 from ringgossip.protocol.requests import answers
 from ringgossip.simulation.checks.witness import Witness
+from ringgossip.simulation.disk import Disk
 from ringgossip.simulation.kernel import EPOCH, VERB
 from ringgossip.simulation.node import Node
 from ringgossip.simulation.oracle.ledger import Cause
@@ -65,6 +66,27 @@ class User:
     def published(self, name: Name) -> File | None:
         """Return a file as this data folder last published it."""
         return self._sources.get((self._node.disk.store, name))
+
+    def back_up(self) -> Callable[[], None]:
+        """Copy the data folder and the files. Return what puts them back on an empty machine."""
+        node, copy, files, sources = (
+            self._node,
+            Disk(self._node.disk.times),
+            dict(self.files.all),
+            dict(self._sources),
+        )
+        copy.copy_from(node.disk)
+        pins = {pin for pin in self._witness.oracle.pins if pin[0] == node.name} if self._witness else set()
+
+        def restore() -> None:
+            node.disk.copy_from(copy)
+            self._sources = sources
+            for name, file in (files | self.files.all).items():
+                self.files.write(name, file)
+            if self._witness is not None:
+                self._witness.oracle.pins |= pins
+
+        return restore
 
     def _key(self, name: Name, origin: str | None = None) -> ArtifactKey:
         return ArtifactKey(name[0], origin or self._node.name, name[1])
