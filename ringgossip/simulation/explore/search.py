@@ -65,16 +65,30 @@ def shrink_story(
         tried(best)
         return best is story
 
+    if not outcome.passed:
+        simplest(best, fails)
+    return best, outcome
+
+
+def simplest(story: Data, fails: Callable[[Data], bool]) -> Data:
+    """Return a failing story without the steps, peers and keys that it does not need to fail."""
+
+    def adopt(candidate: Data) -> bool:
+        nonlocal story
+        if fails(candidate):
+            story = candidate
+        return story is candidate
+
     def fails_with(steps: Sequence[tuple[str, Data]]) -> bool:
-        return fails(best | {block: [step for where, step in steps if where == block] for block in _STEPS})
+        return adopt(story | {block: [step for where, step in steps if where == block] for block in _STEPS})
 
     before = None
-    while best is not before and not outcome.passed:
-        before = best
-        fewer([(block, step) for block in _STEPS for step in best[block]], fails_with)
-        for place in reversed(list(_optional(best))):
-            fails(_without(best, place))
-    return best, outcome
+    while story is not before:
+        before = story
+        fewer([(block, step) for block in _STEPS for step in story[block]], fails_with)
+        for place in reversed(list(_optional(story))):
+            adopt(_without(story, place))
+    return story
 
 
 def _optional(story: Data) -> Iterator[tuple[Any, ...]]:
