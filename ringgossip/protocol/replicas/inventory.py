@@ -225,6 +225,10 @@ class Versions:
         """Keep a version whatever its successor is, because a version between the two lacked some games."""
         self._to_keep[record.key] = record
 
+    def is_to_keep(self, record: Record) -> bool:
+        """Return whether `keep_when_superseded` applies to a version."""
+        return self._to_keep.get(record.key) == record
+
     def expect_predecessor(self, record: Record, is_expected: bool = True) -> None:
         """Keep a version as a predecessor when it arrives, also if a newer one is already here."""
         self._inventory.as_predecessors.pop(record, None)
