@@ -136,6 +136,9 @@ class ShareFolder:
         default=(),
     )
     after: str = key(TEXT, "for pointer files: glob of their targets, which arrive first", default="")
+    hold: bool = key(
+        SWITCH, "keep a connection to each live database, so that no WAL is missed", default=False
+    )
 
     def name_of(self, path: str) -> str:
         """Return the artifact name for a matching file or folder. `path` is relative to the shared folder."""
@@ -144,6 +147,8 @@ class ShareFolder:
     def __post_init__(self) -> None:
         if self.folders and KINDS[self.kind].live:
             raise UsageError(f"folders: {self.kind} are published one by one, not as a folder")
+        if self.hold and not KINDS[self.kind].has_games:
+            raise UsageError(f"hold: it is for databases of games, not for {self.kind}")
         if self.as_ and KINDS[self.kind].live:
             raise UsageError(f"as: each file of {self.kind} needs a name of its own")
         if self.sidecars and (self.folders or KINDS[self.kind].live):

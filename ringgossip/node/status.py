@@ -132,6 +132,7 @@ class Monitor:
             "datagram_bytes_sent": 0,
             "datagram_bytes_received": 0,
             "strangers_refused": 0,
+            "database_misses": engine.store.snapshots.misses,
             **engine.counters,
         }
         return {

@@ -54,6 +54,7 @@ COUNTERS = {
     "bytes_sent_to_other_zones": "Bytes of chunks sent to nodes in other zones",
     "artifacts_completed": "Artifacts that were received whole and became visible",
     "bad_chunks": "Chunks that arrived damaged and were thrown away",
+    "database_misses": "Times that a WAL vanished unread, so that its whole database had to be read",
     "bridges_built": "Connections between other nodes that this node relayed",
     "bridges_failed": "Connections between other nodes that this node failed to relay",
     "https_bytes_sent": "Bytes of files served over HTTPS",

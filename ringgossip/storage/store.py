@@ -86,7 +86,7 @@ class Store:
         self._layout = layout
         self._lock = lock
         self._index = index
-        self._helper = helper
+        self.snapshots = helper
         self._holdings = Holdings(layout, index, on_problem, on_lost)
         self.archive = StoredArchive(index, on_problem)
         self._space = Space(layout.data, min_free_bytes)
@@ -630,7 +630,7 @@ class Store:
         self._receiving.close()
         if was_open:
             save_hashed(self._holdings, self._spares)
-        self._helper.close()
+        self.snapshots.close()
         self._holdings.close()
         self._index.close()
         self._lock.close()

@@ -17,7 +17,7 @@ import pytest
 from ringgossip.content.chunks import hash_stream
 from ringgossip.content.manifest import changed_chunks
 from ringgossip.storage.disk import Signature
-from ringgossip.storage.snapshots import changes, process, source
+from ringgossip.storage.snapshots import changes, following, process, source
 from ringgossip.storage.snapshots.file_events import file_events
 
 pytestmark = pytest.mark.linux
@@ -87,8 +87,8 @@ class Live:
                 if step.startswith(("UPDATE", "INSERT", "DELETE")):
                     self.model.execute(step)
                     self.states.append(rows(self.model))
-            if notice() and self.path in process._remembered:
-                process._catch_up(self.path, process._remembered[self.path].tracker)
+            if notice() and self.path in following.followed:
+                following.followed[self.path].catch_up()
 
     def snapshot(self):
         """Take and verify a snapshot; return the share of the database that was read for it."""
@@ -96,7 +96,7 @@ class Live:
         target = self.copies / f"copy{self.taken}"
         facts, hashes = process.take_snapshot(
             *(str(self.path), str(target), CHUNK, 2.0, 1.0, 0, False, False, ""),
-            *(len(self.base_hashes), self.base_hashes),
+            *(self.base_hashes, b""),
         )
         image = bytearray(target.read_bytes())
         if facts["only_changes"]:
@@ -120,12 +120,13 @@ class Live:
         for worker in list(self.workers):
             self.run(DIE, worker=worker)
         self.model.close()
-        process._remembered.pop(self.path).tracker.close()
+        following.forget(self.path)
 
 
 @pytest.fixture
 def live(tmp_path, monkeypatch):
     monkeypatch.setattr(source, "FREE_SECONDS", float("inf"))
+    monkeypatch.setattr(source, "_QUIET_WITHIN", float("inf"))
     with closing(Live(tmp_path / "run" / "live", monkeypatch)) as live:
         yield live
 
@@ -258,6 +259,7 @@ def test_copy_waits_out_coarse_file_times(live, monkeypatch, mtime, tick):
     live.snapshot()
     slept = []
     monkeypatch.setattr(source.time, "sleep", slept.append)
+    monkeypatch.setattr(source.time, "time", lambda: mtime / 1e9 + tick / 2)
     monkeypatch.setattr(Signature, "of", lambda found: Signature(found.st_size, mtime, mtime, found.st_ino))
     live.snapshot()
     assert tick + source.STILL_SECONDS in slept

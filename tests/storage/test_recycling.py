@@ -103,7 +103,7 @@ def test_only_an_unused_file_is_recycled(author, tmp_path, who):
         third = author.commit_and_publish(2, recycle=who != "a puller")
         assert who != "a reader" or reader.read() == content
     assert who != "a hard link" or (tmp_path / "mine.db").read_bytes() == content
-    assert author.store._helper.recycled == (who == "nobody")
+    assert author.store.snapshots.recycled == (who == "nobody")
     assert third.read_bytes()[100:] == author.source.read_bytes()[100:]
 
 
@@ -125,5 +125,5 @@ def test_damage_is_found_in_a_recycled_snapshot_too(author):
         file.write(b"\xff" * 4)
     with pytest.raises(ArtifactRefused, match="damaged"):
         author.publish()
-    assert author.store._helper.recycled == 1
+    assert author.store.snapshots.recycled == 1
     assert read_all(author.store, author.newest) == good

@@ -24,7 +24,7 @@ from typing import Any
 from ringgossip.content.kinds import Inspection, open_steady
 from ringgossip.content.metadata import Value
 from ringgossip.errors import ArtifactRefused
-from ringgossip.filters import ANY_CONFIG, CONFIGS, Config, write_configs
+from ringgossip.filters import ANY_CONFIG, CONFIGS, Config, read_configs, write_configs
 
 COMPLETED = ("completed", "finished")
 HEADER_BYTES = 100
@@ -163,22 +163,34 @@ def verify_game_count(path: str | os.PathLike[str], expected: int) -> CountVerdi
     return CountVerdict(counts.total == expected, counts, f"{counts.total} games, {expected} expected")
 
 
-def count_games(database: sqlite3.Connection) -> GameCounts:
-    """Count all games and completed games. Raises `sqlite3.Error` if the database is damaged."""
+def count_games(database: sqlite3.Connection, rowids: tuple[int, int] | None = None) -> GameCounts:
+    """Count the games, or those in a range of rowids. Raises `sqlite3.Error` if the database is damaged."""
+    table = "games"
+    if rowids is not None:
+        table = f"(SELECT * FROM games NOT INDEXED WHERE _rowid_ BETWEEN {rowids[0]} AND {rowids[1]})"
     kind = database.execute("SELECT type FROM sqlite_master WHERE name = 'games'").fetchone()
     if kind is None or kind[0] not in ("table", "view"):
         return GameCounts(None, None, "it has no table 'games', so its games are not counted")
-    total = int(database.execute("SELECT count(*) FROM games").fetchone()[0])
+    total = int(database.execute(f"SELECT count(*) FROM {table}").fetchone()[0])
     columns = {row[1] for row in database.execute("PRAGMA table_info(games)")}
-    configs = _configs(database, columns)
+    configs = _configs(database, columns, table)
     if "game_status" not in columns:
         note = "its games have no game_status, so completed games are not counted"
         return GameCounts(total, None, note, configs)
-    query = "SELECT count(*) FROM games WHERE game_status IN (?, ?)"
+    query = f"SELECT count(*) FROM {table} WHERE game_status IN (?, ?)"
     return GameCounts(total, int(database.execute(query, COMPLETED).fetchone()[0]), "", configs)
 
 
-def _configs(database: sqlite3.Connection, columns: set[str]) -> str:
+def add_counts(parts: list[GameCounts]) -> GameCounts:
+    """Combine the counts of separate ranges of one table."""
+    total, completed = sum(one.total or 0 for one in parts), sum(one.completed or 0 for one in parts)
+    texts = {one.configs for one in parts if one.configs}
+    found = {config for text in texts for config in read_configs(text)}
+    configs = ANY_CONFIG if ANY_CONFIG in texts or len(found) > _MAX_CONFIGS else write_configs(list(found))
+    return GameCounts(total, None if parts[0].completed is None else completed, parts[0].note, configs)
+
+
+def _configs(database: sqlite3.Connection, columns: set[str], table: str) -> str:
     """Return the boards and player counts of the games; empty if the games state none."""
     if columns.isdisjoint(("board_type", "num_players")):
         return ""
@@ -186,7 +198,7 @@ def _configs(database: sqlite3.Connection, columns: set[str]) -> str:
     # The inner query can use an index. The outer one bounds the values, which may not be valid text.
     query = (
         "SELECT hex(substr(b, 1, 65)), CAST(p AS INTEGER) FROM "
-        f"(SELECT DISTINCT {board} AS b, {players} AS p FROM games LIMIT {_MAX_CONFIGS + 1})"
+        f"(SELECT DISTINCT {board} AS b, {players} AS p FROM {table} LIMIT {_MAX_CONFIGS + 1})"
     )
     try:
         rows = database.execute(query).fetchall()

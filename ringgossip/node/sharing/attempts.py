@@ -34,7 +34,7 @@ from ringgossip.node.sharing.settling import Settling
 from ringgossip.node.sharing.sidecars import Sidecars
 from ringgossip.node.sharing.targets import Targets
 from ringgossip.storage.disk import Signature
-from ringgossip.storage.snapshots.helper import SnapshotPacer
+from ringgossip.storage.snapshots.helper import PassVoided, SnapshotPacer
 
 _RETRY_SECONDS = 5.0
 _MAX_SNAPSHOT_DUTY = 0.2  # the fraction of time for the snapshots of one growing file
@@ -168,7 +168,7 @@ class Attempts:
             self.emit(SnapshotDeferred(str(self.share.folder / name), str(error)))
             now = trio.current_time()
             seen.not_before = now + max(_RETRY_SECONDS, now - started)
-            reading = 0.0  # most of the attempt was spent waiting, not reading
+            reading = None if isinstance(error, PassVoided) else 0.0  # Otherwise it mostly waited.
         except PathTaken as error:
             self.settling.refused[name], seen.waited = str(error), True
             seen.not_before = trio.current_time() + _RETRY_SECONDS

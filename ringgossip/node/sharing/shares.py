@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator, Sequence
 from functools import partial
+from pathlib import Path
 
 import trio
 
@@ -76,13 +77,13 @@ class Shares:
         engine, keep_running = self._engine, self._engine.faults.keep_running
         records = self._records[share] = ShareRecords(share, engine, self._publisher)
         scanners, readers, tiny = engine.pools.for_folder()
-        publish_tiny, sidecars = partial(self._publish, tiny), None
+        publish_tiny, sidecars = partial(self._publish, tiny, hold=share.hold), None
         if share.sidecars:
             sidecars = Sidecars(share, engine, publish_tiny, scanners, self.skipped, self._deliveries.knows)
             nursery.start_soon(keep_running, f"sidecars in {share.folder}", sidecars.run)
         folder = self._folders[share] = SharedFolder(
             share,
-            publish=partial(self._publish, readers),
+            publish=partial(self._publish, readers, hold=share.hold),
             publish_tiny=publish_tiny,
             workers=scanners,
             tell=lambda event: engine.perform([Tell(event)]),
@@ -100,6 +101,11 @@ class Shares:
             fetched = FetchedFolder(share, engine.config.ssh, scanners, self.skipped)
             nursery.start_soon(keep_running, f"fetching {share.fetch}", fetched.run)
 
-    async def _publish(self, readers: Workers, batch: Sequence[Publication]) -> list[Outcome]:
+    async def _publish(self, readers: Workers, batch: Sequence[Publication], hold: bool) -> list[Outcome]:
         self._engine.require_open()
+        if hold:
+            sources = (one.source for one in batch)
+            self._engine.store.snapshots.held.update(
+                one.absolute() for one in sources if isinstance(one, Path)
+            )
         return await self._publisher.publish(batch, readers, trio.current_time() + _SHARED_TIMEOUT)

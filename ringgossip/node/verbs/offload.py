@@ -33,6 +33,7 @@ async def offload(
     deadline = trio.current_time() + timeout
     if copies < 1:
         raise UsageError(f"copies must be at least 1, not {copies}: the file would be lost")
+    await workers.call(partial(store.snapshots.release, path))
     original = await workers.call(partial(_original, path, kind, store.data))
     if name is None:
         name = next(iter(await workers.call(partial(store.names_of, kind, path))), path.name)

@@ -227,7 +227,10 @@ class PublishingVerbs:
         self._engine.require_open()
         source = Path(os.path.abspath(path))  # noqa: PTH100
         what = (self._engine, self._publisher, normalise_kind(kind), source)
-        return await offload(*what, name=name, copies=copies, force=force, dry_run=dry_run, timeout=timeout)
+        with self._engine.store.snapshots.without_hold(source):
+            return await offload(
+                *what, name=name, copies=copies, force=force, dry_run=dry_run, timeout=timeout
+            )
 
     async def gc(self, *, dry_run: bool = False, force: bool = False) -> dict[str, Any]:
         """Report disk usage, delete local copies of unlisted artifacts, and empty `damaged/`."""

@@ -13,6 +13,7 @@ from ringgossip.content.chunks import HASH_BYTES, chunk_count, chunk_length, has
 from ringgossip.content.manifest import changed_chunks
 from ringgossip.errors import StoreError
 from ringgossip.storage.disk import copy_range, prefetch, read_at, write_at, write_changed
+from ringgossip.storage.snapshots.counting import GameCounter, ReadPage
 from ringgossip.storage.snapshots.reader import reading
 
 # The new snapshot is a sparse file with the changed chunks at their original offsets. The other chunks are
@@ -67,13 +68,14 @@ class Gathering:
 
     base: bytes
     chunk_size: int
-    examine: Callable[[sqlite3.Connection], None]  # called with a connection to the state being copied
+    examine: Callable[[sqlite3.Connection, ReadPage], None]  # called with the state being copied
     before: bytes = b""  # The last snapshot's chunk hashes, if the changes since then are known.
     there: bytes = b""  # Chunk hashes of the recycled target file, or of its base where it has holes.
     often: bool = False  # More snapshots will follow soon and will recycle earlier files.
+    counter: GameCounter = field(default_factory=GameCounter)  # is notified of the changed pages
+    audit: set[int] = field(default_factory=set)  # chunks to read although they should equal `before`
     hashes: bytearray = field(default_factory=bytearray)
     whole: bool = False  # Result: so much changed that a full snapshot was written.
-    read_all: bool = True  # Result: every chunk was read, not only the changed ones.
     resumable: bool = False  # The target holds a complete pass, which the next one can bring up to date.
     _again: set[int] = field(default_factory=set)
     _there: bytes = b""
@@ -121,7 +123,10 @@ class Gathering:
                     there[index * HASH_BYTES : (index + 1) * HASH_BYTES] = _STALE
             self._there = bytes(there)
         wanted = self._wanted(before, touched, total)
-        self.read_all = wanted is None or (resumed and self.read_all)
+        self.counter.invalidate(pages)
+        self.audit = set() if touched is None else self.audit - touched - self._again
+        if wanted is not None and not resumed:
+            wanted.update(index for index in self.audit if index < total)
         if wanted is None:
             self.hashes = bytearray(total * HASH_BYTES)
             step = max(1, -(-total // READERS))
@@ -138,13 +143,18 @@ class Gathering:
                 prefetch(new.fileno(), sorted(wanted), self.chunk_size)
             results = [readers.submit(self._gather, file, new.fileno(), size, part, check) for part in parts]
             try:
-                with reading(source, wal) as reader:
-                    self.examine(reader)
+                with reading(source, wal) as reader, wal.open("rb", buffering=0) as frames:
+                    self.examine(reader, _page_reader(file, wal, frames.fileno(), page_size))
             finally:
                 for result in results:
                     result.result()
                 self.whole = not self.base or self._complete_file(file, new.fileno(), size)
                 self.resumable = True
+
+    def passes_audit(self) -> bool:
+        """Return whether the audited chunks were unchanged. Only an undisturbed pass can show that."""
+        slots = (slice(index * HASH_BYTES, (index + 1) * HASH_BYTES) for index in self.audit)
+        return all(self.hashes[slot] in (self.before[slot], b"") for slot in slots)
 
     def _complete_file(self, source: int, target: int, size: int) -> bool:
         """Complete the file if too many chunks differ for a delta; return whether it is now full."""
@@ -214,6 +224,25 @@ class Gathering:
 
         with target.open("rb", buffering=0) as file, ThreadPoolExecutor(READERS) as readers:
             list(readers.map(hash_share, range(READERS)))
+
+
+def _page_reader(file: int, wal: Path, frames: int, page_size: int) -> ReadPage:
+    """Return a function that reads pages as of the last commit in `wal`, which is open as `frames`."""
+    committed: dict[int, int] = {}  # offset in the database -> offset in the WAL
+    pending: dict[int, int] = {}
+    for number, (start, _, is_commit) in enumerate(wal_pages(wal)):
+        pending[start] = _WAL_HEADER_BYTES + number * (_FRAME_HEADER_BYTES + page_size) + _FRAME_HEADER_BYTES
+        if is_commit:
+            committed |= pending
+            pending = {}
+
+    def read(page: int, length: int) -> bytes:
+        start = max(0, page - 1) * page_size
+        return os.pread(
+            frames if start in committed else file, min(length, page_size), committed.get(start, start)
+        )
+
+    return read
 
 
 def _runs(indices: list[int]) -> Iterator[range]:

@@ -31,6 +31,7 @@ class FileEvent(StrEnum):
     DATABASE_WRITTEN = "D"
     DATABASE_CLOSED = "K"  # by a program that could write it
     INDEX_RESIZED = "S"  # The `-shm` grew, or was emptied for a recovery. Other writes use a mapping.
+    INDEX_CLOSED = "I"  # SQLite closes the `-shm` before the database, unlike a program that copies files.
     LOST = "L"  # A file was renamed or replaced, or the queue overflowed: the watch is useless from here on.
 
 
@@ -39,6 +40,7 @@ _BY_SUFFIX: Final = {
     (b"-wal", _MODIFY): FileEvent.WAL_WRITTEN,
     (b"-wal", _DELETE): FileEvent.WAL_DELETED,
     (b"-shm", _MODIFY): FileEvent.INDEX_RESIZED,
+    (b"-shm", _CLOSE_WRITE): FileEvent.INDEX_CLOSED,
 }
 
 
@@ -59,7 +61,7 @@ class Watch:
         if descriptor != self.folder or not name.startswith(self.name):
             return None
         suffix = name[len(self.name) :]
-        if (not suffix and mask != _MODIFY) or (suffix == b"-wal" and mask & _MOVED):
+        if (not suffix and mask not in (_MODIFY, _CLOSE_WRITE)) or (suffix == b"-wal" and mask & _MOVED):
             return FileEvent.LOST
         return _BY_SUFFIX.get((suffix, mask))
 
@@ -83,7 +85,9 @@ class FileEvents:
         finally:
             os.close(folder)
         self.read()
-        of_folder = self._add(database.parent, _MODIFY | _MOVED | _CREATE | _DELETE | _MOVE_SELF)
+        of_folder = self._add(
+            database.parent, _MODIFY | _CLOSE_WRITE | _MOVED | _CREATE | _DELETE | _MOVE_SELF
+        )
         self._watches.append(watch := Watch(os.fsencode(database.name), of_folder, -1))
         try:
             watch.file = self._add(database, _MODIFY | _CLOSE_WRITE)

@@ -12,14 +12,18 @@ import subprocess
 import sys
 import threading
 import time
+from collections.abc import Iterator
 from dataclasses import dataclass
+from enum import StrEnum, auto
 from pathlib import Path
 from typing import IO, Any
 
+from ringgossip._base.log import log
 from ringgossip._base.processes import command
 from ringgossip.content.kinds import Inspection
 from ringgossip.content.kinds.games import GameCounts, inspection_of
 from ringgossip.errors import ArtifactRefused, OperationFailed, PeerGone, SnapshotPostponed, StoreError
+from ringgossip.storage.snapshots.hash_lists import HashLists
 
 MAX_STALL = 2.0  # Seconds. A snapshot that would block a writer for longer is postponed and reported.
 LOCK_TIMEOUT = 1.0  # Short, because other databases wait meanwhile; the caller retries.
@@ -29,7 +33,7 @@ _SHORT_COOLDOWN = 2.5
 _INSTALMENTS = 50  # Each cooldown is extended by 1/50 of the total cooldown that is still outstanding.
 MAX_DEFERRED = 60.0  # maximum deferred cooldown, in seconds
 # Once in this many seconds, a snapshot whose cooldown would exceed `MAX_DEFERRED` gets none. That covers the
-# first pass over a large database and the hourly one, which would otherwise delay its games by minutes.
+# first pass over a large database, which would otherwise delay its games by minutes.
 _FREE_PASS_SECONDS = 1800.0
 # quick_check reads 0.2-1.5 GB/s, so up to this size it takes about a second. For larger databases the chunk
 # hashes still guarantee a faithful copy, but the integrity of the source is not checked.
@@ -39,9 +43,36 @@ STOP_SECONDS = 2.0
 # exceeds one sync on a very busy disk. The source is retried after the usual snapshot cooldown.
 HANGS_AFTER = 300.0
 _NO_PROC_FACTOR = 12  # multiplies that timeout where /proc cannot show activity, as on macOS
+FOLLOWER_THREAD = b"wal-follower"  # the name of the helper's thread that reads WALs
 
+
+class PassVoided(SnapshotPostponed):
+    """Misses have voided the passes over a database, so the attempt was spent reading and not waiting."""
+
+
+class FullPass(StrEnum):
+    """Why the snapshots of a database read all of it."""
+
+    JOURNAL = auto()
+    UNWATCHED = auto()
+    MISSED = auto()
+    NOT_HELD = auto()
+    OVERLOADED = auto()
+
+
+_CAUSES_AND_REMEDIES = {
+    FullPass.JOURNAL: ("it has a rollback journal", "switch it to PRAGMA journal_mode=WAL"),
+    FullPass.UNWATCHED: ("it cannot be watched: {}", "keep it on a local disk of a Linux machine"),
+    FullPass.MISSED: (
+        "its writer deletes or resets the WAL before it can be read",
+        "set `hold: true` in its `share:` entry, unless a program renames, replaces or copies the file, "
+        "or changes its journal mode",
+    ),
+    FullPass.NOT_HELD: ("`hold` cannot open it: {}", "run the peer as the user that writes the database"),
+    FullPass.OVERLOADED: ("a WAL was missed in spite of `hold`", "give the peer more CPU time"),
+}
 _ERRORS: dict[str, type[OperationFailed]] = {
-    error.__name__: error for error in (ArtifactRefused, SnapshotPostponed, StoreError)
+    error.__name__: error for error in (ArtifactRefused, SnapshotPostponed, PassVoided, StoreError)
 }
 
 
@@ -110,6 +141,11 @@ class SnapshotHelper:
         self._owner = os.getpid()
         self._closed = False
         self._hung = False  # The last request hung.
+        self._lists = HashLists()
+        self._full_passes: dict[str, tuple[FullPass, str]] = {}  # by source
+        self._released: list[Path] = []
+        self.held: set[Path] = set()  # the sources with `hold: true`
+        self.misses = 0  # how often frames of a WAL disappeared unread
 
     @property
     def pid(self) -> int | None:
@@ -153,10 +189,10 @@ class SnapshotHelper:
             "check_up_to": check_up_to,
             "renewed": renewed,
             "often": often,
+            "hold": self._holds(source),
             "earlier": earlier.hex(),
-            "base_bytes": len(base),
         }
-        facts, hashes = self._ask(request, destination, base + there)
+        facts, hashes = self._ask(request, destination, base, there)
         signature, sample = (bytes.fromhex(facts.pop(key)) for key in ("source_signature", "sample"))
         return SnapshotTaken(hashes=hashes, source_signature=signature, sample=sample, **facts)
 
@@ -171,6 +207,38 @@ class SnapshotHelper:
         Raises `ArtifactRefused` if the database cannot be read.
         """
         return self._ask({"operation": "fingerprint", "source": str(source.absolute())}, None)[1]
+
+    def _holds(self, source: Path) -> bool:
+        return source in self.held and os.path.realpath(source) not in map(os.path.realpath, self._released)
+
+    @contextlib.contextmanager
+    def without_hold(self, source: Path) -> Iterator[None]:
+        """Start no `hold` on this database meanwhile. Does not block."""
+        self._released.append(source)
+        try:
+            yield
+        finally:
+            self._released.remove(source)
+
+    def release(self, source: Path) -> None:
+        """Close the connection that `hold` keeps to this database, if any."""
+        if self.held:
+            self._ask({"operation": "release", "source": str(source.absolute())}, None)
+
+    def why_slow(self, source: Path) -> tuple[str, str] | None:
+        """Return the cause and the remedy if snapshots of `source` read all of it. Does not block."""
+        if (found := self._full_passes.get(str(source.absolute()))) is None:
+            return None
+        cause, remedy = _CAUSES_AND_REMEDIES[found[0]]
+        return f"the whole file is read again and again, because {cause.format(found[1])}", remedy
+
+    def _note_following(self, source: str, why: str | None, detail: str, misses: int) -> None:
+        self.misses += misses
+        before = self._full_passes.pop(source, None)
+        if why is not None:
+            self._full_passes[source] = FullPass(why), detail
+        if why == FullPass.NOT_HELD and before != (why, detail):
+            log.warning("%s is followed without `hold`: %s", source, detail)
 
     def close(self) -> None:
         """Stop the helper, even in the middle of a copy; later calls raise `PeerGone`."""
@@ -197,7 +265,7 @@ class SnapshotHelper:
         self.close()
 
     def _ask(
-        self, request: dict[str, Any], made: Path | None, blob: bytes = b""
+        self, request: dict[str, Any], made: Path | None, base: bytes = b"", there: bytes = b""
     ) -> tuple[dict[str, Any], bytes]:
         """Send a request and return the reply. If the helper dies, delete `made` and retry once."""
         with self._turn:
@@ -206,11 +274,11 @@ class SnapshotHelper:
                     break
                 # Clean up only a file that this request creates.
                 fresh = made is not None and not os.path.lexists(made)
-                answer = self._exchange(json.dumps({**request, "blob": len(blob)}).encode() + b"\n" + blob)
+                answer = self._exchange(request, base, there)
                 if answer is not None:
                     return answer
                 self._reap()
-                blob = blob[: request.get("base_bytes")]  # Drop `there`: the file's content is now unknown.
+                there = b""  # The file's content is now unknown.
                 if fresh and made is not None:
                     for suffix in ("", "-wal", "-journal", ".changed"):
                         Path(f"{made}{suffix}").unlink(missing_ok=True)
@@ -223,12 +291,16 @@ class SnapshotHelper:
             raise PeerGone("the snapshot helper was closed")
         raise StoreError("the snapshot helper process died twice: is this machine out of memory?")
 
-    def _exchange(self, request: bytes) -> tuple[dict[str, Any], bytes] | None:
+    def _exchange(
+        self, request: dict[str, Any], base: bytes, there: bytes
+    ) -> tuple[dict[str, Any], bytes] | None:
         """Send one request and return its answer, or None if the helper died."""
         process = self._running()
         assert process.stdin is not None and process.stdout is not None
+        has_hashes = request["operation"] == "snapshot"
+        sent = self._lists.encode(base=base, there=there) if has_hashes else b""
         try:
-            process.stdin.write(request)
+            process.stdin.write(json.dumps({**request, "blob": len(sent)}).encode() + b"\n" + sent)
             process.stdin.flush()
             if not self._wait_for_reply(process, process.stdout):
                 return None
@@ -242,9 +314,11 @@ class SnapshotHelper:
             return None
         if blob is None:
             return None
+        if "following" in facts:
+            self._note_following(request["source"], *facts.pop("following"))
         if "error" in facts:
             raise _ERRORS.get(facts["error"], StoreError)(facts["text"])
-        return facts, blob
+        return facts, self._lists.decode(blob)["hashes"] if has_hashes else blob
 
     def _wait_for_reply(self, process: subprocess.Popen[bytes], answers: IO[bytes]) -> bool:
         """Wait until the helper replies or exits; return False if it hangs or we are closed."""
@@ -293,19 +367,21 @@ class SnapshotHelper:
             )
         except OSError as problem:
             raise StoreError(f"the snapshot helper cannot be started: {problem.strerror}") from None
-        self._owner = os.getpid()
+        self._owner, self._lists = os.getpid(), HashLists()
         return self._process
 
 
 def _activity_of(pid: int) -> bytes:
     """Return a value that changes when the process does I/O or its main thread uses CPU time.
 
-    Other threads are ignored: they wake regularly to sync and to check their parent, even if the source
-    hangs.
+    Other threads wake regularly even if the source hangs, and the follower goes on reading other databases.
     """
     try:
         times = Path(f"/proc/{pid}/task/{pid}/stat").read_bytes().rpartition(b")")[2].split()[11:13]
-        return b" ".join(times) + Path(f"/proc/{pid}/io").read_bytes()
+        for task in Path(f"/proc/{pid}/task").iterdir():
+            if (task / "comm").read_bytes().strip() != FOLLOWER_THREAD:
+                times.append((task / "io").read_bytes())
+        return b" ".join(times)
     except OSError:
         return b""
 

@@ -9,7 +9,6 @@ a killed peer. It leaves no locks behind; the store cleans up any unfinished des
 """
 
 import json
-import math
 import os
 import re
 import select
@@ -21,7 +20,6 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, nullcontext, suppress
-from dataclasses import dataclass
 from pathlib import Path
 from queue import SimpleQueue
 from typing import Any, BinaryIO
@@ -33,10 +31,17 @@ from ringgossip.content.manifest import changed_chunks
 from ringgossip.errors import ArtifactRefused, RinggossipError, StoreError
 from ringgossip.storage.disk import store_error, sync_data
 from ringgossip.storage.snapshots.changes import MAX_SHARE, Gathering, copy_changed
-from ringgossip.storage.snapshots.file_events import file_events
+from ringgossip.storage.snapshots.counting import GameCounter, ReadPage
+from ringgossip.storage.snapshots.following import follow, followed, start_follower
+from ringgossip.storage.snapshots.hash_lists import HashLists
 from ringgossip.storage.snapshots.samples import Sample, file_identity, is_begun_again, take_sample
-from ringgossip.storage.snapshots.source import copy_database, fingerprint, make_standalone, real_path
-from ringgossip.storage.snapshots.tracking import WalTracker
+from ringgossip.storage.snapshots.source import (
+    copy_database,
+    fingerprint,
+    is_in_wal_mode,
+    make_standalone,
+    real_path,
+)
 
 # A forked child of the peer can keep our stdin open after the peer dies, so also poll the parent pid.
 PARENT_CHECK_SECONDS = 5.0
@@ -53,94 +58,7 @@ BROKEN_RULE = re.compile(
     r"|non-unique entry in |unable to validate "
 )
 
-# Maximum number of databases whose last snapshot is tracked, so that only changes need reading.
-MAX_REMEMBERED = 32
-# Interval between full reads, which catch programs that write the file without SQLite and its WAL.
-READ_ALL_SECONDS = 3600.0
-
-# Minimum seconds between two reads of a WAL that is only being appended to.
-POLL_SECONDS = 0.02
-# Following pauses once a request has run this long, or its reads would hide a hang from the peer.
-POLL_BESIDE_REQUEST = 300.0
-
 Answer = tuple[dict[str, Any], bytes]
-
-
-@dataclass(slots=True)
-class Remembered:
-    """The state kept for one database: its last snapshot's chunk hashes, and the changes since."""
-
-    tracker: WalTracker
-    hashes: bytes = b""
-    chunk_size: int = 0
-    read_all: float = 0.0
-
-
-_remembered: dict[Path, Remembered] = {}
-
-
-def _remember(path: Path) -> Remembered:
-    """Return the tracked state of this database; it is reset if the file was replaced."""
-    known = _remembered.get(path)
-    if known is not None:
-        _catch_up(path, known.tracker)
-    if known is None or known.tracker.lost:
-        known = Remembered(WalTracker(path), read_all=time.monotonic())
-    with file_events().lock:
-        _remembered.pop(path, None)  # The order is that of use.
-        _remembered[path] = known
-    while len(_remembered) > MAX_REMEMBERED:
-        _remembered.pop(next(iter(_remembered))).tracker.close()
-    return known
-
-
-class WalFollower:
-    """A thread that reads the WALs of the remembered databases when they are written, and else sleeps."""
-
-    def __init__(self) -> None:
-        self._until = math.inf
-        # Without the thread, more WALs are missed, and each miss costs a pass over the database.
-        with suppress(RuntimeError):
-            if file_events().fd >= 0:
-                threading.Thread(target=self._run, daemon=True).start()
-
-    @contextmanager
-    def beside_request(self) -> Iterator[None]:
-        self._until = time.monotonic() + POLL_BESIDE_REQUEST
-        yield
-        self._until = math.inf
-
-    def _run(self) -> None:
-        events, due = file_events(), 0.0
-        timeout: float | None = None
-        while True:
-            select.select([events.fd], [], [], timeout)
-            if (now := time.monotonic()) > self._until:
-                time.sleep(1.0)
-                continue
-            with events.lock:
-                events.read()
-                followed = _remembered.copy()
-                for path, known in followed.items():
-                    if known.tracker.is_urgent or (known.tracker.has_events and now >= due):
-                        _catch_up(path, known.tracker)
-                # Catching up reads further events, which then no longer wake `select`.
-                waits = [known.tracker for known in followed.values() if known.tracker.has_events]
-                timeout = min((0.0 if one.is_urgent else POLL_SECONDS for one in waits), default=None)
-            if now >= due:
-                due = now + POLL_SECONDS
-
-
-def _catch_up(path: Path, tracker: WalTracker) -> None:
-    try:
-        index = os.open(f"{path}-shm", os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
-    except OSError:
-        tracker.catch_up(None)
-        return
-    try:
-        tracker.catch_up(index)
-    finally:
-        os.close(index)
 
 
 def take_snapshot(
@@ -153,41 +71,45 @@ def take_snapshot(
     renewed: bool,
     often: bool,
     earlier: str,
-    base_bytes: int,
-    blob: bytes,
+    base: bytes,
+    there: bytes,
+    hold: bool = False,
 ) -> Answer:
     """Write one committed state of `source` to `destination`, sync it, and return its description.
 
-    `blob` is the concatenation of `base` and `there` from `SnapshotHelper.snapshot`; `earlier` is in hex.
+    The arguments are those of `SnapshotHelper.snapshot`; `earlier` is in hex.
     """
-    base, there = blob[:base_bytes], blob[base_bytes:]
     started = time.monotonic()
     path = real_path(Path(source))
     signature = fingerprint(path)
+    known, gathering = follow(path), None
+    if hold and is_in_wal_mode(path):
+        known.acquire()
     target = Path(destination)
     file = file_identity(path)
     _reserve(path, target, renewed)
     seen: list[tuple[GameCounts, Sample, bool]] = []
 
-    def examine(database: sqlite3.Connection) -> None:
-        counts = _count(path, database)
+    def examine(database: sqlite3.Connection, read: ReadPage | None = None) -> None:
+        counts = _count(path, database, known.counter, read)
         begun_again = bool(earlier) and is_begun_again(database, file, Sample.unpack(bytes.fromhex(earlier)))
         seen.append((counts, take_sample(database, file), begun_again))
 
-    known, gathering = _remember(path), None
     is_large = path.stat().st_size > check_up_to
     # SQLite's integrity check needs a full file, so a delta is built directly only for a large database.
     if is_large or (there and not base):
-        recent = known.chunk_size == chunk_size and started < known.read_all + READ_ALL_SECONDS
-        before = known.hashes if recent else b""
-        gathering = Gathering(base, chunk_size, examine, before, there, often)
+        before = known.hashes if known.chunk_size == chunk_size else b""
+        audit = known.audit(started, max(0, len(before) // HASH_BYTES - 1))  # The last chunk may grow.
+        gathering = Gathering(base, chunk_size, examine, before, there, often, known.counter, audit)
     if renewed and gathering is None:
         os.truncate(target, 0)
     # A full copy that is only examined and then reduced to a delta need not be synced.
     early = nullcontext() if base and gathering is None else _synced(target)
     try:
         with early, ThreadPoolExecutor(HASHERS) as hashers:
-            copied = copy_database(path, target, max_stall, lock_timeout, gathering, known.tracker)
+            copied = copy_database(
+                path, target, max_stall, lock_timeout, gathering, known.tracker, known.open_index
+            )
             size = make_standalone(target)
             if gathering is not None and copied.gathered:
                 settled = hashers.submit(gathering.settle, target, size)
@@ -210,9 +132,7 @@ def take_snapshot(
         target.unlink(missing_ok=True)
         raise
     known.tracker.finish()
-    known.hashes, known.chunk_size = hashes, chunk_size
-    if gathering is None or not copied.gathered or gathering.read_all:
-        known.read_all = started
+    known.hashes, known.chunk_size, known.taken_at = hashes, chunk_size, started
     counts, sample, begun_again = seen[-1]
     if is_large and known.tracker.unwatched:
         note += f"; most snapshots read all of it, because it cannot be watched: {known.tracker.unwatched}"
@@ -225,7 +145,7 @@ def take_snapshot(
         "check_note": note,
         "journal_mode": copied.journal_mode,
         "writer_stall": copied.writer_stall,
-        "seconds": time.monotonic() - started,
+        "seconds": time.monotonic() - started - copied.waited,
         "source_signature": signature.hex(),
         "only_changes": only_changes,
         "sample": sample.pack().hex(),
@@ -253,21 +173,29 @@ def _keep_changed(target: Path, size: int, chunk_size: int, hashes: bytes, base:
     return True
 
 
-def take_fingerprint(source: str, blob: bytes) -> Answer:
+def take_fingerprint(source: str) -> Answer:
     """Return the fingerprint of `source`, which changes with every commit."""
     return {}, fingerprint(real_path(Path(source)))
 
 
-def sample_copy(source: str, blob: bytes) -> Answer:
+def sample_copy(source: str) -> Answer:
     """Return a sample of the games in one of our own full copies."""
     with _open(Path(source)) as database:
         return {}, take_sample(database, "").pack()
+
+
+def release_hold(source: str) -> Answer:
+    """Close the connection that `hold` keeps to `source`."""
+    if (known := followed.get(Path(source).resolve())) is not None:
+        known.release()
+    return {}, b""
 
 
 OPERATIONS: dict[str, Callable[..., Answer]] = {
     "snapshot": take_snapshot,
     "fingerprint": take_fingerprint,
     "sample": sample_copy,
+    "release": release_hold,
 }
 
 
@@ -308,8 +236,13 @@ def _check(source: Path, target: Path) -> str:
     return "ok" if findings == ["ok"] else f"some rows violate a table constraint: {findings[0]}"
 
 
-def _count(source: Path, database: sqlite3.Connection) -> GameCounts:
+def _count(
+    source: Path, database: sqlite3.Connection, counter: GameCounter, read: ReadPage | None
+) -> GameCounts:
     try:
+        if read is not None:
+            return counter.count(database, read)
+        counter.invalidate(None)
         return count_games(database)
     except sqlite3.Error as problem:
         _refuse_damaged(source, problem)
@@ -362,16 +295,25 @@ def _synced(target: Path) -> Iterator[None]:
         raise StoreError(f"{target} could not be synced: {failures[0].strerror}")
 
 
-def answer(request: dict[str, Any], blob: bytes) -> Answer:
+def answer(request: dict[str, Any]) -> Answer:
     """Run one request; errors are returned as replies."""
     try:
-        return OPERATIONS[request.pop("operation")](**request, blob=blob)
+        return OPERATIONS[request.pop("operation")](**request)
     except RinggossipError as problem:
         return {"error": type(problem).__name__, "text": str(problem)}, b""
     except OSError as problem:
         return {"error": "StoreError", "text": str(store_error(problem, "the snapshot failed"))}, b""
     except Exception as problem:
         return {"error": "StoreError", "text": f"snapshot failed: {type(problem).__name__}: {problem}"}, b""
+
+
+def _answer_snapshot(request: dict[str, Any], blob: bytes, lists: HashLists) -> Answer:
+    """Run a request for a snapshot. Also if it fails, the reply says how its source is followed."""
+    facts, hashes = answer(request | lists.decode(blob))
+    with suppress(KeyError, OSError, RuntimeError, RinggossipError):
+        known = followed[Path(request["source"]).resolve()]
+        facts["following"] = known.report(is_in_wal_mode(known.path))
+    return facts, b"" if "error" in facts else lists.encode(hashes=hashes)
 
 
 def read_requests(source: BinaryIO, requests: "SimpleQueue[Answer]") -> None:
@@ -403,6 +345,9 @@ def read_requests(source: BinaryIO, requests: "SimpleQueue[Answer]") -> None:
             requests.put((request, bytes(pending[:needed])))
             del pending[:needed]
             request = None
+    for known in list(followed.values()):
+        if known.hold is not None:
+            known.release()  # Once the peer has stopped, its user may move the file.
     # Exit immediately: the main thread may be in a long copy that is no longer wanted.
     os._exit(0)
 
@@ -417,11 +362,11 @@ def main() -> None:
     os.dup2(2, 1)
     requests: SimpleQueue[Answer] = SimpleQueue()
     threading.Thread(target=read_requests, args=(sys.stdin.buffer, requests), daemon=True).start()
-    follower = WalFollower()
+    start_follower()
+    lists = HashLists()
     while True:
-        request = requests.get()
-        with follower.beside_request():
-            facts, blob = answer(*request)
+        request, blob = requests.get()
+        facts, blob = _answer_snapshot(request, blob, lists) if blob else answer(request)
         try:
             out.write(json.dumps({**facts, "blob": len(blob)}).encode() + b"\n")
             out.write(blob)

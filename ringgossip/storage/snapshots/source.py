@@ -13,8 +13,8 @@ not blocked:
 | WAL mode, closed; rollback mode | no lock: `stat` before and after, and retry if it was written |
 
 A write does not void the copy of a database whose changed pages are tracked: the next attempt reads only
-those (`changes.py`). So a first attempt that must read the whole file takes no lock, which would make a
-truncating checkpoint wait for its whole busy timeout.
+those (`changes.py`). Its first attempt therefore takes no lock, and later ones release theirs when a program
+has waited for half a second.
 
 SQLite's own readers also lock the database file. We do not, because the last connection could then not
 checkpoint when it closes, and would leave a main file without the newest games.
@@ -26,15 +26,17 @@ Source: SQLite, "File Locking And Concurrency", sections 3 to 5, and "WAL-mode F
 """
 
 import fcntl
+import math
 import os
 import sqlite3
 import stat
 import struct
-import sys
+import threading
 import time
-from collections.abc import Callable, Iterable
-from contextlib import ExitStack, closing, suppress
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
+from enum import IntEnum, auto
 from io import FileIO
 from pathlib import Path
 from typing import Final
@@ -45,6 +47,16 @@ from ringgossip.content.kinds.jsonl import why_not_database
 from ringgossip.errors import ArtifactRefused, RinggossipError, SnapshotPostponed, StoreError
 from ringgossip.storage.disk import Signature, copy_range, read_at, store_error
 from ringgossip.storage.snapshots.changes import Gathering, wal_pages
+from ringgossip.storage.snapshots.helper import PassVoided
+from ringgossip.storage.snapshots.locks import (
+    CHECKPOINTER,
+    NO_CHECKPOINT,
+    PENDING,
+    SHARED,
+    lock_owner,
+    try_lock,
+    unlock,
+)
 from ringgossip.storage.snapshots.reader import can_read
 from ringgossip.storage.snapshots.tracking import WalTracker, length_in_use
 
@@ -58,11 +70,18 @@ STEP_BYTES: Final = 1 << 20
 WAL_HEADER_BYTES: Final = 32
 WAL_INDEX_HEADER_BYTES: Final = 48
 
-# SQLite's lock bytes in the database file (os_unix.c).
-_PENDING: Final = 0x40000000
-_SHARED: Final = (0x40000002, 510)
-# The lock byte in the `-shm` for a reader that uses only the database file, not the WAL.
-_READ_MARK_0: Final = 123
+# A tracked database is locked against writers only if it was not still for a moment in this many seconds.
+_QUIET_WITHIN: Final = 1.0
+_YIELD_SECONDS: Final = 0.5
+_COMPARED_PER_SECOND: Final = 10**9  # bytes; an estimate, for two files in the page cache
+
+
+class _Lock(IntEnum):
+    """What an attempt locks out."""
+
+    NOTHING = auto()
+    CHECKPOINTS = auto()
+    WRITERS = auto()
 
 
 class Again(Exception):
@@ -76,6 +95,7 @@ class Copied:
     journal_mode: str
     writer_stall: float
     gathered: bool = False  # Only the changed chunks were copied.
+    waited: float = 0.0  # seconds spent waiting for a moment without writes
 
 
 def real_path(path: Path) -> Path:
@@ -92,7 +112,7 @@ def real_path(path: Path) -> Path:
             raise ArtifactRefused(f"{path} is not a regular file")
         for _attempt in range(3):
             with path.open("rb", buffering=0) as file:
-                holder = _holder(file, fcntl.F_WRLCK)
+                holder = lock_owner(file.fileno(), SHARED, fcntl.F_WRLCK)
                 if holder is None or file.read(20)[18:] != b"\2\2":
                     return path
                 if any(Path(f"{path}{suffix}").exists() for suffix in ("-wal", "-shm")):
@@ -160,109 +180,176 @@ def copy_database(
     lock_timeout: float,
     gathering: Gathering | None = None,
     tracker: WalTracker | None = None,
+    open_index: Callable[[], int] | None = None,
 ) -> Copied:
     """Fill `destination` with one committed state of `source`, a path from `real_path`.
 
-    With `gathering`, copy only the changed chunks where possible.
+    With `gathering`, copy only the changed chunks where possible. `open_index` opens the `-shm`.
 
     Raises `ArtifactRefused` if the source is not a complete database, `SnapshotPostponed` if a writer would
     be blocked for more than `max_stall` seconds or blocks us for more than `lock_timeout`, and `StoreError`
     on a disk error.
     """
-    started, attempts, has_passed = time.monotonic(), 0, False
-    while True:
-        elapsed = time.monotonic() - started
-        # Attempts that read only the changed pages are cheap, so only their time is limited.
-        is_cheap = gathering is not None and tracker is not None and tracker.is_following
-        insist = (attempts >= FREE_ATTEMPTS and not is_cheap) or elapsed > FREE_SECONDS
+    opener = open_index or (lambda: os.open(f"{source}-shm", os.O_RDONLY | os.O_CLOEXEC))
+    return _Copying(source, destination, max_stall, lock_timeout, gathering, tracker, opener).run()
+
+
+@dataclass(slots=True)
+class _Copying:
+    """The attempts at one copy."""
+
+    source: Path
+    destination: Path
+    max_stall: float
+    lock_timeout: float
+    gathering: Gathering | None
+    tracker: WalTracker | None
+    open_index: Callable[[], int]
+    _waited: float = 0.0
+
+    def run(self) -> Copied:
+        gathering, tracker = self.gathering, self.tracker
+        started, attempts, misses = time.monotonic(), 0, 0 if tracker is None else tracker.misses
+        while True:
+            elapsed, wal_mode = time.monotonic() - started, is_in_wal_mode(self.source)
+            is_last = attempts >= FREE_ATTEMPTS or elapsed > FREE_SECONDS
+            lock, yield_after, is_cheap = _Lock.WRITERS if is_last else _Lock.CHECKPOINTS, None, False
+            if gathering and tracker and wal_mode and not (tracker.unwatched or tracker.lost) and can_read():
+                is_cheap = bool(gathering.resumable or gathering.before)
+                is_cheap = is_cheap and tracker.knows_changes(gathering.resumable)
+                is_last = attempts >= FREE_ATTEMPTS and elapsed > FREE_SECONDS
+                if is_cheap or tracker.misses < misses + 2:
+                    lock = _Lock.CHECKPOINTS if attempts else _Lock.NOTHING
+                    if is_cheap and attempts >= FREE_ATTEMPTS and elapsed > _QUIET_WITHIN:
+                        lock = _Lock.WRITERS
+                    yield_after = self.max_stall if is_last else min(self.max_stall, _YIELD_SECONDS)
+                elif self.source.stat().st_size > self.max_stall * _COMPARED_PER_SECOND:
+                    raise PassVoided(f"{self.source} loses its WAL faster than it can be read")
+            try:
+                return self._attempt(wal_mode, lock, yield_after, is_cheap)
+            except Again as again:
+                attempts += 1
+                if yield_after is not None and not is_cheap and gathering is not None and gathering.resumable:
+                    started = time.monotonic()  # A pass may take minutes.
+                if (is_last or (lock is _Lock.WRITERS and yield_after is None)) and (
+                    time.monotonic() - started > self.lock_timeout
+                ):
+                    raise SnapshotPostponed(f"{self.source} {again}") from None
+
+    def _attempt(self, wal_mode: bool, lock: _Lock, yield_after: float | None, is_cheap: bool) -> Copied:
+        """Try once. `yield_after` is None unless the changed pages are tracked."""
+        source, destination, gathering, tracker = self.source, self.destination, self.gathering, self.tracker
+        suffix, is_tracked = "-wal" if wal_mode else "-journal", yield_after is not None
+        beside = Path(f"{destination}{suffix}")
         try:
-            return _copy(
-                source, destination, insist, not attempts, max_stall, lock_timeout, gathering, tracker
-            )
-        except Again as again:
-            attempts += 1
-            if gathering is not None and gathering.resumable and not has_passed:
-                started, has_passed = time.monotonic(), True  # The first pass may take minutes.
-            if insist and time.monotonic() - started > lock_timeout:
-                raise SnapshotPostponed(f"{source} {again}") from None
+            with ExitStack() as held:
+                index = self._index(held, lock) if wal_mode else None
+                compares = lock is _Lock.WRITERS and not is_tracked
+                if gathering is not None and (compares or not wal_mode or not can_read()):
+                    # The destination is overwritten below, so forget what it holds.
+                    gathering.there, gathering.resumable = b"", False
+                if compares:
+                    # Pre-copy without the lock, so that only differences are written while it is held.
+                    with _opened(source) as file:
+                        _copy_main(file.fileno(), destination, lambda *_: None)
+                locked = _locked(source, wal_mode, held, self.lock_timeout) if lock is _Lock.WRITERS else None
+                stalls, since = compares and locked is not None, time.monotonic()
+                if yield_after is not None and lock is not _Lock.NOTHING:
+                    held.enter_context(_yielding(index, locked, yield_after))
+                file = locked or held.enter_context(_opened(source))
+                before = Signature.of(_stat(file.fileno()))
+                if (os.pread(file.fileno(), 1, 19) == b"\2") != wal_mode:
+                    raise Again("changes its journal mode")
+
+                def check(done: int, total: int) -> None:
+                    if stalls:
+                        elapsed = time.monotonic() - since
+                        _refuse_long_stall(source, wal_mode, elapsed, done / total, self.max_stall)
+                    elif Signature.of(_stat(source)) != before:  # by path, to detect a replaced file
+                        raise Again("is written continuously by other programs")
+
+                if not stalls:
+                    # A tracked file is on a local disk, so its times are from our clock.
+                    tick, age = _timestamp_tick(before), time.time() - before.ctime / 1e9
+                    if tick or not is_tracked or age < STILL_SECONDS:
+                        self._sleep(tick + STILL_SECONDS)
+                    if not wal_mode and lock_owner(file.fileno(), SHARED) is not None:
+                        # The lock holder may have written part of a transaction.
+                        raise Again("is locked by another program")
+                if is_cheap or not is_tracked:  # A tracked pass is of use even if it is disturbed.
+                    check(0, 1)
+                if tracker is not None:
+                    tracker.begin(index)
+                to_recover = _copy_journal(Path(f"{source}{suffix}"), beside)
+                gathered = gathering is not None and wal_mode and not stalls and can_read()
+                if gathered and gathering is not None:
+                    try:
+                        pages = None if tracker is None else tracker.changed(index, gathering.resumable)
+                        _gather(source, file.fileno(), beside, destination, pages, check, gathering, tracker)
+                    except (RinggossipError, sqlite3.Error):
+                        check(1, 1)  # A concurrent write can cause any error; retry in that case.
+                        raise
+                else:
+                    _copy_main(file.fileno(), destination, check)
+                stall = 0.0 if locked is None else min(time.monotonic() - since, yield_after or math.inf)
+                # Reopen: a network file system revalidates its cached attributes only on open.
+                with _opened(source) as now:
+                    if Signature.of(_stat(now.fileno())) != before:
+                        raise Again("is written continuously by other programs")
+            if to_recover:
+                # With SQLite's checksum VFS, pages in the WAL have no checksum until they are checkpointed.
+                has_sums = wal_mode and _has_checksums(destination)
+                sums = {page[:2] for page in wal_pages(beside)} if has_sums else ()
+                _recover(source, destination)
+                _renew_checksums(destination, sums)
+        except OSError as problem:
+            raise store_error(problem, f"{source} cannot be copied to {destination.parent}") from None
+        finally:
+            beside.unlink(missing_ok=True)
+        return Copied("wal" if wal_mode else "rollback", stall, gathered, self._waited)
+
+    def _index(self, held: ExitStack, lock: _Lock) -> int | None:
+        """Return a descriptor of the `-shm`, with which checkpoints are locked out until `held` is closed.
+
+        Returns None if the `-shm` is missing or unreadable; the caller relies on `stat` to detect writes.
+        """
+        try:
+            index = self.open_index()
+        except OSError:
+            return None
+        held.callback(os.close, index)
+        held.callback(unlock, index)
+        if lock is not _Lock.NOTHING and not try_lock(index, NO_CHECKPOINT):
+            self._sleep(STILL_SECONDS)
+            raise Again("is in the middle of a long checkpoint")
+        return index
+
+    def _sleep(self, seconds: float) -> None:
+        self._waited += seconds
+        time.sleep(seconds)
 
 
-def _copy(
-    source: Path,
-    destination: Path,
-    insist: bool,
-    is_first: bool,
-    max_stall: float,
-    timeout: float,
-    gathering: Gathering | None,
-    tracker: WalTracker | None,
-) -> Copied:
-    wal_mode = _is_in_wal_mode(source)
-    suffix = "-wal" if wal_mode else "-journal"
-    beside = Path(f"{destination}{suffix}")
+@contextmanager
+def _yielding(index: int | None, locked: FileIO | None, seconds: float) -> Iterator[None]:
+    """Release our locks once a checkpoint has waited for `seconds`, or the database was locked that long."""
+    done = threading.Event()
+
+    def watch() -> None:
+        since = time.monotonic()
+        while not done.wait(STILL_SECONDS) and time.monotonic() < since + seconds:
+            if locked is None and (index is None or lock_owner(index, CHECKPOINTER) is None):
+                since = time.monotonic()
+        if index is not None:
+            unlock(index)
+        if locked is not None:
+            unlock(locked.fileno())
+
+    (watcher := threading.Thread(target=watch)).start()
     try:
-        with ExitStack() as held:
-            index = _hold_off_checkpoints(source, held) if wal_mode else None
-            locked = None
-            if gathering is not None and (insist or not wal_mode or not can_read()):
-                # The destination is overwritten below, so forget what it holds.
-                gathering.there, gathering.resumable = b"", False
-            if insist:
-                # Pre-copy without the lock, so that only differences are written while it is held.
-                with _opened(source) as file:
-                    _copy_main(file.fileno(), destination, lambda *_: None)
-                locked = _locked(source, wal_mode, held, timeout)
-            stalls, since = locked is not None, time.monotonic()
-            file = locked or held.enter_context(_opened(source))
-            before = Signature.of(_stat(file.fileno()))
-            if (os.pread(file.fileno(), 1, 19) == b"\2") != wal_mode:
-                raise Again("changes its journal mode")
-
-            def check(done: int, total: int) -> None:
-                if stalls:
-                    _refuse_long_stall(source, wal_mode, time.monotonic() - since, done / total, max_stall)
-                elif Signature.of(_stat(source)) != before:  # by path, to detect a replaced file
-                    raise Again("is written continuously by other programs")
-
-            if not stalls:
-                time.sleep(_timestamp_tick(before) + STILL_SECONDS)
-                if not wal_mode and _holder(file, fcntl.F_RDLCK) is not None:
-                    # The lock holder may have written part of a transaction.
-                    raise Again("is locked by another program")
-            check(0, 1)
-            if tracker is not None:
-                tracker.begin(index)
-            to_recover = _copy_journal(Path(f"{source}{suffix}"), beside)
-            gathered = gathering is not None and wal_mode and not stalls and can_read()
-            if gathered and gathering is not None:
-                try:
-                    pages = None if tracker is None else tracker.changed(index, gathering.resumable)
-                    is_long = is_first and (pages is None or not gathering.before)
-                    if is_long and index is not None and tracker is not None and tracker.is_following:
-                        _lock_read_mark(index, fcntl.F_UNLCK)
-                    _gather(source, file.fileno(), beside, destination, pages, check, gathering, tracker)
-                except (RinggossipError, sqlite3.Error):
-                    check(1, 1)  # A concurrent write can cause any error; retry in that case.
-                    raise
-            else:
-                _copy_main(file.fileno(), destination, check)
-            stall = time.monotonic() - since if stalls else 0.0
-            # Reopen: a network file system revalidates its cached attributes only on open.
-            with _opened(source) as now:
-                if Signature.of(_stat(now.fileno())) != before:
-                    raise Again("is written continuously by other programs")
-        if to_recover:
-            # With SQLite's checksum VFS, pages in the WAL have no checksum until they are checkpointed.
-            sums = (
-                {page[:2] for page in wal_pages(beside)} if wal_mode and _has_checksums(destination) else ()
-            )
-            _recover(source, destination)
-            _renew_checksums(destination, sums)
-    except OSError as problem:
-        raise store_error(problem, f"{source} cannot be copied to {destination.parent}") from None
+        yield
     finally:
-        beside.unlink(missing_ok=True)
-    return Copied("wal" if wal_mode else "rollback", stall, gathered)
+        done.set()
+        watcher.join()
 
 
 def _gather(
@@ -287,6 +374,9 @@ def _gather(
         if tracker is not None and gathering.resumable:
             tracker.finish_pass()
     check(1, 1)
+    if tracker is not None and not gathering.passes_audit():
+        tracker.miss()
+        raise Again("was written without its WAL")
 
 
 def _timestamp_tick(signature: Signature) -> float:
@@ -299,7 +389,7 @@ def _timestamp_tick(signature: Signature) -> float:
     return 1.0 if signature.mtime // 10**9 % 2 else 2.0
 
 
-def _is_in_wal_mode(source: Path) -> bool:
+def is_in_wal_mode(source: Path) -> bool:
     try:
         header = _read_start(source, HEADER_BYTES)
     except OSError as problem:
@@ -327,34 +417,6 @@ def _stat(file: Path | int) -> os.stat_result:
         raise Again("was moved away") from None
 
 
-def _hold_off_checkpoints(source: Path, held: ExitStack) -> int | None:
-    """Block checkpoints until `held` is closed; return a descriptor of the `-shm`.
-
-    Returns None if the `-shm` is missing or unreadable; the caller then relies on `stat` to detect writes.
-    """
-    index = Path(f"{source}-shm")
-    try:
-        shm = held.enter_context(index.open("rb", buffering=0))
-    except OSError:
-        return None
-    try:
-        _lock_read_mark(shm.fileno(), fcntl.F_RDLCK)
-    except OSError:
-        time.sleep(STILL_SECONDS)
-        raise Again("is in the middle of a long checkpoint") from None
-    return shm.fileno()
-
-
-def _lock_read_mark(index: int, kind: int) -> None:
-    """Take or release the lock that blocks checkpoints, without waiting. Raises `OSError`."""
-    if sys.platform == "linux":
-        # Unlike a POSIX lock, this one survives when the tracker's thread closes the same file.
-        fcntl.fcntl(index, fcntl.F_OFD_SETLK, struct.pack("hhqqi4x", kind, os.SEEK_SET, _READ_MARK_0, 1, 0))
-    else:
-        operation = fcntl.LOCK_UN if kind == fcntl.F_UNLCK else fcntl.LOCK_SH | fcntl.LOCK_NB
-        fcntl.lockf(index, operation, 1, _READ_MARK_0)
-
-
 def _locked(source: Path, wal_mode: bool, held: ExitStack, timeout: float) -> FileIO | None:
     """Lock the database file against writers; return None if a WAL database stays in use.
 
@@ -365,34 +427,19 @@ def _locked(source: Path, wal_mode: bool, held: ExitStack, timeout: float) -> Fi
         file = held.enter_context(source.open("r+b" if wal_mode else "rb", buffering=0))
     except OSError:
         return None
-    kind = fcntl.LOCK_EX if wal_mode else fcntl.LOCK_SH
+    kind = fcntl.F_WRLCK if wal_mode else fcntl.F_RDLCK
     give_up = time.monotonic() + (min(timeout, BETWEEN_TWO_SECONDS) if wal_mode else timeout)
     while True:
-        try:
-            # A writer that holds PENDING is waiting for readers to finish, and admits no new ones.
-            fcntl.lockf(file, fcntl.LOCK_SH | fcntl.LOCK_NB, 1, _PENDING)
-            fcntl.lockf(file, kind | fcntl.LOCK_NB, _SHARED[1], _SHARED[0])
+        # A writer that holds PENDING is waiting for readers to finish, and admits no new ones.
+        is_locked = try_lock(file.fileno(), PENDING) and try_lock(file.fileno(), SHARED, kind)
+        unlock(file.fileno(), PENDING)
+        if is_locked:
             return file
-        except OSError:
-            if time.monotonic() > give_up:
-                if wal_mode:
-                    return None
-                raise Again("is locked by another program") from None
-        finally:
-            fcntl.lockf(file, fcntl.LOCK_UN, 1, _PENDING)
+        if time.monotonic() > give_up:
+            if wal_mode:
+                return None
+            raise Again("is locked by another program")
         time.sleep(0.001)
-
-
-def _holder(file: FileIO, kind: int) -> int | None:
-    """Return the pid of a process whose lock conflicts with one of this `kind`, without locking."""
-    start, length = _SHARED
-    if sys.platform == "linux":
-        lock = struct.pack("hhqqi4x", kind, os.SEEK_SET, start, length, 0)
-        found, _, _, _, process = struct.unpack("hhqqi4x", fcntl.fcntl(file, fcntl.F_GETLK, lock))
-    else:  # macOS and the BSDs
-        lock = struct.pack("qqihh", start, length, 0, kind, os.SEEK_SET)
-        _, _, process, found, _ = struct.unpack("qqihh", fcntl.fcntl(file, fcntl.F_GETLK, lock))
-    return None if found == fcntl.F_UNLCK else int(process)
 
 
 def _refuse_long_stall(source: Path, wal_mode: bool, elapsed: float, share: float, limit: float) -> None:

@@ -10,7 +10,7 @@ Only checkpointed frames disappear, so the order of events shows whether we have
 | since the WAL was last read | verdict |
 |---|---|
 | the database was written without a WAL, or beside one that we could not open | missed |
-| a program opened, wrote and closed the database without touching the WAL, as `cp` does | missed |
+| a program opened, wrote and closed the database without touching its journals, as `cp` does | missed |
 | the generation is the same | read on |
 | it is another, and no write of the WAL was followed by a checkpoint and then a reset | read the new one |
 | it is the next, and the rest of the old one has survived (`_read_survivors`) | read both |
@@ -24,6 +24,7 @@ Source: SQLite, "WAL-mode File Format", sections 2.1, 2.2 and 4.
 import os
 import re
 import struct
+import time
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -119,6 +120,8 @@ class WalTracker:
         self._watch: Watch | None = None
         self.unwatched = ""  # why events are unavailable
         self.lost = False  # The file was replaced or its events broke off: it needs a new tracker.
+        self.started_at, self.event_at = time.monotonic(), 0.0  # `event_at`: when events were last applied
+        self._misses = 0  # before the current attempt
         self._wal: _Wal | None = _Wal()  # None while the database has none
         self._fresh = Changes()  # since the current attempt at a snapshot began
         # Until then, from the beginning of the last snapshot, and from that of the last complete pass.
@@ -135,7 +138,7 @@ class WalTracker:
             self.catch_up(index)
             self._since_snapshot.add(self._fresh)
             self._since_pass.add(self._fresh)
-            self._fresh = Changes()
+            self._misses, self._fresh = self.misses, Changes()
 
     def changed(self, index: int | None, since_pass: bool = False) -> set[int] | None:
         """Return all pages that may differ from the last snapshot or pass in a WAL copied since `begin`."""
@@ -153,6 +156,20 @@ class WalTracker:
         """Mark the snapshot as complete, making it the reference for the next one."""
         with self._source.lock:
             self._since_snapshot, self._since_pass = Changes(), Changes(missed=True)
+
+    def miss(self) -> None:
+        """Note that a page has changed without our notice."""
+        with self._source.lock:
+            self._fresh.missed = True
+
+    def knows_changes(self, since_pass: bool) -> bool:
+        """Return whether nothing was found missing since the last snapshot or pass."""
+        return self.is_following and not (self._since_pass if since_pass else self._since_snapshot).missed
+
+    @property
+    def misses(self) -> int:
+        """The number of misses; those between two attempts count as one."""
+        return self._misses + self._fresh.missed
 
     @property
     def is_following(self) -> bool:
@@ -205,6 +222,8 @@ class WalTracker:
                 self._wal.fd = None
             return
         events, self._watch.events = self._watch.events, []
+        if events:
+            self.event_at = time.monotonic()
         for event in events:
             if event is FileEvent.LOST:
                 self.close()

@@ -1,0 +1,99 @@
+"""Count the games of a large database at the cost of its changes.
+
+The interior pages of the table's b-tree show which leaves hold which rowids. SQLite counts the games in each
+run of leaves, and the result is kept until one of those leaves changes. Overflow pages are not considered: an
+edit that keeps a row's length and changes only its overflow is counted with the next change of that run.
+
+Source: SQLite, "Database File Format", section 1.6.
+"""
+
+import sqlite3
+import struct
+from array import array
+from collections.abc import Callable, Iterator, Sequence
+from typing import Final
+
+from ringgossip.content.kinds.games import GameCounts, add_counts, count_games
+
+_INTERIOR, _LEAF = b"\x05", b"\x0d"  # the first byte of a table's pages
+_MAX_DEPTH: Final = 20  # SQLite's own limit
+_RUN: Final = 32  # leaves
+
+ReadPage = Callable[[int, int], bytes]  # (page number, maximum length) -> the start of that page
+_Range = tuple[int, int, int]  # page number, first rowid, last rowid
+
+
+class GameCounter:
+    """Keeps the counts of one database from snapshot to snapshot."""
+
+    def __init__(self) -> None:
+        self._table: object = None
+        self._counted: dict[_Range, tuple[Sequence[int], GameCounts]] = {}  # with the pages that it covers
+
+    def invalidate(self, changed: set[int] | None) -> None:
+        """Forget the counts that depend on these pages; with None, all."""
+        kept = self._counted.items()
+        self._counted = {key: one for key, one in kept if changed is not None and changed.isdisjoint(one[0])}
+
+    def count(self, database: sqlite3.Connection, read: ReadPage) -> GameCounts:
+        """Like `count_games`. A concurrent write can falsify the result, but not what is kept."""
+        table = database.execute("SELECT rootpage, sql FROM sqlite_master WHERE name = 'games'").fetchone()
+        if table != self._table:
+            self._table, self._counted = table, {}
+        if table and table[0] and "_rowid_" not in table[1].lower():
+            try:
+                return add_counts(list(self._walk(database, read, (table[0], -(2**63), 2**63 - 1), 0)))
+            except (ValueError, IndexError, struct.error):
+                pass  # A single page, a table WITHOUT ROWID, or damage, which SQLite will report.
+        return count_games(database)
+
+    def _walk(
+        self, database: sqlite3.Connection, read: ReadPage, node: _Range, depth: int
+    ) -> Iterator[GameCounts]:
+        if node in self._counted:
+            yield self._counted[node][1]
+            return
+        number, first, last = node
+        page = read(number, 1 << 16)
+        if page[:1] != _INTERIOR or depth > _MAX_DEPTH or first > last:
+            raise ValueError("not an interior page of a table")
+        cells = struct.unpack_from(f">{int.from_bytes(page[3:5])}H", page, 12)
+        children = array("I", [int.from_bytes(page[at : at + 4]) for at in (*cells, 8)])
+        has_leaves = read(children[0], 1) == _LEAF
+        step, runs = _RUN if has_leaves else 1, []
+        for at in range(0, len(children), step):
+            end = _rowid(page, cells[at + step - 1] + 4) if at + step < len(children) else last
+            child, first = (children[at], first, end), end + 1
+            if has_leaves:
+                runs.append(child)
+                yield self._count_run(database, read, child, children[at : at + step])
+            else:
+                yield from self._walk(database, read, child, depth + 1)
+        if runs and all(run in self._counted for run in runs):
+            self._counted[node] = (
+                array("I", [number]) + children,
+                add_counts([self._counted[run][1] for run in runs]),
+            )
+
+    def _count_run(
+        self, database: sqlite3.Connection, read: ReadPage, run: _Range, leaves: Sequence[int]
+    ) -> GameCounts:
+        known, counts = self._counted.pop(run, ((), None))
+        if counts is None or known != leaves:
+            counts = count_games(database, run[1:])
+            # If interior pages were written meanwhile, SQLite may have read other leaves than these.
+            if counts.total != sum(int.from_bytes(read(leaf, 5)[3:]) for leaf in leaves):
+                return counts
+        self._counted[run] = leaves, counts
+        return counts
+
+
+def _rowid(page: bytes, at: int) -> int:
+    """Decode SQLite's varint."""
+    value = 0
+    for byte in page[at : at + 8]:
+        value = value << 7 | byte & 0x7F
+        if byte < 0x80:
+            return value
+    value = value << 8 | page[at + 8]
+    return value - (value >> 63 << 64)

@@ -1,0 +1,175 @@
+"""The databases that the snapshot helper follows, and the thread that reads their WALs."""
+
+import os
+import select
+import sys
+import threading
+import time
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import cache
+from pathlib import Path
+from typing import Final
+
+from ringgossip.storage.snapshots.counting import GameCounter
+from ringgossip.storage.snapshots.file_events import file_events
+from ringgossip.storage.snapshots.helper import FOLLOWER_THREAD, FullPass
+from ringgossip.storage.snapshots.holding import HEARTBEAT_SECONDS, Hold
+from ringgossip.storage.snapshots.tracking import WalTracker
+
+_MAX_FOLLOWED: Final = 32
+_POLL_SECONDS: Final = 0.02  # between two reads of a WAL that is only being appended to
+# No event reports the end of a commit or checkpoint. So a held database is polled, first at this interval,
+# and then less often the older its last event is.
+_MIN_HOLD_POLL: Final = 0.001
+_HOLD_SECONDS: Final = 3600.0  # A database that was not written for this long counts as finished.
+_HOLD_RETRY_SECONDS: Final = 30.0
+_MISS_SECONDS: Final = 600.0  # For this long, a miss is reported as the cause of lag.
+# Each snapshot also reads its share of the unchanged chunks, so that all are read once in this time. That
+# finds writes that neither the WAL nor an event shows, such as those through a mapping.
+_AUDIT_SECONDS: Final = 6 * 3600.0
+
+
+@dataclass(slots=True)
+class Followed:
+    """The state kept for one database: its last snapshot's chunk hashes, and the changes since."""
+
+    path: Path
+    tracker: WalTracker
+    counter: GameCounter = field(default_factory=GameCounter)
+    hashes: bytes = b""
+    chunk_size: int = 0
+    taken_at: float = 0.0  # when that snapshot began
+    hold: Hold | None = None
+    hold_error: str = ""
+    _hold_after: float = 0.0
+    _reported: int = 0  # misses
+    _missed_at: float = float("-inf")
+
+    def catch_up(self) -> None:
+        try:
+            index = os.open(f"{self.path}-shm", os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
+        except OSError:
+            self.tracker.catch_up(None)
+            return
+        try:
+            self.tracker.catch_up(index)
+        finally:
+            os.close(index)
+
+    def audit(self, now: float, chunks: int) -> set[int]:
+        """Return the chunks whose turn has come since the last snapshot."""
+        first, end = (int(at / _AUDIT_SECONDS * chunks) for at in (self.taken_at, now))
+        return {index % chunks for index in range(first, min(end, first + chunks))}
+
+    def acquire(self) -> None:
+        """Hold the database, which is in WAL mode, unless it is finished or its WAL cannot be followed."""
+        if self.hold is not None and self.hold.process.poll() is not None:
+            self.release()
+        if self.hold is not None or self.tracker.unwatched or time.monotonic() < self._hold_after:
+            return
+        if Path(f"{self.path}-wal").exists() or self.path.stat().st_mtime > time.time() - _HOLD_SECONDS:
+            try:
+                self.hold, self.hold_error = Hold(self.path), ""
+                os.write(_wakeup()[1], b".")
+            except OSError as error:
+                self.hold_error, self._hold_after = str(error), time.monotonic() + _HOLD_RETRY_SECONDS
+
+    def release(self) -> None:
+        with file_events().lock:
+            hold, self.hold = self.hold, None
+        if hold is not None:
+            hold.close()
+
+    def open_index(self) -> int:
+        """Return a new descriptor of the `-shm` for a snapshot's lock, which a holder can release."""
+        with file_events().lock:
+            if self.hold is not None:
+                return os.dup(self.hold.snapshot_index)
+        return os.open(f"{self.path}-shm", os.O_RDONLY | os.O_CLOEXEC)
+
+    def report(self, wal_mode: bool) -> tuple[FullPass | None, str, int]:
+        """Return why snapshots read the whole file, a detail, and the misses since the last report."""
+        total = self.tracker.misses
+        misses, self._reported = total - self._reported, total
+        if not wal_mode:
+            return FullPass.JOURNAL, "", 0
+        if self.tracker.unwatched:
+            return FullPass.UNWATCHED, self.tracker.unwatched, 0
+        if self.hold_error:
+            return FullPass.NOT_HELD, self.hold_error, misses
+        if misses:
+            self._missed_at = time.monotonic()
+        if time.monotonic() > self._missed_at + _MISS_SECONDS:
+            return None, "", 0
+        return FullPass.MISSED if self.hold is None else FullPass.OVERLOADED, "", misses
+
+
+followed: dict[Path, Followed] = {}
+_wakeup = cache(os.pipe)  # makes the thread notice a new `Hold`
+
+
+def follow(path: Path) -> Followed:
+    """Return the state of this database; it is reset if the file was replaced."""
+    known = followed.get(path)
+    if known is not None:
+        known.catch_up()
+        if known.tracker.lost:
+            forget(path)
+    with file_events().lock:
+        known = followed[path] = followed.pop(path) if path in followed else Followed(path, WalTracker(path))
+    while len(followed) > _MAX_FOLLOWED:
+        # Many finished databases must not displace the one that is being written.
+        forget(min(followed, key=lambda one: (one == path, followed[one].tracker.event_at)))
+    return known
+
+
+def forget(path: Path) -> None:
+    known = followed.pop(path)
+    known.release()
+    known.tracker.close()
+
+
+def start_follower() -> None:
+    """Start the thread. Without it more WALs are missed, and each miss costs a pass over the database."""
+    if file_events().fd >= 0:
+        sys.setswitchinterval(0.0002)  # A WAL may live for less than the default of 5 ms.
+        with suppress(RuntimeError):
+            threading.Thread(target=_run, args=(_wakeup()[0],), daemon=True).start()
+
+
+def _run(wakeup: int) -> None:
+    with suppress(OSError, AttributeError):
+        Path("/proc/thread-self/comm").write_bytes(FOLLOWER_THREAD)
+        # A thread with the peer's `SCHED_BATCH` would wait for the end of the writer's time slice.
+        if os.sched_getscheduler(0) == os.SCHED_BATCH:
+            os.sched_setscheduler(0, os.SCHED_OTHER, os.sched_param(0))
+    events, due, timeout = file_events(), 0.0, 0.0
+    while True:
+        if wakeup in select.select([events.fd, wakeup], [], [], timeout)[0]:
+            os.read(wakeup, 1)
+        with events.lock:
+            events.read()
+            now, databases = time.monotonic(), list(followed.values())
+            for known in databases:
+                if known.hold is not None:
+                    known.hold.step(known.tracker.catch_up)
+                if known.tracker.is_urgent or (known.tracker.has_events and now >= due):
+                    known.catch_up()
+            timeout = min((_timeout(known, now) for known in databases), default=_HOLD_SECONDS)
+        if now >= due:
+            due = now + _POLL_SECONDS
+        for known in databases:
+            idle = now - max(known.tracker.event_at, known.tracker.started_at)
+            if known.hold is not None and (known.tracker.lost or idle > _HOLD_SECONDS):
+                known.release()
+
+
+def _timeout(known: Followed, now: float) -> float:
+    """Return how long the thread may sleep. Catching up reads events, which then no longer wake it."""
+    if known.tracker.is_urgent:
+        return 0.0
+    timeout = _POLL_SECONDS if known.tracker.has_events else _HOLD_SECONDS
+    if known.hold is not None:
+        return min(timeout, HEARTBEAT_SECONDS, max(_MIN_HOLD_POLL, (now - known.tracker.event_at) / 2))
+    return timeout
