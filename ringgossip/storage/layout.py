@@ -18,7 +18,7 @@ from typing import IO, Final
 from ringgossip._base.processes import close_in_children
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import StoreError
-from ringgossip.storage.disk import NoRoom, free_bytes, store_error, sync_folder
+from ringgossip.storage.disk import NoRoom, disk_use, free_bytes, store_error, sync_folder
 from ringgossip.storage.folders import remove_all
 from ringgossip.storage.index import is_index
 
@@ -312,6 +312,7 @@ def _components(kind: str, origin: str, name: str, kept: int | None) -> tuple[li
 # `statvfs` accounts for replicas, snapshots and the allocated blocks of partial files. The space that partial
 # files still need is reserved for them.
 
+_TIGHT_FRACTION: Final = 0.7
 _MIN_FREE_FRACTION: Final = 0.1  # An estimate: spare files are deleted if less than this fraction is free.
 
 
@@ -382,6 +383,18 @@ class Space:
                 return self._room(but=b"") - size >= _MIN_FREE_FRACTION * whole.f_blocks * whole.f_frsize
         except OSError:
             return False
+
+    def is_tight(self, size: int = 0) -> bool:
+        """Return whether over 70 % of the usable space is taken after `size` more bytes."""
+        use = disk_use(self.folder)
+        return use is not None and use.used + size > _TIGHT_FRACTION * (
+            use.used + use.free - self.min_free_bytes
+        )
+
+    def room(self) -> int:
+        """Return how many bytes can still be reserved. Raises `OSError`."""
+        with self._lock:
+            return max(0, self._room(but=b""))
 
     def release(self, root: bytes) -> None:
         """Release the reservation of a finished or cancelled download."""

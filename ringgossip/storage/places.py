@@ -34,7 +34,8 @@ class PlaceKind(StrEnum):
     USER = "user"  # The user's file, served in place; never changed, moved or deleted.
     CLONE = "clone"  # Our reflink or copy of a user's file.
     SNAPSHOT = "snapshot"  # Our snapshot of a live database.
-    CHANGES = "changes"  # Our delta file: the chunks that differ from a base snapshot.
+    CHANGES = "changes"  # Our delta file: the chunks that differ from a base snapshot, or from a `LIVE` file.
+    LIVE = "live"  # The user's changing file below an overlay; never in the table or the index.
     REPLICA = "replica"  # A downloaded copy, visible to users.
     KEPT = "kept"  # A formerly visible version, at `<name>@<sequence>`.
     PREFIX = "prefix"  # The start of a replica that has grown since, at a private hard link; never indexed.
@@ -46,7 +47,8 @@ class Place:
 
     `verified` holds the chunks that are served without hashing; None means all, because this process
     wrote or hashed them. A user's file and a prefix are hashed at every read. A place with `base` is a delta
-    file: it stores only its `own` chunks, and the others come from the content `base`.
+    file: it stores only its `own` chunks, and the others come from the content `base`. With `source` instead,
+    it is an overlay, and they come from the user's file (`snapshots/overlays.py`).
 
     `unsure`: the file has the right size, but its mtime or inode changed since it was last verified. Another
     program wrote to it, or the data folder was moved or restored. The scrubber hashes it soon.
@@ -62,6 +64,8 @@ class Place:
     verified: BitSet | None = None
     own: BitSet | None = None
     base: bytes | None = None
+    source: "Place | None" = None
+    overwritten_at: float = math.inf  # when `source` first lacked a chunk, on the monotonic clock
     unsure: bool = False
     complained: bool = False  # A read error was already reported.
     forgotten: bool = False  # Set once the place is dropped, after which its handles must not be cached.
@@ -155,12 +159,18 @@ class Place:
                 self.descriptors = max(1, files.hold_open(descriptor_limit() // _SHARE).held_open)
             return Handle(files)
         flags = os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK
-        fd = os.open(self.path, flags if self.kind is PlaceKind.USER else flags | os.O_NOFOLLOW)
+        is_users = self.kind in (PlaceKind.USER, PlaceKind.LIVE)
+        fd = os.open(self.path, flags if is_users else flags | os.O_NOFOLLOW)
         found = Signature.of(os.fstat(fd))
         if self.kind is PlaceKind.USER and not found.same_file(self.signature):
             os.close(fd)
             raise ChunkChanged(f"{self.path} was changed or replaced")
         return Handle(fd)
+
+
+def live_source(path: Path) -> Place:
+    """Return the `source` of an overlay on the user's file at `path`."""
+    return Place(PlaceKind.LIVE, path, Signature(0, 0, 0, 0), b"", 0)
 
 
 def descriptor_limit() -> int:
@@ -220,6 +230,8 @@ class OpenFiles:
         with self._lock:
             place.forgotten = True
         self.reopen(place)
+        if place.source is not None:
+            self.forget(place.source)
 
     def close(self) -> None:
         with self._lock:

@@ -24,7 +24,7 @@ from ringgossip.storage.growing import undo_appends
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.holdings.damage import DAMAGED_SIZE
 from ringgossip.storage.holdings.table import is_database
-from ringgossip.storage.places import Place, PlaceKind
+from ringgossip.storage.places import Place, PlaceKind, live_source
 from ringgossip.storage.receiving import Receiving
 from ringgossip.storage.sources import is_given_up
 
@@ -110,7 +110,7 @@ def _restore_copies(holdings: Holdings, on_problem: Callable[[str], None]) -> fr
     layout = holdings.layout
     lost: list[tables.HoldingRow] = []
     rows = holdings.index.ask(lambda database: list(tables.holdings(database)))
-    changes = holdings.index.ask(tables.changes)
+    changes, overlays = holdings.index.ask(tables.changes), holdings.index.ask(tables.overlays)
     found = [(row, _place(holdings, row)) for row in rows]
     # If several rows share a path, prefer the one whose signature matches, then the newest version.
     sure = [(row, place) for row, place in found if place is None or not place.unsure]
@@ -120,7 +120,11 @@ def _restore_copies(holdings: Holdings, on_problem: Callable[[str], None]) -> fr
         place = None if candidate is None else at.setdefault(candidate.path, candidate)
         if place is not None and place.root != row.record.root:
             place = None
-        if place is not None and place.kind is PlaceKind.CHANGES and place.base is None:
+        if place is not None and row.path in overlays:
+            own, source = overlays[row.path]
+            place.own = BitSet(chunk_count(place.size, place.chunk_size), own)
+            place.source = live_source(Path(source))
+        elif place is not None and place.kind is PlaceKind.CHANGES and place.base is None:
             place = _attach_base(holdings, place, changes.get(row.record.root))
         if place is None:
             lost.append(row)

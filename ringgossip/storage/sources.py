@@ -74,6 +74,8 @@ class Sources:
             is_deleted = self.is_deleted(record)
             for place in holdings.table.places(record.root):
                 place.deleted = is_deleted and place.kind is PlaceKind.USER
+                if place.source is not None and record in place.records:
+                    place.source.deleted = is_deleted
             if not is_deleted:
                 self._missing.pop(record, None)
                 continue

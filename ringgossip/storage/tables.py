@@ -47,6 +47,8 @@ LATER: Final = (
     """CREATE TABLE IF NOT EXISTS changes(
     root BLOB PRIMARY KEY, own BLOB, base BLOB, path TEXT, size INTEGER, mtime INTEGER, ctime INTEGER,
     inode INTEGER) WITHOUT ROWID""",
+    # Overlays, by their path: the chunks that each stores itself, and the user's file that has the rest.
+    "CREATE TABLE IF NOT EXISTS overlays(root BLOB, path TEXT, own BLOB, source TEXT, UNIQUE(root, path))",
     # Groups manifest pages that share most hashes; a page without a row is the first of its family.
     "CREATE TABLE IF NOT EXISTS page_families(page INTEGER PRIMARY KEY, family INTEGER)",
     "CREATE INDEX IF NOT EXISTS pages_by_family ON page_families(family)",
@@ -256,9 +258,10 @@ def pin_holding(database: sqlite3.Connection, record: Record) -> None:
 def drop_holding(database: sqlite3.Connection, record: Record) -> None:
     """Delete a copy's row, and its record unless that is the newest of its artifact."""
     database.execute("DELETE FROM holdings WHERE record = ?", (record.hash,))
-    database.execute(
-        "DELETE FROM changes WHERE root = ? AND root NOT IN (SELECT root FROM holdings)", (record.root,)
-    )
+    for table in ("changes", "overlays"):
+        database.execute(
+            f"DELETE FROM {table} WHERE root = ? AND root NOT IN (SELECT root FROM holdings)", (record.root,)
+        )
     key = (record.kind, record.origin, record.name)
     database.execute(
         """DELETE FROM records WHERE hash = ? AND sequence <
@@ -294,6 +297,17 @@ def changes(database: sqlite3.Connection) -> dict[bytes, ChangesRow]:
         bytes(root): ChangesRow(bytes(root), bytes(own), bytes(base), path, Signature(*signature))
         for root, own, base, path, *signature in database.execute(query)
     }
+
+
+def put_overlay(database: sqlite3.Connection, root: bytes, path: str, own: bytes, source: str) -> None:
+    """Store an overlay's row, which stays as long as any copy of its root does."""
+    database.execute("INSERT OR REPLACE INTO overlays VALUES(?, ?, ?, ?)", (root, path, own, source))
+
+
+def overlays(database: sqlite3.Connection) -> dict[str, tuple[bytes, str]]:
+    """Return the own chunks and the source of all overlays, by path."""
+    query = "SELECT path, own, source FROM overlays"
+    return {path: (bytes(own), source) for path, own, source in database.execute(query)}
 
 
 def put_hashed(database: sqlite3.Connection, hashed: dict[tuple[bytes, Signature], int]) -> None:

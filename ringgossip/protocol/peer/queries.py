@@ -108,12 +108,14 @@ class Queries(MemberQueries):
         self.kept = m.versions.kept
         self.predecessors = m.predecessors.kept
         self.is_pinned = m.flags.is_pinned
+        self.may_be_overlay = m.guard.may_be_overlay
         self.is_pulled = m.serving.is_pulled
         self.shared_copy = m.shared_storage.shown  # a file that another node put on our shared disk
         self.has_shared_copy = m.shared_storage.shows
 
         # Copies in the cluster.
         self.confirmed_holders = m.replica_map.confirmed  # holders of this version or a later one
+        self.other_holders = m.guard.other_holders
         self.lost = m.survivors.lost
         self.missing_copies = m.repair.missing_copies
         self.artifact = views.artifact_view

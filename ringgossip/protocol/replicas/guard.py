@@ -126,6 +126,16 @@ class Guard:
             return UNREAD
         return self._too_few_pledges(record, cause, removal.holders)
 
+    def may_be_overlay(self, record: Record, uploads: bool, now: float) -> bool:
+        """Return whether our version may rely on the user's file. `uploads`: we write to the bucket."""
+        if self._versions.visible(record.key) != record or self._flags.is_pinned(record.key):
+            return False
+        if self._pledges.get(entry_of(record), now) > now:
+            return False
+        if uploads and self._placement.bucket.takes(record.kind) and not self._placement.in_bucket(record):
+            return False
+        return any(map(self._placement.is_lasting, self.other_holders(record)))
+
     def ended(self, record: Record) -> str:
         """Return one word that says how a copy has ended; empty if it has not."""
         newest = self._catalog.get(record.key)

@@ -148,6 +148,12 @@ class Copies:
             place.root, place.own.packed(), place.base, self.layout.shown(base.path), _remembered(base)
         )
 
+    def put_overlay(self, database: sqlite3.Connection, place: Place) -> None:
+        """Write the index row of an overlay; do nothing for other places."""
+        if place.source is not None and place.own is not None:
+            shown = self.layout.shown(place.path)
+            tables.put_overlay(database, place.root, shown, place.own.packed(), str(place.source.path))
+
     def recognise(self, place: Place) -> None:
         """Record the signature of a place in the index."""
         rows = [self.row(record, place) for record in list(place.records)]
@@ -159,6 +165,7 @@ class Copies:
                 tables.put_holding(database, row)
             for change in changes:
                 tables.put_changes(database, change)
+            self.put_overlay(database, place)
 
         self.index.ask(work)
 

@@ -49,18 +49,21 @@ class Damage:
         self._lock = RLock()
         self._damaged: dict[ArtifactKey, tuple[Record, Place]] = {}  # replicas that await their repair
 
-    def lose(self, place: Place, reason: str) -> None:
-        """Stop serving a place and its deltas, and report the versions as lost; raises `ChunkChanged`."""
+    def lose(self, place: Place, reason: str, by_user: bool = False) -> None:
+        """Stop serving a place and its deltas, and report the versions as lost; raises `ChunkChanged`.
+
+        `by_user`: it is an overlay whose source was deleted or rewritten.
+        """
         with self._copies.renaming:
             lost = [] if self._hand_over(place) else self._table.take_out(place)
             self._copies.files.forget(place)
             # A user changing their own file is not a disk error; only `_on_lost` reports it.
-            if lost and place.kind is not PlaceKind.USER:
+            if lost and place.kind is not PlaceKind.USER and not by_user:
                 reason = f"{reason}; {self.quarantine(place, lost[0][1])}"
                 self._copies.on_problem(reason)
         if lost:
             for gone, records in lost:
-                if gone is not place:
+                if gone is not place or by_user:
                     self._copies.delete(gone)
                 for record in records:
                     if self.damaged(record.key) != (record, gone):

@@ -14,6 +14,8 @@ from collections.abc import Iterator, Sequence
 from functools import partial
 from pathlib import Path
 
+from ringgossip._base.clock import monotonic
+from ringgossip._base.text import bytes_text
 from ringgossip.content.chunks import chunk_length, hash_bytes
 from ringgossip.content.record import Record
 from ringgossip.errors import StoreError
@@ -34,7 +36,7 @@ from ringgossip.storage.places import Place, PlaceKind
 
 def _is_lost(place: Place, problem: OSError) -> bool:
     """Return whether a read error is permanent, so that the file counts as lost."""
-    if place.kind is PlaceKind.USER:
+    if place.kind in (PlaceKind.USER, PlaceKind.LIVE):
         # A user's file stays published: it may become readable again, and there is no better copy.
         return problem.errno in (errno.ENOTDIR, errno.ELOOP, errno.EISDIR)
     if isinstance(problem, PermissionError):
@@ -87,6 +89,8 @@ class Reader:
     def _read_place(self, place: Place, index: int, view: memoryview) -> None:
         verified = place.verified  # `inspect` replaces the set when the file changes.
         if place.own is not None and index not in place.own:
+            if place.source is not None:
+                return self._read_source(place, place.source, index, view)
             assert place.base is not None
             if not self._table.places(place.base):
                 return self._damage.lose(place, f"{place.path} is a delta whose base snapshot is gone")
@@ -103,6 +107,25 @@ class Reader:
             if verified is not None:
                 verified.add(index)
         return None
+
+    def _read_source(self, overlay: Place, source: Place, index: int, view: memoryview) -> None:
+        """Fill `view` with a verified chunk from the user's file below an overlay."""
+        try:
+            with self._copies.files.get(source) as fd:
+                got = read_at(fd, view, index * overlay.chunk_size)
+        except (FileNotFoundError, NotADirectoryError):
+            return self._damage.lose(overlay, f"{source.path} is gone", by_user=True)
+        except OSError as problem:
+            self._copies.files.reopen(source)
+            return self._unreadable(source, problem)
+        if got == len(view) and self._has_hash(overlay.root, index, hash_bytes(view)):
+            return None
+        reason = f"{source.path} has changed, and this disk has no room for a snapshot of it"
+        if overlay.predecessors:
+            self._damage.lose(overlay, reason, by_user=True)
+        # The version stays: its other chunks are most of what a receiver needs for the next one.
+        overlay.overwritten_at = min(overlay.overwritten_at, monotonic())
+        raise ChunkMissing(f"{reason}: free {bytes_text(overlay.size)}")
 
     def read_file(self, place: Place, index: int, view: memoryview) -> None:
         """Fill `view` with an unverified chunk of exactly this file; a permanent error loses the place."""

@@ -164,7 +164,7 @@ class PlaceTable:
         return [place for place in self._deltas if place.base == root]
 
     def _note_delta(self, place: Place) -> None:
-        if place.base is not None and place not in self._deltas:
+        if (place.base is not None or place.source is not None) and place not in self._deltas:
             self._deltas.append(place)
 
     def keys_of(self, root: bytes) -> dict[ArtifactKey, None]:
