@@ -132,6 +132,10 @@ class Life(NamedTuple):
     # Since 0.5.0:
     lifetime_from: int = 0  # `FROM_RULE` or `FROM_PUBLISHER`; 0: unknown
     offloaded: bool = False  # No later version replaces this one. Games have epochs instead.
+    # For games: the last sequence that the author knew after its latest restart, and when it went on from
+    # there, in Unix milliseconds. See `is_forked`.
+    resumed_from: int = 0
+    resumed_at: int = 0
 
     @property
     def saved_at(self) -> int:
@@ -270,6 +274,13 @@ def is_offloaded(record: Record, later: Record) -> bool:
     return record.life.offloaded and not (later.life.offloaded and later.root == record.root)
 
 
+def is_forked(record: Record, later: Record) -> bool:
+    """Return whether `later` continues a backup of its author's data folder from before `record`."""
+    life = later.life
+    is_skipped = life.resumed_from < record.sequence <= later.sequence
+    return is_skipped and life.resumed_at not in (0, record.life.resumed_at)
+
+
 def outlasts_expiry(record: Record, newest: Record) -> bool:
     """Return whether a version was offloaded for good, so that a later file's expiry must not delete it."""
     life = record.life
@@ -311,8 +322,9 @@ def make_record(
             kind, origin, name, sequence, stamp, store, size, chunk_size, root, packed_metadata, signer,
         )  # fmt: skip
         extended = (*fields, withdrawn, _encoded(life))
-        if life.lifetime_from and _length(msgpack.packb(extended)) > MAX_RECORD_BYTES:
-            life = life._replace(lifetime_from=0)  # rather than refuse what fitted in 0.4.0
+        if (life.lifetime_from or life.resumed_at) and _length(msgpack.packb(extended)) > MAX_RECORD_BYTES:
+            # Drop these rather than refuse a name and metadata that fitted in 0.4.0.
+            life = life._replace(lifetime_from=0, resumed_from=0, resumed_at=0)
             extended = (*fields, withdrawn, _encoded(life))
         if (
             life.series

@@ -29,7 +29,7 @@ from ringgossip.errors import UsageError
 from ringgossip.identity.certificate import allows
 from ringgossip.kinds import KINDS
 from ringgossip.problems import Problem, problem
-from ringgossip.protocol.catalog.drafts import draft_of, following, is_leftover, with_epoch
+from ringgossip.protocol.catalog.drafts import draft_of, following, is_leftover, lacks_epoch, with_epoch
 from ringgossip.protocol.catalog.rollback import is_rollback, rollback_draft, was_rolled_back
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import (
@@ -99,6 +99,7 @@ class Authorship:
         self._started = context.started_at
         self._alone_since = context.started_at
         self._held_back: deque[Draft] = deque()
+        self._resumed: dict[ArtifactKey, int] = {}  # each `resumed_at` that we have set since the start
         self._queues: dict[ArtifactKey, _PublishQueue] = {}
 
     @property
@@ -273,7 +274,13 @@ class Authorship:
             )
         is_source_gone = known is not None and self._is_detached(known)
         draft = with_epoch(known, draft, self._catalog.sequence_after(key), is_source_gone)
-        return draft if known is None else following(known, draft, self._catalog.unlisted(known))
+        draft = draft if known is None else following(known, draft, self._catalog.unlisted(known))
+        is_resumed = self._resumed.get(key) == draft.life.resumed_at
+        if is_resumed or draft.amends or draft.withdrawn or not KINDS[key.kind].has_games:
+            return draft
+        # Any start may follow a restore, and we may pass the lost sequences before we hear of them.
+        last, self._resumed[key] = 0 if known is None else known.sequence, draft.life.published_at
+        return replace(draft, life=draft.life._replace(resumed_from=last, resumed_at=draft.life.published_at))
 
     def _is_detached(self, known: Record) -> bool:
         """Return whether no file on this machine descends from our newest version."""
@@ -381,8 +388,13 @@ class Authorship:
         has_ended = self._catalog.unlisted(earlier) in ("withdrawn", "expired")
         return is_only_found and has_ended and ours.root == earlier.root and not KINDS[ours.kind].live
 
+    def has_passed(self, lost: Record) -> bool:
+        """Return whether our newest version has passed one that a restore took from us, in the same epoch."""
+        ours = self._catalog.get(lost.key) if lost.store == self._store else None
+        return ours is not None and lacks_epoch(lost, ours)
+
     def tied(self, rival: Record, now: float) -> Out:
-        """Sign above a record of ours that this store never wrote, and that lost a tie of sequences."""
+        """Sign above a record of ours that this store never wrote, and that it has tied with or passed."""
         ours = self._catalog.get(rival.key)
         if ours is None or ours.store != self._store or self.is_busy(ours.key):
             return []

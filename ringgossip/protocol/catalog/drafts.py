@@ -6,7 +6,7 @@ starts a new one, so that holders keep the last version of the earlier epoch (`i
 
 from dataclasses import replace
 
-from ringgossip.content.record import EPOCH, Life, Record, is_jsonl_name, without_epoch
+from ringgossip.content.record import EPOCH, Life, Record, is_forked, is_jsonl_name, without_epoch
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.cluster_clock import MAX_SKEW
 from ringgossip.protocol.core import Draft
@@ -25,6 +25,7 @@ def following(known: Record, draft: Draft, unlisted: str) -> Draft:
     before = known.life
     has_ended = unlisted in ("withdrawn", "expired") and not before.renamed
     life = draft.life._replace(since=known.sequence if has_ended else before.since)
+    life = life._replace(resumed_from=before.resumed_from, resumed_at=before.resumed_at)
     if before.cutoff > life.cutoff and life.series in (0, before.series):
         life = life._replace(series=before.series, cutoff=before.cutoff, cutoff_count=before.cutoff_count)
     if not (draft.withdrawn or has_ended):
@@ -67,6 +68,11 @@ def with_epoch(known: Record | None, draft: Draft, sequence: int, is_source_gone
     elif is_new or before is not None:
         metadata[EPOCH] = sequence if is_new else before
     return replace(draft, metadata=metadata)
+
+
+def lacks_epoch(lost: Record, later: Record) -> bool:
+    """Return whether a restored author has yet to begin an epoch after a version that it does not know."""
+    return is_forked(lost, later) and lost.metadata.get(EPOCH) == later.metadata.get(EPOCH)
 
 
 def is_leftover(life: Life, rival: Record) -> bool:

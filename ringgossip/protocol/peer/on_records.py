@@ -109,7 +109,7 @@ def verified(m: Machines, batch: int, reasons: tuple[str | None, ...], now: floa
         out += admitted(m, record, before, sender, now)
     for record in result.older:
         out += m.history.verified(record) + m.earlier.verified(record, now)
-    for record in result.tied:
+    for record in (*result.tied, *filter(m.authorship.has_passed, result.older)):
         out += m.authorship.tied(record, now) if record.origin == m.name else []
     for sender, reason in result.refused:
         out += on_members.misbehaved(m, sender, reason, now)

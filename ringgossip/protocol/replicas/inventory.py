@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 
 from ringgossip._base.bit_set import BitSet
-from ringgossip.content.record import EPOCH, ArtifactKey, Record, is_offloaded, publication_of
+from ringgossip.content.record import EPOCH, ArtifactKey, Record, is_forked, is_offloaded, publication_of
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.core import NEVER, Drop, Effect, Finalise, Notice
@@ -116,8 +116,9 @@ def why_shrunk(before: Record, record: Record) -> str | None:
         return "the earlier file was offloaded"
     if before.root == record.root or KINDS[record.kind].appends:
         return None
-    if before.store != record.store or before.sequence == record.sequence:  # A restored store reuses numbers.
-        if KINDS[record.kind].live:
+    is_twin = before.sequence == record.sequence  # A restored data folder reuses sequences.
+    if before.store != record.store or is_twin or is_forked(before, record):
+        if KINDS[record.kind].live or (is_twin and max(before.life.versions, record.life.versions) > 1):
             return "its origin published it from another data folder"
         # Authors of 0.3.0 publish a leftover over their own version from another data folder.
         if record.life.preexisting and record.life.saved_at < before.life.saved_at:
@@ -139,7 +140,7 @@ def is_earlier_epoch(record: Record, later: Record) -> bool:
     """Return whether a file was begun again between two of its versions, so that both need copies."""
     if record.root == later.root or not KINDS[record.kind].has_games:
         return is_offloaded(record, later)
-    return record.metadata.get(EPOCH) != later.metadata.get(EPOCH)
+    return record.metadata.get(EPOCH) != later.metadata.get(EPOCH) or is_forked(record, later)
 
 
 def is_overtaken(record: Record, later: Record) -> bool:
@@ -391,10 +392,11 @@ class Versions:
         self._check_at = next(iter(self._leases.values()), NEVER)
         gone: list[Record] = []
         keys, self._unsettled = self._unsettled, {}
+        expected = {record.root for record in self._inventory.as_predecessors}  # They will share that file.
         for key in keys:
             passing = [record for record, reason in self.reasons(key).items() if reason is Reason.PASSING]
             pulled = [record for record in passing if self._is_pulled(record.root)][-MAX_SUPERSEDED:]
-            pulled += [record for record in passing if record in self._inventory.retained]
+            pulled += [one for one in passing if one in self._inventory.retained or one.root in expected]
             gone += [record for record in passing if record not in pulled]
             if pulled:
                 self._check(key, now + _RECHECK)
