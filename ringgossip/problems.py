@@ -60,6 +60,7 @@ CODES: Final = {
     "names_running_out": WARNING,
     "https_port_closed": WARNING,
     "status_port_open": WARNING,
+    "leaving": NOTE,
     "artifacts_lost": NOTE,
     "cluster_too_small": NOTE,
     "one_zone": NOTE,

@@ -374,6 +374,8 @@ class DrainResult(Result):
     """The result of a drain. `below` lists under-replicated artifacts, those most at risk first.
 
     `unpublished` lists the paths in shared folders whose changes were refused, or not published in time.
+    `not_covered` names what a drain never copies: the folders of collected games and of the authority, and
+    unlisted versions that only this node holds.
     """
 
     complete: bool
@@ -381,3 +383,4 @@ class DrainResult(Result):
     below: tuple[dict[str, Any], ...]
     duration_seconds: float
     unpublished: tuple[str, ...] = ()
+    not_covered: tuple[str, ...] = ()

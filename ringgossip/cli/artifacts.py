@@ -429,11 +429,12 @@ def drain_command(deadline: float | None, data: Path | None, as_json: bool) -> i
     """Copy artifacts that have too few copies to other nodes, those with the fewest copies first.
 
     This includes what shared folders hold now. Exit code 1 if a shared file is still unpublished at the end,
-    or an artifact has too few copies.
+    or an artifact has too few copies. The node is then leaving: for an hour, or until its peer restarts, no
+    node relies on its copies.
     """
     with local_client(data) as client:
         result = client.drain(deadline)
-    emit(result, as_json, lambda: text_of(result))
+    emit(result, as_json, lambda: text_of(result) + _not_covered_text(result))
     return 0 if result["complete"] else 1
 
 
@@ -445,6 +446,15 @@ def text_of(result: dict[str, Any]) -> str:
     advice = "If `ringgossip status` gives no reason, wait for the writer or raise --deadline"
     lines = [f"Not published. {advice}:", *paths[:50]]
     return "\n  ".join(lines) + f"\nOf what is published: {_copies_text(result)}"
+
+
+def _not_covered_text(result: dict[str, Any]) -> str:
+    names = [printable(name) for name in result.get("not_covered", ())]
+    head = (
+        "\nA drain does not cover these folders and unlisted versions. Copy what you need of them yourself:"
+    )
+    more = [f"and {len(names) - 50} more"] if names[50:] else []
+    return "\n  ".join([head, *names[:50], *more]) if names else ""
 
 
 def _copies_text(result: dict[str, Any]) -> str:
@@ -459,7 +469,7 @@ def _copies_text(result: dict[str, Any]) -> str:
     state = f"Some {only_here} have no copy elsewhere" if only_here else "Each has a copy elsewhere"
     advice = (
         f"{state}. Start a node that may receive them, raise --deadline, or add their kind to the `kinds` of "
-        "`bucket:` and restart that peer."
+        "`bucket:` and restart that peer. Nodes that have drained do not count until they restart."
     )
     summary = f"{result['copied']} artifacts were copied in {took}; {len(below)} have too few:"
     return f"{summary}\n{shown}{more}\n{advice}"

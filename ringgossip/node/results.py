@@ -346,10 +346,11 @@ def _sentence(report: SyncReport, request: SyncRequest, counts: "Counter[str]") 
     return ", ".join(f"{number} {outcome.replace('_', ' ')}" for outcome, number in sorted(counts.items()))
 
 
-def drain_result(report: DrainReport, unpublished: list[str]) -> DrainResult:
-    """Convert the core's drain report into a `DrainResult`."""
+def drain_result(report: DrainReport, unpublished: list[str], folders: list[str]) -> DrainResult:
+    """Convert the core's drain report into a `DrainResult`. No drain covers `folders`."""
     below = tuple(asdict(short) for short in report.below)
-    return DrainResult(not (below or unpublished), report.copied, below, report.duration, tuple(unpublished))
+    is_complete, not_covered = not (below or unpublished), (*folders, *report.not_covered)
+    return DrainResult(is_complete, report.copied, below, report.duration, tuple(unpublished), not_covered)
 
 
 def kept_to_json(core: "PeerCore") -> dict[str, Any]:

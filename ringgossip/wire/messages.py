@@ -406,11 +406,13 @@ class SignalTold(Message):
 class PledgeWanted(Message):
     """Asks the receiver to keep these versions for ten minutes, so that the sender can evict its copies.
 
-    With `exact`, a later version does not count as a substitute.
+    With `exact`, a later version does not count as a substitute. A drain's request is not `binding`: it only
+    asks whether the receiver would pledge now.
     """
 
     entries: Entries
     exact: bool = False
+    binding: bool = True
 
 
 @frozen

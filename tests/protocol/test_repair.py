@@ -2,26 +2,20 @@
 
 from dataclasses import replace
 from functools import partial
-from types import SimpleNamespace
 
 import pytest
-from artifacts import CLUSTER, Origin, manifest_of, peer
-from cores import KB, context_of, core, drain, holders, quiet, rows, sync, told, world_of
+from cores import KB, act, core, drain, holders, publish_with, quiet, rows, sync, told, world_of
 
 from ringgossip.content.record import Record
 from ringgossip.events import CopiesComplete, CopiesMissing, CopyConfirmed, DrainCompleted, PushRefused
-from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
-from ringgossip.protocol.core import LINK, Effect, Notice, Send
-from ringgossip.protocol.replicas.repair import Repair
+from ringgossip.protocol.core import LINK, Send
+from ringgossip.protocol.replicas.replica_map import entry_of
 from ringgossip.protocol.settings import RuleSettings
-from ringgossip.simulation.signer import Authority
 from ringgossip.simulation.world import PeerSpec, World
-from ringgossip.strategies import PLANS, Plan
-from ringgossip.wire.messages import News
+from ringgossip.wire.messages import OfferAnswered
 
 NONE = RuleSettings(copies=0)
-NO_EARLIER = SimpleNamespace(drain=lambda now: ([], [], False))
 
 
 def ephemeral(*others: PeerSpec, seed: int = 1, carrier: str = "unlimited") -> World:
@@ -165,12 +159,12 @@ def test_overlapping_drains_each_run_until_their_own_deadline() -> None:
     world.run(0.5)
     world.nodes[0].give(3, 0, core(world, 0).drain, 1000, 60.0)
     assert [short.copies for short in drain(world, 0, 2.0).below] == [0]
-    assert core(world, 0).machines.repair.draining and not told(world, 0, DrainCompleted)
+    assert core(world, 0).machines.placement.draining and not told(world, 0, DrainCompleted)
     world.run(20.0)
     assert [event.copied for event in told(world, 0, DrainCompleted)] == [1]
 
 
-def test_draining_node_refuses_new_artifacts() -> None:
+def test_draining_node_goes_on_receiving() -> None:
     world = ephemeral(PeerSpec("n1", rules=NONE), carrier="pieces")
     world.limit(0, up=10.0 * KB, down=None)
     world.publish(0, "games", "own.db", size=1000 * KB)
@@ -179,7 +173,7 @@ def test_draining_node_refuses_new_artifacts() -> None:
     node = world.nodes[0]
     node.give(3, 0, core(world, 0).drain, 1, 20.0)
     report = sync(world, 1, data_type="games", targets=("vast-1",))
-    assert rows(report)["other.db", "vast-1"] == "refused: status"
+    assert rows(report)["other.db", "vast-1"] == "moved"
 
 
 def test_crash_without_notice_loses_at_most_the_last_cycle() -> None:
@@ -262,116 +256,42 @@ def test_copy_is_confirmed_even_if_content_exists_under_another_name() -> None:
     assert world.counter("chunk_bytes_received") == moved
 
 
-class Refusers:
-    """Stub for everything `Repair` depends on, with peers that could hold the record but refuse."""
-
-    def __init__(self, record: Record, count: int) -> None:
-        self.me = None  # It has signed none of the records.
-        self.outside_receivers = self.successors = lambda record: ()
-        self.knows_others = lambda: True
-        self.record = record
-        self.peers = [peer(number) for number in range(2, 2 + count)]
-        self.asked: list[PeerId] = []
-
-    def all_visible(self) -> list[Record]:
-        return [self.record]
-
-    def is_responsible_for(self, record: Record) -> bool:
-        return True
-
-    def copies(self, record: Record) -> int:
-        return 0
-
-    def attainable(self, record: Record) -> int:
-        return 1
-
-    def wanted(self, record: Record) -> int:
-        return 1
-
-    def max_copies(self, kind: str) -> int:
-        return 1
-
-    def plan(self, kind: str) -> Plan:
-        return PLANS["ephemeral"]
-
-    def give_first(self, roots: list[bytes], now: float) -> list[object]:
-        return []
-
-    def is_pulled(self, root: bytes) -> bool:
-        return False
-
-    def offer(
-        self, record: Record, count: int, tried: dict[PeerId, None], insist: bool, linked: bool = False
-    ) -> list[Effect | Notice]:
-        chosen = [each for each in self.peers if each not in tried][:count]
-        tried.update(dict.fromkeys(chosen))
-        self.asked += chosen
-        return [Send(each, News((record.packed,)), LINK) for each in chosen]
-
-
-def repair_in(scene: Refusers) -> Repair:
-    context = context_of(placement=scene, rules=scene, versions=scene, serving=scene)
-    return Repair(context, NO_EARLIER, lambda: False)
+def refuse_offers(world: World, index: int) -> list[Record]:
+    """Make a peer decline every offer although it advertises room; return the list of what it declined."""
+    declined: list[Record] = []
+    core(world, index).machines.fetching.refusal = lambda peer, record: declined.append(record) or "quota"
+    return declined
 
 
 def test_drain_asks_each_refuser_once_per_round_and_ignores_unsolicited_refusals() -> None:
-    origin = Origin("n0", Authority(CLUSTER))
-    scene = Refusers(origin.record(manifest_of(1), "games.db", "games"), 3)
-    machine, now = repair_in(scene), 0.0
-    key = scene.record.key
-    machine.drain(1, 9.0, now)
-    for tick in range(100):
-        now = tick / 10
-        for refuser in scene.peers:  # each refuses ten times a second, asked or not
-            machine.refused(key, refuser, now)
-        machine.refused(key, peer(9), now)
-        machine.wake(now)
-    assert scene.asked[:3] == scene.peers
-    assert 9 <= len(scene.asked) <= 15, "rounds of three, some two seconds apart"
+    world = ephemeral(*quiet(3))
+    declined = [refuse_offers(world, index) for index in (1, 2, 3)]
+    entry = entry_of(publish_with(world, 0, "games", "games.db"))
+    world.run(1.0)
+    before, refusal = (
+        sum(map(len, declined)),
+        Send(core(world, 0).machines.me, OfferAnswered(entry, "quota"), LINK),
+    )
+    world.nodes[0].give(3, 0, core(world, 0).drain, 1, 9.0)
+    for _ in range(89):
+        for index in (1, 2, 3):
+            act(world, index, lambda m, now: [refusal])
+        world.run(0.1)
+    assert all(declined)
+    assert 9 <= sum(map(len, declined)) - before <= 15, "rounds of three, some two seconds apart"
 
 
-class OnePlace(Refusers):
-    """Stub with two eligible peers: one accepts everything, the other nothing."""
-
-    def __init__(self, records: list[Record]) -> None:
-        super().__init__(records[0], 2)
-        self.records = records
-        self.offered: dict[str, None] = {}
-        self.safe: dict[str, None] = {}
-
-    def all_visible(self) -> list[Record]:
-        return self.records
-
-    def copies(self, record: Record) -> int:
-        return int(record.name in self.safe)
-
-    def attainable(self, record: Record) -> int:
-        return 2
-
-    wanted = attainable
-
-    def offer(
-        self, record: Record, count: int, tried: dict[PeerId, None], insist: bool, linked: bool = False
-    ) -> list[Effect | Notice]:
-        self.offered[record.name] = None
-        return super().offer(record, count, tried, insist, linked)
-
-
-def test_unattainable_second_copies_do_not_block_first_copies_in_drain() -> None:
-    origin = Origin("n0", Authority(CLUSTER))
-    names = [f"{number}.db" for number in range(700)]
-    scene = OnePlace([origin.record(manifest_of(1, name), name, "games") for name in names])
-    machine, now = repair_in(scene), 0.0
-    machine.drain(1, 60.0, now)
-    keys = {record.name: record.key for record in scene.records}
-    while now < 30.0 and len(scene.safe) < len(names):
-        now += 0.1
-        for name in [name for name in scene.offered if name not in scene.safe]:
-            scene.safe[name] = None
-            machine.copied(keys[name], now)
-        machine.wake(now)
-    assert len(scene.safe) == len(names)
-    assert machine.draining
+def test_unattainable_second_copies_do_not_block_first_copies_in_drain(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("ringgossip.protocol.replicas.drain._WINDOW_ITEMS", 8)
+    world = ephemeral(*quiet(2))
+    refuse_offers(world, 1), refuse_offers(world, 2)
+    for number in range(30):
+        world.publish(0, "games", f"{number}.db", size=KB)
+    world.run(1.0)
+    del core(world, 1).machines.fetching.refusal
+    assert [short.copies for short in drain(world, 0, 5.0).below] == [1] * 30
 
 
 def test_open_drain_copies_versions_that_are_published_during_it() -> None:
@@ -380,7 +300,7 @@ def test_open_drain_copies_versions_that_are_published_during_it() -> None:
     node = world.nodes[0]
     node.give(3, 0, partial(core(world, 0).drain, awaits_more=True), 1000, 60.0)
     world.run(1.0)
-    assert core(world, 0).machines.repair.draining
+    assert core(world, 0).machines.placement.draining
     world.publish(0, "games", "own.db", size=300 * KB)
     world.run(0.5)
     world.publish(0, "games", "own.db", size=400 * KB)
@@ -415,13 +335,13 @@ def test_drain_hands_over_the_last_copy_outside_the_zone(zone: str, ephemeral: b
     assert drain(world, 1, 30.0).copied == 0
     report = drain(world, 2, 30.0)
     assert (report.copied, report.below) == (copied, ())
-    assert report.duration <= 3.0 * copied
+    assert report.duration <= 0.1 + 3.0 * copied
     assert ("late" in holders(world, "models", "author", "m")) == bool(copied)
 
 
 def test_drain_does_not_wait_for_a_node_outside_that_declines() -> None:
     world = only_holder_outside("us")
-    core(world, 3).machines.placement.leaving = True
+    refuse_offers(world, 3)
     report = drain(world, 2, 30.0)
     assert (report.copied, report.below) == (0, ())
     assert report.duration <= 1.0

@@ -4,7 +4,7 @@ import pytest
 from lifecycle_bugs import BUGS
 from lifecycle_stories import play
 
-from ringgossip.protocol.replicas.earlier import EarlierVersions
+from ringgossip.protocol.replicas.drain import Drain
 from ringgossip.simulation.explore.drawing import draw
 from ringgossip.simulation.explore.search import EXPLORATION, drawn, fault_of
 from ringgossip.simulation.oracle import GUARANTEES
@@ -69,7 +69,7 @@ def test_drain_that_ignores_earlier_epochs_is_caught(monkeypatch: pytest.MonkeyP
           - drain: {peers: b, at: 85}
     """
     assert play(story).held("c") == ["a/file@1", "a/file@2"]
-    monkeypatch.setattr(EarlierVersions, "drain", lambda *arguments: ([], [], False))
+    monkeypatch.setattr(Drain, "_is_covered", lambda self, item: not item.is_exact)
     with pytest.raises(AssertionError, match=r"drain .*only copy"):
         play(story)
 

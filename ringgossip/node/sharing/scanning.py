@@ -9,6 +9,7 @@ import os
 import stat
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
+from itertools import islice
 from pathlib import Path
 from typing import Any, Final
 
@@ -22,6 +23,7 @@ from ringgossip.storage.disk import Signature
 from ringgossip.storage.openers import has_leases, refuses_lease
 
 _JOURNAL_SUFFIXES = ("-wal", "-shm", "-journal")
+_MAX_LINKED_FOLDERS: Final = 100  # A link may lead to a whole data set.
 # A rename sets the entry's ctime and its parent's mtime one after the other, from a clock that ticks every 1
 # to 10 ms. Timestamps this close together are taken to come from the same rename.
 CLOCK_TICK_NS: Final = 10_000_000
@@ -131,6 +133,24 @@ def _examine(
         return None, f"it cannot be read: {reason(error)}" if matches else None
     why = None if is_folder else check_artifact_name(name)
     return (None, why) if is_folder or why else (found, None)
+
+
+def selected_among(share: ShareFolder, skipped: Iterable[str]) -> list[str]:
+    """Return the skipped names, without the folders and links that hide nothing that is selected. Blocks."""
+    selection = selection_of(share)
+
+    def hides_files(name: str) -> bool:
+        if not (share.folder / name).is_symlink():
+            return name != "lost+found" and selection.may_match_below(name)  # It cannot be read.
+        folders = islice(os.walk(share.folder / name), _MAX_LINKED_FOLDERS)
+        paths = (f"{Path(top).relative_to(share.folder)}/{one}" for top, _, files in folders for one in files)
+        return any(selection.matches(path) and not selection.ignores_any(path) for path in paths)
+
+    return [
+        name
+        for name in skipped
+        if share.folders or not name or not os.path.isdir(share.folder / name) or hides_files(name)  # noqa: PTH112
+    ]
 
 
 def has_no_writer(path: Path) -> bool:

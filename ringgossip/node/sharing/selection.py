@@ -33,12 +33,17 @@ class Selection:
         temporary = [name for name, mark in TEMPORARY.items() if not any(mark in glob for glob in globs)]
         patterns = [f"{RESERVED}*", *temporary, *(pattern.removesuffix("/") for pattern in exclude)]
         self._match = re.compile("|".join(map(translate, globs))).match
+        self._prefixes = [re.split(r"[*?[]", glob)[0] for glob in globs]
         self._by_name = re.compile("|".join(translate(one) for one in patterns if "/" not in one)).match
         self._by_path = [re.compile(translate(one.removeprefix("/"))).match for one in patterns if "/" in one]
 
     def matches(self, path: str) -> bool:
         """Return whether `match:` fits the path."""
         return self._match(path) is not None
+
+    def may_match_below(self, folder: str) -> bool:
+        """Return whether `match:` could fit a path in this folder."""
+        return any(f"{folder}/".startswith(one) or one.startswith(f"{folder}/") for one in self._prefixes)
 
     def ignores(self, path: str) -> bool:
         """Return whether this entry is excluded or temporary. Does not check the folders above it."""

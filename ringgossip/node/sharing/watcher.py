@@ -24,7 +24,7 @@ from ringgossip.node.sharing.attempts import Attempts, Publish
 from ringgossip.node.sharing.backlog import Backlog
 from ringgossip.node.sharing.records import ShareRecords
 from ringgossip.node.sharing.scanner import Scanner
-from ringgossip.node.sharing.scanning import reason
+from ringgossip.node.sharing.scanning import reason, selected_among
 from ringgossip.node.sharing.settling import Seen, Settling
 from ringgossip.node.sharing.sidecars import Sidecars
 from ringgossip.node.sharing.skipped import MAX_SKIPPED, Skipped
@@ -139,6 +139,7 @@ class SharedFolder:
         with trio.move_on_at(deadline):
             while self.settling.scanned_at < began:
                 await trio.sleep(_FLUSH_POLL)
+            unreadable = await self._workers.call(partial(selected_among, self.share, self._unreadable))
             pending = self.settling.unpublished(self.settling.seen, began)
             while self.settling.can_finish(pending, deadline):
                 await trio.sleep(_FLUSH_POLL)
@@ -147,7 +148,7 @@ class SharedFolder:
                 await self._sidecars.flush()
         if pending is None:
             return [self.share.folder]
-        names = {*self.settling.unpublished(pending, began), *self.settling.refused, *self._unreadable}
+        names = {*self.settling.unpublished(pending, began), *self.settling.refused, *unreadable}
         return [self.share.folder / name for name in names]
 
     async def _first_scan(self, found: Mapping[str, Signature], now: float) -> None:

@@ -2,12 +2,15 @@
 
 from collections.abc import Iterable, Mapping
 from itertools import count
+from pathlib import Path
 from typing import Any
 
 import trio
 
+from ringgossip._base.locations import AUTHORITY
 from ringgossip._base.log import log
 from ringgossip._base.text import names_text
+from ringgossip.collecting.reading import FOLDER as COLLECTED
 from ringgossip.config.settings import PRIORITIES
 from ringgossip.content.metadata import (
     describe,
@@ -182,7 +185,7 @@ class SyncVerbs:
                 "unless it was refused, stop the writer first, raise drain_seconds or lower settle_seconds"
             )
             log.warning("the drain ended before %s could be published: %s", names_text(unpublished), remedy)
-        return drain_result(answers[0], unpublished)
+        return drain_result(answers[0], unpublished, _unreplicated(self._engine.store.data))
 
     async def termination_noticed(self, where: str, deadline: float | None = None) -> None:
         """Handle a termination notice for this machine by draining now. SIGTERM later drains again."""
@@ -202,6 +205,12 @@ class SyncVerbs:
         if event_signal.node_id != core.name and core.query.peer_named(event_signal.node_id) is None:
             raise OperationFailed(f"no node {event_signal.node_id} is known: `ringgossip members` names them")
         self._engine.perform(core.signal(event_signal, trio.current_time()))
+
+
+def _unreplicated(data: Path) -> list[str]:
+    """Return the folders whose content is of value, and is no artifact."""
+    contents = {COLLECTED: "*.db", AUTHORITY: "*", "rescued": "*"}
+    return [str(data / name) for name, pattern in contents.items() if any((data / name).glob(pattern))]
 
 
 def _names(given: Iterable[str] | None, what: str) -> tuple[str, ...] | None:

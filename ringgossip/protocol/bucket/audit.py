@@ -11,14 +11,12 @@ from collections import deque
 from typing import Final
 
 from ringgossip.content.record import Record
-from ringgossip.kinds import KINDS
 from ringgossip.protocol.bucket.access import Access
 from ringgossip.protocol.bucket.contents import Contents
 from ringgossip.protocol.bucket.discovery import SCAN_INTERVAL, Discovery
 from ringgossip.protocol.bucket.jobs import Audit, Cause, Failed
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, BucketChanged, Out
-from ringgossip.protocol.replicas.inventory import why_shrunk
 from ringgossip.protocol.replicas.replica_map import entry_of
 
 _SECONDS_PER_REQUEST: Final = SCAN_INTERVAL / 3  # 18 requests an hour
@@ -33,7 +31,6 @@ class Auditor:
     def __init__(self, context: Context, access: Access, discovery: Discovery) -> None:
         self._me = context.me
         self._catalog = context.catalog
-        self._versions = context.versions
         self._placement = context.placement
         self._contents: Contents = context.placement.bucket
         self._access = access
@@ -51,35 +48,32 @@ class Auditor:
 
     def drain(self, now: float) -> None:
         """Begin the audits of a drain. Those of an earlier drain no longer count."""
-        if not self._placement.leaving:
+        if not self._placement.draining:
             self._contents.audited.clear()
         self._search_at = now
 
     def uploaded(self, record: Record) -> None:
         """Audit a new upload next if we are draining: a patch relies on objects that were written earlier."""
-        if self._placement.leaving:
+        if self._placement.draining:
             self._for_drain.appendleft(record)
 
     def _advance_drain(self, now: float) -> Out:
         contents, placement, out = self._contents, self._placement, Out()
-        if not placement.leaving:
+        if not placement.draining:
             self._for_drain.clear()
             self._search_at = NEVER
         elif now >= self._search_at:
             self._search_at = now + _DRAIN_POLL
             if not self._for_drain and self._access.reading.works:
-                self._for_drain.extend((*self._versions.all_visible(), *self._versions.predecessors()))
+                self._for_drain.extend(placement.unsecured)
         while self._for_drain and len(self._draining) < _DRAIN_AUDITS and self._access.reading.works:
             held = self._for_drain.popleft()
-            newest = self._catalog.get(held.key)
-            if newest is not None and why_shrunk(held, newest) and KINDS[held.kind].live:
+            if placement.unsecured.get(held):
                 if contents.serves(held) and not contents.confirms(held) and held not in self._draining:
                     self._draining.add(held)  # No later version stands in for this one.
                     out += self._access.run(Audit(held), now)
                 continue
-            if not contents.has(held) or contents.is_confirmed(held):
-                continue
-            if placement.copies(held) >= placement.wanted(held):
+            if held not in placement.unsecured or not contents.has(held) or contents.is_confirmed(held):
                 continue
             key, entry = held.key, contents.newest[held.key.hash]
             known = (held, self._catalog.get(key), *contents.records(key))

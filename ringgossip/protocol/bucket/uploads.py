@@ -108,7 +108,7 @@ class Uploads:
     def changed(self, record: Record, now: float, urgent: bool = False) -> None:
         """Check an artifact, because its record, our copy or the bucket's has changed."""
         key_hash = record.key.hash
-        if self._placement.leaving:  # Not for other nodes' new versions, or a drain might never end.
+        if self._placement.draining:  # Not for other nodes' new versions, or a drain might never end.
             urgent = urgent or record.origin == self._name or key_hash in self._discovery.damaged
         is_ours = record.origin == self._name or bool(self._versions.predecessors_of(record.key))
         if not self._holders.can_write(record.kind):
@@ -198,7 +198,7 @@ class Uploads:
 
     def _may_rebase(self, key_hash: bytes, now: float) -> bool:
         """Return whether to begin a new base now. If not, the next patch asks again."""
-        if self._placement.leaving or now < self._base_at or key_hash in self._beside:
+        if self._placement.draining or now < self._base_at or key_hash in self._beside:
             return False
         return sum(isinstance(job, Rebase) for job in self._beside.values()) < _BASES_AT_ONCE
 
@@ -303,7 +303,7 @@ class Uploads:
         if record is not None and is_earlier:
             out += [] if self._me in writers else self._offer(record, writers)
         elif writers[0] == self._me:
-            if record is None and not self._placement.leaving:
+            if record is None and (pending.is_urgent or not self._placement.draining):
                 out += self._pull(lacking, now)
         elif record is not None and (pending.is_urgent or newest.origin == self._name):
             out += self._unsent.say(
@@ -326,7 +326,7 @@ class Uploads:
         """Return when we should upload a version that we hold."""
         assert self._settings is not None
         if self._is_earlier(record):
-            rank = 0 if self._placement.leaving else writers.index(self._me)
+            rank = 0 if self._placement.draining else writers.index(self._me)
             return max(pending.since + TAKEOVER * rank, pending.not_before)
         interval = (
             self._settings.interval_seconds if KINDS[record.kind].live and not record.withdrawn else 0.0
@@ -390,7 +390,7 @@ class Uploads:
             self._began[key_hash] = now
             while now > self._began[oldest := next(iter(self._began))] + self._settings.interval_seconds:
                 del self._began[oldest]
-        is_urgent = self._pending[key_hash].is_urgent or self._placement.leaving
+        is_urgent = self._pending[key_hash].is_urgent or self._placement.draining
         if record == self._catalog.get(record.key):
             self._pending[key_hash].is_urgent = False
         previous = self._contents.newest.get(key_hash, b"")

@@ -126,7 +126,7 @@ _MESSAGES: dict[type, _Row] = {
     **_message([wire.HoldingsWanted, wire.HoldingsList], on_copies.holdings_received),
     **_message([wire.Relayed], on_copies.relayed),
     **_message([wire.PledgeWanted], lambda m, x, peer, _, now: m.retention.receive(x, peer, now)),
-    **_message([wire.Pledged], lambda m, x, peer, _, now: m.retention.receive(x, peer, now)),
+    **_message([wire.Pledged], on_copies.pledged),
     **_message([wire.VerifyWanted], lambda m, x, peer, _, now: m.verification.receive(x, peer)),
     **_message([wire.Verified], lambda m, x, peer, _, now: m.verification.receive(x, peer)),
     **_message([wire.PlaceWanted], on_copies.location_requested),

@@ -261,7 +261,7 @@ class PeerCore:
         """Handle the result of `UseBucket`."""
         m = self.machines
         effects = finish(m, on_bucket.done(m, ticket, result, now), now)
-        return effects + finish(m, m.repair.continue_drain(now), now)  # The copies are counted by now.
+        return effects + finish(m, m.drain.wake(now), now)  # The copies are counted by now.
 
     def copy_verified(self, record: Record, intact: bool, now: float) -> list[Effect]:
         """Handle the result of `VerifyCopy`."""
@@ -290,7 +290,7 @@ class PeerCore:
         `awaits_more` keeps the drain open while the driver publishes. It then repeats the call without it.
         """
         m = self.machines
-        return finish(m, m.bucket.drain(now) + m.repair.drain(ticket, seconds, now, awaits_more), now)
+        return finish(m, m.bucket.drain(now) + m.drain.begin(ticket, seconds, now, awaits_more), now)
 
     def signal(self, event: Signal, now: float) -> list[Effect]:
         """Handle an application's signal about a node, and forward it to that node."""

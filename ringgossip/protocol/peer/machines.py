@@ -69,6 +69,7 @@ from ringgossip.protocol.policy.quotas import Quotas
 from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.reachability import Reachability
 from ringgossip.protocol.replicas.delivery_needs import DeliveryNeeds
+from ringgossip.protocol.replicas.drain import Drain
 from ringgossip.protocol.replicas.earlier import EarlierVersions
 from ringgossip.protocol.replicas.expiry import Expiry
 from ringgossip.protocol.replicas.guard import Guard
@@ -214,8 +215,9 @@ class Machines:
         self.versions = versions = Versions(inventory, serving.is_pulled, restored.store)
         self.replica_map = replica_map = ReplicaMap(inventory, rng, settings.replicas.compare_interval)
         self.placement = placement = Placement(
-            name, catalog, membership, dialing, unsent, rules, versions, replica_map, rng
-        )
+            name, catalog, membership, dialing, unsent, rules, versions, replica_map, rng,
+            lambda key: self.history.known(key).values(),
+        )  # fmt: skip
         self.quotas = Quotas(rules, versions.replaced_by)
         self.pending_fetches = PendingFetches(placement.bucket)
         self.transfer = transfer = Transfer(
@@ -270,7 +272,7 @@ class Machines:
             self._shared_sets,
             lambda: self.admission.waiting(),
         )
-        self.history = History(context, self.placement.bucket)
+        self.history: History = History(context, self.placement.bucket)
         self.admission = Admission(
             self.catalog, lambda one: self.history.awaits(one) or self.earlier.awaits(one)
         )
@@ -299,7 +301,15 @@ class Machines:
         self.earlier: EarlierVersions = EarlierVersions(
             context, self.history, self.guard, self.retention, restored.flags
         )
-        self.repair = Repair(context, self.earlier, lambda: self.bucket.uploads.is_uploading())
+        self.repair = Repair(context)
+        self.drain = Drain(
+            context,
+            self.guard,
+            self.history,
+            self.earlier,
+            self.repair,
+            lambda: self.bucket.uploads.is_uploading(),
+        )
         self.verification = Verification(context, self.retention)
         self.survivors = Survivors(context, self.history, self.repair)
         self.relaying = Relaying(
@@ -377,7 +387,7 @@ class Machines:
             self.transfer, self.rumors, self.anti_entropy, self.authorship, self.requests, self.pushes,
             self.repair, self.retention, self.relaying, self.shared_storage, self.key_rotation, self.expiry,
             self.retention_rules, self.refusal_summary, self.history, self.survivors, self.bucket,
-            self.remembered, self.predecessors, self.stragglers, self.earlier, self.archiving,
+            self.remembered, self.predecessors, self.stragglers, self.earlier, self.archiving, self.drain,
         )  # fmt: skip
         of_transfers = (self.breakers, self.dialing, self.serving, self.transfer, self.survivors, self.bucket)
         return Schedule(self.membership, timed, of_transfers, self.versions.next_wakeup, self.tasks)

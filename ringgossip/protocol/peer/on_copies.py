@@ -29,6 +29,7 @@ from ringgossip.wire.messages import (
     Message,
     OfferAnswered,
     PlaceWanted,
+    Pledged,
     Relayed,
 )
 
@@ -78,6 +79,7 @@ def became_visible(m: Machines, record: Record, now: float) -> Out:
         m.earlier.changed(now)
     m.relaying.held(record, now)
     if record.origin == m.name and m.versions.visible(record.key) == record:
+        m.drain.published(record.key, now)
         out += m.repair.published(record, now)
     return out
 
@@ -165,7 +167,7 @@ def holdings_received(m: Machines, message: Message, sender: PeerId, source: Sou
 def holding_received(m: Machines, message: Holding, sender: PeerId, source: Source, now: float) -> Out:
     """Handle a peer's update of its holdings, which usually moves only the deadlines of transfers."""
     out = holdings_received(m, message, sender, source, now)
-    if out or m.tasks.running or m.placement.leaving or m.shared_storage.shares():
+    if out or m.tasks.running or m.placement.draining or m.shared_storage.shares():
         m.schedule.touch(ALL)
     return out
 
@@ -206,6 +208,7 @@ def confirmed(m: Machines, holder: PeerId, entries: list[bytes], now: float) -> 
             if m.placement.is_spared(m.me, record) and not m.rules.is_asked(record):
                 out += m.transfer.unwant(record.key, now)
             out += m.transfer.copy_confirmed(record.key, holder, now)
+            m.drain.changed(record.key.hash, now)
             out += m.repair.copied(record.key, now)
             m.retention_rules.changed(record, now)
     return out + m.shared_storage.copied(holder, entries, now)
@@ -226,6 +229,7 @@ def offer_answered(m: Machines, message: OfferAnswered, sender: PeerId, source: 
     for entry in entries_of(message.entries):
         out += m.offers.answered(sender, entry)
         m.earlier.answered(entry, sender, message.code, now)
+        out += m.drain.offer_answered(entry, sender, message.code, now)
     out += m.requests.answered(sender, message.entries, message.code, now)
     if message.code in ("", "present"):
         return out
@@ -233,12 +237,18 @@ def offer_answered(m: Machines, message: OfferAnswered, sender: PeerId, source: 
         record = m.catalog.with_key_hash(entry[:32])
         if record is None or record.sequence != version_of(entry)[0]:
             continue
-        out += m.repair.refused(record.key, sender, now)
+        m.repair.refused(record.key, sender)
         if not message.code.startswith(("failed:", "not_wanted")):
             for effect in m.rules.refusal_heard(sender, record.kind, message.code):
                 if isinstance(effect, Tell):  # throttled, in case the answer keeps changing
                     out += m.event_throttle.tell(f"{sender.hex()} {record.kind}", effect.event, now)
     return out
+
+
+def pledged(m: Machines, message: Pledged, sender: PeerId, source: Source, now: float) -> Out:
+    """Handle a holder's answer to a drain or an eviction."""
+    m.drain.pledged(message, sender, now)
+    return m.retention.receive(message, sender, now)
 
 
 def location_requested(m: Machines, message: PlaceWanted, sender: PeerId, source: Source, now: float) -> Out:

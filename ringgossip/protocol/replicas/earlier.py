@@ -3,7 +3,8 @@
 The catalog names only the newest version, so repair does not cover these. Their holders offer them with the
 signed record: an earlier epoch always, any other predecessor in a drain. One holder is responsible, as in
 repair. It offers a version until `copies` disks have it, and to every node that might collect games. A
-receiver keeps the version as a predecessor, and remembers when it lets one go.
+receiver keeps the version as a predecessor, and remembers when it lets one go. A drain also offers the
+history that `versions` keeps, which stays history.
 """
 
 from dataclasses import dataclass, field
@@ -15,7 +16,7 @@ from ringgossip.kinds import KINDS
 from ringgossip.protocol import flag_rows
 from ringgossip.protocol.bucket.contents import BUCKET
 from ringgossip.protocol.context import Context
-from ringgossip.protocol.core import NEVER, BucketVersionsNeeded, Cause, Out, RemoveCopy
+from ringgossip.protocol.core import NEVER, Cause, Out, RemoveCopy
 from ringgossip.protocol.membership.node_metadata import EPOCHS, OFFLOADS
 from ringgossip.protocol.policy.eligibility import Candidate
 from ringgossip.protocol.policy.wanting import rendezvous, wanted_kinds
@@ -29,7 +30,7 @@ from ringgossip.wire.messages import EarlierOffer, OfferAnswered, Records
 
 _SOON: Final = 2.0
 _INTERVAL: Final = 20.0  # seconds between rounds of offers
-_DRAIN_INTERVAL: Final = 3.0
+_BACKLOG_INTERVAL: Final = 3.0
 _RENEW: Final = 1.0  # `History.fetch` lapses unless it is repeated
 _GIVE_UP: Final = 90.0  # seconds without progress or a new offer until a download ends
 _DECLINED: Final = 600.0  # seconds until a peer that declined gets another offer
@@ -66,7 +67,7 @@ def _is_database(record: Record) -> bool:
     return KINDS[record.kind].has_games and not record.is_jsonl
 
 
-def _is_replicated(record: Record) -> bool:
+def is_replicated(record: Record) -> bool:
     """Return whether a version may still need copies when it is not the newest."""
     return KINDS[record.kind].live or record.life.offloaded
 
@@ -99,7 +100,7 @@ class EarlierVersions:
         self._unverified: dict[Record, None] = {}  # accepted offers whose signature is being verified
         self._fetching: dict[ArtifactKey, _Queue] = {}
         self._below: list[Short] = []  # what lacked copies in the last round
-        self._offer_at = self._renew_at = self._drain_at = NEVER
+        self._offer_at = self._renew_at = NEVER
 
     # --- offering ---------------------------------------------------------------------------------
 
@@ -115,7 +116,8 @@ class EarlierVersions:
             if record.sequence > self._history.ended_at(newest)
         ]
 
-    def _is_capable(self, peer: PeerId, record: Record) -> bool:
+    def is_capable(self, peer: PeerId, record: Record) -> bool:
+        """Return whether a member accepts offers of this version when it is not the newest."""
         member = self._membership.member(peer)
         return member is not None and ability_to_keep(record) in member.facts.abilities
 
@@ -126,14 +128,10 @@ class EarlierVersions:
         holders = filter(None, map(self._rules.candidate, peers))
         places: dict[object, None] = {one.place: None for one in holders if one.name != record.origin}
         places.pop(self._rules.myself().place, None)
-        bucket = self._placement.bucket
-        is_stored = bucket.confirms(record) if self._placement.leaving else bucket.serves(record)
-        return places | ({BUCKET: None} if is_stored else {})
+        return places | ({BUCKET: None} if self._placement.bucket.serves(record) else {})
 
-    def _wanted(self, record: Record, places: dict[object, None]) -> int:
-        if self._placement.leaving and BUCKET in places:
-            return 0
-        is_ours_counted = not self._placement.leaving and record.origin != self._rules.myself().name
+    def _wanted(self, record: Record) -> int:
+        is_ours_counted = record.origin != self._rules.myself().name
         return max(1, self._rules.settings.copies_of(record.kind)) - is_ours_counted
 
     def _receivers(self, record: Record, newest: Record, now: float) -> list[Candidate]:
@@ -142,7 +140,7 @@ class EarlierVersions:
         found = [
             one
             for one in self._placement.receivers(newest)
-            if self._is_capable(one.peer, record) and not self._replica_map.has_copy(one.peer, record)
+            if self.is_capable(one.peer, record) and not self._replica_map.has_copy(one.peer, record)
             if one.peer not in answers.covered and one.place not in places
             if now >= answers.declined.get((one.peer, True), now)
         ]
@@ -156,7 +154,7 @@ class EarlierVersions:
 
     def _offer(self, record: Record, newest: Record, now: float) -> Out:
         places, out = self._places(record), Out()
-        missing = self._wanted(record, places) - len(places)
+        missing = self._wanted(record) - len(places)
         for one in self._receivers(record, newest, now):
             answers = self._answers.setdefault(entry_of(record), _Answers())
             is_needed = missing > 0 and one.place not in places
@@ -179,8 +177,7 @@ class EarlierVersions:
             if code == "present":
                 answers.covered[peer] = None
             else:
-                pause = _INTERVAL if self._placement.leaving else _DECLINED
-                answers.declined[peer, answers.offered[peer]] = now + pause
+                answers.declined[peer, answers.offered[peer]] = now + _DECLINED
 
     def member_up(self, peer: PeerId, now: float) -> None:
         """Forget the answers of a member: it may have a new disk, or collect games now."""
@@ -204,18 +201,18 @@ class EarlierVersions:
                     out += [] if peer == self._me else self._unsent.say(peer, Records((record.packed,)))
             elif is_earlier_epoch(record, newest):
                 others = self._placement.living(self._replica_map.holders(record))
-                if all(self._me <= peer for peer in others if self._is_capable(peer, record)):
+                if all(self._me <= peer for peer in others if self.is_capable(peer, record)):
                     self._below += self._shortage(record)
                     more = self._offer(record, newest, now) if offers < _MAX_OFFERS else []
                     out, offers = out + more, offers + bool(more)
                 out += self._release_if_ours(record, now)
         if offers == _MAX_OFFERS:
-            self._offer_at = now + _DRAIN_INTERVAL
+            self._offer_at = now + _BACKLOG_INTERVAL
         return out
 
     def _shortage(self, record: Record) -> list[Short]:
         places = self._places(record)
-        wanted, name = self._wanted(record, places), f"{record.key.text}@{record.sequence}"
+        wanted, name = self._wanted(record), f"{record.key.text}@{record.sequence}"
         return [Short(name, record.sequence, len(places), wanted, None, 0.0)] if len(places) < wanted else []
 
     def below(self) -> list[Short]:
@@ -225,30 +222,10 @@ class EarlierVersions:
     def _release_if_ours(self, record: Record, now: float) -> Out:
         """Let go of our own snapshot of an earlier epoch once others have it: its file is gone."""
         places = self._places(record)
-        if not self._versions.is_ours(record) or len(places) < self._wanted(record, places):
+        if not self._versions.is_ours(record) or len(places) < self._wanted(record):
             return []
         removal = RemoveCopy(record, Cause.SOURCE_DELETED, "its file was begun again")
         return self._retention.release(removal, now)
-
-    def drain(self, now: float) -> tuple[Out, list[Short], bool]:
-        """Make the offers of a drain. Also return what lacks copies, and whether more can be expected."""
-        out, below, is_coming = Out(), list[Short](), False
-        is_due = self._drain_at == NEVER or now >= self._drain_at
-        if is_due:
-            self._drain_at = now + _DRAIN_INTERVAL
-        bucket = self._placement.bucket
-        for record, newest in self._held():
-            shortage = self._shortage(record) if _is_replicated(record) else []
-            # As with newest versions, another holder repairs what is not ours.
-            if not shortage or (shortage[0].copies and record.origin != self._rules.myself().name):
-                continue
-            below += shortage
-            is_coming |= bool(self._receivers(record, newest, now)) or bucket.takes(record.kind)
-            if is_due and len(below) <= _MAX_OFFERS:
-                out += self._offer(record, newest, now)
-                if bucket.is_source_of(record.key):
-                    out.append(BucketVersionsNeeded(record.key))
-        return out, below, is_coming
 
     # --- receiving --------------------------------------------------------------------------------
 
@@ -268,10 +245,10 @@ class EarlierVersions:
     def offered(self, record: Record, is_needed: bool, sender: PeerId, refusal: str) -> tuple[Out, bool]:
         """Answer an offer; also return whether to verify its record. `refusal` is that of our rules."""
         newest = self._catalog.get(record.key)
-        if newest is None or newest.sequence <= record.sequence or not _is_replicated(record):
+        if newest is None or newest.sequence <= record.sequence:
             return [], False
         if self._is_covered(record):
-            code = "present"
+            code = "status" if self._rules.is_leaving else "present"  # A drain would count it.
         elif record.sequence <= self._history.ended_at(newest) or self._guard.is_outlived(record):
             code = "expired"
         elif is_needed or (self._rules.settings.collects and self.wants(record)):
@@ -331,7 +308,7 @@ class EarlierVersions:
                 if self._transfer.is_progressing(record, now):
                     queue.until = now + _GIVE_UP
                 if now < queue.until and not self._is_covered(record) and not self._catalog.is_unlisted(key):
-                    self._versions.expect_predecessor(record)
+                    self._versions.expect_predecessor(record, is_replicated(record))
                     out += self._history.fetch(record, now)
                     break
                 del queue.records[record]
@@ -346,7 +323,7 @@ class EarlierVersions:
     def removed(self, removal: RemoveCopy) -> Out:
         """Remember why we let an earlier version go, so that it is not fetched again."""
         record, newest = removal.record, self._catalog.get(removal.record.key)
-        if newest is None or self._catalog.unlisted(newest) or not _is_replicated(record):
+        if newest is None or self._catalog.unlisted(newest) or not is_replicated(record):
             return []
         if removal.cause is not Cause.CONTAINED and why_shrunk(record, newest) is None:
             return []

@@ -80,12 +80,20 @@ class History:
         """Return the known versions that living members hold, newest first, each with those members."""
         held, found = self._versions.held(key), []
         holders = self._holders(key)
-        for entry, record in self._known(key).items():
+        for entry, record in self.known(key).items():
             peers = [*holders.get(entry, ()), *([self._membership.me] if record in held else ())]
             peers += [BUCKET] if self._bucket.serves(record) else []
             if peers:
                 found.append((record, peers))
         return sorted(found, key=lambda version: -version[0].sequence)
+
+    def is_outnumbered(self, record: Record) -> bool:
+        """Return whether the cluster has as many later versions as `versions` keeps."""
+        newest, key = self._catalog.get(record.key) or record, record.key
+        entries = [entry for entry, peers in self._holders(key).items() if peers]
+        versions = map(version_of, (*entries, *map(entry_of, self._versions.held(key))))
+        later = {root for sequence, root in versions if sequence > record.sequence}
+        return len(later) >= max(1, newest.life.versions)
 
     def _sequences(self, key: ArtifactKey) -> range:
         """Return the sequences since the last withdrawal or expiry; none for an unlisted artifact."""
@@ -98,7 +106,7 @@ class History:
         """Return the sequence of the last withdrawal or expiry before this newest record; 0: none."""
         return max(newest.life.since, self._ended_at.get(newest.key, 0))
 
-    def _known(self, key: ArtifactKey) -> dict[bytes, Record]:
+    def known(self, key: ArtifactKey) -> dict[bytes, Record]:
         """Return the verified records of an artifact's history, by entry."""
         sequences, newest = self._sequences(key), self._catalog.get(key)
         if newest is None:
@@ -126,7 +134,7 @@ class History:
 
     def _missing(self, key: ArtifactKey) -> dict[bytes, list[PeerId]]:
         """Return the older versions that living members hold and whose records we lack, newest first."""
-        older, known = self._sequences(key)[:-1], self._known(key)
+        older, known = self._sequences(key)[:-1], self.known(key)
         missing = [
             (entry, peers)
             for entry, peers in self._holders(key).items()
@@ -211,7 +219,7 @@ class History:
         for entry in entries_of(message.entries):
             if entry[:32] not in known:
                 newest = self._catalog.with_key_hash(entry[:32])
-                known[entry[:32]] = {} if newest is None else self._known(newest.key)
+                known[entry[:32]] = {} if newest is None else self.known(newest.key)
             if (record := known[entry[:32]].get(entry)) is not None:
                 found[entry] = record.packed
         return [Send(sender, Records(tuple(found.values())), LINK)] if found else []
@@ -222,7 +230,7 @@ class History:
 
     def verified(self, record: Record) -> Out:
         """Handle an older record whose signature was verified."""
-        if not self.awaits(record) or entry_of(record) in self._known(record.key):
+        if not self.awaits(record) or entry_of(record) in self.known(record.key):
             return []
         self._remember(record)
         if not self._missing(record.key):

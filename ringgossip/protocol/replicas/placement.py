@@ -3,9 +3,12 @@
 Copies are counted per failure domain (`place`): peers in one storage group share a disk and count once.
 Neither our own failure domain nor the origin's counts (see `policy.wanting`). A "spot" is an ephemeral node
 that repair spares from holding games once a non-ephemeral ("lasting") node has them.
+
+Whatever gives up a copy (`drain`, `keep:`, `gc`, `offload`, expiry by count) counts only `staying` holders.
+Repair also counts leaving and recently lost ones, because it deletes nothing.
 """
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 from ringgossip.config.settings import PRIORITIES
 from ringgossip.content.catalog import Catalog
@@ -26,8 +29,6 @@ from ringgossip.protocol.replicas.inventory import Versions, why_shrunk
 from ringgossip.protocol.replicas.replica_map import ReplicaMap, entry_of, version_of
 from ringgossip.wire.messages import News, Offer
 
-_NORMAL, _HIGH, _CRITICAL = map(PRIORITIES.index, ("normal", "high", "critical"))
-
 
 class Placement:
     """This peer's view of all copies, its own and those of other peers."""
@@ -43,7 +44,10 @@ class Placement:
         versions: Versions,
         replica_map: ReplicaMap,
         rng: Draw,
+        older: Callable[[ArtifactKey], Iterable[Record]],
     ) -> None:
+        """`older` returns the known records of an artifact's history."""
+        self._older = older
         self._me = membership.me
         self._name = name
         self._catalog = catalog
@@ -55,8 +59,9 @@ class Placement:
         self._replica_map = replica_map
         self._rng = rng
         self.bucket = Contents(catalog, KeyHolders(membership, rules))  # counts as one lasting copy
-        self.leaving = False  # draining: this node accepts nothing new, and its own copies do not count
-        self.spares_spots = True  # False during a drain, when an ephemeral holder is better than none
+        self.draining = False  # In a drain, an ephemeral holder is better than none.
+        # The versions for which the drain finds too few members -> whether no later version can stand in.
+        self.unsecured: dict[Record, bool] = {}
         # Artifacts whose newest version no live member holds (see `survivors`), each with its fallback
         # version, or None if the artifact is lost.
         self.fallbacks: dict[ArtifactKey, Record | None] = {}
@@ -77,6 +82,28 @@ class Placement:
         mine = self._rules.myself().place
         candidates = filter(None, map(self._rules.candidate, self.living(peers)))
         return [one for one in candidates if not one.leaving and one.place != mine]
+
+    def stand_ins(self, record: Record, is_exact: bool) -> dict[PeerId, tuple[bytes, bool]]:
+        """Return the staying members whose copies could stand in for ours.
+
+        Each comes with the `entries` and `exact` of the request for its pledge.
+        """
+        ours, staying = entry_of(record), self.staying
+        if is_exact:
+            # An author holds an earlier version only until it can let go of it.
+            holders = staying(self._replica_map.holders(record))
+            return {one.peer: (ours, True) for one in holders if one.name != record.origin}
+        if not KINDS[record.kind].has_games:
+            return {one.peer: (ours, False) for one in staying(self._replica_map.confirmed(record))}
+        # A holder cannot know which games we have, so we name a version whose record shows that it has them.
+        known = (record, self._catalog.get(record.key) or record, *self._older(record.key))
+        roots = {one.root for one in known if one.sequence >= record.sequence and not why_shrunk(record, one)}
+        return {
+            one.peer: (entry, True)
+            for entry, peers in sorted(self._replica_map.versions_of(record.key.hash).items())
+            if version_of(entry)[1] in roots
+            for one in staying(peers)
+        }
 
     def held_sequence(self, key: ArtifactKey) -> int:
         """Return the sequence of the newest version held here; 0 if there is none."""
@@ -105,6 +132,10 @@ class Placement:
         """Return whether the bucket has this version, or a later one that has its data."""
         return self.bucket.has_exactly(record) if self.is_irreplaceable(record) else self.bucket.has(record)
 
+    def is_backed_up(self, record: Record) -> bool:
+        """Like `in_bucket`, for giving up a copy: a living member must be able to read the bucket."""
+        return self.in_bucket(record) and self.bucket.key_holders.can_read(record.kind)
+
     def holders(self, record: Record) -> list[PeerId]:
         """Like `confirmed`, including this peer."""
         holders = [peer for peer in self.confirmed(record) if peer != self._me]
@@ -130,8 +161,8 @@ class Placement:
     # --- counting copies --------------------------------------------------------------------------
 
     def _places(self, record: Record) -> dict[object, None]:
-        """Return the failure domains whose copies count."""
-        places: dict[object, None] = {BUCKET: None} if self._is_in_bucket(record) else {}
+        """Return the failure domains whose copies count for repair."""
+        places: dict[object, None] = {BUCKET: None} if self.bucket.has(record) else {}
         there = self._membership.alive()
         for peer in self._replica_map.confirmed(record):
             candidate = self._rules.candidate(peer)
@@ -143,9 +174,6 @@ class Placement:
         if origin is not None:
             places.pop(origin.place, None)
         return places
-
-    def _is_in_bucket(self, record: Record) -> bool:
-        return self.bucket.has(record) if self.spares_spots else self.bucket.is_confirmed(record)
 
     def _origin(self, record: Record) -> Candidate | None:
         home = self._membership.peer_named(record.origin)
@@ -161,32 +189,24 @@ class Placement:
         return candidate is not None and not candidate.ephemeral
 
     def is_safe(self, record: Record) -> bool:
-        """Return whether one lasting or any two living nodes hold this or a later version.
+        """Return whether one lasting or any two staying nodes hold this or a later version.
 
         Copies on the author's disk do not count, and nodes that share a disk count once.
         """
-        origin, alive = self._origin(record), self._membership.alive()
-        places: dict[object, None] = {}
-        for peer in self.holders(record):
-            holder = self._rules.candidate(peer) if peer in alive else None
-            if holder is None or (origin is not None and holder.place == origin.place):
-                continue
-            if not holder.ephemeral:
-                return True
-            places[holder.place] = None
-        return len(places) >= 2 or self.in_bucket(record)
+        origin, peers = self._origin(record), self.holders(record)
+        ours = [self._rules.myself()] if self._me in peers and not self._rules.is_leaving else []
+        holders = [one for one in (*self.staying(peers), *ours) if not origin or one.place != origin.place]
+        is_spread = len({one.place for one in holders}) >= 2
+        return is_spread or any(not one.ephemeral for one in holders) or self.is_backed_up(record)
 
     def wanted(self, record: Record) -> int:
         """Return the target number of copies in other failure domains."""
-        holders = self.bucket.key_holders
-        if not self.spares_spots and self.bucket.is_confirmed(record) and holders.is_trusted(record.kind):
-            return 0  # A drain is satisfied with the bucket, so that the last node can leave too.
         copies = self._rules.settings.copies_of(record.kind)
         if record.origin == self._name:
             copies = max(copies, self._rules.plan(record.kind).copies)
-        elif not self.leaving:
+        else:
             copies = max(0, copies - 1)  # Our own copy counts toward the target.
-        if not self.spares_spots or not self.is_archived(record):
+        if not self.is_archived(record):
             return copies
         # Copies that only ephemeral nodes could hold are not missing.
         census = self._rules.census_of(record)
@@ -266,13 +286,12 @@ class Placement:
         me, copies = self._rules.myself(), self._rules.settings.copies_of(record.kind)
         if not me.zone or not copies or self._catalog.is_unlisted(record.key):
             return []
-        holders = (peer for peer in self.living(self.confirmed(record)) if peer != self._me)
-        others = [one for one in map(self._rules.candidate, holders) if one is not None]
+        others = self.staying(self.confirmed(record))
         zone = self._home_zone(record, others)
-        outside = (one for one in others if one.is_outside(zone) and one.place != me.place)
+        outside = (one for one in others if one.is_outside(zone))
         if not me.is_outside(zone) or any(me.ephemeral or not one.ephemeral for one in outside):
             return []
-        lasting = (one for one in self.receivers(record) if not one.ephemeral and one.place != me.place)
+        lasting = self.staying(one.peer for one in self.receivers(record) if not one.ephemeral)
         chosen = self._rules.pullers(record)
         return sorted((one.peer for one in lasting if one.is_outside(zone)), key=lambda it: it not in chosen)
 
@@ -290,7 +309,7 @@ class Placement:
         if record == newest and origin is not None and origin in there and self._may_hold(origin, record):
             return False
         others = [peer for peer in self._replica_map.confirmed(record) if peer in there and peer != self._me]
-        return not others if self.leaving else all(self._me < peer for peer in others)
+        return all(self._me < peer for peer in others)
 
     def _may_hold(self, origin: PeerId, record: Record) -> bool:
         """Return whether an author may still have its version; not after it offloaded or deleted the file."""
@@ -301,7 +320,7 @@ class Placement:
     def receivers(self, record: Record) -> list[Candidate]:
         """Return the live peers that we may push this version to, whether or not they already hold it."""
         me, set_ = self._rules.myself(), self._rules.catalog.set_of(record)
-        found, archived = [], self.spares_spots and self.is_archived(record)
+        found, archived = [], not self.draining and self.is_archived(record)
         for peer in self._membership.alive():
             candidate = None if peer == self._me else self._rules.candidate(peer, set_)
             if candidate is None or candidate.name == record.origin:
@@ -356,9 +375,9 @@ class Placement:
         peer = pool[self._rng.getrandbits(16) % len(pool)]
         return self.offer_to(peer, record, insist=peer not in chosen)
 
-    def offer_to(self, peer: PeerId, record: Record, insist: bool) -> Out:
+    def offer_to(self, peer: PeerId, record: Record, insist: bool, priority: str = "normal") -> Out:
         """Offer a version to one peer. `insist`: it takes the version even if it was not chosen."""
-        offer = Offer(entry_of(record), _NORMAL, insist, 0)
+        offer = Offer(entry_of(record), PRIORITIES.index(priority), insist, 0)
         return self._unsent.say(peer, News((record.packed,))) + self._unsent.say(peer, offer)
 
     def _is_spot(self, peer: PeerId, kind: str) -> bool:
@@ -373,9 +392,7 @@ class Placement:
         `insist`: also offer it to peers that the placement rules did not choose, at high priority.
         `linked`: offer it only to peers with an open link, which can download it immediately.
         """
-        places = self._places(record)
-        holders = self._rules.census_of(record).holders(record.key.hash, record.origin)
-        chosen = {candidate.peer for candidate in holders}
+        places, chosen = self._places(record), self._rules.pullers(record)
         pool = {
             candidate.peer: candidate
             for candidate in self.receivers(record)
@@ -384,13 +401,9 @@ class Placement:
             and (insist or candidate.peer in chosen)
             and (self._dialing.linked(candidate.peer) or not linked)
         }
-        weights = {peer: push_weight(candidate).value for peer, candidate in pool.items()}
-        order = sample(weights, len(weights), self._rng)
-        # Ephemeral peers last; within each group, the peers chosen by the placement rules first.
-        order.sort(key=lambda peer: (pool[peer].ephemeral, peer not in chosen))
-        priority = _NORMAL if not insist else _CRITICAL if self.leaving else _HIGH
+        priority = "normal" if not insist else "critical" if self.draining else "high"
         out: Out = []
-        for peer in order:
+        for peer in self.in_order_of_offers(record, pool.values()):
             if count <= 0:
                 break
             if pool[peer].place in places:
@@ -398,6 +411,11 @@ class Placement:
             places[pool[peer].place] = None
             tried[peer] = None
             count -= 1
-            out += self._unsent.say(peer, News((record.packed,)))
-            out += self._unsent.say(peer, Offer(entry_of(record), priority, insist, 0))
+            out += self.offer_to(peer, record, insist, priority)
         return out
+
+    def in_order_of_offers(self, record: Record, receivers: Iterable[Candidate]) -> list[PeerId]:
+        """Draw an order by weight: leaving and ephemeral peers last, and in each group chosen ones first."""
+        pool, chosen = {one.peer: one for one in receivers}, self._rules.pullers(record)
+        order = sample({peer: push_weight(one).value for peer, one in pool.items()}, len(pool), self._rng)
+        return sorted(order, key=lambda peer: (pool[peer].leaving, pool[peer].ephemeral, peer not in chosen))

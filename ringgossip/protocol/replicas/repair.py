@@ -1,6 +1,6 @@
-"""Make more copies of what this peer holds: repair, drain, and tracking of a strategy's initial pushes."""
+"""Make more copies of what this peer holds: repair, and tracking of a strategy's initial pushes."""
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 
 from ringgossip._base.text import names_text
@@ -11,24 +11,20 @@ from ringgossip.events import (
     DataSyncCompleted,
     DataSyncFailed,
     DataSyncStarted,
-    DrainCompleted,
 )
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.context import Context
-from ringgossip.protocol.core import NEVER, DrainAnswered, Out, Tell
+from ringgossip.protocol.core import NEVER, Out, Tell
 from ringgossip.protocol.policy.weights import endangerment
-from ringgossip.protocol.replicas.earlier import EarlierVersions
-from ringgossip.protocol.replicas.handover import Handover
-from ringgossip.protocol.requests.answers import DrainReport, Short, config_key
+from ringgossip.protocol.requests.answers import Short, config_key
 from ringgossip.strategies import Plan
 
 # --- repair -----------------------------------------------------------------------------------
 # A new version is offered immediately to the peers that `rules` chooses. While it has too few copies it is
 # offered again in each cycle of its plan, the most endangered version first: to its chosen holders, or under
-# a write-through plan to any eligible peer. A drain suspends these cycles until its deadline, and keeps few
-# offers in flight so that a slow uplink carries the most endangered data first.
+# a write-through plan to any eligible peer. A drain suspends these cycles.
 #
 # The chosen holders may be unreachable: two peers that both cannot accept connections never link. So if no
 # peer is downloading a version, and it has no copy after half a cycle or too few after two cycles, it is
@@ -46,10 +42,6 @@ _ONLY_HERE = 600.0  # seconds without another copy until our own artifact degrad
 # than an operator's reaction to the alarm.
 _OUT_OF_REACH_ALONE = 0.5
 _OUT_OF_REACH = 2.0
-# Limits on the artifacts and bytes in flight during a drain.
-_DRAIN_ITEMS = 256
-_DRAIN_BYTES = 2 * 2**20
-_EARLIER_INTERVAL = 0.5
 
 
 @dataclass(slots=True, eq=False)
@@ -61,40 +53,20 @@ class _Item:
     copies: int
     quality: float | None
     tried: dict[PeerId, None] = field(default_factory=dict)
-    declined: dict[PeerId, None] = field(default_factory=dict)  # the peers in `tried` that declined
     offered_at: float = -NEVER
     copied_at: float = -NEVER  # when another node last had, or confirmed, any version of the artifact
 
-    def begin_round(self) -> None:
-        """Start a new round of offers, in which every peer may be tried again."""
-        self.tried.clear()
-        self.declined.clear()
 
-
-@dataclass(slots=True)
-class _Drain:
-    """A running drain. Requests that overlap share it, and each is answered by its own deadline."""
-
-    began: float
-    deadlines: dict[int, float] = field(default_factory=dict)  # by ticket
-    awaits_more: dict[int, bool] = field(default_factory=dict)  # by ticket: more is about to be published
-    copied: int = 0
-    counted: set[ArtifactKey] = field(default_factory=set)  # the newest versions in `copied`
-    window: dict[ArtifactKey, _Item] = field(default_factory=dict)
-    bare_left: bool = False  # whether an artifact with no other copy is still waiting for a drain slot
-    check_at: float = NEVER
-    # The earlier versions of databases that lack copies, whether more are coming, and when to count again.
-    earlier: list[Short] = field(default_factory=list)
-    awaits_earlier: bool = False
-    earlier_at: float = -NEVER
+def quality_of(record: Record) -> float | None:
+    """Return the `quality` in a version's metadata, if it is a number."""
+    quality = record.metadata.get("quality")
+    return quality if isinstance(quality, int | float) and not isinstance(quality, bool) else None
 
 
 class Repair:
-    """The state machine that offers under-replicated versions, raises copy alarms, and drains."""
+    """The state machine that offers under-replicated versions, and raises copy alarms."""
 
-    def __init__(self, context: Context, earlier: EarlierVersions, is_uploading: Callable[[], bool]) -> None:
-        self._earlier = earlier
-        self._handover = Handover(context)
+    def __init__(self, context: Context) -> None:
         self._settings = context.settings.replicas
         self._placement = context.placement
         self._rules = context.rules
@@ -103,8 +75,6 @@ class Repair:
         self._rng = context.rng
         self._items: dict[ArtifactKey, _Item] = {}
         self._alarmed: dict[str, int] = {}  # kind -> the number of copies that clears the alarm
-        self._drain: _Drain | None = None
-        self._is_uploading = is_uploading  # to the bucket; a drain waits for that too
         self._scan: Iterator[Record] | None = None
         # Versions with no copy outside their author's zone -> 0 in the first cycle, then 1 + offers made.
         self._confined: dict[Record, int] = {}
@@ -120,8 +90,7 @@ class Repair:
         if item is None:
             return []
         missing = self._rules.plan(record.kind).copies - item.copies
-        out = self._placement.offer(record, missing, item.tried, insist=True) if missing > 0 else []
-        return out + self.continue_drain(now)
+        return self._placement.offer(record, missing, item.tried, insist=True) if missing > 0 else []
 
     def copied(self, key: ArtifactKey, now: float) -> Out:
         """Handle a peer's confirmation of a copy."""
@@ -130,24 +99,13 @@ class Repair:
             return []
         item.copied_at = now
         self._recount(item.record, now)
-        return self._clear_alarm(item.record.kind) + self.continue_drain(now)
+        return self._clear_alarm(item.record.kind)
 
-    def refused(self, key: ArtifactKey, peer: PeerId, now: float) -> Out:
-        """Handle a declined offer: offer to the next peer now if draining, else in the next cycle.
-
-        Only the first refusal of a peer that we offered it to counts. Once all peers have declined, the next
-        round waits for its timer.
-        """
-        self._handover.refused(key, peer)
+    def refused(self, key: ArtifactKey, peer: PeerId) -> None:
+        """Handle a declined offer: the next cycle offers the version again."""
         item = self._items.get(key)
-        if item is None or peer not in item.tried or peer in item.declined:
-            return []
-        item.declined[peer] = None
-        if self._drain is None:
+        if item is not None and peer in item.tried:
             item.offered_at = -NEVER
-        elif key in self._drain.window:
-            return self._placement.offer(item.record, 1, item.tried, insist=True)
-        return []
 
     def gone(self, key: ArtifactKey) -> None:
         """Stop tracking an artifact that we no longer hold, or that is no longer listed."""
@@ -171,23 +129,17 @@ class Repair:
             self._items.pop(key, None)
             return None
         if item is None or item.record != record:
-            quality = record.metadata.get("quality")
-            known = quality if isinstance(quality, int | float) and not isinstance(quality, bool) else None
             # A new version of an under-replicated artifact inherits how long that has lasted.
             since, copied_at = (now, now) if item is None else (item.since, item.copied_at)
-            item = self._items[key] = _Item(record, since, copies, known, copied_at=copied_at)
+            item = self._items[key] = _Item(record, since, copies, quality_of(record), copied_at=copied_at)
         return item
 
     # --- the cycle --------------------------------------------------------------------------------
 
     def wake(self, now: float) -> Out:
-        """Scan the next batch of holdings, offer under-replicated versions, and continue a drain."""
-        out: Out = []
-        if now >= self._scan_at:
-            out += self._cycle(now)
-        return out + self.continue_drain(now)
-
-    def _cycle(self, now: float) -> Out:
+        """Scan the next batch of holdings, and offer under-replicated versions."""
+        if now < self._scan_at:
+            return []
         if self._scan is None:
             self._scan = iter(self._versions.all_visible())
         for _ in range(self._settings.scan_batch):
@@ -195,7 +147,7 @@ class Repair:
             if record is None:
                 # Jitter, so that peers that started together do not scan in lockstep.
                 self._scan, self._scan_at = None, now + self._interval() * (0.9 + 0.1 * self._rng.random())
-                again = [] if self._drain is not None else self._offer_again(now)
+                again = [] if self._placement.draining else self._offer_again(now)
                 return again + self._offer_outside() + self._alarm(now)
             self._recount(record, now)
             if self._placement.outside_receivers(record):
@@ -218,7 +170,7 @@ class Repair:
             if now < item.offered_at + 0.9 * plan.interval:
                 continue
             offered += 1
-            item.begin_round()
+            item.tried.clear()
             item.offered_at = now
             urgent = plan.copies - item.copies
             if self._out_of_reach(item, plan, now):
@@ -248,13 +200,13 @@ class Repair:
         timeout = plan.interval * (_OUT_OF_REACH if item.copies else _OUT_OF_REACH_ALONE)
         return now >= item.since + timeout and not self._serving.is_pulled(item.record.root)
 
-    def _in_order(self, now: float, items: Iterable[_Item] | None = None) -> list[_Item]:
-        """Return `items` (default: all under-replicated versions), the most endangered first."""
+    def _in_order(self, now: float) -> list[_Item]:
+        """Return the under-replicated versions, the most endangered first."""
 
         def danger(item: _Item) -> tuple[int, float, float]:
             return endangerment(item.copies, item.quality, now - item.since)
 
-        return sorted(self._items.values() if items is None else items, key=danger)
+        return sorted(self._items.values(), key=danger)
 
     # --- the alarm -------------------------------------------------------------------------------------
 
@@ -352,121 +304,13 @@ class Repair:
             for item in self._in_order(now)
         ]
 
-    # --- the drain ---------------------------------------------------------------------------------------
-
-    def drain(self, ticket: int, seconds: float, now: float, awaits_more: bool = False) -> Out:
-        """Start copying our holdings to other peers; `DrainAnswered` follows when done or after `seconds`.
-
-        With `awaits_more` the drain is not done before this is called again for the ticket, without it.
-        """
-        self._placement.spares_spots = False
-        for record in self._versions.all_visible():
-            self._recount(record, now)
-        for item in self._items.values():
-            item.begin_round()
-            item.offered_at = -NEVER
-        self._drain = self._drain or _Drain(now)
-        self._drain.deadlines[ticket] = now + seconds
-        self._drain.awaits_more[ticket] = awaits_more
-        self._drain.earlier_at = now
-        self._placement.leaving = True
-        self._handover.begin()
-        return self.continue_drain(now)
-
-    @property
-    def draining(self) -> bool:
-        """Whether a drain is under way."""
-        return self._drain is not None
-
-    def continue_drain(self, now: float) -> Out:
-        """Make the next offers of a drain, or end it; does nothing if there is none."""
-        drain = self._drain
-        if drain is None:
-            return []
-        for key in list(drain.window):
-            item = self._items.get(key)
-            if item is None or item.copies >= self._placement.attainable(item.record):
-                del drain.window[key]
-                drain.copied += 1
-                drain.counted.add(key)
-            else:
-                drain.window[key] = item  # It may be a newer version by now.
-        out: Out = []
-        if now >= drain.earlier_at:
-            before = len(drain.earlier)
-            out, drain.earlier, drain.awaits_earlier = self._earlier.drain(now)
-            drain.copied += max(0, before - len(drain.earlier))
-            drain.earlier_at = now + _EARLIER_INTERVAL
-            offers, handed_over = self._handover.advance(now)
-            out += offers
-            drain.copied += sum(key not in drain.counted and key not in drain.window for key in handed_over)
-        if now >= max(drain.deadlines.values()):
-            return self._end_drain(now)
-        # Refill only a half-empty window: sorting is costly, and exact order gains little.
-        bare = sum(not item.copies for item in drain.window.values()) if drain.bare_left else _DRAIN_ITEMS
-        if min(len(drain.window), bare) < _DRAIN_ITEMS // 2:
-            self._refill(drain)
-            awaits_more = any(drain.awaits_more[ticket] for ticket in drain.deadlines)
-            awaits_more = awaits_more or drain.awaits_earlier or self._handover.is_pending
-            if not drain.window and not (awaits_more or self._is_uploading()):
-                return self._end_drain(now)
-        drain.check_at = drain.earlier_at
-        window = self._in_order(drain.began, drain.window.values())
-        out += self._serving.give_first([item.record.root for item in window], now)
-        for item in window:
-            if now >= item.offered_at + self._settings.drain_patience:
-                out += self._offer_to_next(item)
-                item.offered_at = now
-            drain.check_at = min(drain.check_at, item.offered_at + self._settings.drain_patience)
-        for ticket, deadline in list(drain.deadlines.items()):
-            if now >= deadline:
-                del drain.deadlines[ticket]
-                out.append(DrainAnswered(ticket, self._report(drain, now)))
-        return out
-
-    def _report(self, drain: _Drain, now: float) -> DrainReport:
-        return DrainReport(drain.copied, (*drain.earlier, *self.below(now)), now - drain.began)
-
-    def _refill(self, drain: _Drain) -> None:
-        # An artifact with one copy can spread from there, so it yields its slot to those with none.
-        drain.window = {key: item for key, item in drain.window.items() if not item.copies}
-        size = sum(item.record.size for item in drain.window.values())
-        drain.bare_left = False
-        for item in self._in_order(drain.began):
-            if item.record.key in drain.window or item.copies >= self._placement.attainable(item.record):
-                continue
-            if len(drain.window) >= _DRAIN_ITEMS or size >= _DRAIN_BYTES:
-                drain.bare_left = not item.copies
-                return
-            drain.window[item.record.key] = item
-            size += 0 if item.copies else item.record.size
-
-    def _offer_to_next(self, item: _Item) -> Out:
-        """Offer an item to one more peer. After all were tried, start over: one may have space by now."""
-        offers = self._placement.offer(item.record, 1, item.tried, insist=True)
-        if not offers and item.tried:
-            item.begin_round()
-            offers = self._placement.offer(item.record, 1, item.tried, insist=True)
-        return offers
-
-    def _end_drain(self, now: float) -> Out:
-        drain = self._drain
-        assert drain is not None
-        self._drain = None
-        self._placement.leaving = False
-        self._handover.end()
-        over = self._serving.give_first([], now)
-        report = self._report(drain, now)
-        self._placement.spares_spots = True
-        names = tuple(short.artifact for short in report.below)
-        answers = (DrainAnswered(ticket, report) for ticket in drain.deadlines)
-        return [*over, *answers, Tell(DrainCompleted(drain.copied, names))]
+    def short_since(self, key: ArtifactKey, now: float) -> float:
+        """Return since when an artifact has lacked copies; `now` if it is not known to."""
+        return self._items[key].since if key in self._items else now
 
     def next_wakeup(self) -> float:
         """Return the nearest deadline."""
-        if self._drain is None:
-            return self._scan_at
-        return min(self._scan_at, self._drain.check_at, *self._drain.deadlines.values())
+        return self._scan_at
 
 
 # --- pushes -----------------------------------------------------------------------------------

@@ -1,7 +1,7 @@
 """Evict copies that exceed the `keep:` rules, once enough other holders pledge to keep theirs.
 
 A pledge is a holder's promise, sent on its own link after a check of the file, to keep its verified copy for
-ten minutes. A holder that is itself evicting that version refuses, so two peers never rely on each other.
+ten minutes. A holder that is leaving, or evicting that version, refuses: two peers never rely on each other.
 This node's own publications are never evicted. `guard.py` decides how many pledges a removal needs.
 
 Older versions kept next to a newer one (`name@sequence`) count against `keep:` like any other; otherwise one
@@ -41,9 +41,9 @@ _DIALED = 3  # holders to connect to, if none is linked
 _UNDELIVERED = "`deliver:` still needs it"
 _REMEDIES = {
     LAST_OUTSIDE: "let a lasting node outside that zone `want:` it, or let it expire with `retention:`",
+    ONLY_EPHEMERAL: "add a lasting node or a bucket that takes it, or let it expire with `retention:`",
     _UNDELIVERED: "see the problem of that delivery",
 }
-_REMEDY = "add a lasting node or a bucket, lower `copies`, or let it expire with `retention:`"
 
 
 @dataclass(slots=True, eq=False)
@@ -52,7 +52,7 @@ class _Eviction:
 
     removal: RemoveCopy
     until: float
-    asked: dict[PeerId, None]
+    asked: dict[PeerId, bytes]  # -> the entry of the version that would stand in for ours
     pledged: dict[PeerId, None] = field(default_factory=dict)
 
 
@@ -92,7 +92,8 @@ class Retention:
         record, guard = removal.record, self._guard
         if not guard.obstacle(removal, now):
             return [removal]
-        entry, holders = entry_of(record), guard.other_holders(record)
+        stand_ins = self._placement.stand_ins(record, guard.needs_exact(record))
+        entry, holders = entry_of(record), list(stand_ins)
         if guard.obstacle(replace(removal, holders=tuple(holders)), now):
             return []
         linked = [peer for peer in holders if self._dialing.linked(peer)]
@@ -102,9 +103,9 @@ class Retention:
         leaving = self._leaving.get(entry)
         if leaving is None or leaving.removal != removal or now >= leaving.until:
             leaving = self._leaving[entry] = _Eviction(removal, now + _TIMEOUT, {})
-        new = [peer for peer in linked if peer not in leaving.asked]
-        leaving.asked |= dict.fromkeys(new)
-        return [Send(peer, PledgeWanted(entry, guard.needs_exact(record)), LINK) for peer in new]
+        new = {peer: stand_ins[peer] for peer in linked if leaving.asked.get(peer) != stand_ins[peer][0]}
+        leaving.asked |= {peer: theirs for peer, (theirs, _) in new.items()}
+        return [Send(peer, PledgeWanted(*wanted), LINK) for peer, wanted in new.items()]
 
     def pledge_verified(self, record: Record, now: float) -> bool:
         """Pledge a copy that was just hashed; return False if the pledge must be refused."""
@@ -152,10 +153,19 @@ class Retention:
             problem(
                 "keep_blocked",
                 f"`keep:` cannot evict {names_text([record.key.text for record in records])}: {obstacle}",
-                _REMEDIES.get(obstacle, _REMEDY),
+                _REMEDIES.get(obstacle) or self._remedy(records),
             )
             for obstacle, records in blocked.items()
         ]
+
+    def _remedy(self, records: list[Record]) -> str:
+        """Return the advice for copies that have too few other holders."""
+        holders = ((one, self._placement.staying(self._guard.other_holders(one))) for one in records)
+        has_replica = any(holder.name != one.origin for one, others in holders for holder in others)
+        return (
+            f"add a node that wants it, {'lower `copies`, ' if has_replica else ''}or let it expire with "
+            "`retention:`; its author, leaving nodes and the bucket do not count"
+        )
 
     def _beyond(self) -> list[tuple[Record, str]]:
         """Return the copies that are beyond a rule and that no peer is pulling, each with the reason."""
@@ -183,7 +193,7 @@ class Retention:
                 kept: list[tuple[bytes, Record]] = []
                 refused: list[bytes] = []
                 for entry in entries_of(message.entries):
-                    if (held := self._pledge(entry, message.exact, now)) is None:
+                    if (held := self._pledge(entry, message.exact, now, message.binding)) is None:
                         refused.append(entry)
                     else:
                         kept.append((entry, held))
@@ -196,24 +206,23 @@ class Retention:
                 return out
         return []
 
-    def _pledge(self, entry: bytes, exact: bool, now: float) -> Record | None:
+    def _pledge(self, entry: bytes, exact: bool, now: float, binding: bool = True) -> Record | None:
         held = self._versions.stays(entry) if exact else self._placement.held_version(entry)
-        if held is None or (not exact and _is_later_epoch(held, entry)):
+        if held is None or self._rules.is_leaving or (not exact and _is_later_epoch(held, entry)):
             return None
         ours = entry_of(held)
         if ours in self._leaving and now < self._leaving[ours].until:
             return None
-        return held if self._guard.pledge(held, now + self._settings.pledge, now) else None
+        return held if not binding or self._guard.pledge(held, now + self._settings.pledge, now) else None
 
     def _receive_pledge(self, entry: bytes, sender: PeerId, now: float) -> Out:
-        leaving = self._leaving.get(entry)
-        if leaving is None or now >= leaving.until:
-            return []
-        if sender not in leaving.asked:
-            return []  # we did not request a pledge from this peer
-        leaving.pledged[sender] = None
-        removal = replace(leaving.removal, holders=tuple(leaving.pledged))
-        return [] if self._guard.obstacle(removal, now) else [removal]
+        out: Out = []
+        for leaving in self._leaving.values():
+            if leaving.asked.get(sender) == entry and now < leaving.until:
+                leaving.pledged[sender] = None
+                removal = replace(leaving.removal, holders=tuple(leaving.pledged))
+                out += [] if self._guard.obstacle(removal, now) else [removal]
+        return out
 
 
 def _is_later_epoch(held: Record, entry: bytes) -> bool:

@@ -55,11 +55,11 @@ class Verification:
     # --- the requester --------------------------------------------------------------------------
 
     def eligible(self, kind: str, record: Record | None = None) -> list[Candidate]:
-        """Return the living, lasting members on other disks that can verify, and hold or may take a copy."""
+        """Return the staying, lasting members that can verify, and hold or may take a copy."""
         me, found = self._rules.myself(), []
-        for peer in self._membership.alive():
-            member, candidate = self._membership.member(peer), self._rules.candidate(peer)
-            if member is None or candidate is None or candidate.ephemeral or candidate.place == me.place:
+        for candidate in self._placement.staying(self._membership.alive()):
+            peer = candidate.peer
+            if (member := self._membership.member(peer)) is None or candidate.ephemeral:
                 continue
             holds = record is not None and self._replica_map.has_copy(peer, record)
             reader = candidate.reader

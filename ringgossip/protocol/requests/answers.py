@@ -140,6 +140,7 @@ class DrainReport:
     copied: int
     below: tuple[Short, ...]
     duration: float
+    not_covered: tuple[str, ...] = ()  # versions that need no copies, and that no staying member holds
 
 
 # --- the requests of `PeerCore.request` -----------------------------------------------------------

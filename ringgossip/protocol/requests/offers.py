@@ -101,8 +101,6 @@ class Fetching:
 
     def refusal(self, peer: PeerId, record: Record) -> str:
         """Return the code with which `peer` would refuse a request for this version; empty if none."""
-        if peer == self._me and self._placement.leaving:
-            return "status"
         if code := self._rules.read_refusal(peer, record):
             return code
         if peer == self._me and not self._transfer.quotas.verdict(record):

@@ -1,0 +1,430 @@
+"""The drain: get what this node holds onto nodes that stay, so that its machine may be destroyed.
+
+- The node first becomes *leaving*: it advertises that, and refuses all pledges. It then counts only holders
+  that answer a request for a pledge. Of two nodes that drain at once, at most one can count the other, and
+  then the other's drain covers that copy.
+- It covers the versions held at its start and our later publications, unless they have ended.
+- Our own versions need their target number of copies. Any other needs one, whose holder repairs the rest. The
+  confirmed bucket is enough for both, so that the last nodes can leave too.
+- Few offers are in flight, so that a slow uplink carries the most endangered data first.
+"""
+
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from typing import Final
+
+from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.events import DrainCompleted
+from ringgossip.identity import PeerId
+from ringgossip.kinds import KINDS
+from ringgossip.problems import Problem, problem
+from ringgossip.protocol.bucket.contents import BUCKET
+from ringgossip.protocol.context import Context
+from ringgossip.protocol.core import NEVER, BucketVersionsNeeded, DrainAnswered, Out, Tell
+from ringgossip.protocol.policy.eligibility import Candidate
+from ringgossip.protocol.policy.weights import endangerment
+from ringgossip.protocol.replicas.earlier import EarlierVersions, is_replicated
+from ringgossip.protocol.replicas.guard import Guard
+from ringgossip.protocol.replicas.handover import Handover
+from ringgossip.protocol.replicas.history import History
+from ringgossip.protocol.replicas.inventory import Reason
+from ringgossip.protocol.replicas.repair import Repair, quality_of
+from ringgossip.protocol.replicas.replica_map import entries_of, entry_of, parts_of
+from ringgossip.protocol.requests.answers import DrainReport, Short
+from ringgossip.protocol.timers import Deadlines
+from ringgossip.wire.messages import EarlierOffer, Pledged, PledgeWanted
+
+# Limits on the versions and bytes in flight.
+_WINDOW_ITEMS: Final = 256
+_WINDOW_BYTES: Final = 2 * 2**20
+_TICK: Final = 0.5  # seconds between checks of the members that we rely on, and of the handover
+_BATCH: Final = 1000  # artifacts counted per input
+
+
+@dataclass(slots=True, eq=False)
+class _Item:
+    """A version that the drain covers."""
+
+    record: Record
+    since: float  # when it began to lack copies
+    is_exact: bool  # No later version can stand in for it.
+    copies: int = 0  # the failure domains that have confirmed it
+    expected: int = 0  # the same, with the holders whose answer is not overdue
+    expected_at_first: int | None = None
+    asked: dict[PeerId, tuple[bytes, float]] = field(default_factory=dict)  # -> the last entry, and when
+    answers: dict[PeerId, bool] = field(default_factory=dict)  # Silence counts as a refusal.
+    tried: dict[PeerId, bool] = field(default_factory=dict)  # this round's offers -> whether declined
+    offered_at: float = -NEVER
+
+
+@dataclass(slots=True)
+class _Run:
+    """A running drain. Requests that overlap share it, and each is answered by its own deadline."""
+
+    began: float
+    deadlines: dict[int, float] = field(default_factory=dict)  # by ticket
+    awaits_more: dict[int, bool] = field(default_factory=dict)  # by ticket: more is about to be published
+    items: dict[bytes, list[_Item]] = field(default_factory=dict)  # by key hash
+    recount: Deadlines = field(default_factory=Deadlines)  # by key hash
+    # Each of these four is a subset of the one before.
+    short: dict[_Item, None] = field(default_factory=dict)  # too few copies
+    pending: dict[_Item, None] = field(default_factory=dict)  # more are possible
+    to_offer: dict[_Item, None] = field(default_factory=dict)  # the present holders are too few for that
+    window: dict[_Item, None] = field(default_factory=dict)  # being offered
+    bare_left: bool = False  # whether a version with no other copy is waiting for the window
+    relied_on: dict[PeerId, None] = field(default_factory=dict)
+    copied: set[Record] = field(default_factory=set)
+    questions: dict[tuple[PeerId, bool], list[bytes]] = field(default_factory=dict)  # by (holder, exact)
+    tick_at: float = -NEVER
+    wake_at: float = NEVER
+
+
+class Drain:
+    """The state machine that drains this node, and keeps it leaving afterwards."""
+
+    def __init__(
+        self,
+        context: Context,
+        guard: Guard,
+        history: History,
+        earlier: EarlierVersions,
+        repair: Repair,
+        is_uploading: Callable[[], bool],
+    ) -> None:
+        self._context = context
+        self._settings = context.settings.replicas
+        self._rules = context.rules
+        self._placement = context.placement
+        self._guard = guard
+        self._history = history
+        self._earlier = earlier
+        self._repair = repair
+        self._is_uploading = is_uploading  # to the bucket; a drain waits for that too
+        self._handover = Handover(context)
+        self._run: _Run | None = None
+        self._stays_at = NEVER  # when this node is no longer leaving
+
+    # --- inputs -----------------------------------------------------------------------------------
+
+    def begin(self, ticket: int, seconds: float, now: float, awaits_more: bool = False) -> Out:
+        """Start copying our holdings to other peers; `DrainAnswered` follows when done or after `seconds`.
+
+        With `awaits_more` the drain is not done before this is called again for the ticket, without it.
+        """
+        out, self._placement.draining = self._set_leaving(True, now), True
+        run = self._run = self._run or _Run(now)
+        if ticket not in run.deadlines:
+            held = sorted(self._context.inventory.versions(), key=lambda one: not self._is_own(one))
+            for key in dict.fromkeys(record.key for record in held):
+                self._cover(run, key, now)
+        run.deadlines[ticket], run.awaits_more[ticket], run.tick_at = now + seconds, awaits_more, now
+        self._handover.begin()
+        return out + self.wake(now)
+
+    def published(self, key: ArtifactKey, now: float) -> None:
+        """Cover a new version of ours."""
+        if self._run is not None:
+            self._cover(self._run, key, now)
+
+    def changed(self, key_hash: bytes, now: float) -> None:
+        """Count an artifact again, because a peer or the bucket has a new copy."""
+        if self._run is not None and key_hash in self._run.items:
+            self._run.recount.set(("", key_hash), now)
+            self._run.wake_at = now
+
+    def pledged(self, message: Pledged, sender: PeerId, now: float) -> None:
+        """Handle a holder's answer."""
+        for entry in entries_of(message.entries):
+            for item in self._run.items.get(entry[:32], ()) if self._run else ():
+                if sender in item.asked and item.asked[sender][0] == entry:
+                    item.answers[sender] = message.granted
+                    self.changed(entry[:32], now)
+
+    def offer_answered(self, entry: bytes, peer: PeerId, code: str, now: float) -> Out:
+        """Handle the answer to an offer. After a peer's first refusal, the next peer gets one at once."""
+        run, out = self._run, Out()
+        if run is None or not code:
+            return out
+        for item in (one for one in run.items.get(entry[:32], ()) if entry_of(one.record) == entry):
+            if code != "present":
+                self._handover.refused(item.record.key, peer)
+                if item.tried.get(peer) is False and item in run.window:
+                    item.tried[peer] = True
+                    out += self._offer(item)
+            elif peer in item.tried and peer not in item.asked and self._is_earlier(item):
+                item.answers[peer] = True  # It has the data in other versions, and is not leaving.
+                self.changed(entry[:32], now)
+        return out
+
+    def _set_leaving(self, is_leaving: bool, now: float) -> Out:
+        was_leaving, self._rules.is_leaving, self._stays_at = self._rules.is_leaving, is_leaving, NEVER
+        if was_leaving == is_leaving:
+            return []
+        return self._context.membership.change_facts(self._rules.facts(), now)
+
+    def problems(self, now: float) -> list[Problem]:
+        """Return a note while this node is leaving."""
+        left = min(self._stays_at - now, self._settings.leaving)
+        text = f"this node is leaving: after a drain, no node relies on its copies for {left / 60:.0f} min"
+        return [problem("leaving", text, "restart the peer if it stays")] if self._rules.is_leaving else []
+
+    # --- what is covered --------------------------------------------------------------------------
+
+    def _cover(self, run: _Run, key: ArtifactKey, now: float) -> None:
+        """Replace the items of an artifact by the versions that we hold now."""
+        before = {item.record: item for item in run.items.get(key.hash, ())}
+        items = run.items[key.hash] = []
+        for record, reason in self._context.versions.reasons(key).items():
+            if reason is Reason.HISTORY and KINDS[key.kind].live:
+                continue  # Its successor has all its data.
+            if reason not in (Reason.LEASED, Reason.PASSING):
+                is_exact = reason in (Reason.PREDECESSOR, Reason.HISTORY)
+                item = before.pop(record, None) or _Item(record, self._repair.short_since(key, now), is_exact)
+                items.append(item)
+                run.short[item] = run.pending[item] = None
+        for item in before.values():
+            self._settle(run, item)
+        self.changed(key.hash, now)
+
+    def _settle(self, run: _Run, item: _Item) -> None:
+        for table in (run.short, run.pending, run.to_offer, run.window):
+            table.pop(item, None)
+        self._placement.unsecured.pop(item.record, None)
+
+    def _is_exempt(self, record: Record) -> bool:
+        """Return whether a version has ended, or the user wants no copies of it."""
+        newest = self._context.catalog.get(record.key)
+        if newest is None or self._guard.ended(record) or self._guard.is_outlived(record):
+            return True
+        is_overruled = record != newest and record.sequence == newest.sequence and not is_replicated(record)
+        return is_overruled or record.sequence <= self._history.ended_at(newest) or not self._wanted(record)
+
+    def _is_covered(self, item: _Item) -> bool:
+        record, versions = item.record, self._context.versions
+        if not self._context.inventory.holds(record):
+            # A node that relied on this version now relies on our later one.
+            if item.is_exact or self._placement.held_sequence(record.key) <= record.sequence:
+                return False
+        elif not item.is_exact and is_replicated(record):
+            is_kept = versions.reason(record) in (Reason.NEWEST, Reason.PREDECESSOR)
+            if is_kept and self._guard.needs_exact(record):
+                item.is_exact, item.asked, item.answers, item.tried = True, {}, {}, {}
+        is_history = item.is_exact and not is_replicated(record)
+        return not (self._is_exempt(record) or (is_history and self._history.is_outnumbered(record)))
+
+    def _is_own(self, record: Record) -> bool:
+        return record.origin == self._context.name
+
+    def _is_earlier(self, item: _Item) -> bool:
+        return item.is_exact and item.record != self._context.catalog.get(item.record.key)
+
+    # --- counting ---------------------------------------------------------------------------------
+
+    def _wanted(self, record: Record) -> int:
+        pushed = self._rules.plan(record.kind).copies if self._is_own(record) else 0
+        is_kept = self._context.versions.reason(record) is Reason.PREDECESSOR
+        return max(1 if is_kept else 0, self._rules.settings.copies_of(record.kind), pushed)
+
+    def _count(self, run: _Run, item: _Item, now: float) -> None:
+        """Count the confirmed copies of a version, and decide whether it needs questions or offers."""
+        record, placement, was_in_window = item.record, self._placement, item in run.window
+        self._settle(run, item)
+        if not self._is_covered(item):
+            return
+        bucket, needed = placement.bucket, self._wanted(record) if self._is_own(record) else 1
+        sure = placement.staying(peer for peer, is_granted in item.answers.items() if is_granted)
+        run.relied_on |= {one.peer: None for one in sure}
+        places: dict[object, None] = {one.place: None for one in sure}
+        if bucket.confirms(record) if item.is_exact else bucket.is_confirmed(record):
+            places[BUCKET] = None
+            if bucket.key_holders.is_trusted(record.kind):
+                needed = 1
+            elif not sure:
+                needed = self._wanted(record)  # A token node's word is only one of the copies.
+        item.copies = len(places)
+        if item.expected_at_first is not None and item.copies > item.expected_at_first:
+            run.copied.add(record)
+        if item.copies >= needed:
+            return
+        holders = self._ask(run, item, places, needed, now)
+        item.expected, run.short[item] = len(places), None
+        if item.expected_at_first is None:
+            item.expected_at_first = item.expected
+        if item.expected < needed:
+            placement.unsecured[record] = item.is_exact
+            places |= {one.place: None for one in (*holders, *self._receivers(item))}
+            places |= {BUCKET: None} if bucket.takes(record.kind) or bucket.serves(record) else {}
+        if item.copies < len(places):
+            run.pending[item] = None
+        if item.expected < len(places):
+            run.to_offer[item] = None
+            run.window |= {item: None} if was_in_window else {}
+        run.recount.set(("", record.key.hash), now + self._settings.drain_patience)
+
+    def _ask(
+        self, run: _Run, item: _Item, places: dict[object, None], needed: int, now: float
+    ) -> list[Candidate]:
+        """Ask as many holders as needed, or all once one has failed; return all of them.
+
+        Adds to `places` those that are expected to confirm.
+        """
+        linked, overdue = self._context.dialing.linked, now - self._settings.drain_patience + 1e-6
+        entries = self._placement.stand_ins(item.record, item.is_exact)
+        origin = self._context.membership.peer_named(item.record.origin)
+        if origin is not None and not (item.is_exact or origin in item.answers):
+            # We may not have heard yet what the author holds.
+            entries.setdefault(origin, (entry_of(item.record), KINDS[item.record.kind].has_games))
+        holders = self._placement.staying(entries)
+        holders.sort(key=lambda one: (one.peer not in item.asked, not linked(one.peer), one.ephemeral))
+        for one in (one for one in holders if not item.answers.get(one.peer)):
+            if one.peer in item.asked:
+                if is_due := item.asked[one.peer][1] <= overdue:
+                    item.answers[one.peer] = False
+            elif not (is_due := len(places) < needed or not all(item.answers.values())):
+                continue
+            if is_due:
+                entry, is_exact = entries[one.peer]
+                item.asked[one.peer] = entry, now
+                run.questions.setdefault((one.peer, is_exact), []).append(entry)
+            if one.peer not in item.answers:
+                places[one.place] = None
+        return holders
+
+    def _forget_departed(self, run: _Run, now: float) -> None:
+        """Discard the answers of members that have since begun to leave, died, or lost their link."""
+        staying = self._placement.staying(filter(self._context.dialing.linked, run.relied_on))
+        if len(staying) == len(run.relied_on):
+            return
+        before, run.relied_on = run.relied_on, {one.peer: None for one in staying}
+        for peer in (peer for peer in before if peer not in run.relied_on):
+            for item in (one for items in run.items.values() for one in items if one.answers.get(peer)):
+                item.answers[peer], run.short[item], run.pending[item] = False, None, None
+                self.changed(item.record.key.hash, now)
+
+    # --- offers -----------------------------------------------------------------------------------
+
+    def _receivers(self, item: _Item) -> list[Candidate]:
+        """Return the members that may take a version.
+
+        A leaving one is better than no other copy at all, and it may write to the bucket.
+        """
+        record, placement = item.record, self._placement
+        found = placement.receivers(record)
+        if self._is_earlier(item):
+            found = [one for one in found if self._earlier.is_capable(one.peer, record)]
+        staying = [one for one in found if not one.leaving]
+        holders = self._context.replica_map.holders(record) if item.is_exact else placement.confirmed(record)
+        if staying or not placement.living(holders):
+            return staying or found
+        writers = placement.bucket.key_holders.ranked(record, writes=True)
+        return [one for one in found if one.peer in writers and one.peer not in holders]
+
+    def _offer(self, item: _Item) -> Out:
+        """Offer a version to the next peer of this round."""
+        record, placement = item.record, self._placement
+        holders = (peer for peer in (*item.asked, *item.answers) if item.answers.get(peer, True))
+        taken = [one.place for one in placement.staying(holders)]
+        pool = [one for one in self._receivers(item) if one.peer not in item.tried and one.place not in taken]
+        if not pool:
+            return []
+        peer = placement.in_order_of_offers(record, pool)[0]
+        item.tried[peer] = False
+        if not self._is_earlier(item):
+            return placement.offer_to(peer, record, insist=True, priority="critical")
+        # A peer keeps a history only behind the newest version.
+        newest = None if is_replicated(record) else self._context.catalog.get(record.key)
+        out = [] if newest is None else placement.offer_to(peer, newest, insist=True)
+        return out + self._context.unsent.say(peer, EarlierOffer(record.packed, True))
+
+    def _offer_window(self, run: _Run, now: float) -> Out:
+        # Refill only a half-empty window: sorting is costly, and exact order gains little.
+        bare = sum(not item.expected for item in run.window) if run.bare_left else _WINDOW_ITEMS
+        if min(len(run.window), bare) < _WINDOW_ITEMS // 2:
+            _refill(run)
+        window, timeout = _in_order(run.window), self._settings.drain_patience
+        out = self._context.serving.give_first([item.record.root for item in window], now)
+        for item in window:
+            if self._is_earlier(item) and self._context.serving.is_pulled(item.record.root):
+                continue  # Every peer that takes it would keep it for good.
+            if now >= item.offered_at + timeout:
+                if not (offers := self._offer(item)):
+                    item.tried.clear()  # Start over: a peer may have space by now.
+                out, item.offered_at = out + (offers or self._offer(item)), now
+                if self._is_earlier(item) and self._placement.bucket.is_source_of(item.record.key):
+                    out.append(BucketVersionsNeeded(item.record.key))
+            run.wake_at = min(run.wake_at, item.offered_at + timeout)
+        return out
+
+    # --- time -------------------------------------------------------------------------------------
+
+    def wake(self, now: float) -> Out:
+        """Count, ask and offer what is due, and answer the requests that are done."""
+        run, out = self._run, Out()
+        if run is None:
+            return self._set_leaving(False, now) if now >= self._stays_at else out
+        self._forget_departed(run, now)
+        for _ in range(_BATCH):
+            if (due := run.recount.pop_due(now)) is None:
+                break
+            assert isinstance(due[1], bytes)
+            for item in run.items[due[1]]:
+                self._count(run, item, now)
+        for (peer, is_exact), entries in run.questions.items():
+            for part in parts_of(entries):
+                out += self._context.unsent.say(peer, PledgeWanted(b"".join(part), is_exact, binding=False))
+        run.questions.clear()
+        if now >= run.tick_at:
+            offers, handed_over = self._handover.advance(now)
+            run.copied.update(filter(None, map(self._context.versions.visible, handed_over)))
+            out, run.tick_at = out + offers, now + _TICK
+        is_busy = run.pending or self._handover.is_pending or any(map(run.awaits_more.get, run.deadlines))
+        if now >= max(run.deadlines.values()) or not (is_busy or self._is_uploading()):
+            return self._end(run, now)
+        for ticket in [ticket for ticket, deadline in run.deadlines.items() if now >= deadline]:
+            del run.deadlines[ticket]
+            out.append(DrainAnswered(ticket, self._report(run, now)))
+        recount_at = max(run.recount.next(), now + self._settings.scan_pause)
+        run.wake_at = min(run.tick_at, recount_at, *run.deadlines.values())
+        return out + self._offer_window(run, now)
+
+    def _report(self, run: _Run, now: float) -> DrainReport:
+        below = []
+        for item in sorted(_in_order(run.short), key=lambda item: item.copies):
+            record, age = item.record, now - item.since
+            name = f"{record.key.text}@{record.sequence}" if self._is_earlier(item) else record.key.text
+            below.append(
+                Short(name, record.sequence, item.copies, self._wanted(record), quality_of(record), age)
+            )
+        exempt = filter(self._is_exempt, self._context.inventory.versions())
+        only_here = (one for one in exempt if not self._guard.other_holders(one))
+        not_covered = tuple(f"{one.key.text}@{one.sequence}" for one in only_here)
+        return DrainReport(len(run.copied), tuple(below), now - run.began, not_covered)
+
+    def _end(self, run: _Run, now: float) -> Out:
+        report = self._report(run, now)
+        self._run, self._stays_at = None, now + self._settings.leaving
+        self._placement.draining, self._placement.unsecured = False, {}
+        self._handover.end()
+        answers = (DrainAnswered(ticket, report) for ticket in run.deadlines)
+        event = DrainCompleted(report.copied, tuple(short.artifact for short in report.below))
+        return [*self._context.serving.give_first([], now), *answers, Tell(event)]
+
+    def next_wakeup(self) -> float:
+        """Return the nearest deadline."""
+        return self._stays_at if self._run is None else self._run.wake_at
+
+
+def _in_order(items: Iterable[_Item]) -> list[_Item]:
+    return sorted(items, key=lambda one: endangerment(one.expected, quality_of(one.record), -one.since))
+
+
+def _refill(run: _Run) -> None:
+    # A version with one copy can spread from there, so it yields its slot to those with none.
+    run.window = {item: None for item in run.window if not item.expected}
+    size, run.bare_left = sum(item.record.size for item in run.window), False
+    for item in _in_order(one for one in run.to_offer if one not in run.window):
+        if len(run.window) >= _WINDOW_ITEMS or size >= _WINDOW_BYTES:
+            run.bare_left = not item.expected
+            return
+        run.window[item] = None
+        size += 0 if item.expected else item.record.size
