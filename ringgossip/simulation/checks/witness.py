@@ -93,7 +93,7 @@ class Witness:
 
     def _starts(self, node: Node) -> None:
         self._downloads[node.index] = Downloads(self.oracle, node.name)
-        self.oracle.collecting.pop(node.name, None)
+        self.oracle.started(node.name)
 
     def _machine(self, node: Node) -> Machine:
         spec, disk = self._world.specs[node.index], node.disk
@@ -161,8 +161,9 @@ class Witness:
             self.updated_oracle().removes(node.name, holding.record)
 
     def _drained(self, node: Node, effect: DrainAnswered) -> None:
-        if not effect.report.below:
-            self.updated_oracle().drained(node.name)
+        self.updated_oracle().drained(
+            node.name, not effect.report.below, self._world.settings.replicas.leaving
+        )
 
     def _begins(self, node: Node, effect: Reserve) -> None:
         self._receiving[node.index, effect.record.root] = effect.record

@@ -15,7 +15,7 @@ Data = dict[str, Any]
 # Rare probes make idle seconds cheap, and short periods let a rule act within a short story.
 SETTINGS: Data = {
     "membership": {"probe_interval": 4, "probe_timeout": 1, "suspicion_alpha": 1.25, "suspicion_beta": 2},
-    "replicas": {"evict_interval": 6, "pledge": 25, "grace": 10},
+    "replicas": {"evict_interval": 6, "pledge": 25, "grace": 10, "leaving": 60},
     "rules": {"interval": 15, "ephemeral_interval": 10},
 }
 _START = 4.0
@@ -38,6 +38,7 @@ class _Drawing:
         self._is_pipeline = seed % 3 == 0
         self._is_failover = seed % 7 == 6
         self._is_forking = seed % 11 == 1
+        self._is_returning = seed % 4 == 1 and not self._is_failover
         self._zoning = Random(derive(seed, "zones")) if seed % 5 == 4 else None
         self._limiting = Random(derive(seed, "keep")) if seed % 6 == 3 else None
         self._names = list("abcde"[: self._one((3, 3, 4, 4, 5))])
@@ -367,6 +368,16 @@ class _Drawing:
             self._now += self._one((1, 4))
             self._write(subjects=[SERIES])
 
+    def _give_back(self) -> None:
+        """Drain several machines, at once or in turn, and destroy them. The others may free space."""
+        staying = self._one(self._present)
+        others = [name for name in self._present if name != staying]
+        for name in self._some(others, 0.8):
+            self._now += self._one((0, 0, 0, 0.03, 0.5, 4, 20))
+            self._task("drain", {"peers": name, "seconds": 15} | self._maybe(0.7, destroy=True))
+            if self._chance(0.3):
+                self._one((self._gc, self._offload, self._change, self._write, self._crash))()
+
     def _cold_start(self) -> None:
         """Lose all machines at once, so that only the bucket is left."""
         self._now += _STORING + self._one((0, 30))
@@ -407,6 +418,8 @@ class _Drawing:
         if self._is_failover:
             self._fail_over()
             self._cold_start()
+        if self._is_returning:
+            self._give_back()
         if self._limiting is not None:
             self._limit_receivers(self._limiting)
         if self._zoning is not None:

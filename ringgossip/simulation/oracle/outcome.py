@@ -134,6 +134,7 @@ class Outcome:
     def _is_outnumbered(self, here: Machine, record: Record) -> bool:
         """Return whether a running author has N newer names that are safe, and a rule that expires this."""
         ledger, version, running = self._ledger, self._ledger.version_of[record], self._running()
+        staying = [one for one in running if one.name not in self._oracle.leaving]
         for author in running:
             rule = series_of(author.retention, record.key)
             if rule is None or rule.newest is None:
@@ -146,7 +147,7 @@ class Outcome:
                 if one.origin == author.name and not here.unlisted(one) and not one.life.pinned
                 if series_of(author.retention, one.key) == rule == ledger.version_of[one].series
                 if ledger.surely_newer(ledger.version_of[one], version) and one.kind in author.reads
-                if is_safe({each.name: each.lasting for each in running if one in each.held}, author.name)
+                if is_safe({each.name: each.lasting for each in staying if one in each.held}, author.name)
             ]
             if len(newer) >= rule.newest:
                 return True

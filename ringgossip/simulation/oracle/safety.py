@@ -1,6 +1,6 @@
 """The guarantees that hold at every moment: each deletion, answer and delivery is judged when it happens."""
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.kinds import KINDS
@@ -9,9 +9,8 @@ from ringgossip.simulation.oracle.ledger import Cause, Ledger, Machine, Version,
 BUCKET = "the bucket"
 UNCOVERED = "an expiry uncovered an earlier version"
 # A node cannot know at once that a copy elsewhere is gone. It may count one that a fault destroyed this many
-# seconds ago: for as long as a pledge travels, and in a drain until the holder's death is certain.
+# seconds ago: for as long as a pledge travels.
 _PLEDGE_SECONDS = 15.0
-_DRAIN_SECONDS = 60.0
 _CALM_SECONDS = 20.0  # without faults for this long, all running nodes are linked
 
 
@@ -44,13 +43,18 @@ class Oracle:
         self.returned: set[Record] = set()  # offloaded, and downloaded again by the author
         self._pinning: dict[tuple[str, ArtifactKey], tuple[int, bool]] = {}  # (ticket, whether it must work)
         self.collecting: dict[str, list[bool]] = {}  # machine -> `force` of each `gc` that runs there
-        # Copies that are gone: (when, whether a fault destroyed it, its machine, its record).
-        self._gone: list[tuple[float, bool, Machine, Record]] = []
+        # The running drains: when each began, what its machine held then, and which machines were running.
+        self._drains: dict[str, tuple[float, Collection[Record], list[str]]] = {}
+        self.leaving: dict[str, float] = {}  # machine -> until when, after a drain
+        self._released: dict[str, float] = {}  # machine -> when a drain said that it may be destroyed
+        self._destroyed: list[tuple[float, Machine, Record]] = []  # copies that a fault took, and when
 
     def observe(self, now: float, machines: Sequence[Machine]) -> None:
         """Take the state of all machines that exist."""
         ledger, before = self.ledger, self.machines
         ledger.now, self.machines = now, {machine.name: machine for machine in machines}
+        self.leaving = {name: until for name, until in self.leaving.items() if now < until}
+        self._released = {name: at for name, at in self._released.items() if name in self.leaving}
         for machine in machines:
             self.has_collectors |= machine.collects
             ledger.rules.setdefault(machine.name, {}).update(dict.fromkeys(machine.retention))
@@ -63,7 +67,12 @@ class Oracle:
                 if name == BUCKET:
                     self.removes(name, record)
                 else:
-                    self._gone.append((now, True, machine, record))
+                    self._destroyed.append((now, machine, record))
+
+    def started(self, name: str) -> None:
+        """Forget the commands of a machine's previous process."""
+        for table in (self.collecting, self._drains, self.leaving, self._released):
+            table.pop(name, None)
 
     def wiped(self, name: str) -> None:
         """Forget what was stored in a data folder that is now empty."""
@@ -77,12 +86,14 @@ class Oracle:
         """Whether all running nodes have been able to reach each other for a while."""
         return self.ledger.now >= self.disturbed_at + _CALM_SECONDS
 
-    def _elsewhere(self, name: str, seconds: float, *, removed: bool = False) -> list[tuple[Machine, Record]]:
-        """Return the copies on other machines, with those destroyed (or `removed`) in the last `seconds`."""
+    def _elsewhere(self, name: str, seconds: float) -> list[tuple[Machine, Record]]:
+        """Return the copies on other machines, unless destroyed or drained more than `seconds` ago."""
+        since = self.ledger.now - seconds
         found = [(machine, record) for machine in self.machines.values() for record in machine.held]
-        recent = (one for one in self._gone if one[0] >= self.ledger.now - seconds)
-        found += [(machine, record) for _, destroyed, machine, record in recent if destroyed or removed]
-        return [(machine, record) for machine, record in found if machine.name != name]
+        found += [(machine, record) for at, machine, record in self._destroyed if at >= since]
+        return [
+            one for one in found if one[0].name != name and self._released.get(one[0].name, since) >= since
+        ]
 
     # --- records ----------------------------------------------------------------------------------
 
@@ -109,7 +120,6 @@ class Oracle:
         """Judge the removal of a copy."""
         ledger, here = self.ledger, self.machines[name]
         here.held = [one for one in here.held if one != record]
-        self._gone.append((ledger.now, False, here, record))
         what, gcs = f"{name} removed {label(record)}", self.collecting.get(name, ())
         if record.origin == name and record.root in here.files.values():
             return
@@ -191,23 +201,41 @@ class Oracle:
         self.returned = {record for record in self.returned if record.key != key}
         self.fetched.discard((key.origin, key.name))
 
-    def drained(self, name: str) -> None:
-        """Judge a drain that reported enough copies of everything."""
-        others = [one for _, one in self._elsewhere(name, _DRAIN_SECONDS, removed=True)]
-        for record in self.machines[name].held:
-            # A rollback supersedes it too, although others have that content only as an older version.
-            later = (
-                [record]
-                if KINDS[record.kind].live or record in self.ledger.offloaded
-                else self.ledger.since(record)
-            )
-            if not any(self.ledger.covers(others, one) for one in later) and not self.ledger.may_be_ended(
-                record
-            ):
+    def drains(self, name: str) -> None:
+        """Note the start of a drain."""
+        running = [one.name for one in self.machines.values() if one.running]
+        self._drains.setdefault(name, (self.ledger.now, self.machines[name].held, [*running, BUCKET]))
+
+    def drained(self, name: str, is_complete: bool, leaving: float) -> None:
+        """Judge the answer to a drain, after which the node is leaving for `leaving` seconds."""
+        ledger, here = self.ledger, self.machines[name]
+        self.leaving[name] = ledger.now + leaving
+        if (drain := self._drains.pop(name, None)) is None or not is_complete:
+            return
+        began, held, running = drain
+        others = [
+            one
+            for machine, one in self._elsewhere(name, ledger.now - began)
+            if (machine.running or machine.name in running) and machine.name not in self._released
+        ]
+        self._released.setdefault(name, ledger.now)
+        for record in (one for one in here.held if one in held or one.origin == name):
+            if not ledger.may_be_ended(record) and not self._survives(record, here, others):
                 guarantee = "epochs_kept" if self._is_earlier_database(record) else "reports_true"
                 raise Violation(
                     guarantee, "a drain succeeded with the only copy", f"{name} has {label(record)}"
                 )
+
+    def _survives(self, record: Record, here: Machine, others: list[Record]) -> bool:
+        ledger, later = self.ledger, self.ledger.since(record)
+        if KINDS[record.kind].live or record in ledger.offloaded:
+            return ledger.covers(others, record)
+        versions = [ledger.version_of[one] for one in later if not one.withdrawn]
+        is_history = record.origin != here.name and any(one in later and one != record for one in here.held)
+        if is_history and len(later) <= min(one.versions[0] for one in versions):
+            return any(one.root == record.root for one in others)
+        # A rollback supersedes it too, although others have that content only as an older version.
+        return any(ledger.covers(others, one) for one in later)
 
     def _is_earlier_database(self, record: Record) -> bool:
         return KINDS[record.kind].live and any(one.root != record.root for one in self.ledger.since(record))

@@ -65,7 +65,7 @@ class Users:
             case tasks.Gc():
                 return lambda: user.gc(task.force)
             case tasks.Drain():
-                return lambda: self.chores[index].drain(task.seconds)
+                return lambda: self.chores[index].drain(task.seconds, task.destroy)
             case tasks.Replace():
                 backups: list[Callable[[], None]] = []
                 if task.backup is not None and task.successor is None:

@@ -537,11 +537,12 @@ class Gc(Block):
 
 
 class Drain(Block):
-    """Users call `drain`, and the peers keep running."""
+    """Users call `drain`. With `destroy`, each machine goes as soon as its drain succeeds."""
 
     peers: Who
     seconds: Pause = 30.0
     at: Time = 10.0
+    destroy: bool = False
 
 
 class Replace(Block):

@@ -70,11 +70,11 @@ class Chores:
             self._collect(core)
         self._release_sources(core)
 
-    def drain(self, seconds: float) -> None:
+    def drain(self, seconds: float, destroy: bool = False) -> None:
         """Drain the node, together with what its shared folder has not published yet."""
         if seconds > 0:
             pending = [] if self._folder is None or self._user.core is not self._core else self._folder.scan()
-            self._user.drain(seconds, pending)
+            self._user.drain(seconds, pending, destroy)
 
     def _scan(self, folder: SharedFolder) -> None:
         """Publish what has changed in the shared folder, and withdraw the old names of renamed files."""

@@ -329,7 +329,7 @@ class User:
         own = frozenset(holding.record for holding in node.disk.holdings.values() if holding.of_user)
         self.request("gc", answers.GcRequest(False, force, own), collected)
 
-    def drain(self, seconds: float, pending: Sequence[Found] = ()) -> None:
+    def drain(self, seconds: float, pending: Sequence[Found] = (), destroy: bool = False) -> None:
         """Copy what this node holds to other nodes. The drain stays open until `pending` is published."""
         node, core, end = self._node, self._node.core, self._world.now + seconds
         if core is None:
@@ -341,7 +341,14 @@ class User:
             if len(answered) == len(pending) and ticket in node.awaited:
                 node.give(VERB, ticket, core.drain, ticket, max(0.0, end - self._world.now))
 
-        ticket = self._ticket("drain", _nothing)
+        def drained(report: answers.DrainReport) -> None:
+            if destroy and not report.below:
+                self._world.gone[node.index] = None
+                self._world.crash(node.index, machine=True)
+
+        if self._witness is not None:
+            self._witness.updated_oracle().drains(node.name)
+        ticket = self._ticket("drain", drained)
         node.give(VERB, ticket, _with(core.drain, awaits_more=bool(pending)), ticket, seconds)
         for found in pending:
             self.publish_found(found, published)
