@@ -12,7 +12,7 @@ from typing import Final
 from ringgossip.content.chunks import HASH_BYTES, chunk_count, chunk_length, hash_bytes
 from ringgossip.content.manifest import changed_chunks
 from ringgossip.errors import StoreError
-from ringgossip.storage.disk import copy_range, prefetch, read_at, write_at, write_changed
+from ringgossip.storage.disk import NoRoom, copy_range, prefetch, read_at, write_at, write_changed
 from ringgossip.storage.snapshots.counting import GameCounter, ReadPage
 from ringgossip.storage.snapshots.reader import reading
 
@@ -40,6 +40,8 @@ MAX_SHARE: Final = 0.5
 # If one version changes more than this fraction of the chunks, store it in full: that would soon be needed
 # anyway, and a full file is cheap to recycle.
 _MAX_SHARE_PER_VERSION: Final = 0.1
+# Beyond this, or a quarter of its room, an overlay leaves changed chunks in the user's file too.
+_MAX_OVERLAY_BYTES: Final = 256 << 20
 READERS: Final = 2
 _FRAME: Final = struct.Struct(">II")  # page number; for a commit, the database size in pages
 _WAL_HEADER_BYTES: Final = 32
@@ -63,7 +65,8 @@ def copy_changed(whole: Path, sparse: Path, size: int, chunk_size: int, changed:
 class Gathering:
     """Copies the chunks that differ from `base` (a full snapshot's chunk hashes) into a sparse file.
 
-    Without a base, the result is a full file.
+    Without a base, the result is a full file. An `overlay` never is: it stores the chunks that the main file
+    lacks and, as far as they fit, those that differ from `base`, which the writer may soon overwrite again.
     """
 
     base: bytes
@@ -74,6 +77,9 @@ class Gathering:
     often: bool = False  # More snapshots will follow soon and will recycle earlier files.
     counter: GameCounter = field(default_factory=GameCounter)  # is notified of the changed pages
     audit: set[int] = field(default_factory=set)  # chunks to read although they should equal `before`
+    room: int | None = None  # If a full file does not fit, the bytes that may be written.
+    overlay: bool = False
+    stored: set[int] = field(default_factory=set)  # Result: the chunks of an overlay.
     hashes: bytearray = field(default_factory=bytearray)
     whole: bool = False  # Result: so much changed that a full snapshot was written.
     resumable: bool = False  # The target holds a complete pass, which the next one can bring up to date.
@@ -102,7 +108,7 @@ class Gathering:
         # Use the target's known hashes only once: a retry would find the file half written.
         self._there, self.there = self.there, b""
         resumed, self.resumable, before = self.resumable and pages is not None, False, self.before
-        stale = self._again
+        stale, self.stored = self._again, self.stored if resumed else set()
         if self.whole and resumed:
             self.base = b""  # The target is a full file already.
         if self.base and not resumed and 512 * target.stat().st_blocks > MAX_SHARE * size:
@@ -115,6 +121,8 @@ class Gathering:
         ends = (size, int.from_bytes(header[28:32], "big") * page_size)
         self._again = {0, *(max(0, end - 1) // self.chunk_size for end in ends)}
         self._again |= _chunks_in_wal(wal, self.chunk_size)
+        self.stored |= self._again
+        self._require_room(source)
         touched = None if pages is None else _chunks_of(pages, page_size, self.chunk_size)
         if resumed and touched is not None:
             before, there = bytes(self.hashes), bytearray(self.hashes)
@@ -148,8 +156,28 @@ class Gathering:
             finally:
                 for result in results:
                     result.result()
-                self.whole = not self.base or self._complete_file(file, new.fileno(), size)
+                self._require_room(source)
+                if not self.overlay and self.room is None:
+                    self.whole = not self.base or self._complete_file(file, new.fileno(), size)
                 self.resumable = True
+
+    def _require_room(self, source: Path) -> None:
+        if self._is_full():
+            raise NoRoom(f"no room for the changes of {source}: free some space (it will be retried)")
+
+    def _is_full(self) -> bool:
+        return self.room is not None and len(self.stored) * self.chunk_size > self.room
+
+    def _stores(self, index: int, hash_: bytes) -> bool:
+        """Return whether a chunk with this hash is to be written to the target."""
+        slot = slice(index * HASH_BYTES, (index + 1) * HASH_BYTES)
+        if not self.overlay:
+            return hash_ not in (self.base[slot], self._there[slot])
+        limit = _MAX_OVERLAY_BYTES if self.room is None else min(_MAX_OVERLAY_BYTES, self.room // 4)
+        is_wanted = (
+            bool(self.base) and hash_ != self.base[slot] and len(self.stored) * self.chunk_size < limit
+        )
+        return is_wanted or index in self.stored
 
     def passes_audit(self) -> bool:
         """Return whether the audited chunks were unchanged. Only an undisturbed pass can show that."""
@@ -201,7 +229,11 @@ class Gathering:
                 place = slice(index * HASH_BYTES, (index + 1) * HASH_BYTES)
                 hash_ = _UNKNOWN if index in self._again else hash_bytes(chunk)
                 self.hashes[place] = hash_
-                if hash_ not in (self.base[place], self._there[place]):
+                if self._stores(index, hash_):
+                    if self.overlay or self.room is not None:
+                        self.stored.add(index)
+                    if self._is_full():
+                        return
                     is_hole = self._there[place] in (b"", self.base[place])
                     (write_at if is_hole else write_changed)(target, chunk, index * chunk_size)
             if done % _CHECK_STEPS == 0 or done == len(steps):
@@ -214,6 +246,7 @@ class Gathering:
         del self.hashes[total * HASH_BYTES :]
         self.hashes += bytes(max(0, total - before) * HASH_BYTES)
         changed = sorted(index for index in self._again | set(range(before, total)) if index < total)
+        self.stored = {index for index in self.stored if index < total}.union(changed)
 
         def hash_share(first: int) -> None:
             buffer = memoryview(bytearray(self.chunk_size))

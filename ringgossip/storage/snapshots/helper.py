@@ -12,7 +12,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from enum import StrEnum, auto
 from pathlib import Path
@@ -23,6 +23,7 @@ from ringgossip._base.processes import command
 from ringgossip.content.kinds import Inspection
 from ringgossip.content.kinds.games import GameCounts, inspection_of
 from ringgossip.errors import ArtifactRefused, OperationFailed, PeerGone, SnapshotPostponed, StoreError
+from ringgossip.storage.disk import NoRoom
 from ringgossip.storage.snapshots.hash_lists import HashLists
 
 MAX_STALL = 2.0  # Seconds. A snapshot that would block a writer for longer is postponed and reported.
@@ -72,7 +73,7 @@ _CAUSES_AND_REMEDIES = {
     FullPass.OVERLOADED: ("a WAL was missed in spite of `hold`", "give the peer more CPU time"),
 }
 _ERRORS: dict[str, type[OperationFailed]] = {
-    error.__name__: error for error in (ArtifactRefused, SnapshotPostponed, PassVoided, StoreError)
+    error.__name__: error for error in (ArtifactRefused, SnapshotPostponed, PassVoided, StoreError, NoRoom)
 }
 
 
@@ -94,6 +95,7 @@ class SnapshotTaken:
     configs: str = ""  # The games' boards and player counts.
     sample: bytes = b""  # A few of its games (`samples.py`).
     begun_again: bool = False  # It does not continue the version that the sample `earlier` is from.
+    overlay: Sequence[int] | None = None  # If the file is an overlay, the chunks that it stores.
 
     def inspection(self) -> Inspection:
         """Return the values for the record's metadata, and warnings for the user."""
@@ -167,6 +169,8 @@ class SnapshotHelper:
         there: bytes = b"",
         often: bool = False,
         earlier: bytes = b"",
+        room: int | None = None,
+        overlay: bool = False,
     ) -> SnapshotTaken:
         """Write one committed state of `source` to `destination`, and sync it.
 
@@ -174,6 +178,8 @@ class SnapshotHelper:
         that snapshot's chunk hashes, if they can be trusted. `often` means that the new snapshot will be
         recycled too. With `base`, the chunk hashes of another snapshot, the result may be a delta
         (`changes.py`). `earlier` is the `sample` of an earlier version, to compare the snapshot with.
+        With `overlay`, the result may omit any chunk that the source's main file has. With `room`, a full
+        copy is never made, and `NoRoom` is raised rather than writing more than that many bytes.
 
         The caller syncs the folder. Nothing is left at `destination` if this raises `ArtifactRefused` (not a
         database, damaged, unreadable), `SnapshotPostponed` (locked, or a writer would be blocked for more
@@ -189,6 +195,8 @@ class SnapshotHelper:
             "check_up_to": check_up_to,
             "renewed": renewed,
             "often": often,
+            "room": room,
+            "overlay": overlay,
             "hold": self._holds(source),
             "earlier": earlier.hex(),
         }

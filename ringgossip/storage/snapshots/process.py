@@ -29,7 +29,7 @@ from ringgossip.content.chunks import HASH_BYTES, hash_stream
 from ringgossip.content.kinds.games import GameCounts, count_games, schema_too_new, size_with_wal, uri_of
 from ringgossip.content.manifest import changed_chunks
 from ringgossip.errors import ArtifactRefused, RinggossipError, StoreError
-from ringgossip.storage.disk import store_error, sync_data
+from ringgossip.storage.disk import NoRoom, free_bytes, store_error, sync_data
 from ringgossip.storage.snapshots.changes import MAX_SHARE, Gathering, copy_changed
 from ringgossip.storage.snapshots.counting import GameCounter, ReadPage
 from ringgossip.storage.snapshots.following import follow, followed, start_follower
@@ -42,6 +42,7 @@ from ringgossip.storage.snapshots.source import (
     make_standalone,
     real_path,
 )
+from ringgossip.storage.snapshots.tracking import length_in_use
 
 # A forked child of the peer can keep our stdin open after the peer dies, so also poll the parent pid.
 PARENT_CHECK_SECONDS = 5.0
@@ -74,6 +75,8 @@ def take_snapshot(
     base: bytes,
     there: bytes,
     hold: bool = False,
+    room: int | None = None,
+    overlay: bool = False,
 ) -> Answer:
     """Write one committed state of `source` to `destination`, sync it, and return its description.
 
@@ -87,7 +90,7 @@ def take_snapshot(
         known.acquire()
     target = Path(destination)
     file = file_identity(path)
-    _reserve(path, target, renewed)
+    room = _reserve(path, target, renewed, room)
     seen: list[tuple[GameCounts, Sample, bool]] = []
 
     def examine(database: sqlite3.Connection, read: ReadPage | None = None) -> None:
@@ -97,10 +100,11 @@ def take_snapshot(
 
     is_large = path.stat().st_size > check_up_to
     # SQLite's integrity check needs a full file, so a delta is built directly only for a large database.
-    if is_large or (there and not base):
+    if is_large or (there and not base) or overlay or room is not None:
         before = known.hashes if known.chunk_size == chunk_size else b""
         audit = known.audit(started, max(0, len(before) // HASH_BYTES - 1))  # The last chunk may grow.
         gathering = Gathering(base, chunk_size, examine, before, there, often, known.counter, audit)
+        gathering.room, gathering.overlay = room, overlay
     if renewed and gathering is None:
         os.truncate(target, 0)
     # A full copy that is only examined and then reduced to a delta need not be synced.
@@ -127,7 +131,9 @@ def take_snapshot(
         if gathering is not None and copied.gathered:
             only_changes = not gathering.whole
         else:
-            only_changes = base != b"" and _keep_changed(target, size, chunk_size, hashes, base)
+            only_changes = (
+                base != b"" and not overlay and _keep_changed(target, size, chunk_size, hashes, base)
+            )
     except BaseException:
         target.unlink(missing_ok=True)
         raise
@@ -148,6 +154,7 @@ def take_snapshot(
         "seconds": time.monotonic() - started - copied.waited,
         "source_signature": signature.hex(),
         "only_changes": only_changes,
+        "overlay": sorted(gathering.stored) if gathering and overlay and copied.gathered else None,
         "sample": sample.pack().hex(),
         "begun_again": begun_again,
     }
@@ -199,19 +206,27 @@ OPERATIONS: dict[str, Callable[..., Answer]] = {
 }
 
 
-def _reserve(source: Path, target: Path, renewed: bool) -> None:
-    """Check that there is space for a copy, then create `target` unless it is recycled (`renewed`)."""
+def _reserve(source: Path, target: Path, renewed: bool, room: int | None) -> int | None:
+    """Check the space, and create `target` unless it is `renewed`; return the `room` beside a WAL's copy."""
     try:
-        needed = size_with_wal(source)
-        room = os.statvfs(target.parent)
-        if room.f_bavail * room.f_frsize < needed:
-            raise StoreError(
+        needed = size_with_wal(source) if room is None else _wal_length(source)
+        if (free_bytes(target.parent) if room is None else room) < needed:
+            raise NoRoom(
                 f"a snapshot of {source} needs {needed} bytes: {target.parent} has too little free space"
             )
         if not renewed:
             os.close(os.open(target, os.O_CREAT | os.O_EXCL | os.O_WRONLY | os.O_CLOEXEC, 0o666))
     except OSError as problem:
         raise StoreError(f"{target} cannot be created: {problem.strerror}") from None
+    return None if room is None else room - needed
+
+
+def _wal_length(source: Path) -> int:
+    try:
+        with Path(f"{source}-wal").open("rb", buffering=0) as wal:
+            return length_in_use(wal.fileno())
+    except OSError:
+        return 0  # The copy reports a WAL that exists but cannot be read.
 
 
 def _open(target: Path) -> closing[sqlite3.Connection]:

@@ -45,7 +45,7 @@ from ringgossip.content.chunks import hash_bytes
 from ringgossip.content.kinds.games import HEADER_BYTES, schema_too_new
 from ringgossip.content.kinds.jsonl import why_not_database
 from ringgossip.errors import ArtifactRefused, RinggossipError, SnapshotPostponed, StoreError
-from ringgossip.storage.disk import Signature, copy_range, read_at, store_error
+from ringgossip.storage.disk import NoRoom, Signature, copy_range, read_at, store_error
 from ringgossip.storage.snapshots.changes import Gathering, wal_pages
 from ringgossip.storage.snapshots.helper import PassVoided
 from ringgossip.storage.snapshots.locks import (
@@ -241,6 +241,9 @@ class _Copying:
         source, destination, gathering, tracker = self.source, self.destination, self.gathering, self.tracker
         suffix, is_tracked = "-wal" if wal_mode else "-journal", yield_after is not None
         beside = Path(f"{destination}{suffix}")
+        must_gather = gathering is not None and gathering.room is not None  # A full copy does not fit.
+        if must_gather and not can_read():
+            raise NoRoom(f"no room for a snapshot of {source}: free as much space as it takes")
         try:
             with ExitStack() as held:
                 index = self._index(held, lock) if wal_mode else None
@@ -248,7 +251,7 @@ class _Copying:
                 if gathering is not None and (compares or not wal_mode or not can_read()):
                     # The destination is overwritten below, so forget what it holds.
                     gathering.there, gathering.resumable = b"", False
-                if compares:
+                if compares and not must_gather:
                     # Pre-copy without the lock, so that only differences are written while it is held.
                     with _opened(source) as file:
                         _copy_main(file.fileno(), destination, lambda *_: None)
@@ -281,11 +284,21 @@ class _Copying:
                 if tracker is not None:
                     tracker.begin(index)
                 to_recover = _copy_journal(Path(f"{source}{suffix}"), beside)
-                gathered = gathering is not None and wal_mode and not stalls and can_read()
+                if must_gather and not wal_mode:
+                    # SQLite zeroes the header of a journal that it keeps after a commit.
+                    if any(_read_start(beside, 1)):
+                        raise Again("has an unfinished transaction in its journal: open it once with SQLite")
+                    os.truncate(beside, 0)
+                    to_recover = False
+                if must_gather and (stalls or not wal_mode):
+                    tracker = None
+                gathered = must_gather or (gathering is not None and wal_mode and not stalls and can_read())
                 if gathered and gathering is not None:
                     try:
                         pages = None if tracker is None else tracker.changed(index, gathering.resumable)
                         _gather(source, file.fileno(), beside, destination, pages, check, gathering, tracker)
+                    except NoRoom:
+                        raise
                     except (RinggossipError, sqlite3.Error):
                         check(1, 1)  # A concurrent write can cause any error; retry in that case.
                         raise
@@ -505,6 +518,8 @@ def _recover(source: Path, copy: Path) -> None:
     """Have SQLite checkpoint our copy's WAL, or roll back its journal; this reads little of `copy`."""
     try:
         with closing(sqlite3.connect(copy, isolation_level=None)) as database:
+            # This ignores errors in the schema, whose pages may be holes in a delta.
+            database.execute("PRAGMA writable_schema=ON")
             database.execute("PRAGMA synchronous=OFF")
             database.execute("PRAGMA locking_mode=EXCLUSIVE")
             database.execute("PRAGMA schema_version").fetchone()
