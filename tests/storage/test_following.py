@@ -4,6 +4,7 @@ The writers are processes that run one statement at a time, and the tests decide
 So each order of events is reproducible, on a machine of any speed.
 """
 
+import mmap
 import os
 import random
 import sqlite3
@@ -19,6 +20,7 @@ from ringgossip.content.manifest import changed_chunks
 from ringgossip.storage.disk import Signature
 from ringgossip.storage.snapshots import changes, following, process, source
 from ringgossip.storage.snapshots.file_events import file_events
+from ringgossip.storage.snapshots.helper import PassVoided
 
 pytestmark = pytest.mark.linux
 
@@ -61,7 +63,7 @@ class Live:
         with closing(sqlite3.connect(self.path)) as database:
             database.executescript(f"{FILL}; PRAGMA journal_mode=WAL")
         self.states, self.base, self.base_hashes = [rows(self.model)], b"", b""
-        self.during, self.chunks_read = [], 0
+        self.during, self.chunks_read, self.hold = [], 0, False
         gather = changes.Gathering._gather
 
         def disturbed(gathering, file, target, size, parts, check):
@@ -87,8 +89,10 @@ class Live:
                 if step.startswith(("UPDATE", "INSERT", "DELETE")):
                     self.model.execute(step)
                     self.states.append(rows(self.model))
-            if notice() and self.path in following.followed:
-                following.followed[self.path].catch_up()
+            if notice() and (known := following.followed.get(self.path)):
+                if known.hold is not None:
+                    known.hold.step(known.tracker.catch_up)
+                known.catch_up()
 
     def snapshot(self):
         """Take and verify a snapshot; return the share of the database that was read for it."""
@@ -97,6 +101,7 @@ class Live:
         facts, hashes = process.take_snapshot(
             *(str(self.path), str(target), CHUNK, 2.0, 1.0, 0, False, False, ""),
             *(self.base_hashes, b""),
+            hold=self.hold,
         )
         image = bytearray(target.read_bytes())
         if facts["only_changes"]:
@@ -174,6 +179,45 @@ def test_first_pass_does_not_block_a_truncating_checkpoint(live):
     live.during = [lambda: (live.run(TRUNCATE), sizes.append(Path(f"{live.path}-wal").stat().st_size))]
     live.snapshot()
     assert sizes == [0]
+
+
+def test_repeated_attempt_yields_to_a_truncating_checkpoint(live):
+    live.run(update(100), "PRAGMA busy_timeout=30000")
+    sizes = []
+
+    def truncate():
+        live.run(update(200), TRUNCATE)
+        sizes.append(Path(f"{live.path}-wal").stat().st_size)
+
+    live.during = [truncate, truncate]
+    live.snapshot()
+    assert sizes == [0, 0]
+
+
+def test_passes_that_misses_void_are_given_up(live, monkeypatch):
+    monkeypatch.setattr(source, "_COMPARED_PER_SECOND", 1)
+    live.during = [lambda: live.run(update(100), CLOSE, notice=lambda: False)] * 20
+    with pytest.raises(PassVoided):
+        live.snapshot()
+    assert len(live.during) > 15
+
+
+def test_checkpoint_by_another_connection_is_no_miss(live):
+    live.run(READ)
+    live.snapshot()
+    live.run(update(100), CLOSE, "PRAGMA wal_checkpoint", CLOSE, worker=1)
+    assert live.snapshot() < 0.25
+
+
+def test_audit_finds_a_write_through_a_mapping(live):
+    live.snapshot()
+    with live.path.open("r+b") as file, mmap.mmap(file.fileno(), 0) as mapped:
+        for row in range(390, 99, -10):
+            mapped[mapped.find(b"  %d" % row) + 1] = ord("1")
+            live.model.execute(update(row))
+    live.states.append(rows(live.model))
+    following.followed[live.path].taken_at -= 0.4 * following._AUDIT_SECONDS
+    assert live.snapshot() > 1
 
 
 def test_commits_after_a_recovery_are_not_taken_for_known(live):
@@ -268,6 +312,7 @@ def test_copy_waits_out_coarse_file_times(live, monkeypatch, mtime, tick):
 @pytest.mark.parametrize("seed", range(int(os.environ.get("RINGGOSSIP_SEEDS", "6"))))
 def test_random_writers_give_only_committed_states(live, seed):
     rng = random.Random(seed)
+    live.hold = seed % 6 >= 4
     attention = rng.choice((0.5, 0.9, 1.0))
 
     def act():
@@ -280,6 +325,7 @@ def test_random_writers_give_only_committed_states(live, seed):
                 [TRUNCATE],
                 [update(row), TRUNCATE, CLOSE],
                 [update(row), DIE],
+                [READ, CLOSE, *[update(row), CLOSE] * rng.choice((1, 8)), READ, CLOSE, TRUNCATE, CLOSE],
                 [f"PRAGMA wal_autocheckpoint={rng.choice((1, 5, 20))}", update(row), update(ROWS - row)],
                 [f"PRAGMA journal_size_limit={32 + 4120 * rng.randrange(4)}", "PRAGMA wal_checkpoint"],
                 [f"UPDATE games SET body = printf('%2500d', body + 1) WHERE id % 40 = {row % 40}"],
@@ -289,7 +335,7 @@ def test_random_writers_give_only_committed_states(live, seed):
                 ["VACUUM"] if rng.random() < 0.3 else [READ],
             ]
         )
-        if not seed % 2 and is_between and rng.random() < 0.04:
+        if not seed % 2 and not live.hold and is_between and rng.random() < 0.04:
             steps = ["PRAGMA journal_mode=DELETE", update(row), "PRAGMA journal_mode=WAL"]
         live.run(*steps, worker=worker, notice=lambda: rng.random() < attention)
 

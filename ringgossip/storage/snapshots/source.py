@@ -218,7 +218,7 @@ class _Copying:
                 is_cheap = bool(gathering.resumable or gathering.before)
                 is_cheap = is_cheap and tracker.knows_changes(gathering.resumable)
                 is_last = attempts >= FREE_ATTEMPTS and elapsed > FREE_SECONDS
-                if is_cheap or tracker.misses < misses + 2:
+                if tracker.misses - misses < (3 if is_cheap else 2):
                     lock = _Lock.CHECKPOINTS if attempts else _Lock.NOTHING
                     if is_cheap and attempts >= FREE_ATTEMPTS and elapsed > _QUIET_WITHIN:
                         lock = _Lock.WRITERS

@@ -1,0 +1,81 @@
+"""Counts that are kept between snapshots equal SQLite's count of the whole table."""
+
+import random
+import sqlite3
+from contextlib import closing
+from dataclasses import astuple
+
+import pytest
+
+from ringgossip.content.kinds.games import count_games
+from ringgossip.storage.snapshots.counting import GameCounter
+
+PAGE = 512  # Small pages give the b-tree three levels.
+TABLE = "CREATE TABLE games(id INTEGER PRIMARY KEY, game_status, board_type, num_players, body)"
+
+
+class Games:
+    def __init__(self, database, table=TABLE):
+        self.database, self.counter, self.pages = database, GameCounter(), {}
+        database.executescript(f"PRAGMA page_size={PAGE}; {table}")
+        self.add(range(-1000, 3000))
+
+    def add(self, ids):
+        insert = "INSERT OR REPLACE INTO games VALUES (?, 'completed', 'hex8', 2, zeroblob(80))"
+        self.database.executemany(insert, [(one,) for one in ids])
+
+    def check(self):
+        """Compare the counts; return how many steps SQLite made for the counter."""
+        image, steps = self.database.serialize(), []
+        pages = {at // PAGE + 1: image[at : at + PAGE] for at in range(0, len(image), PAGE)}
+        self.counter.invalidate({number for number in pages if pages[number] != self.pages.get(number)})
+        self.pages = pages
+        self.database.set_progress_handler(lambda: steps.append(1), 10)
+        counts = self.counter.count(self.database, lambda number, length: pages[number][:length])
+        self.database.set_progress_handler(None, 0)
+        assert astuple(counts) == astuple(count_games(self.database))
+        return len(steps)
+
+
+@pytest.fixture
+def database():
+    with closing(sqlite3.connect(":memory:", isolation_level=None)) as database:
+        yield database
+
+
+def test_new_game_does_not_cause_a_count_of_the_old_ones(database):
+    games = Games(database)
+    whole = games.check()
+    games.add([3000])
+    assert games.check() < whole / 10
+
+
+def test_table_without_rowids_is_counted_whole(database):
+    Games(database, f"{TABLE} WITHOUT ROWID").check()
+
+
+def test_renamed_column_voids_the_counts(database):
+    games = Games(database)
+    games.check()
+    database.execute("ALTER TABLE games RENAME game_status TO other")
+    games.check()
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_counts_follow_random_edits(database, seed):
+    rng, games = random.Random(seed), Games(database)
+    for _ in range(60):
+        first, length = rng.randrange(-1000, 3200), rng.choice((1, 5, 400))
+        some = f"WHERE id BETWEEN {first} AND {first + length}"
+        edits = [
+            f"DELETE FROM games {some}",
+            f"UPDATE games SET game_status = 'abandoned' {some}",
+            f"UPDATE games SET board_type = 'square{first % 3}', num_players = NULL {some}",
+            f"UPDATE games SET body = zeroblob({rng.randrange(900)}) {some}",
+            "VACUUM",
+        ]
+        if rng.random() < 0.3:
+            games.add([*range(first, first + length), rng.choice((2**63 - 1, -(2**63)))])
+        else:
+            database.execute(rng.choice(edits))
+        games.check()
