@@ -274,7 +274,10 @@ class Machines:
         )
         self.history: History = History(context, self.placement.bucket)
         self.admission = Admission(
-            self.catalog, lambda one: self.history.awaits(one) or self.earlier.awaits(one)
+            self.catalog,
+            lambda one: (
+                self.history.awaits(one) or self.earlier.awaits(one) or self.authorship.has_passed(one)
+            ),
         )
         self.authorship = Authorship(
             context,

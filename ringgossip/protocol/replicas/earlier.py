@@ -15,6 +15,7 @@ from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
 from ringgossip.protocol import flag_rows
 from ringgossip.protocol.bucket.contents import BUCKET
+from ringgossip.protocol.catalog.drafts import lacks_epoch
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, Cause, Out, RemoveCopy
 from ringgossip.protocol.membership.node_metadata import EPOCHS, OFFLOADS
@@ -194,12 +195,12 @@ class EarlierVersions:
         }
         self._offer_at, self._below = now + _INTERVAL if held else NEVER, []
         for record, newest in held:
-            if record.sequence == newest.sequence:
-                # Its author has a new data folder, and must sign its version again with a higher sequence.
+            if record.sequence == newest.sequence or lacks_epoch(record, newest):
+                # Its author has a new or restored data folder, and must sign its newest version again.
                 origin = self._placement.living(filter(None, [self._membership.peer_named(record.origin)]))
                 for peer in origin:
                     out += [] if peer == self._me else self._unsent.say(peer, Records((record.packed,)))
-            elif is_earlier_epoch(record, newest):
+            if record.sequence < newest.sequence and is_earlier_epoch(record, newest):
                 others = self._placement.living(self._replica_map.holders(record))
                 if all(self._me <= peer for peer in others if self.is_capable(peer, record)):
                     self._below += self._shortage(record)
@@ -309,7 +310,7 @@ class EarlierVersions:
                     queue.until = now + _GIVE_UP
                 if now < queue.until and not self._is_covered(record) and not self._catalog.is_unlisted(key):
                     self._versions.expect_predecessor(record, is_replicated(record))
-                    out += self._history.fetch(record, now)
+                    out += [] if self._gives_way(key) else self._history.fetch(record, now)
                     break
                 del queue.records[record]
                 queue.until = now + _GIVE_UP
@@ -319,6 +320,13 @@ class EarlierVersions:
                 del self._fetching[key]
         self._renew_at = now + _RENEW if self._fetching else NEVER
         return out
+
+    def _gives_way(self, key: ArtifactKey) -> bool:
+        """Return whether a newer model needs the artifact's one download first."""
+        newest = self._catalog.get(key)
+        if newest is None or KINDS[key.kind].live or self._placement.held_sequence(key) >= newest.sequence:
+            return False
+        return self._placement.current(newest) == newest and bool(self._rules.wanting(newest))
 
     def removed(self, removal: RemoveCopy) -> Out:
         """Remember why we let an earlier version go, so that it is not fetched again."""

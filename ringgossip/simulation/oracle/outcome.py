@@ -168,6 +168,8 @@ class Outcome:
             if (here.name, key) in oracle.pins:
                 continue
             counted[key.kind] += key.origin != here.name and not self._may_be_leased(here, key)
+            if all(one.life.offloaded and one.root != newest.root for one in held):
+                continue  # A later file's expiry does not end these.
             is_expired = here.unlisted(newest) == "expired" and len(self._running()) > 1
             is_overdue = 0 < newest.expires_at < ledger.now - ledger.slack - here.behind
             if is_overdue and not shown.explains_expiry:
