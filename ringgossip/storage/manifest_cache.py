@@ -3,6 +3,7 @@
 import sqlite3
 from collections import OrderedDict
 from functools import partial
+from itertools import islice
 from pathlib import Path
 from threading import RLock
 from typing import Final
@@ -14,12 +15,13 @@ from ringgossip.storage import manifests
 from ringgossip.storage.index import Index, IndexBroken
 
 _CACHE_BYTES: Final = 32 * 2**20
+_MIN_CACHED: Final = 3  # Each version of a database needs its own, its predecessor's and its spare's.
 _MANIFEST_BYTES: Final = 512  # memory overhead per manifest; dominates for small files
 _AT_ONCE: Final = 4096  # Manifests with more chunks are indexed one page at a time.
 
 
 class ManifestCache:
-    """An LRU cache of manifests, limited to 32 MiB or one larger manifest. Thread-safe."""
+    """An LRU cache of manifests, limited to 32 MiB or three larger manifests. Thread-safe."""
 
     def __init__(self, index: Index, path: Path) -> None:
         self._index = index
@@ -38,10 +40,15 @@ class ManifestCache:
                 self._known.move_to_end(root)
             return manifest or self._in_use.get(root)
 
+    def recent(self) -> list[Manifest]:
+        """Return the few manifests that were used last."""
+        with self._lock:
+            return list(islice(reversed(self._known.values()), _MIN_CACHED))
+
     def has_chunk(self, root: bytes, index: int, hash_: bytes) -> bool:
         """Return whether chunk `index` of a content has this hash; reads one page of a large manifest.
 
-        The manifests of two 50 GB files do not fit in the cache together, and would evict each other at every
+        The manifests of several 50 GB files do not fit in the cache, and would evict each other at every
         chunk.
         """
         page, place = divmod(index, HASHES_PER_PAGE)
@@ -74,7 +81,7 @@ class ManifestCache:
                 return
             self._known[manifest.root] = manifest
             self._bytes += len(manifest.hashes) + _MANIFEST_BYTES
-            while self._bytes > _CACHE_BYTES and len(self._known) > 1:
+            while self._bytes > _CACHE_BYTES and len(self._known) > _MIN_CACHED:
                 root, oldest = self._known.popitem(last=False)
                 self._in_use[root] = oldest
                 self._bytes -= len(oldest.hashes) + _MANIFEST_BYTES
