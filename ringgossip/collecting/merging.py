@@ -9,7 +9,7 @@ import sqlite3
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final
 from urllib.parse import quote
@@ -220,12 +220,12 @@ class Merger:
                 for game in self._sort(reading, rows).games:
                     self.progress.changed(source.key, game.id)
                     changed = True
+                reading.close()  # The caller pauses here, and an open replica cannot be updated in place.
                 yield len(rows)
-                if (newest := self._newest(source)) != reading.source:
-                    if newest.epoch != source.epoch:
-                        return  # `merge` reads all its rows.
-                    reading.close()
-                    reading = Reading(newest, self._rules)
+                if (newest := self._newest(source)).epoch != source.epoch:
+                    return  # `merge` reads all its rows.
+                # The file may be newer than the peer's last report. `merge` checks what this scan queues.
+                reading = Reading(replace(newest, verified=None) if newest.verified else newest, self._rules)
             was_read, _ = self.progress.versions(source.key)
             anchors = self.progress.anchors(source.key)
             self.progress.read(

@@ -52,6 +52,7 @@ from ringgossip.protocol.peer import PeerCore
 from ringgossip.protocol.replicas.retention import pledge_answers
 from ringgossip.protocol.upload.compression import answers_to
 from ringgossip.storage.disk import store_error
+from ringgossip.storage.spares import SPARE_FROM
 from ringgossip.storage.store import ChunkMissing, Store
 from ringgossip.wire.messages import Busy, NoChunks, Page, Placed, Records
 
@@ -340,12 +341,15 @@ class DiskEffects:
 
         def done(path: Path) -> None:
             self._perform(self._host.core.finalised(record, str(path), _now()))
+            if record.size >= SPARE_FROM:
+                self._pools.copiers.submit(self._store.build_spares, _nothing, self._failed)
 
         version = record, effect.keep_predecessor, effect.as_predecessor
         if record.size <= TINY_BYTES:
             self._tiny_finishing.submit(version, done, failed)
         else:
-            self._pools.finishers.submit(lambda: self._store.finalise(*version), done, failed)
+            keep_file = self._host.core.query.overwrite_obstacle(record.key, _now())
+            self._pools.finishers.submit(lambda: self._store.finalise(*version, keep_file), done, failed)
 
     def drop(self, effect: Drop | Evict) -> None:
         """Delete a version that is superseded, or not needed here."""

@@ -29,7 +29,7 @@ from ringgossip.storage.delivery.appending import Chunks, append
 from ringgossip.storage.delivery.contents import Content
 from ringgossip.storage.disk import Signature, remove, set_mtime, store_error
 from ringgossip.storage.holdings import Holdings
-from ringgossip.storage.partial import Partial, Prefix
+from ringgossip.storage.partial import Lender, Partial
 from ringgossip.storage.places import Place, PlaceKind
 from ringgossip.storage.spares import same_chunks
 
@@ -61,7 +61,7 @@ def _extendable(holdings: Holdings, record: Record) -> Place | None:
         return None
 
 
-def find_prefix(holdings: Holdings, record: Record, manifest: Manifest) -> Prefix | None:
+def find_prefix(holdings: Holdings, record: Record, manifest: Manifest) -> Lender | None:
     """Open the replica whose whole chunks a download can borrow, if there is one."""
     place = _extendable(holdings, record)
     theirs = None if place is None else holdings.manifests.get(place.root)
@@ -71,7 +71,7 @@ def find_prefix(holdings: Holdings, record: Record, manifest: Manifest) -> Prefi
     if not count or full_set(count) & ~same_chunks(manifest, theirs).as_int():
         return None
     try:
-        return Prefix(place.open(), count)
+        return Lender(place.open(), full_set(count))
     except OSError:
         return None
 

@@ -1,10 +1,10 @@
 """Carry the verified chunks of large replicas and spares over a restart, so that none is hashed again.
 
-A store that closes records them with each file's whole signature. The next process trusts them only if size,
-mtime, ctime and inode are all unchanged. A file is recorded only if its ctime is that of our own last change,
+They are recorded with each file's whole signature. The next process trusts them only if size, mtime, ctime
+and inode are all unchanged. A file is recorded only if its ctime is that of our own last change,
 and is older than one tick of the file system's clock: a write within that tick could leave it as it is.
 
-After a crash, the entries of the last clean stop still hold for the files that have not changed since.
+This happens when the store closes, and a moment after a version has arrived, so it also covers a crash.
 """
 
 import contextlib
@@ -13,7 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from ringgossip._base.bit_set import BitSet
+from ringgossip._base.bit_set import BitSet, full_set
 from ringgossip.content.chunks import chunk_count
 from ringgossip.errors import StoreError
 from ringgossip.storage import tables
@@ -27,7 +27,7 @@ _FINE_TICK: Final = 20 * 10**6  # nanoseconds; twice the longest kernel tick
 
 
 def save_hashed(holdings: Holdings, spares: Spares) -> None:
-    """Record the verified chunks; call this when no download is open. On an error, they are hashed again."""
+    """Record the verified chunks. On an error, they are hashed again."""
     files = [
         (place.root, place.path, place.signature._replace(ctime=place.own_ctime), place.hashed)
         for place in _large_replicas(holdings)
@@ -41,7 +41,7 @@ def save_hashed(holdings: Holdings, spares: Spares) -> None:
         return
     time.sleep(_FINE_TICK / 1e9)  # A download may have been written to a moment ago.
     hashed = {
-        (root, signature): chunks
+        (root, signature): _shortest(chunks)
         for root, path, signature, chunks in files
         if _settled_signature(path) == signature
     }
@@ -51,7 +51,8 @@ def save_hashed(holdings: Holdings, spares: Spares) -> None:
 
 def restore_hashed(holdings: Holdings, spares: Spares) -> None:
     """Mark the recorded chunks of unchanged files as verified; call this after `recovery.restore`."""
-    hashed = holdings.index.ask(tables.hashed)
+    stored = holdings.index.ask(tables.hashed)
+    hashed = {file: full_set(-chunks) if chunks < 0 else chunks for file, chunks in stored.items()}
     for place in _large_replicas(holdings):
         place.own_ctime = place.signature.ctime
         if chunks := hashed.get((place.root, place.signature)):
@@ -59,6 +60,11 @@ def restore_hashed(holdings: Holdings, spares: Spares) -> None:
     for idle in spares.idle():
         if idle.signature is not None and (chunks := hashed.get((idle.row.record.root, idle.signature))):
             spares.put(idle.row, chunks & int.from_bytes(idle.row.have, "little"), idle.signature)
+
+
+def _shortest(chunks: int) -> int:
+    """Return -N for the set of the first N chunks, which nearly every file has; any other set as it is."""
+    return chunks if chunks & (chunks + 1) else -chunks.bit_length()
 
 
 def _large_replicas(holdings: Holdings) -> list[Place]:

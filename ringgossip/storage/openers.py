@@ -6,6 +6,7 @@ own PID namespace, which are the ones that use a container's root disk. Network 
 readers that our kernel does not know, so the answer there is always "unknown".
 """
 
+import contextlib
 import ctypes
 import errno
 import fcntl
@@ -13,7 +14,8 @@ import mmap
 import os
 import signal
 import sys
-from collections.abc import Iterator
+import time
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final
 
@@ -22,6 +24,7 @@ _fstatfs = getattr(ctypes.CDLL(None), "fstatfs", None) if sys.platform == "linux
 _OVERLAY: Final = 0x794C7630
 _LOCAL: Final = (_OVERLAY, 0xEF53, 0x58465342, 0x9123683E, 0x01021994, 0xF2F52010)
 _PROC = Path("/proc")
+_POLL_SECONDS: Final = 0.01
 _MAX_LISTINGS: Final = 10  # of /proc, while new processes keep appearing
 
 
@@ -30,13 +33,8 @@ def is_in_use(fd: int) -> bool | None:
     if not has_leases(fd):
         return None
     try:
-        if refuses_lease(fd, fcntl.F_WRLCK):
-            return True
-        if _file_system(fd) != _OVERLAY or not os.fstat(fd).st_size:
-            return False
-        # The lease came first: a reader can turn a descriptor into a mapping, but not the reverse.
-        name = _name_in_maps(fd)
-        return any(name in maps for maps in _all_maps(fd))
+        # The lease comes first: a reader can turn a descriptor into a mapping, but not the reverse.
+        return refuses_lease(fd, fcntl.F_WRLCK) or _has_unseen_mapping(fd)
     except OSError:  # The file, or one of the processes, belongs to another user.
         return None
 
@@ -81,13 +79,39 @@ def refuses_lease(fd: int, kind: int) -> bool:
     A process that opens the file in between blocks briefly, and the kernel signals us. We select the harmless
     SIGURG, because the default signal would terminate this process.
     """
+    if not _take_lease(fd, kind):
+        return True
+    fcntl.fcntl(fd, fcntl.F_SETLEASE, fcntl.F_UNLCK)
+    return False
+
+
+@contextlib.contextmanager
+def write_lease(fd: int, seconds: float, close_ours: Callable[[], None]) -> Iterator[bool | None]:
+    """Wait up to `seconds` to be the file's only user; yield whether we are, or None if that is unknown.
+
+    Until the block ends, a process that opens the file waits, for at most /proc/sys/fs/lease-break-time.
+    """
+    deadline, is_alone = time.monotonic() + seconds, None
+    try:
+        with contextlib.suppress(OSError):
+            close_ours()
+            while not (taken := _take_lease(fd, fcntl.F_WRLCK)) and time.monotonic() < deadline:
+                time.sleep(_POLL_SECONDS)
+                close_ours()
+            is_alone = taken and not _has_unseen_mapping(fd)
+        yield is_alone
+    finally:
+        with contextlib.suppress(OSError):  # It was refused, or has expired.
+            fcntl.fcntl(fd, fcntl.F_SETLEASE, fcntl.F_UNLCK)
+
+
+def _take_lease(fd: int, kind: int) -> bool:
     try:
         fcntl.fcntl(fd, fcntl.F_SETSIG, signal.SIGURG)
         fcntl.fcntl(fd, fcntl.F_SETLEASE, kind)
     except BlockingIOError:
-        return True
-    fcntl.fcntl(fd, fcntl.F_SETLEASE, fcntl.F_UNLCK)
-    return False
+        return False
+    return True
 
 
 def _file_system(fd: int) -> int:
@@ -99,6 +123,14 @@ def _file_system(fd: int) -> int:
 
 
 # --- mappings -------------------------------------------------------------------------------------
+
+
+def _has_unseen_mapping(fd: int) -> bool:
+    """Return whether the file has a mapping that a lease does not account for."""
+    if _file_system(fd) != _OVERLAY or not os.fstat(fd).st_size:
+        return False
+    name = _name_in_maps(fd)
+    return any(name in maps for maps in _all_maps(fd))
 
 
 def _name_in_maps(fd: int) -> bytes:

@@ -10,6 +10,7 @@ succeeds regardless (PostgreSQL's "fsyncgate", 2018). All unsynced chunks are th
 A partial folder is handled as one file; `folders.py` maps its chunks to files.
 """
 
+import math
 import os
 import sqlite3
 import stat
@@ -18,7 +19,7 @@ from pathlib import Path
 from threading import Condition, Lock, Thread
 from typing import Final, NamedTuple
 
-from ringgossip._base.bit_set import BitSet, bits_of, full_set, set_of
+from ringgossip._base.bit_set import BitSet, bits_of, set_of
 from ringgossip._base.clock import monotonic, wait
 from ringgossip.content.chunks import HASH_BYTES, chunk_length, hash_bytes
 from ringgossip.content.manifest import Manifest
@@ -43,21 +44,24 @@ from ringgossip.storage.disk import (
 )
 from ringgossip.storage.folders import ArrivingFolder, OlderFolder, folder_signature, remove_all, staging_path
 from ringgossip.storage.index import Index, Pending
+from ringgossip.storage.places import Place
 from ringgossip.storage.spares import Basis, IdleFile
 
 SYNC_BYTES: Final = 32 * 2**20  # Number of unsynced bytes at which a file is synced in the background.
 SYNC_SECONDS: Final = 2.0  # Seconds after its first unsynced write at which a file is synced anyway.
 _WRITE_BEHIND_BYTES: Final = 2**20  # unsynced bytes at which writeback is started between syncs
 TIDY_SECONDS: Final = 20.0
+_SETTLE_SECONDS: Final = 0.1
 # An in-place update rewrites about 1/8 of a chunk, so only that share counts as unsynced bytes.
 _UPDATED: Final = 8
 
 
-class Prefix(NamedTuple):
-    """An open file whose first `chunks` chunks are also those of a new version."""
+class Lender(NamedTuple):
+    """An open file that has some chunks of a new version, at the same positions."""
 
     file: Handle[AnyFile]
-    chunks: int
+    chunks: int  # a bit set
+    replica: Place | None = None  # set for a database, which `in_place.py` updates
 
 
 class Partial:
@@ -73,13 +77,13 @@ class Partial:
         basis: Basis | None = None,
         index: Index | None = None,
         older: OlderFolder | None = None,
-        prefix: Prefix | None = None,
+        lender: Lender | None = None,
     ) -> None:
         """Create or resume the file, or start from `basis`; `known` is the index's entry for it.
 
         For a folder, `index` stores the listing and `older` is a locally stored version.
 
-        The chunks of `prefix` are `borrowed`: they count as written, but are read from that file, and are
+        The chunks of `lender` are `borrowed`: they count as written, but are read from that file, and are
         never recorded as synced.
 
         `claimed` holds the chunks that have data on disk but must be hashed before use: those written by a
@@ -103,8 +107,8 @@ class Partial:
         self.folder: ArrivingFolder | None = None
         self.synced = b""
         self.written: BitSet
-        self._prefix = prefix
-        self.borrowed = 0 if prefix is None else full_set(prefix.chunks)
+        self.lender = lender
+        self.borrowed = 0 if lender is None else lender.chunks
         self._lock = Lock()
         self._syncing = Lock()
         self._writing = Lock()
@@ -326,7 +330,7 @@ class Partial:
             if index >= self.written.length or index not in self.written or self._failed:
                 raise ChunkMissing("not here yet")
             unhashed = self._unhashed >> index & 1
-            handle = self._prefix.file if self._prefix and self.borrowed >> index & 1 else self._handle
+            handle = self.lender.file if self.lender and self.borrowed >> index & 1 else self._handle
         try:
             with handle as fd:
                 got = read_at(fd, view, index * self.record.chunk_size)
@@ -338,12 +342,12 @@ class Partial:
             raise ChunkMissing("it was changed on disk")
 
     def copy_borrowed(self) -> None:
-        """Copy the borrowed chunks into the file; `verify` hashes them."""
-        if self._prefix is None or not self.borrowed:
+        """Copy the borrowed start of a growing file into the file; `verify` hashes them."""
+        if self.lender is None or not self.borrowed:
             return
         try:
-            with self._prefix.file as source, self._handle as fd:
-                copy_range(source, 0, self.span(0, self._prefix.chunks), fd, 0)
+            with self.lender.file as source, self._handle as fd:
+                copy_range(source, 0, self.span(0, self.borrowed.bit_length()), fd, 0)
         except OSError as problem:
             raise store_error(problem, f"{self.record.key.text} cannot be written") from None
         with self._lock:
@@ -443,8 +447,8 @@ class Partial:
     def close(self) -> None:
         """Close the file when its last reader is done."""
         self._handle.close()
-        if self._prefix is not None:
-            self._prefix.file.close()
+        if self.lender is not None:
+            self.lender.file.close()
 
 
 class Keeper:
@@ -455,12 +459,15 @@ class Keeper:
         partials: Callable[[], list[Partial]],
         index: Index,
         tidy: Callable[[], object],
+        settle: Callable[[], None],
         on_problem: Callable[[str], None],
     ) -> None:
         """Start the thread. `tidy` is called every `TIDY_SECONDS` and may raise `StoreError`."""
         self._partials = partials
         self._index = index
         self._tidy = tidy
+        self._settle = settle
+        self._settle_at = math.inf
         self._on_problem = on_problem
         self._wake = Condition()
         self._closed = False
@@ -470,6 +477,12 @@ class Keeper:
     def nudge(self) -> None:
         """Wake the thread, because a file has much unsynced data or the first download has started."""
         with self._wake:
+            self._wake.notify()
+
+    def settle_soon(self) -> None:
+        """Call `settle` in a moment, once for all files that change until then."""
+        with self._wake:
+            self._settle_at = min(self._settle_at, monotonic() + _SETTLE_SECONDS)
             self._wake.notify()
 
     def close(self) -> None:
@@ -484,8 +497,12 @@ class Keeper:
             with self._wake:
                 if self._closed:
                     return
-                wait(self._wake, SYNC_SECONDS / 4 if self._partials() else TIDY_SECONDS)
+                pause = SYNC_SECONDS / 4 if self._partials() else TIDY_SECONDS
+                wait(self._wake, max(0.0, min(pause, self._settle_at - monotonic())))
             now = monotonic()
+            if now >= self._settle_at:
+                self._settle_at = math.inf
+                self._settle()
             for partial in self._partials():
                 try:
                     if partial.due(now):

@@ -8,7 +8,7 @@ from collections import OrderedDict
 from dataclasses import dataclass, field
 from enum import StrEnum
 from pathlib import Path
-from threading import Lock
+from threading import Lock, RLock
 from typing import Final
 
 from ringgossip._base.bit_set import BitSet
@@ -39,6 +39,7 @@ class PlaceKind(StrEnum):
     REPLICA = "replica"  # A downloaded copy, visible to users.
     KEPT = "kept"  # A formerly visible version, at `<name>@<sequence>`.
     PREFIX = "prefix"  # The start of a replica that has grown since, at a private hard link; never indexed.
+    UNDO = "undo"  # The `own` chunks that updates in place have overwritten in a replica; never indexed.
 
 
 @dataclass(slots=True, eq=False)
@@ -77,6 +78,7 @@ class Place:
     used_as_base: float = -math.inf  # when we last made a delta from it, on the monotonic clock
     patched: bool = False  # It was downloaded as deltas of the previous version.
     own_ctime: int = 0  # The ctime that our own last change left; any other means a foreign change.
+    rewriting: RLock = field(default_factory=RLock)  # held during an update in place; take `renaming` first
 
     @property
     def size(self) -> int:
@@ -102,7 +104,7 @@ class Place:
             return 0
 
     def is_verified(self, index: int) -> bool:
-        if self.kind in (PlaceKind.USER, PlaceKind.PREFIX):
+        if self.kind in (PlaceKind.USER, PlaceKind.PREFIX, PlaceKind.UNDO):
             return False
         return self.verified is None or (index in self.verified and not (index == 0 and self.is_database))
 
@@ -160,7 +162,8 @@ class Place:
             return Handle(files)
         flags = os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK
         is_users = self.kind in (PlaceKind.USER, PlaceKind.LIVE)
-        fd = os.open(self.path, flags if is_users else flags | os.O_NOFOLLOW)
+        with self.rewriting:
+            fd = os.open(self.path, flags if is_users else flags | os.O_NOFOLLOW)
         found = Signature.of(os.fstat(fd))
         if self.kind is PlaceKind.USER and not found.same_file(self.signature):
             os.close(fd)

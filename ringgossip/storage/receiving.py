@@ -13,7 +13,8 @@ Crash safety depends on the order of the final steps:
 After a crash between 5 and 7, the replica has the inode that the index recorded for the partial file. Nothing
 is renamed before steps 1 and 2, so recovery accepts that file as complete and downloads nothing.
 
-A longer version of a log is appended to its replica instead (`growing.py`).
+A longer version of a log is appended to its replica instead (`growing.py`). A database without a spare is
+updated in place (`in_place.py`).
 """
 
 import contextlib
@@ -26,7 +27,9 @@ from pathlib import Path
 from threading import RLock
 from typing import NamedTuple
 
-from ringgossip._base.bit_set import BitSet
+from ringgossip._base.bit_set import BitSet, bits_of, without
+from ringgossip._base.durable import sync_file
+from ringgossip._base.log import log
 from ringgossip.content import planes
 from ringgossip.content.chunks import chunk_length, decompress, hash_bytes
 from ringgossip.content.kinds import check_arrival, jsonl
@@ -39,10 +42,12 @@ from ringgossip.storage import tables
 from ringgossip.storage.disk import (
     ChunkChanged,
     ChunkMissing,
+    NoRoom,
     Signature,
     Steps,
     exchange,
     in_step,
+    read_at,
     remove,
     rename_into,
     set_mtime,
@@ -53,15 +58,18 @@ from ringgossip.storage.displacing import make_way
 from ringgossip.storage.folders import OlderFolder, folder_signature, rename_folder, set_mtimes
 from ringgossip.storage.group_sync import GroupSync
 from ringgossip.storage.growing import extend, find_prefix
+from ringgossip.storage.hashed import save_hashed
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.holdings.copies import PREVIOUS_SECONDS
 from ringgossip.storage.holdings.damage import damaged_slot
+from ringgossip.storage.holdings.table import is_database
+from ringgossip.storage.in_place import NEEDED, InPlace, NotInPlace
 from ringgossip.storage.layout import ReplicaFolders, Space
-from ringgossip.storage.partial import Keeper, Partial
+from ringgossip.storage.partial import Keeper, Lender, Partial
 from ringgossip.storage.places import Place, PlaceKind
 from ringgossip.storage.reuse import Reuse, twin
 from ringgossip.storage.snapshots.keeping import thin_superseded
-from ringgossip.storage.spares import IdleFile, Spares
+from ringgossip.storage.spares import SPARE_FROM, Basis, IdleFile, Spares
 from ringgossip.storage.sqlite_files import remove_journals
 
 _MIN_DELTA_RATIO = 4  # An estimate: deltas this many times smaller justify keeping the previous version.
@@ -73,6 +81,7 @@ class Arrival(NamedTuple):
     record: Record
     keep_predecessor: bool = False
     as_predecessor: bool = False
+    keep_file: str = ""
 
 
 class Receiving:
@@ -89,7 +98,7 @@ class Receiving:
     ) -> None:
         """`on_tidy` is called with the periodic cleanup, in its thread.
 
-        `in_place` allows extending replicas; safe only if no other machine reads our files.
+        `in_place` allows writing to replicas; safe only if no other machine reads our files.
         """
         self._holdings = holdings
         self._layout = holdings.layout
@@ -101,6 +110,7 @@ class Receiving:
         self._plans: dict[bytes, Reuse] = {}
         self._spares = spares
         self._in_place = in_place
+        self._updates = InPlace(holdings, space, in_place)
 
         def tidy() -> None:
             holdings.copies.forget_all_previous(PREVIOUS_SECONDS if space.is_plenty() else 0.0)
@@ -109,7 +119,9 @@ class Receiving:
             spares.tidy()
             on_tidy()
 
-        self._keeper = Keeper(self._partials, self._index, tidy, on_problem)
+        self._keeper = Keeper(
+            self._partials, self._index, tidy, lambda: save_hashed(holdings, spares), on_problem
+        )
 
     def _partials(self) -> list[Partial]:
         with self._lock:
@@ -127,14 +139,31 @@ class Receiving:
     def reserve(self, record: Record) -> Manifest | None:
         """Reserve space for a version; return its manifest if it is stored. Raises `NoRoom`."""
         self._layout.replica_path(*record.key)  # Rejects an unsafe name up front.
+        size, obstacle = record.size, ""
+        try:
+            if self._updates.suits(record):  # `begin` reserves the rest, once the changes are known.
+                size = max(0, size - self._updates.replica(record).size)
+        except NotInPlace as problem:
+            obstacle = str(problem)
+        self._reserve(record, size, self._spares.path_for(record), obstacle)
+        return self._holdings.manifests.get(record.root, stale=True)
+
+    def _reserve(self, record: Record, size: int, path: Path, obstacle: str = "") -> None:
+        """Reserve space, deleting spares if need be. `obstacle` is what prevents an update in place."""
         try:
             self._space.reserve(
-                *(record.root, record.size, self._spares.path_for(record)),
+                *(record.root, size, path),
                 lambda _: self._spares.evict(record) or self._holdings.old_folders.delete_due(at_once=True),
             )
         except OSError as problem:
             raise store_error(problem, f"{self._layout.data} cannot be checked for free space") from None
-        return self._holdings.manifests.get(record.root, stale=True)
+        except NoRoom:
+            if not obstacle:
+                raise
+            raise NoRoom(
+                f"no room for {size} bytes below {self._layout.data}, "
+                f"and the replica cannot be updated in place: {obstacle}"
+            ) from None
 
     def older(self, record: Record) -> Manifest | None:
         """Return the manifest of the delta base: the artifact's newest version here, else a relative."""
@@ -145,7 +174,7 @@ class Receiving:
                     return self._holdings.manifests.get(place.root)
         return None
 
-    def begin(self, record: Record, manifest: Manifest, base: bytes) -> tuple[int, int]:
+    def begin(self, record: Record, manifest: Manifest, base: bytes, obstacle: str = "") -> tuple[int, int]:
         """Create or resume the partial file; return the chunks it has, and those that `copy` will try.
 
         `base` is the root of the delta base, or empty if chunks will not arrive as deltas.
@@ -158,15 +187,14 @@ class Receiving:
             if root in self._open:
                 raise StoreError(f"{record.key.text} is already being received")
         known = self._spares.pop(root)
-        partial = prefix = None
+        partial = lender = None
         try:
             basis = self._spares.begin(record, manifest) if known is None else None
             path = self._layout.part(root)
-            self._space.move(root, path, lambda _: self._spares.evict(record))
+            lender = self._lender(record, manifest, basis, obstacle)
             older = self._older_folder(record) if record.is_folder else None
-            prefix = find_prefix(self._holdings, record, manifest) if self._in_place else None
             nudge = self._keeper.nudge
-            partial = Partial(record, manifest, path, known, nudge, basis, self._index, older, prefix)
+            partial = Partial(record, manifest, path, known, nudge, basis, self._index, older, lender)
             partial.base = base
             row = partial.row()
             partial.row_committed = self._index.call(lambda database: tables.put_partial(database, row))
@@ -175,8 +203,8 @@ class Receiving:
             # Keep the file's state for the retry.
             if partial is not None:
                 partial.close()
-            elif prefix is not None:
-                prefix.file.close()
+            elif lender is not None:
+                lender.file.close()
             if known is not None:
                 self._spares.put(known.row, known.hashed, known.signature)
             raise
@@ -190,6 +218,30 @@ class Receiving:
         if first:
             self._keeper.nudge()
         return partial.have, plan.planned.as_int()
+
+    def _lender(
+        self, record: Record, manifest: Manifest, basis: Basis | None, obstacle: str
+    ) -> Lender | None:
+        """Open the replica whose chunks a download can borrow, if any, and reserve the space for the rest."""
+        path = self._layout.part(record.root)
+        if not is_database(record) or record.is_jsonl:
+            self._space.move(record.root, path, lambda _: self._spares.evict(record))
+            return find_prefix(self._holdings, record, manifest) if self._in_place else None
+        try:
+            try:
+                if not obstacle and (basis is None or basis.whole is None) and self._updates.suits(record):
+                    return self._updates.borrow(
+                        record, manifest, lambda size: self._reserve(record, size, path)
+                    )
+            except NotInPlace as problem:
+                obstacle = str(problem)
+            self._reserve(record, record.size, path, obstacle)
+        except StoreError:
+            if basis is not None:
+                os.close(basis.fd)
+                self._spares.forget(record.root)
+            raise
+        return None
 
     def _older_folder(self, record: Record) -> OlderFolder | None:
         """Return the newest intact version of a folder that the store owns, for reusing its files."""
@@ -319,7 +371,7 @@ class Receiving:
             return in_step(self._finalise(arrival, folders, group) for arrival in arrivals)
 
     def _finalise(self, arrival: Arrival, folders: ReplicaFolders, group: GroupSync) -> Steps[Path]:
-        record, keep_predecessor, as_predecessor = arrival
+        record, keep_predecessor, as_predecessor, keep_file = arrival
         try:
             make_way(self._holdings, record)
         except OSError as problem:
@@ -329,9 +381,13 @@ class Receiving:
             return self._add_predecessor(record, held)
         if held is not None:
             return self._rename_version(record, held, keep_predecessor)
-        partial = self._open.get(record.root)
-        if partial is None or not partial.written.full:
-            raise StoreError(f"{record.key.text} is not complete")
+        partial = self._complete(record)
+        if partial.lender is not None and partial.lender.replica is not None:
+            partial.verify()
+            try:
+                return self._update(partial, NEEDED if keep_predecessor or as_predecessor else keep_file)
+            except NotInPlace as problem:
+                partial = self._begin_again(partial, str(problem))
         if partial.borrowed and not keep_predecessor and not as_predecessor:
             partial.verify()
             if (grown := extend(self._holdings, record, partial)) is not None:
@@ -348,24 +404,7 @@ class Receiving:
         yield
         partial.flush(group.sync)
         yield
-        if record.is_jsonl:
-            reason = jsonl.check_arrival(partial.path)
-        elif partial.folder is None:
-            reason = check_arrival(record.kind, partial.path)
-        elif partial.folder.files is None:
-            reason = partial.folder.refusal
-        else:
-            reason = check_arrived_folder(record.kind, partial.path, partial.folder.files.listing)
-        if reason is not None:
-            raise ArtifactRefused(f"{record.key.text} is not valid for its kind: {reason}")
-        assert partial.row_committed is not None
-        try:
-            partial.row_committed.result()
-        except StoreError:
-            # The disk was full earlier. Without this row, a crash would leave an unindexed file.
-            row = partial.row()
-            self._holdings.manifests.store(partial.manifest)
-            self._index.ask(lambda database: tables.put_partial(database, row))
+        self._check(record, partial)
         # A later epoch may have become visible since the core's decision.
         versions = (one for place in self._holdings.table.versions(record.key) for one in place.records)
         as_predecessor |= any(is_overtaken(record, one) for one in versions)
@@ -384,14 +423,84 @@ class Receiving:
             if other.sequence == record.sequence:
                 # The origin signed two contents for one sequence; all peers pick the same one.
                 self._holdings.copies.drop(other)
+        return self._finish(record, partial, place)
+
+    def _finish(self, record: Record, partial: Partial, place: Place) -> Path:
         with self._lock:
-            del self._open[record.root]
+            self._open.pop(record.root, None)
             self._plans.pop(record.root, None)
         partial.close()
         self._space.release(record.root)
         self._spares.forget_older(record, keep_held=True)
         self._became_visible(record, place)
+        self.note_hashed(record)
         return place.path
+
+    def note_hashed(self, record: Record) -> None:
+        """Schedule `save_hashed`, because this version's file has arrived or become a spare."""
+        if record.size >= SPARE_FROM:
+            self._keeper.settle_soon()
+
+    def _check(self, record: Record, partial: Partial) -> None:
+        """Validate a download for its kind, and wait until the index has its row."""
+        if record.is_jsonl:
+            reason = jsonl.check_arrival(partial.path)
+        elif partial.folder is None:
+            reason = check_arrival(record.kind, partial.path)
+        elif partial.folder.files is None:
+            reason = partial.folder.refusal
+        else:
+            reason = check_arrived_folder(record.kind, partial.path, partial.folder.files.listing)
+        if reason is not None:
+            raise ArtifactRefused(f"{record.key.text} is not valid for its kind: {reason}")
+        assert partial.row_committed is not None
+        try:
+            partial.row_committed.result()
+        except StoreError:
+            # The disk was full earlier. Without this row, a crash would leave an unindexed file.
+            row = partial.row()
+            self._holdings.manifests.store(partial.manifest)
+            self._index.ask(lambda database: tables.put_partial(database, row))
+
+    def _update(self, partial: Partial, obstacle: str) -> Path:
+        """Apply a redo file to its replica. Raises `NotInPlace`."""
+        record, before = partial.record, self._holdings.table.before(partial.record)
+        if obstacle or before is None:
+            raise NotInPlace(obstacle or NEEDED)
+        partial.flush(sync_file)
+        self._check(record, partial)
+        self._holdings.reader.keep_header(record, partial.path)
+        self._index.ask(lambda database: self._holdings.manifests.ensure(database, record.root))
+        place = self._updates.update(partial)
+        with contextlib.suppress(OSError):
+            remove(partial.path)
+        self._spares.wanted[record.key] = before
+        return self._finish(record, partial, place)
+
+    def _begin_again(self, redo: Partial, obstacle: str) -> Partial:
+        """Fill a spare or a new file from the redo file and the replica. Raises `NoRoom`."""
+        record, root = redo.record, redo.record.root
+        self._reserve(record, record.size, redo.path, obstacle)
+        log.info("%s is not updated in place: %s", record.key.text, obstacle.partition(";")[0])
+        with redo.handle() as fd:
+            self.abandon(root, keep=False)
+            self.begin(record, redo.manifest, redo.base, obstacle)
+            for index in bits_of(without(redo.have, redo.borrowed)):
+                view = memoryview(bytearray(redo.length(index)))
+                with contextlib.suppress(OSError):  # The retry downloads it.
+                    read_at(fd, view, index * record.chunk_size)
+                self.write(root, index, view, None)
+        for _ in self.copy(root):
+            pass
+        partial = self._complete(record)
+        partial.patched = redo.patched
+        return partial
+
+    def _complete(self, record: Record) -> Partial:
+        partial = self._open.get(record.root)
+        if partial is None or not partial.written.full:
+            raise StoreError(f"{record.key.text} is not complete")
+        return partial
 
     def _became_visible(self, record: Record, place: Place) -> None:
         if place.kind is PlaceKind.REPLICA:

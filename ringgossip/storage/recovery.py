@@ -24,6 +24,7 @@ from ringgossip.storage.growing import undo_appends
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.holdings.damage import DAMAGED_SIZE
 from ringgossip.storage.holdings.table import is_database
+from ringgossip.storage.in_place import redo_updates
 from ringgossip.storage.places import Place, PlaceKind, live_source
 from ringgossip.storage.receiving import Receiving
 from ringgossip.storage.sources import is_given_up
@@ -43,6 +44,7 @@ def restore(holdings: Holdings, receiving: Receiving, on_problem: Callable[[str]
     """Fill the table of places from the index and the disk."""
     ask = holdings.index.ask
     undo_appends(holdings)
+    redo_updates(holdings)
     _finish_renames(holdings)
     history = _restore_copies(holdings, on_problem)
     rows = [row for row in ask(tables.partials) if _is_there(holdings, row)]

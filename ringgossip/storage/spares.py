@@ -16,6 +16,8 @@ have in common, and only other chunks are overwritten.
 
 The predecessor of a version that arrived as deltas is kept too, so that we can serve the same deltas.
 
+A large database gets its first spare in the background, while `in_place.py` applies its versions.
+
 Spares use only surplus disk space and are deleted as soon as it is needed.
 """
 
@@ -23,15 +25,17 @@ import contextlib
 import os
 import sqlite3
 import stat
-from collections.abc import Container
+from collections.abc import Callable, Container
 from dataclasses import dataclass, replace
 from functools import partial as bound
 from pathlib import Path
+from secrets import token_hex
 from threading import Lock, RLock
 from typing import Final
 
-from ringgossip._base.bit_set import BitSet
+from ringgossip._base.bit_set import BitSet, full_set
 from ringgossip._base.clock import monotonic
+from ringgossip._base.log import log
 from ringgossip.content.chunks import chunk_count, hash_bytes
 from ringgossip.content.manifest import Manifest, changed_chunks
 from ringgossip.content.record import ArtifactKey, Record
@@ -40,8 +44,13 @@ from ringgossip.storage import manifests, tables
 from ringgossip.storage.disk import (
     Signature,
     clone,
+    read_at,
     remove,
+    rename_if_free,
+    set_room_aside,
+    sync_data,
     sync_folder,
+    write_at,
 )
 from ringgossip.storage.folders import remove_all, staging_path
 from ringgossip.storage.holdings import Holdings
@@ -53,6 +62,7 @@ from ringgossip.storage.places import Place, PlaceKind
 # chunks. Both are estimates: a smaller file is quick to write in full, and less overlap saves little.
 SPARE_FROM: Final = 4 * 2**20
 _MIN_COMMON: Final = 0.5
+_PIECE: Final = 4 * 2**20  # A new spare is synced in such pieces, so that other syncs never wait long for it.
 _HELD_SECONDS: Final = 600.0  # How long a spare that a reader had open is kept beside another; an estimate.
 
 
@@ -93,6 +103,8 @@ class Spares:
         self._clones = True  # Whether to try reflinks; cleared when one fails.
         self._lock = RLock()
         self._idle: dict[bytes, IdleFile] = {}
+        self._building = Lock()
+        self.wanted: dict[ArtifactKey, Record] = {}  # superseded versions, for `build`
         self._reading = Lock()  # Keeps our own read from being mistaken for a user's open file.
 
     # --- lookups ----------------------------------------------------------------------------------
@@ -193,6 +205,54 @@ class Spares:
             return versions[0].patched
         ours, theirs = (self._holdings.manifests.get(root) for root in (versions[0].root, place.root))
         return ours is not None and theirs is not None and _has_much(same_chunks(ours, theirs))
+
+    def build(self, goes_on: Callable[[], bool]) -> None:
+        """Write the `wanted` spares that fit, while `goes_on()`; return at once if another thread does."""
+        while self.wanted and self._building.acquire(blocking=False):
+            path = self._layout.partial / f"{token_hex(8)}.spare"
+            try:
+                for key in list(self.wanted)[:1]:
+                    self._build(self.wanted.pop(key), path, goes_on)
+            except (OSError, StoreError) as problem:
+                log.info("a replica is still updated in place, because its spare failed: %s", problem)
+            finally:
+                self._building.release()
+                remove(path)
+
+    def _build(self, record: Record, path: Path, goes_on: Callable[[], bool]) -> None:
+        """Copy the replica while it changes. Only the chunks that match `record` count as hashed."""
+
+        def is_wanted(size: int = 0) -> bool:
+            has_spare = any(map(_is_whole, self.of_artifact(record)))
+            is_held = bool(self._holdings.table.versions(record.key))
+            return goes_on() and is_held and not has_spare and self._space.stays_plenty(size)
+
+        if not is_wanted(record.size) or (manifest := self._holdings.manifests.get(record.root)) is None:
+            return
+        step, hashed = record.chunk_size, BitSet(manifest.chunk_count)
+        buffer = memoryview(bytearray(max(_PIECE, step)))
+        with path.open("xb", buffering=0) as file:
+            set_room_aside(file.fileno(), record.size)
+            for start in range(0, record.size, len(buffer)):
+                piece = buffer[: record.size - start]
+                for place in self._holdings.table.versions(record.key)[:1]:
+                    with contextlib.suppress(StoreError), self._holdings.files.get(place) as source:
+                        read_at(source, piece, start)
+                for index, at in enumerate(range(0, len(piece), step), start // step):
+                    if hash_bytes(piece[at : at + step]) == manifest.chunk_hash(index):
+                        hashed.add(index)
+                write_at(file.fileno(), piece, start)
+                sync_data(file.fileno())
+                if not is_wanted():
+                    return
+        whole = BitSet.of(hashed.length, full_set(hashed.length)).packed()
+        row = tables.PartialRow(record, Signature.of(path.lstat()).inode, whole)
+        if rename_if_free(path, self._layout.part(record.root)):
+            self._index.call(bound(tables.put_partial, row=row))
+            self._holdings.manifests.store(manifest)
+            with self._lock:  # As a held spare, it outlasts an update that is under way.
+                signature = self._signature(record.root)
+                self._idle[record.root] = IdleFile(row, hashed.as_int(), signature, monotonic())
 
     # --- starting from a spare --------------------------------------------------------------------
 

@@ -18,7 +18,7 @@ from ringgossip.storage.openers import is_sole_opener
 HEADER_BYTES: Final = 100
 JOURNAL_SUFFIXES: Final = ("-wal", "-shm", "-journal")
 _NEWEST_MINOR: Final = 80  # highest minor version of SQLite 3 to try; far ahead of today's
-_MAGIC: Final = b"SQLite format 3\0"
+MAGIC: Final = b"SQLite format 3\0"
 # The header bytes that a change of journal mode rewrites: the read and write format versions, the change
 # counter, and the version-valid-for number with the SQLite library version.
 _MODE_FIELDS: Final = (slice(18, 20), slice(24, 28), slice(92, 100))
@@ -26,7 +26,7 @@ _MODE_FIELDS: Final = (slice(18, 20), slice(24, 28), slice(92, 100))
 
 def is_database(start: memoryview) -> bool:
     """Return whether these first bytes of a file are a database header."""
-    return len(start) >= HEADER_BYTES and bytes(start[: len(_MAGIC)]) == _MAGIC
+    return len(start) >= HEADER_BYTES and bytes(start[: len(MAGIC)]) == MAGIC
 
 
 def undo_mode_switch(start: memoryview, header: bytes) -> None:

@@ -387,6 +387,7 @@ class Store:
         versions = [
             self._holdings.manifests.cached(other) for other in self._holdings.table.other_versions(root)
         ]
+        versions += [] if related_only else self._holdings.manifests.recent()  # likely our delta base
         for level, index, hash_ in pages:
             for manifest in versions:
                 if manifest is not None and manifest.identity(level, index) == hash_:
@@ -429,21 +430,32 @@ class Store:
         """
         return self._receiving.write(root, index, data, hash_)
 
-    def finalise(self, record: Record, keep_predecessor: bool = False, as_predecessor: bool = False) -> Path:
+    def finalise(
+        self,
+        record: Record,
+        keep_predecessor: bool = False,
+        as_predecessor: bool = False,
+        keep_file: str = "",
+    ) -> Path:
         """Sync a complete download and make it visible; return its path.
 
         With `keep_predecessor`, the version that it replaces becomes a kept predecessor. With
-        `as_predecessor`, it becomes one itself: it is stored as `NAME@N`, and replaces nothing.
+        `as_predecessor`, it becomes one itself: it is stored as `NAME@N`, and replaces nothing. `keep_file`
+        is why the replica may not be updated in place, as "cause; remedy".
 
         Raises `ArtifactRefused` if the content is invalid, and `StoreError` on a disk error.
         """
-        return only(self.finalise_all([(record, keep_predecessor, as_predecessor)]))
+        return only(self._receiving.finalise([Arrival(record, keep_predecessor, as_predecessor, keep_file)]))
 
     def finalise_all(
         self, versions: Iterable[tuple[Record, bool] | tuple[Record, bool, bool]]
     ) -> list[Path | Exception]:
         """Finalise versions of different artifacts with shared syncs; errors are returned, not raised."""
         return self._receiving.finalise(Arrival(*version) for version in versions)
+
+    def build_spares(self) -> None:
+        """After `finalise`: copy the replicas that were updated in place, where a spare fits."""
+        self._spares.build(lambda: self._is_open)
 
     def abandon(self, root: bytes, keep: bool) -> None:
         """Stop a download; with `keep`, retain its verified chunks for resuming."""
@@ -459,7 +471,8 @@ class Store:
         place = self._holdings.table.version(record)
         # A copy of our own version in replicas/ (after a rollback) must give up its path.
         received = place is not None and place.kind in (PlaceKind.REPLICA, PlaceKind.KEPT)
-        if superseded and record.store == self.restored.store and not received:
+        is_undo = place is not None and place.kind is PlaceKind.UNDO  # It lets us serve the same deltas.
+        if superseded and (is_undo or (record.store == self.restored.store and not received)):
             self._holdings.copies.keep_previous(record, self._space.is_plenty())
         if evicted:
             dropped = self._holdings.copies.drop(record, force=True)
@@ -469,6 +482,7 @@ class Store:
             self._spares.forget_older(record)
             if evicted:
                 self._holdings.copies.forget_previous(record.key)
+        self._receiving.note_hashed(record)
         return dropped
 
     # --- housekeeping --------------------------------------------------------------------------------

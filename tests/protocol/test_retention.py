@@ -241,3 +241,15 @@ def test_eviction_flags_have_their_own_larger_limit(monkeypatch: MonkeyPatch) ->
     assert all(map(flags.is_evicted, gone[:3]))
     flags.evict(gone[3])
     assert [flags.is_evicted(record) for record in gone] == [False, True, True, True]
+
+
+def test_pledged_or_leased_copy_is_not_overwritten() -> None:
+    world = keepers(None, None, None)
+    fill(world, 1)
+    peer, now = core(world, 1), world.nodes[1].clock()
+    [record] = peer.machines.versions.all_visible()
+    peer.machines.guard.pledge(record, now + 60, now)
+    assert peer.query.overwrite_obstacle(record.key, now)
+    assert not peer.query.overwrite_obstacle(record.key, now + 60)
+    peer.machines.versions.lease(record, now)
+    assert peer.query.overwrite_obstacle(record.key, now + 60)

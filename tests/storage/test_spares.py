@@ -12,10 +12,11 @@ from types import SimpleNamespace
 import pytest
 from stores import MIB, content, fill, manifest_of, read_all, receive, record_of
 from stores import flip as flip_keeping_mtime
+from waiting import until
 
 from ringgossip.content.chunks import compress
 from ringgossip.content.record import Record
-from ringgossip.storage import disk
+from ringgossip.storage import disk, tables
 from ringgossip.storage.store import Store
 
 CHUNK = 64 * 1024
@@ -384,3 +385,19 @@ def test_with_reflinks_a_clone_is_updated_and_no_spare_is_kept(
             receiver.receive(data)
             assert sum(written) == places * 4096
             assert receiver.spares == []
+
+
+@linux
+def test_crash_keeps_received_files_verified(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("ringgossip.storage.store.save_hashed", lambda *_: None)  # that of a clean stop
+    with Store.open(tmp_path / "data") as store:
+        receiver = Receiver(store)
+        receiver.receive(FIRST)
+        files = receiver.receive(SECOND), *receiver.spares
+        signatures = {disk.Signature.of(path.stat()) for path in files}
+        until(
+            lambda: {one for _, one in store._index.ask(tables.hashed)} == signatures, "both to be recorded"
+        )
+    with Store.open(tmp_path / "data") as store:
+        assert reusable_chunks(store, THIRD, 3) == 129 - 3
+        assert reusable_chunks(store, changed(THIRD, MIB), 4) == 129 - 2

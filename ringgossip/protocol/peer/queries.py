@@ -220,6 +220,10 @@ class Queries(MemberQueries):
             *m.authorship.problems(),
         ]
 
+    def overwrite_obstacle(self, key: ArtifactKey, now: float) -> str:
+        """Return why an artifact's replica may not be updated in place; empty if it may."""
+        return self._m.guard.overwrite_obstacle(key, now)
+
     def below_copies(self, now: float) -> list[Short]:
         """Return the under-replicated versions that this peer repairs, the most endangered first."""
         return [*self._m.repair.below(now), *self._m.earlier.below()]

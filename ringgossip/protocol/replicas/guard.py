@@ -136,6 +136,18 @@ class Guard:
             return False
         return any(map(self._placement.is_lasting, self.other_holders(record)))
 
+    def overwrite_obstacle(self, key: ArtifactKey, now: float) -> str:
+        """Return "cause; remedy" if the next version must leave the visible one's file alone; else empty."""
+        if (record := self._versions.visible(key)) is None:
+            return ""
+        if self._flags.is_pinned(key) or record.life.pinned:
+            return "it is pinned; unpin it, or free some space"
+        if self._pledges.get(entry_of(record), now) > now:
+            return f"{RELIED_ON}; wait, or free some space"
+        if self._versions.is_leased(record):
+            return "a program requested this very version in the last minutes; wait, or free some space"
+        return ""
+
     def ended(self, record: Record) -> str:
         """Return one word that says how a copy has ended; empty if it has not."""
         newest = self._catalog.get(record.key)

@@ -290,6 +290,10 @@ class Versions:
         self._leases[record] = now + LEASE
         self._check_at = min(self._check_at, now + LEASE)
 
+    def is_leased(self, record: Record) -> bool:
+        """Return whether `lease` keeps this version."""
+        return record in self._leases
+
     def stays(self, entry: bytes) -> Record | None:
         """Return the exact version that an entry names, if it is held and not about to be dropped."""
         for record in self._inventory.with_content(entry[40:]):

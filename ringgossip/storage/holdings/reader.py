@@ -69,7 +69,7 @@ class Reader:
             places = self._table.places(root)
             for place in places:
                 try:
-                    return self._read_place(place, index, view)
+                    return self.read_place(place, index, view)
                 except StoreError as failure:
                     problem = failure
             if places == self._table.places(root):
@@ -86,7 +86,10 @@ class Reader:
         except IndexError as problem:
             raise ChunkMissing(str(problem)) from None
 
-    def _read_place(self, place: Place, index: int, view: memoryview) -> None:
+    def read_place(self, place: Place, index: int, view: memoryview) -> None:
+        """Like `read`, from one place."""
+        if place.kind is PlaceKind.UNDO and place.own is not None and index not in place.own:
+            return self._read_successor(place, index, view)
         verified = place.verified  # `inspect` replaces the set when the file changes.
         if place.own is not None and index not in place.own:
             if place.source is not None:
@@ -126,6 +129,17 @@ class Reader:
         # The version stays: its other chunks are most of what a receiver needs for the next one.
         overlay.overwritten_at = min(overlay.overwritten_at, monotonic())
         raise ChunkMissing(f"{reason}: free {bytes_text(overlay.size)}")
+
+    def _read_successor(self, undo: Place, index: int, view: memoryview) -> None:
+        """Read a chunk that an undo file lacks from a later version of its replica."""
+        for _ in range(2):  # An update in place may finish meanwhile.
+            for place in (one for key in self._table.keys_of(undo.root) for one in self._table.versions(key)):
+                if place.own is None or index in place.own:
+                    with contextlib.suppress(OSError, StoreError), self._copies.files.get(place) as fd:
+                        read_at(fd, view, index * undo.chunk_size)
+                        if self.matches(undo.root, index, view):
+                            return
+        raise ChunkMissing("a later version has replaced it")
 
     def read_file(self, place: Place, index: int, view: memoryview) -> None:
         """Fill `view` with an unverified chunk of exactly this file; a permanent error loses the place."""
@@ -202,8 +216,8 @@ class Reader:
         with contextlib.suppress(OSError):
             if place.kind is PlaceKind.USER or place.is_unmodified(chunk):
                 return None
-        with self._copies.renaming:
-            if place.kind is PlaceKind.PREFIX:
+        with self._copies.renaming, place.rewriting:
+            if place.kind in (PlaceKind.PREFIX, PlaceKind.UNDO):
                 return None  # Its file grows, so each read is hashed instead.
             try:
                 found, entries = place.inspect()
@@ -228,7 +242,7 @@ class Reader:
             return False
         if place.base is not None and not any(map(self.is_unchanged, self._table.places(place.base))):
             return False
-        return unchanged and not place.unsure and not place.forgotten
+        return unchanged and not place.unsure and not place.forgotten and place.kind is not PlaceKind.UNDO
 
     def verify(self, place: Place, budget: float = math.inf) -> int:
         """Inspect a place and, if it is `unsure`, hash about `budget` bytes of it; return how many.
@@ -246,7 +260,7 @@ class Reader:
                 return length
             if place.own is None or index in place.own:
                 view = buffer[: chunk_length(index, place.size, place.chunk_size)]
-                self._read_place(place, index, view)
+                self.read_place(place, index, view)
                 length += len(view)
         with self._copies.renaming:
             self.inspect(place)

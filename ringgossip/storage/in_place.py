@@ -1,0 +1,274 @@
+"""Update the replica of a database in place, where no spare fits or until its first spare is built.
+
+The download borrows the replica's unchanged chunks. Its sparse partial file, the redo file, gets the others:
+
+    1. sync the redo file, and copy the chunks that it replaces to an undo file
+    2. take a write lease: no process has the replica open, and those that open it now wait
+    3. overwrite SQLite's magic with a mark that names the new version, and sync
+    4. write the changes, and sync
+    5. restore the magic, and sync
+    6. record the new version instead of the old one in the index, and release the lease
+
+SQLite refuses a marked file, also after a crash or if the lease expires. `redo_updates` finishes the update
+at the next start. The undo file is never synced: it reverts an update that fails, and keeps the old version
+readable for peers and the bucket until it is dropped.
+"""
+
+import contextlib
+import os
+import sqlite3
+from collections.abc import Callable, Iterator
+from functools import partial as bound
+from pathlib import Path
+from secrets import token_hex
+from typing import Final
+
+from ringgossip._base.bit_set import BitSet, bits_of, full_set, without
+from ringgossip._base.durable import sync_data, sync_file
+from ringgossip.content.chunks import chunk_count, hash_bytes
+from ringgossip.content.manifest import Manifest
+from ringgossip.content.record import Record
+from ringgossip.errors import StoreError
+from ringgossip.protocol.replicas.inventory import why_shrunk
+from ringgossip.storage import tables
+from ringgossip.storage.disk import (
+    Handle,
+    Signature,
+    copy_range,
+    remove,
+    set_mtime,
+    store_error,
+    sync_folder,
+    write_at,
+    write_changed,
+)
+from ringgossip.storage.holdings import Holdings
+from ringgossip.storage.holdings.table import is_database
+from ringgossip.storage.layout import Space
+from ringgossip.storage.openers import has_leases, write_lease
+from ringgossip.storage.partial import Lender, Partial
+from ringgossip.storage.places import Place, PlaceKind
+from ringgossip.storage.spares import SPARE_FROM, same_chunks
+from ringgossip.storage.sqlite_files import MAGIC, remove_journals
+
+IN_PLACE_FROM: Final = 256 * 2**20  # An estimate: a smaller file is copied in a second, if the copy fits.
+_READER_SECONDS: Final = 0.5  # How long to wait for a reader to close the replica.
+_FLAGS: Final = os.O_RDWR | os.O_NOFOLLOW | os.O_CLOEXEC
+NEEDED: Final = "its version is kept, or another node relies on it; free some space"
+_READERS_UNKNOWN: Final = "its readers cannot be detected here; free some space, or use a local disk"
+
+
+class NotInPlace(StoreError):
+    """The replica is untouched, and the version needs a file of its own. The message is "cause; remedy"."""
+
+
+class InPlace:
+    """The updates in place of one store."""
+
+    def __init__(self, holdings: Holdings, space: Space, is_private: bool) -> None:
+        """`is_private`: no other machine reads our files."""
+        self._holdings = holdings
+        self._space = space
+        self._is_private = is_private
+
+    def suits(self, record: Record) -> bool:
+        """Return whether this version replaces a database whose copy would take too long, or not fit."""
+        if not is_database(record) or record.is_jsonl or record.is_folder or record.size < SPARE_FROM:
+            return False
+        if self._holdings.table.before(record) is None:
+            return False
+        return record.size >= IN_PLACE_FROM or not self._space.stays_plenty(record.size)
+
+    def replica(self, record: Record) -> Place:
+        """Return the replica that this version may overwrite. Raises `NotInPlace`."""
+        table = self._holdings.table
+        before = table.before(record)
+        place = None if before is None else table.version(before)
+        if not self._is_private:
+            raise NotInPlace("other machines read it on shared storage; free some space")
+        if before is None or place is None or place.kind is not PlaceKind.REPLICA or place.predecessors:
+            raise NotInPlace(NEEDED)
+        if why_shrunk(before, record) or place.chunk_size != record.chunk_size:
+            raise NotInPlace("the new version does not continue it; free some space")
+        if record.life.versions > 1 or table.deltas_of(place.root):
+            raise NotInPlace(NEEDED)
+        with contextlib.suppress(OSError):  # Opening it reports the error.
+            if place.path.lstat().st_nlink != 1:
+                raise NotInPlace("it has a hard link; remove that link, or free some space")
+        return place
+
+    def borrow(self, record: Record, manifest: Manifest, reserve: Callable[[int], None]) -> Lender:
+        """Open the replica, and `reserve` the bytes for the update. Raises `NotInPlace` and `NoRoom`."""
+        place = self.replica(record)
+        theirs = self._holdings.manifests.get(place.root)
+        same = 0 if theirs is None else _unchanged(manifest, theirs)
+        changed = max(record.size, place.size) - same.bit_count() * record.chunk_size
+        if 2 * changed > record.size:
+            raise NotInPlace("most of it has changed; free some space")
+        # Each changed chunk is in the redo file, and either in the undo file or added to the replica.
+        reserve(2 * changed)
+        try:
+            fd = os.open(place.path, _FLAGS)
+        except OSError as problem:
+            raise NotInPlace(str(store_error(problem, "it cannot be written"))) from None
+        if not has_leases(fd):
+            os.close(fd)
+            raise NotInPlace(_READERS_UNKNOWN)
+        return Lender(Handle(fd), same, place)
+
+    def update(self, partial: Partial) -> Place:
+        """Apply a complete, synced download to its replica. Raises `NotInPlace` or another `StoreError`."""
+        assert partial.lender is not None and partial.lender.replica is not None
+        record, holdings, old = partial.record, self._holdings, partial.lender.replica
+        path = holdings.layout.partial / f"{token_hex(8)}.undo"
+        with partial.lender.file as fd, contextlib.ExitStack() as stack:
+            assert isinstance(fd, int)
+            try:
+                with self._leased(record, old, fd):  # Fail before the work below.
+                    stack.callback(remove, path)
+                self._verify(old, partial.borrowed)
+                sync_folder(path.parent)
+                undo = self._save_old_chunks(partial, old, fd, path)
+                with self._leased(record, old, fd):
+                    if not old.has_own_ctime() or not Signature.of(os.fstat(fd)).same_file(old.signature):
+                        raise NotInPlace("another program changes it; open it read-only, or free some space")
+                    new = self._overwrite(partial, old, undo, fd)
+                    holdings.table.link(record, new)
+                    if holdings.copies.replace(old, undo):
+                        stack.pop_all()
+                    old.kind = PlaceKind.UNDO  # for the threads that are waiting to inspect it
+            except OSError as problem:
+                raise store_error(problem, f"{old.path} cannot be updated") from None
+        return new
+
+    @contextlib.contextmanager
+    def _leased(self, record: Record, old: Place, fd: int) -> Iterator[None]:
+        """Keep our own threads and all other processes from opening the replica."""
+        with old.rewriting, write_lease(fd, _READER_SECONDS, bound(self._holdings.files.reopen, old)) as got:
+            if got is None:
+                raise NotInPlace(_READERS_UNKNOWN)
+            if not got:
+                raise NotInPlace("a program keeps it open; close it between reads, or free some space")
+            if self.replica(record) is not old:
+                raise NotInPlace(NEEDED)
+            yield
+
+    def _verify(self, old: Place, chunks: int) -> None:
+        """Hash those of the borrowed chunks that may have changed since they were last hashed."""
+        if not old.has_own_ctime():
+            old.unverified().note_own_ctime()
+        self._holdings.reader.verify(old)
+        buffer = memoryview(bytearray(old.chunk_size))
+        for index in bits_of(without(chunks, old.hashed)):
+            self._holdings.reader.read_place(old, index, buffer[: old.size - index * old.chunk_size])
+
+    def _save_old_chunks(self, partial: Partial, old: Place, fd: int, path: Path) -> Place:
+        """Add the chunks that will change to a new undo file, and to those of versions still in use."""
+        self._holdings.copies.forget_previous(partial.record.key)
+        undo = Place(PlaceKind.UNDO, path, old.signature, old.root, old.chunk_size)
+        undo.own = BitSet(chunk_count(old.size, old.chunk_size))
+        path.touch()
+        for one in (undo, *self._holdings.table.versions(partial.record.key)):
+            if one.kind is PlaceKind.UNDO and one.own is not None:
+                # An earlier version may be dropped meanwhile, or have missed a version that was renamed.
+                ours, theirs = map(self._holdings.manifests.get, (one.root, old.root))
+                same = same_chunks(ours, theirs).as_int() if ours and theirs else 0
+                with contextlib.suppress(FileNotFoundError), one.path.open("r+b", buffering=0) as file:
+                    for index in bits_of(without(same, partial.borrowed | one.own.as_int())):
+                        at = index * old.chunk_size
+                        copy_range(fd, at, old.chunk_size, file.fileno(), at)
+                        one.own.add(index)
+        return undo
+
+    def _overwrite(self, partial: Partial, old: Place, undo: Place, fd: int) -> Place:
+        record, copies = partial.record, self._holdings.copies
+        remove_journals(copies.journals(record, old.path))
+        try:
+            changed = without(partial.have, partial.borrowed)
+            _apply(fd, record, partial.path, changed, record.size, record.life.modified_ns)
+            found = Signature.of(os.fstat(fd))
+            new = Place(old.kind, old.path, found, record.root, record.chunk_size, own_ctime=found.ctime)
+            self._holdings.index.ask(bound(_replace_rows, copies.row(record, new), list(old.records)))
+        except (OSError, StoreError):
+            # If this fails too, the mark stays, and the replica is repaired like any damaged one.
+            replaced = without(full_set(chunk_count(old.size, old.chunk_size)), partial.borrowed)
+            _apply(fd, record, undo.path, replaced, old.size, old.signature.mtime)
+            old.note_own_ctime()
+            raise
+        return new
+
+
+def _unchanged(manifest: Manifest, older: Manifest) -> int:
+    """Return the chunks that an update leaves alone; never the first, whose header a reader may change."""
+    return without(same_chunks(manifest, older).as_int(), 1)
+
+
+def _mark(record: Record) -> bytes:
+    return (b"updating" + record.root)[: len(MAGIC)]
+
+
+def _apply(fd: int, record: Record, source: Path, chunks: int, size: int, modified_ns: int) -> None:
+    """Copy chunks of `source` into the replica, which has the mark of `record` meanwhile (steps 3 to 5)."""
+    write_at(fd, memoryview(_mark(record)), 0)
+    sync_data(fd)
+    os.ftruncate(fd, size)
+    with source.open("rb", buffering=0) as file:
+        for index in bits_of(chunks):
+            start, end = index * record.chunk_size or len(MAGIC), min(size, (index + 1) * record.chunk_size)
+            if len(data := os.pread(file.fileno(), end - start, start)) < end - start:
+                raise StoreError(f"{source} was cut short")
+            write_changed(fd, memoryview(data), start)
+    sync_data(fd)
+    write_at(fd, memoryview(MAGIC), 0)
+    set_mtime(fd, modified_ns)
+    sync_file(fd)
+
+
+def _replace_rows(row: tables.HoldingRow, replaced: list[Record], database: sqlite3.Connection) -> None:
+    tables.drop_partial(database, row.record.root)
+    tables.put_holding(database, row)
+    for record in replaced:
+        tables.drop_holding(database, record)
+
+
+# --- after a crash --------------------------------------------------------------------------------
+
+
+def redo_updates(holdings: Holdings) -> None:
+    """Finish the interrupted updates. A replica for which that fails stays marked, and counts as damaged."""
+    ask = holdings.index.ask
+    coming = [row.record for row in ask(tables.partials) if is_database(row.record)]
+    rows = ask(lambda database: list(tables.holdings(database))) if coming else []
+    for record in coming:
+        held = [row for row in rows if row.place == PlaceKind.REPLICA and row.record.key == record.key]
+        if held and held[-1].record.sequence < record.sequence and not record.is_jsonl:
+            with contextlib.suppress(OSError):
+                if _redo(holdings, record, held[-1]):
+                    # No file has this signature, so the whole replica is hashed before it counts as intact.
+                    unsure = Signature(record.size, 0, 0, 0)
+                    row = tables.HoldingRow(record, held[-1].place, held[-1].path, unsure, False)
+                    holdings.copies.tidy(bound(_replace_rows, row, [one.record for one in held]))
+
+
+def _redo(holdings: Holdings, record: Record, old: tables.HoldingRow) -> bool:
+    """Apply the redo file if the replica has its mark; return whether the replica is now that version."""
+    manifest, older = map(holdings.manifests.get, (record.root, old.record.root))
+    path, redo = holdings.layout.found(old.path), holdings.layout.part(record.root)
+    if manifest is None or older is None or not redo.exists():
+        return False
+    changed, step = without(full_set(manifest.chunk_count), _unchanged(manifest, older)), record.chunk_size
+
+    def has_changes(one: Path) -> bool:
+        with one.open("rb", buffering=0) as file:
+            return one.stat().st_size == record.size and all(
+                hash_bytes(os.pread(file.fileno(), step, index * step)) == manifest.chunk_hash(index)
+                for index in bits_of(changed)
+            )
+
+    with os.fdopen(os.open(path, _FLAGS), "r+b", buffering=0) as replica:
+        if os.pread(replica.fileno(), len(MAGIC), 0) == _mark(record) and has_changes(redo):
+            _apply(replica.fileno(), record, redo, changed, record.size, record.life.modified_ns)
+        elif Signature.of(os.fstat(replica.fileno())).inode != old.signature.inode:
+            return False  # The version came as a file of its own.
+        sync_file(replica.fileno())
+    return has_changes(path)
