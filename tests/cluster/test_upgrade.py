@@ -72,6 +72,11 @@ def test_old_and_new_peers_replicate_in_both_directions_and_upgrade_in_place(
     # Only two peers know this kind; the old release is sent nothing about it.
     assert new.client.publish("replays", tmp_path / "old.pth", copies=1, timeout=60).holders == ("old",)
     assert new.client.status()["kinds"]["unknown_at"] == {"replays": ["other"]}
+    # Only the old release stays, and it cannot take the new kind.
+    for node in (old, new):
+        alone = {short["artifact"] for short in node.client.drain(TIMEOUT).below if not short["copies"]}
+    assert alone == {"replays/new/old.pth"}
+    assert other.client.drain(TIMEOUT).complete
     assert other.counter("protocol_errors") == 0
 
 

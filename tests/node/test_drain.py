@@ -9,6 +9,7 @@ from peer_configs import config as config
 from waiting import TIMEOUT, until_async
 
 from ringgossip.config import ShareFolder
+from ringgossip.node.sharing.scanning import selected_among
 from ringgossip.service.host import open_peer
 
 pytestmark = pytest.mark.trio
@@ -74,3 +75,34 @@ async def test_drain_is_incomplete_while_a_shared_file_is_refused(config, tmp_pa
         for path in skipped:
             path.unlink()
         assert (await peer.drain(TIMEOUT)).complete
+
+
+@pytest.mark.parametrize(("hidden", "is_complete"), [("train.csv", True), ("best.pth", False)])
+async def test_link_fails_a_drain_only_if_it_hides_a_selected_file(config, tmp_path, hidden, is_complete):
+    folder, outside = tmp_path / "shared", tmp_path / "outside"
+    folder.mkdir(), outside.mkdir()
+    (outside / hidden).touch()
+    (folder / "data").symlink_to(outside)
+    share = ShareFolder(kind="models", folder=folder, match="*.pth")
+    async with open_peer(config("alice", share=(share,))) as peer:
+        assert (await peer.drain(TIMEOUT)).complete == is_complete
+
+
+async def test_unreadable_folder_matters_only_if_it_could_hold_a_selected_file(tmp_path):
+    names = ["lost+found", "private", "run-1"]
+    for name in names:
+        (tmp_path / name).mkdir()
+    for match, expected in (("run-*/*.pth", ["run-1"]), ("*.pth", ["private", "run-1"])):
+        assert selected_among(ShareFolder(kind="models", folder=tmp_path, match=match), names) == expected
+
+
+async def test_drain_names_collected_games_and_the_authority(config):
+    settings = config("alice")
+    files = [settings.data / "collected/hex8_2p.db", settings.data / "authority/key"]
+    async with open_peer(settings) as peer:
+        assert (await peer.drain(TIMEOUT)).not_covered == ()
+        for file in files:
+            file.parent.mkdir(exist_ok=True)
+            file.touch()
+        result = await peer.drain(TIMEOUT)
+        assert (result.complete, result.not_covered) == (True, tuple(str(file.parent) for file in files))
