@@ -213,6 +213,7 @@ class Queries(MemberQueries):
             *m.explainer.problems(now),
             *m.quotas.problems(),
             *m.repair.problems(now),
+            *m.drain.problems(now),
             *m.retention.problems(),
             *m.needs.problems(),
             *m.retention_rules.problems(now),

@@ -40,7 +40,7 @@ from ringgossip.protocol.replicas.replica_map import entry_of
 PINNED: Final = "it is pinned here"
 LISTED: Final = "it is listed again"
 RELIED_ON: Final = "another node relies on this copy for a few minutes"
-NO_HOLDER: Final = "no other living node holds it"
+NO_HOLDER: Final = "no other living node holds it and stays"
 TOO_FEW: Final = "too few other nodes hold it"
 ONLY_EPHEMERAL: Final = "all its other holders are ephemeral"
 LAST_OUTSIDE: Final = "no other lasting node outside its author's zone holds it"
@@ -132,7 +132,7 @@ class Guard:
             return False
         if self._pledges.get(entry_of(record), now) > now:
             return False
-        if uploads and self._placement.bucket.takes(record.kind) and not self._placement.in_bucket(record):
+        if uploads and self._placement.bucket.takes(record.kind) and not self._placement.is_backed_up(record):
             return False
         return any(map(self._placement.is_lasting, self.other_holders(record)))
 
@@ -240,7 +240,7 @@ class Guard:
         is_given_up = newest is not None and (newest.withdrawn or ended not in ("", "retired", "superseded"))
         if cause is Cause.KEEP and is_given_up and not record.life.offloaded:
             return ""
-        if not holders:
+        if not (holders := [one.peer for one in self._placement.staying(holders)]):
             return NO_HOLDER
         if cause is Cause.KEEP and not self._placement.enough(record, holders):
             return TOO_FEW
@@ -256,7 +256,7 @@ class Guard:
 
     def needs_exact(self, record: Record) -> bool:
         """Return whether only this very version, and no later one, can stand in for our copy."""
-        is_older = self._versions.visible(record.key) != record
+        is_older = self._versions.visible(record.key) != record or self._versions.is_to_keep(record)
         return is_older or record.life.offloaded or self._placement.is_irreplaceable(record)
 
     def irreplaceable(self) -> list[tuple[Record, Record]]:
@@ -273,12 +273,8 @@ class Guard:
         ]
 
     def other_holders(self, record: Record) -> list[PeerId]:
-        """Return the living members on other disks whose copies could stand in for ours."""
-        exact = self.needs_exact(record)
-        known = self._replica_map.holders(record) if exact else self._replica_map.confirmed(record)
-        mine = self._rules.myself().place
-        candidates = map(self._rules.candidate, self._placement.living(known))
-        return [each.peer for each in candidates if each is not None and each.place != mine]
+        """Return the staying members whose copies could stand in for ours."""
+        return list(self._placement.stand_ins(record, self.needs_exact(record)))
 
     # --- a user's file ----------------------------------------------------------------------------
 
