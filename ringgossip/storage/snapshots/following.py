@@ -19,6 +19,7 @@ from ringgossip.storage.snapshots.tracking import WalTracker
 
 _MAX_FOLLOWED: Final = 32
 _POLL_SECONDS: Final = 0.02  # between two reads of a WAL that is only being appended to
+_POLL_COOLDOWN: Final = 20  # times the CPU time of the last such read
 # No event reports the end of a commit or checkpoint. So a held database is polled, first at this interval,
 # and then less often the older its last event is.
 _MIN_HOLD_POLL: Final = 0.001
@@ -150,7 +151,7 @@ def _run(wakeup: int) -> None:
             os.read(wakeup, 1)
         with events.lock:
             events.read()
-            now, databases = time.monotonic(), list(followed.values())
+            now, cpu, databases = time.monotonic(), time.thread_time(), list(followed.values())
             for known in databases:
                 if known.hold is not None:
                     known.hold.step(known.tracker.catch_up)
@@ -158,7 +159,8 @@ def _run(wakeup: int) -> None:
                     known.catch_up()
             timeout = min((_timeout(known, now) for known in databases), default=_HOLD_SECONDS)
         if now >= due:
-            due = now + _POLL_SECONDS
+            # The frames of an open transaction are read again each time, so a large one is read less often.
+            due = now + max(_POLL_SECONDS, _POLL_COOLDOWN * (time.thread_time() - cpu))
         for known in databases:
             idle = now - max(known.tracker.event_at, known.tracker.started_at)
             if known.hold is not None and (known.tracker.lost or idle > _HOLD_SECONDS):

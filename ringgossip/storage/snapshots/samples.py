@@ -171,7 +171,9 @@ def _keys(database: sqlite3.Connection, sample: Sample) -> tuple[list[tuple[Any,
         return rows, all(isinstance(row[0], int) for row in rows)
     first, last = (run(f"SELECT {end}(_rowid_) FROM {table}").fetchone()[0] for end in ("min", "max"))
     for step in reversed(range(_SPREAD if rows else 0)):
-        position = first + (last - first) * step // _SPREAD
+        # Rounding keeps the positions while the table grows by a few percent, so their pages stay cached.
+        unit = 1 << max(0, (last - first).bit_length() - 6)
+        position = first + (last - first) // unit * unit * step // _SPREAD
         rows += run(f"{select} WHERE t._rowid_ >= ? ORDER BY t._rowid_ LIMIT 1", (position,))
     return list(dict.fromkeys(rows)), True
 
