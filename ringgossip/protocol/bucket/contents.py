@@ -58,6 +58,8 @@ class Contents:
             has_rival = any(one.sequence == records[0].sequence for one in records[1:])
             self._kept[key_hash] = dict.fromkeys(records if has_rival else records[1:])
             self._kept_up_to[key_hash] = records[0]
+        elif records:
+            self._kept.pop(key_hash, None)  # The description of a file has all its versions.
         if len(self._described) > _MAX_DESCRIBED:
             del self._described[next(iter(self._described))]
 

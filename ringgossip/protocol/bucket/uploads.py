@@ -30,7 +30,8 @@ from ringgossip.protocol.bucket.pruning import MIN_BASES, bases_to_leave
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, Out
 from ringgossip.protocol.membership.node_metadata import EPOCHS
-from ringgossip.protocol.replicas.inventory import why_shrunk
+from ringgossip.protocol.replicas.earlier import is_replicated
+from ringgossip.protocol.replicas.inventory import Reason, why_shrunk
 from ringgossip.protocol.replicas.replica_map import entry_of, version_of
 from ringgossip.protocol.timers import Deadlines
 from ringgossip.wire.messages import HURRY, STORE, BucketWanted, EarlierOffer
@@ -246,13 +247,23 @@ class Uploads:
             return self._lacking_earlier(newest)
         return current
 
-    def _lacking_earlier(self, newest: Record) -> Record | None:
-        """Return a version that we hold for its games, and that the bucket is not known to have."""
-        if not KINDS[newest.kind].live:
-            return None
+    def _kept(self, newest: Record) -> list[Record]:
+        """Return the older versions that we hold, and that no later one replaces in the bucket."""
         held, visible = self._versions.predecessors_of(newest.key), self._versions.visible(newest.key)
         held += [visible] if visible is not None and why_shrunk(visible, newest) else []
-        lacking = (one for one in held if not self._contents.has_exactly(one))
+        kept = list(filter(is_replicated, held))
+        if self._rules.is_leaving and self._is_writer() and not KINDS[newest.kind].live:
+            # Uploads skip superseded versions, so the history may exist only on nodes that are leaving.
+            reasons = self._versions.reasons(newest.key)
+            known = (*reasons, *self._contents.records(newest.key))
+            for one in (one for one, why in reasons.items() if why is Reason.HISTORY):
+                later = {other.root for other in known if other.sequence > one.sequence}
+                kept += [one] if len(later) < newest.life.versions else []
+        return kept
+
+    def _lacking_earlier(self, newest: Record) -> Record | None:
+        """Return a kept version that the bucket is not known to have."""
+        lacking = (one for one in self._kept(newest) if not self._contents.has_exactly(one))
         return next((one for one in lacking if one.sequence > newest.life.since), None)
 
     def _is_incomplete(self, record: Record) -> bool:
@@ -262,15 +273,15 @@ class Uploads:
     def _is_earlier(self, record: Record) -> bool:
         """Return whether a version would be stored behind one that the bucket has."""
         is_behind = record.sequence <= self._contents.sequence(record.key)
-        return is_behind and KINDS[record.kind].live and record != self._catalog.get(record.key)
+        return is_behind and record != self._catalog.get(record.key)
 
     def _uploadable(self, lacking: Record) -> Record | None:
-        """Return the version that we can upload next. Kept versions of a database go first."""
+        """Return the version that we can upload next. Kept versions go first."""
         if lacking.withdrawn:
             return lacking
         after = max(self._contents.sequence(lacking.key), lacking.life.since)
         visible = self._versions.visible(lacking.key)
-        kept = self._versions.predecessors_of(lacking.key) if KINDS[lacking.kind].live else []
+        kept = self._kept(self._catalog.get(lacking.key) or lacking)
         held = [
             one for one in (*kept, visible) if one is not None and (one.sequence > after or one == lacking)
         ]

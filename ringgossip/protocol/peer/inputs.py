@@ -290,7 +290,8 @@ class PeerCore:
         `awaits_more` keeps the drain open while the driver publishes. It then repeats the call without it.
         """
         m = self.machines
-        return finish(m, m.bucket.drain(now) + m.drain.begin(ticket, seconds, now, awaits_more), now)
+        out = m.drain.set_leaving(True, now) + m.bucket.drain(now)
+        return finish(m, out + m.drain.begin(ticket, seconds, now, awaits_more), now)
 
     def signal(self, event: Signal, now: float) -> list[Effect]:
         """Handle an application's signal about a node, and forward it to that node."""

@@ -109,9 +109,10 @@ class Drain:
     def begin(self, ticket: int, seconds: float, now: float, awaits_more: bool = False) -> Out:
         """Start copying our holdings to other peers; `DrainAnswered` follows when done or after `seconds`.
 
-        With `awaits_more` the drain is not done before this is called again for the ticket, without it.
+        Call `set_leaving` first. With `awaits_more` the drain is not done before this is called again for the
+        ticket, without it.
         """
-        out, self._placement.draining = self._set_leaving(True, now), True
+        self._placement.draining = True
         run = self._run = self._run or _Run(now)
         if ticket not in run.deadlines:
             held = sorted(self._context.inventory.versions(), key=lambda one: not self._is_own(one))
@@ -119,7 +120,7 @@ class Drain:
                 self._cover(run, key, now)
         run.deadlines[ticket], run.awaits_more[ticket], run.tick_at = now + seconds, awaits_more, now
         self._handover.begin()
-        return out + self.wake(now)
+        return self.wake(now)
 
     def published(self, key: ArtifactKey, now: float) -> None:
         """Cover a new version of ours."""
@@ -156,7 +157,8 @@ class Drain:
                 self.changed(entry[:32], now)
         return out
 
-    def _set_leaving(self, is_leaving: bool, now: float) -> Out:
+    def set_leaving(self, is_leaving: bool, now: float) -> Out:
+        """Begin or cease to be leaving, and advertise it."""
         was_leaving, self._rules.is_leaving, self._stays_at = self._rules.is_leaving, is_leaving, NEVER
         if was_leaving == is_leaving:
             return []
@@ -249,7 +251,7 @@ class Drain:
         holders = self._ask(run, item, places, needed, now)
         item.expected, run.short[item] = len(places), None
         if item.expected_at_first is None:
-            item.expected_at_first = item.expected
+            item.expected_at_first = len(places | ({BUCKET: None} if bucket.serves(record) else {}))
         if item.expected < needed:
             placement.unsecured[record] = item.is_exact
             places |= {one.place: None for one in (*holders, *self._receivers(item))}
@@ -361,7 +363,7 @@ class Drain:
         """Count, ask and offer what is due, and answer the requests that are done."""
         run, out = self._run, Out()
         if run is None:
-            return self._set_leaving(False, now) if now >= self._stays_at else out
+            return self.set_leaving(False, now) if now >= self._stays_at else out
         self._forget_departed(run, now)
         for _ in range(_BATCH):
             if (due := run.recount.pop_due(now)) is None:

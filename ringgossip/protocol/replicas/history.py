@@ -91,8 +91,8 @@ class History:
         """Return whether the cluster has as many later versions as `versions` keeps."""
         newest, key = self._catalog.get(record.key) or record, record.key
         entries = [entry for entry, peers in self._holders(key).items() if peers]
-        versions = map(version_of, (*entries, *map(entry_of, self._versions.held(key))))
-        later = {root for sequence, root in versions if sequence > record.sequence}
+        entries += map(entry_of, (*self._versions.held(key), *self._bucket.records(key)))
+        later = {root for sequence, root in map(version_of, entries) if sequence > record.sequence}
         return len(later) >= max(1, newest.life.versions)
 
     def _sequences(self, key: ArtifactKey) -> range:

@@ -1,0 +1,143 @@
+"""Machines that are given back: which copies a drain, `keep:`, `gc` and `offload` count."""
+
+import pytest
+from lifecycle_stories import Ending, play
+
+from ringgossip.errors import OperationFailed
+from ringgossip.problems import Problem
+from ringgossip.protocol.replicas.drain import Drain
+
+BUCKET = "bucket: {url: 'file:///bucket'}"
+
+
+def story(peers: str, *tasks: str, more: str = "") -> Ending:
+    """Run tasks on the author `w` and these peers, with `copies: 1`."""
+    workload = ", ".join(f"{{{task}}}" for task in tasks)
+    return play(f"{{peers: [{{name: w, want: []}}, {peers}], copies: 1, workload: [{workload}], {more}}}")
+
+
+def lacking(ending: Ending, name: str) -> list[str]:
+    return [short.artifact for short in ending.answers(name, "drain")[-1].below]
+
+
+def problems(ending: Ending, name: str) -> dict[str, Problem]:
+    node = ending.node(name)
+    return {one.code: one for one in node.core.query.problems(node.clock())}
+
+
+def two_drains(gap: float) -> Ending:
+    return story(
+        "{name: a, want: all}, {name: b, want: all}, {name: n, want: []}",
+        "publish: {by: w, kind: games, games: 50}",
+        "terminate: {peers: w, at: 8}",
+        "drain: {peers: a, at: 30}",
+        f"drain: {{peers: b, at: {30 + gap}}}",
+        "terminate: {peers: [a, b], at: 39}",
+    )
+
+
+@pytest.mark.parametrize("gap", [0, 0.01, 0.03, 3])
+def test_two_drained_nodes_do_not_rely_on_each_other(gap: float) -> None:
+    ending = two_drains(gap)
+    assert (lacking(ending, "a"), lacking(ending, "b"), ending.held("n")) == ([], [], ["w/file@1"])
+
+
+def test_oracle_catches_nodes_that_rely_on_each_other(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Drain, "set_leaving", lambda *arguments: [])
+    with pytest.raises(AssertionError, match=r"drain .*only copy"):
+        two_drains(3)
+
+
+@pytest.mark.parametrize("at", [10.1, 28])
+def test_drain_does_not_count_a_dead_holder(at: float) -> None:
+    tasks = (
+        "publish: {by: w}",
+        "terminate: {peers: a, at: 10}",
+        f"drain: {{peers: w, at: {at}, seconds: 5}}",
+    )
+    assert lacking(story("{name: a, want: all}", *tasks), "w") == ["models/w/file"]
+
+
+@pytest.mark.parametrize("gap", [0, 5])
+def test_all_nodes_can_drain_into_the_bucket(gap: float) -> None:
+    ending = story(
+        f"{{name: a, want: [], {BUCKET}}}, {{name: b, want: all}}",
+        "publish: {by: w, kind: games, games: 20, every: 4, until: 16, at: 7}",
+        f"drain: {{peers: a, at: {15.05 - gap}}}",
+        "drain: {peers: [w, b], at: 15.05}",
+    )
+    assert [lacking(ending, name) for name in "wab"] == [[], [], []]
+
+
+HISTORY = ("publish: {by: w, keep_versions: 3, every: 2, at: 5, until: 12}", "terminate: {peers: w, at: 14}")
+
+
+def test_drain_hands_over_the_versions_that_the_author_asked_to_keep() -> None:
+    peers = "{name: a, want: all}, {name: n, want: [], stay: {at: 16}}"
+    ending = story(peers, *HISTORY, "drain: {peers: a, at: 25, destroy: true}")
+    assert not ending.node("a").running
+    assert ending.held("n") == ["w/file@2", "w/file@3", "w/file@4"]
+    assert not ending.node("n").core.query.predecessors()
+
+
+def test_last_nodes_drain_kept_versions_into_a_new_bucket() -> None:
+    peers = f"{{name: a, want: all}}, {{name: n, want: [], stay: {{at: 16}}, {BUCKET}}}"
+    ending = story(peers, *HISTORY, "drain: {peers: [a, n], at: 25}", more="safety: 60")
+    assert (lacking(ending, "a"), lacking(ending, "n")) == ([], [])
+    assert {one.sequence for _, one in ending.node("n").shared.bucket.uploads} == {2, 3, 4}
+
+
+@pytest.mark.parametrize("drained", ["a", "[a, n]"])
+def test_drain_covers_an_offloaded_version_whose_name_was_reused(drained: str) -> None:
+    ending = story(
+        f"{{name: a, want: all}}, {{name: n, want: [], stay: {{at: 16}}, {BUCKET}}}",
+        "publish: {by: w}",
+        "offload: {by: w, copies: 1, at: 8}",
+        "publish: {by: w, at: 14}",
+        f"drain: {{peers: {drained}, at: 20}}",
+    )
+    assert lacking(ending, "a") == []
+    assert any(one.life.offloaded for _, one in ending.node("n").shared.bucket.uploads)
+
+
+def test_drain_names_unlisted_versions_without_failing() -> None:
+    tasks = ("publish: {by: w}", "withdraw: {by: w, at: 8}", "drain: {peers: w}", "drain: {peers: a, at: 20}")
+    [report] = story("{name: a, want: all}", *tasks).answers("a", "drain")
+    assert (report.below, report.not_covered) == ((), ("models/w/file@1",))
+
+
+@pytest.mark.parametrize(
+    ("more", "is_leaving"),
+    [("", True), ("safety: 100", False), ("faults: [{crash: {peer: b, at: 12, seconds: 1}}]", False)],
+)
+def test_keep_does_not_rely_on_a_drained_node_until_it_stays_again(more: str, is_leaving: bool) -> None:
+    peers = "{name: a, want: all, keep: [{kind: models, newest: 1}]}, {name: b, want: all}"
+    tasks = ("publish: {by: w, name: old}", "drain: {peers: b}", "publish: {by: w, name: new, at: 11}")
+    ending = story(peers, *tasks, more=more)
+    assert ("leaving" in problems(ending, "b")) == ("w/old@1" in ending.held("a")) == is_leaving
+    assert "w/new@1" in ending.held("b")
+
+
+def test_blocked_keep_advises_only_what_would_help() -> None:
+    peers = f"{{name: a, want: all, keep: [{{kind: models, newest: 1}}], {BUCKET}}}"
+    ending = story(peers, "publish: {by: w, name: old}", "publish: {by: w, name: new, at: 11}")
+    advice = problems(ending, "a")["keep_blocked"].remedy.partition(";")[0]
+    assert "bucket" not in advice and "`copies`" not in advice
+
+
+def test_offload_does_not_rely_on_a_drained_node() -> None:
+    tasks = ("publish: {by: w}", "drain: {peers: a}", "offload: {by: w, copies: 1, at: 15}")
+    [answer] = story("{name: a, want: all}", *tasks).answers("w", "offload")
+    assert isinstance(answer, OperationFailed)
+
+
+def test_gc_does_not_rely_on_the_authors_snapshot_of_an_earlier_database() -> None:
+    ending = story(
+        "{name: a, want: all}",
+        "publish: {by: w, kind: games, games: 30}",
+        "publish: {by: w, kind: games, games: 10, begin_again: true, at: 10}",
+        "withdraw: {by: w, kind: games, at: 11}",
+        "gc: {peers: a, at: 25}",
+        more="faults: [{crash: {peer: a, at: 8, seconds: 6}}]",
+    )
+    assert ending.held("a") == ["w/file@1"]
