@@ -22,7 +22,7 @@ from ringgossip.errors import OperationFailed, PeerGone
 T = TypeVar("T")
 A = TypeVar("A")
 Call = Callable[[], None]
-# Replaces the threads: it gets a pool's name and a job, and runs each pool's jobs in order in trio's thread.
+# Replaces the threads: it gets a pool's name and a job, and runs each pool's jobs in order.
 Executor = Callable[[str, Call], None]
 
 # Usual maximum delay of `post_later` in seconds: half of the 20 ms of work that links are granted ahead.
@@ -110,11 +110,9 @@ class Workers:
     def __init__(self, name: str, threads: int, mailbox: Mailbox, *, patient: bool = False) -> None:
         """With `patient`, results are batched (`post_later`); for frequent, non-urgent ones."""
         self._name = name
-        self._max_threads = threads
+        self._max_threads = threads if mailbox.executor is None else 0
         self.mailbox = mailbox
         self._post = mailbox.post_later if patient else mailbox.post
-        if mailbox.executor is not None:
-            self._max_threads, self._post = 0, mailbox.post_here
         self._jobs: queue.SimpleQueue[Call | None] = queue.SimpleQueue()
         self._threads: list[threading.Thread] = []
         self._waiting = 0  # jobs that were submitted and are not done; touched in trio's thread only
