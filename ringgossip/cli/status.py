@@ -141,7 +141,7 @@ def _summary(status: Mapping[str, Any]) -> Iterator[tuple[str, list[str]]]:
     yield "disk", [
         phrase("grows by {} a day", "disk growth_bytes_per_day"),
         phrase("at its limit in {}", "disk limit_in_seconds"),
-        phrase("{} of older databases", "kept bytes"),
+        phrase("{} of kept versions", "kept bytes"),
         phrase("checking {}", "checking bytes"),
     ]  # fmt: skip
     bucket = status.get("bucket") or {}

@@ -614,7 +614,7 @@ class Receiving:
         before = next((other for other in others if other.kind is PlaceKind.REPLICA), None)
         if before is not None:
             before.kind = PlaceKind.KEPT
-        place.kind, place.predecessors = PlaceKind.REPLICA, set()
+        place.kind = PlaceKind.REPLICA
         return before
 
     def point_symlink(self, record: Record, place: Place) -> None:
@@ -696,6 +696,8 @@ class Receiving:
         Returns the same as `_retire_visible`. After a crash before the index is updated, the file is found at
         the replica's path, verified and reused.
         """
+        # The newest version stands in for the predecessors, but the next one may replace it.
+        place.predecessors = {one for one in place.predecessors if one.life.offloaded}
         if place.listing is not None:
             return self._make_newest(record, place)
         path = self._layout.replica_path(*record.key)
@@ -707,7 +709,7 @@ class Receiving:
             )
             with self._holdings.renaming:
                 os.rename(place.path, base, dst_dir_fd=folder)
-                place.path, place.kind, place.predecessors = path, PlaceKind.REPLICA, set()
+                place.path, place.kind = path, PlaceKind.REPLICA
             sync_folder(folder)
         return before
 

@@ -118,3 +118,35 @@ def test_predecessors_go_when_their_games_are_in_other_versions(cluster: Cluster
     until(lambda: "game g1 is in no other version here" in run(holder, "status"), "the reason")
     kept = {each["artifact"]: each["reason"] for each in holder.client.status()["kept"]["versions"]}
     assert kept["games/worker/a.db@2"] == Saying("game g6 ... no other version")
+
+
+@pytest.mark.parametrize("name", ["final.pth", "final"])
+def test_offloaded_model_is_fetched_and_ended_after_its_name_was_reused(
+    cluster: Cluster, tmp_path: Path, name: str
+) -> None:
+    worker, holder = start(cluster, "worker", "one")
+    path, inner = tmp_path / name, "" if "." in name else "config.txt"
+
+    def save(text: str) -> Path:
+        (path / inner).parent.mkdir(exist_ok=True)
+        (path / inner).write_text(text)
+        return path
+
+    done = worker.client.offload("models", save("first"), copies=1)
+    assert (done["sequence"], done["warnings"]) == (1, [])
+    worker.client.publish("models", save("second"), copies=1, timeout=TIMEOUT)
+    worker.client.rollback("models", name, to=1, timeout=TIMEOUT)
+    worker.client.publish("models", save("third"), copies=1, timeout=TIMEOUT)
+    holder.stop()
+    holder.start()
+    assert not holder.client.gc(force=True)["removed"]
+    kept = [
+        Path(one.client.wait_for("models", name, version=1, timeout=TIMEOUT).path) / inner
+        for one in (holder, worker)
+    ]
+    assert [one.read_text() for one in kept] == ["first"] * 2
+
+    assert "up to version 1" in run(worker, "withdraw", done["artifact"], "--up-to", 1)
+    until(lambda: holder.client.gc(force=True)["removed"], "the end of the offloaded version")
+    until(lambda: not kept[0].exists(), "its removal")
+    assert (Path(holder.client.wait_for("models", name).path) / inner).read_text() == "third"

@@ -89,3 +89,26 @@ def test_changed_lifetime_reaches_only_what_got_it_from_the_rule(rules):
           - change: {{peers: a, retention: {rules}, at: 12}}
     """)
     assert ending.held("b") == ["a/ruled@2"]
+
+
+def test_author_keeps_an_offloaded_version_that_its_user_has_fetched():
+    ending = play("""
+        peers: [{name: a}, {name: b, want: [files]}]
+        copies: 1
+        safety: 70
+        workload:
+          - publish: {by: a, kind: files, size: 4 KiB}
+          - offload: {by: a, kind: files, copies: 1}
+          - publish: {by: a, kind: files, size: 4 KiB, at: 14}
+          - offload: {by: a, kind: files, copies: 1, at: 18}
+          - wait: {by: a, kind: files, origin: a, back: 1, at: 25}
+    """)
+    assert ending.held("a") == ["a/file@2"]
+
+
+def test_offload_warns_of_a_holder_that_would_drop_the_version(monkeypatch):
+    query = reuse().node("b").core.query
+    [offloaded] = query.kept()
+    assert not query.offload_warnings(offloaded, ["c"])
+    monkeypatch.setattr("ringgossip.protocol.replicas.earlier.OFFLOADS", "an ability that c lacks")
+    assert "older release on c" in query.offload_warnings(offloaded, ["c"])[0]

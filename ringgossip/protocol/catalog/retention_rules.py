@@ -38,6 +38,7 @@ class RetentionRules:
         self._flags = context.flags
         self._placement = context.placement
         self._authorship = authorship
+        self._first_rules = context.rules.settings.retention
         self._started = context.started_at
         # Our listed artifacts, so that a pass skips the expired ones; None until a pass needs it.
         self._own: dict[ArtifactKey, None] | None = None
@@ -65,12 +66,21 @@ class RetentionRules:
         seconds = next((rule.seconds for rule in rules if rule.seconds), 0)
         if seconds > life.lifetime and life.lifetime_from != FROM_PUBLISHER:
             life = life._replace(lifetime=seconds, lifetime_from=FROM_RULE)
-        elif not seconds and life.lifetime_from == FROM_RULE:
+        elif not seconds and self._is_from_rule(key, life):
             life = life._replace(lifetime=0, lifetime_from=0)
         rule = self._counting(key.kind, key.name)
         if rule is not None and rule.authors == "all" and not life.newest:
             life = life._replace(series=_series_of(rule), newest=rule.newest or 0)
         return life._replace(pinned=life.pinned or self._flags.is_pinned(key))
+
+    def _is_from_rule(self, key: ArtifactKey, life: Life) -> bool:
+        """Return whether a lifetime came from a rule. Records before 0.5.0 do not say, so compare it."""
+        if life.lifetime_from or not life.lifetime:
+            return life.lifetime_from == FROM_RULE
+        rules = (one for one in self._first_rules if (one.kind, one.seconds) == (key.kind, life.lifetime))
+        return subject_of(key.name) == key.name and any(
+            fits(key.name.removesuffix("/"), one.match) for one in rules
+        )
 
     def will_expire(self, key: ArtifactKey, life: Life) -> bool:
         """Return whether an artifact of ours with these terms can expire, by age or by count."""

@@ -222,8 +222,8 @@ class EarlierVersions:
 
     def _release_if_ours(self, record: Record, now: float) -> Out:
         """Let go of our own snapshot of an earlier epoch once others have it: its file is gone."""
-        places = self._places(record)
-        if not self._versions.is_ours(record) or len(places) < self._wanted(record):
+        is_unused = self._versions.is_ours(record) and not self._versions.is_leased(record)
+        if not is_unused or len(self._places(record)) < self._wanted(record):
             return []
         removal = RemoveCopy(record, Cause.SOURCE_DELETED, "its file was begun again")
         return self._retention.release(removal, now)

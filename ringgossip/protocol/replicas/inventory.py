@@ -294,6 +294,10 @@ class Versions:
         """Return whether `lease` keeps this version."""
         return record in self._leases
 
+    def is_leased(self, record: Record) -> bool:
+        """Return whether a caller has recently requested this exact version."""
+        return record in self._leases
+
     def stays(self, entry: bytes) -> Record | None:
         """Return the exact version that an entry names, if it is held and not about to be dropped."""
         for record in self._inventory.with_content(entry[40:]):
