@@ -31,6 +31,7 @@ CODES: Final = {
     "holders_unreachable": ERROR,
     "downloads_blocked": ERROR,
     "quota_reached": ERROR,
+    "source_overwritten": ERROR,
     "no_other_copy": ERROR,
     "bucket_failing": ERROR,
     "collecting_fails": ERROR,

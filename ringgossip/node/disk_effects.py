@@ -381,7 +381,7 @@ class DiskEffects:
     def send_pledges(self, effect: SendPledges) -> None:
         """Check that our copies are intact, and promise the requesting peer to keep those that are."""
         self._pools.readers.submit(
-            lambda: [self._store.is_intact(record) for _, record in effect.copies],
+            lambda: [self._store.is_intact(record, effect.binding) for _, record in effect.copies],
             lambda intact: self._perform(pledge_answers(effect, intact)),
             self._failed,  # On an error we send no reply, which the requester treats as a refusal.
         )

@@ -168,6 +168,7 @@ async def _opened(
                     ("shared folders", shares.run),
                     ("delivering", deliveries.run),
                     ("collecting games", collector.run),
+                    ("freeing snapshots", peer.monitor.overlays.run),
                     ("the disk forecast", partial(sample_disk, peer.monitor.forecast, engine)),
                     ("the status report", peer.monitor.run),
                     ("notices of termination", notices),

@@ -32,6 +32,7 @@ from ringgossip.node.gauges import gauges_of
 from ringgossip.node.health import Facts, Watch, health_of, problems_in, summary_of
 from ringgossip.node.housekeeping import expiry
 from ringgossip.node.membership_problems import membership_problems
+from ringgossip.node.overlays import OverlayWatch
 from ringgossip.node.results import (
     breaker_to_json,
     copies_to_json,
@@ -97,6 +98,7 @@ class Monitor:
         self.skipped = shares.skipped
         self.deliveries = deliveries
         self.forecast = DiskForecast()
+        self.overlays = OverlayWatch(engine)
         self._outcomes = _Outcomes()
         self._fixed: list[Problem] = []  # found at startup
         self._watch = Watch(engine)
@@ -229,6 +231,7 @@ class Monitor:
             *self._collector.problems(),
             *self._shares.problems(),
             *self.deliveries.problems(),
+            *self.overlays.problems(),
             *self.forecast.problems(self.config.disk),
         ]
         if engine.closed:

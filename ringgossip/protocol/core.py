@@ -338,6 +338,7 @@ class SendPledges:
     peer: PeerId
     # Pairs of (version entry that the peer requested, our record that satisfies the request).
     copies: tuple[tuple[bytes, Record], ...]
+    binding: bool = True  # see `PledgeWanted`
 
 
 @frozen

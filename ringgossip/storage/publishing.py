@@ -36,6 +36,7 @@ from ringgossip.protocol.replicas.inventory import why_shrunk
 from ringgossip.storage import tables
 from ringgossip.storage.disk import (
     PASSING,
+    ChunkChanged,
     Handle,
     Signature,
     Steps,
@@ -231,6 +232,7 @@ class Publishing:
                 tables.put_record(database, record)
             else:
                 tables.put_holding(database, self.holdings.copies.row(record, place))
+                self.holdings.copies.put_overlay(database, place)
             if changes is not None:
                 tables.put_changes(database, changes)
             if waiting is not None:
@@ -344,6 +346,7 @@ class Publishing:
             for place in self.holdings.table.places(root) + waiting:
                 whole = place.kind in (PlaceKind.CLONE, PlaceKind.SNAPSHOT) and place.own is None
                 ours = whole or place.kind is PlaceKind.CHANGES
+                ours = ours and (place.source is None or place.source.path == path)
                 same = place.path == path and place.signature == signature
                 if ours or (place.kind is PlaceKind.USER and same):
                     self._in_hand[get_ident()] = place
@@ -545,6 +548,7 @@ class Publishing:
         if known is not None and (last is None or last.root == known.root):
             place = self._held(known.root, path, None)
             if place is not None:
+                self.live.open_source(place)
                 return place, known, True, _Taken()
         if progress is not None:
             # The helper reports no intermediate progress, only start and end.
@@ -557,7 +561,7 @@ class Publishing:
         before = self._source(rules, path)
         root = None if before is None else before.root
         write = partial(self.live.helper.snapshot, path, earlier=earlier)
-        snapshot = self.live.take(write, _whole_size(path), rules.chunk_size, root, still, recycle)
+        snapshot = self.live.take(path, write, _whole_size(path), rules.chunk_size, root, still, recycle)
         place, taken = self._keep_snapshot(snapshot, path, root, progress), snapshot.taken
         inspection = taken.inspection()
         row = tables.SourceRow(
@@ -608,7 +612,7 @@ class Publishing:
             if progress is not None:
                 progress("snapshot", 0, source.size)
             snapshot = self.live.take(
-                source.snapshot, source.size, rules.chunk_size, root, lambda: None, recycle
+                path, source.snapshot, source.size, rules.chunk_size, root, lambda: None, recycle
             )
         finally:
             os.close(fd)
@@ -627,12 +631,14 @@ class Publishing:
         place = self._held(manifest.root, path, None)
         if place is not None:
             self.live.forget(snapshot)  # The source was written to, but its content is identical.
+            self.live.open_source(place)
             return place
         place = self.live.keep(snapshot)
         try:
             self.holdings.manifests.store(manifest, before or b"")
         except BaseException:
             # Delete the snapshot, which may be what filled the disk.
+            self.holdings.files.forget(place)
             self.live.settled(place)
             _clear(place.path)
             raise
@@ -646,7 +652,8 @@ class Publishing:
             for record in self.holdings.table.predecessor_deltas():
                 # On a tight disk the delta stays: it can still be served, and the next call retries.
                 if self.live.space.stays_plenty(record.size):
-                    self.expand_delta(record, wanted)
+                    with contextlib.suppress(ChunkChanged):  # The loss is reported already.
+                        self.expand_delta(record, wanted)
         finally:
             self._expanding.release()
 
@@ -655,20 +662,22 @@ class Publishing:
         changes = self.holdings.table.version(record)
         if changes is None or changes.kind is not PlaceKind.CHANGES:
             return
-        whole = self.live.whole_copy(
-            changes, lambda: wanted() and self.holdings.table.version(record) is changes
-        )
-        if whole is None:
+        whole = self.live.copy(changes, lambda: wanted() and self.holdings.table.version(record) is changes)
+        self.swap(changes, whole)
+
+    def swap(self, old: Place, new: Place | None) -> None:
+        """Replace a snapshot by the result of `LiveDatabases.copy`."""
+        if new is None:
             return
         # Keep the old files until the index points to the new one, so a crash leaves a valid copy.
-        self.live.keep_base(changes)
-        # Leave the delta file open, because a publication in progress may still read it.
-        if not self.holdings.copies.replace(changes, whole, close=False):
-            self.live.settled(changes)
-            _clear(whole.path)
+        self.live.keep_base(old)
+        # Leave the old file open, because a publication in progress may still read it.
+        if not self.holdings.copies.replace(old, new, close=False):
+            self.live.settled(old)
+            _clear(new.path)
             return
-        self.holdings.copies.recognise(whole)
-        self._release(changes)
+        self.holdings.copies.recognise(new)
+        self._release(old)
 
 
 def _open_source(path: Path, inside: Path | None) -> tuple[int, Signature]:

@@ -50,6 +50,7 @@ from ringgossip.storage.receiving import Arrival, Receiving
 from ringgossip.storage.recovery import Scrubbed, Scrubber, restore
 from ringgossip.storage.snapshots.helper import SnapshotHelper
 from ringgossip.storage.snapshots.keeping import CHANGES_FROM, LiveDatabases
+from ringgossip.storage.snapshots.overlays import Overlays
 from ringgossip.storage.sources import Sources, is_given_up
 from ringgossip.storage.spares import Spares
 from ringgossip.storage.sqlite_files import discard_abandoned_writes
@@ -93,6 +94,7 @@ class Store:
         self._spares = Spares(self._holdings, self._space, in_place=not shared)
         live = LiveDatabases(self._holdings, self._space, helper, changes_from, in_place=not shared)
         self._publishing = Publishing(self._holdings, live)
+        self.overlays = Overlays(self._holdings, self._publishing)
         self._is_open = False
         self._receiving = Receiving(
             self._holdings, self._space, self._spares, on_problem, self._expand_predecessors, not shared
@@ -511,9 +513,16 @@ class Store:
         places = self._holdings.table.unsure()
         return len(places), sum(place.size for place in places)
 
-    def is_intact(self, record: Record) -> bool:
-        """Return whether our copy is there, verified and unchanged since; reads no data."""
+    def is_intact(self, record: Record, binding: bool = True) -> bool:
+        """Return whether our copy is there, verified and unchanged since; reads no data.
+
+        An overlay counts only for a report that is not `binding`, since the user may change its file.
+        """
         place = self._holdings.table.version(record)
+        if place is not None and place.source is not None:
+            return not binding and not place.predecessors and not self._sources.is_deleted(record)
+        if binding and record == self.overlays.shedding:
+            return False
         return place is not None and self._holdings.reader.is_unchanged(place)
 
     def verify(self, record: Record, budget: int) -> bool | None:
@@ -549,7 +558,7 @@ class Store:
         Returns the chunk to continue with, None at the end. Raises `StoreError` if the copy is not intact.
         """
         place = self._holdings.table.version(record)
-        if place is None:
+        if place is None or place.source is not None:
             raise ChunkMissing("not here")
         buffer = memoryview(bytearray(record.chunk_size))
         count = chunk_count(record.size, record.chunk_size)

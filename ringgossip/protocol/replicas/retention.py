@@ -197,7 +197,7 @@ class Retention:
                         refused.append(entry)
                     else:
                         kept.append((entry, held))
-                answers: Out = [SendPledges(sender, tuple(kept))] if kept else []
+                answers: Out = [SendPledges(sender, tuple(kept), message.binding)] if kept else []
                 return answers + ([Send(sender, Pledged(b"".join(refused), False), LINK)] if refused else [])
             case Pledged(granted=True):
                 out: Out = []

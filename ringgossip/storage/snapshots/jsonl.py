@@ -9,6 +9,7 @@ chunk that is copied is hashed, so a snapshot always matches its manifest.
 import os
 import time
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -18,7 +19,7 @@ from ringgossip.content.kinds.jsonl import count_games, is_whole_value, why_not_
 from ringgossip.content.manifest import Manifest, changed_chunks
 from ringgossip.content.record import FILE_EPOCH, JSONL_EPOCH, Scalar
 from ringgossip.errors import ArtifactRefused, SnapshotPostponed
-from ringgossip.storage.disk import Signature, write_at
+from ringgossip.storage.disk import NoRoom, Signature, write_at
 from ringgossip.storage.snapshots.changes import MAX_SHARE
 from ringgossip.storage.snapshots.helper import SnapshotTaken
 from ringgossip.storage.tables import SourceRow
@@ -109,7 +110,16 @@ class GrowingSource:
             epoch = hash_bytes(epoch.encode() + root).hex()[:12]
         return {self._EPOCH: epoch}
 
-    def snapshot(self, target: Path, *, base: bytes, there: bytes, **_: object) -> SnapshotTaken:
+    def snapshot(
+        self,
+        target: Path,
+        *,
+        base: bytes,
+        there: bytes,
+        room: int | None = None,
+        overlay: bool = False,
+        **_: object,
+    ) -> SnapshotTaken:
         """Write the snapshot and sync it; the arguments are those of `SnapshotHelper.snapshot`."""
         count = chunk_count(self.size, self._chunk_size)
         # Store a delta only if most chunks are likely to be in its base. A recycled delta file lacks those.
@@ -119,14 +129,18 @@ class GrowingSource:
             not count or shared < (1 - MAX_SHARE) * count or not base.startswith(hash_bytes(self._chunk(0)))
         ):
             base = there = b""
+        if not overlay and room is not None and self.size - bool(base) * shared * self._chunk_size > room:
+            raise NoRoom(f"no room for a snapshot of {self._path}")
         fd = os.open(target, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o666)
         try:
             os.ftruncate(fd, self.size)
+            # Appending overwrites nothing, so an overlay needs no chunk of its own.
+            copy = partial(self._copy, None if overlay else fd, base)
             try:
-                hashes = self._copy(fd, base, there)
+                hashes = copy(there)
             except _Rewritten:
                 self._appended = False
-                hashes = self._copy(fd, base, b"")
+                hashes = copy(b"")
             sync_file(fd)
         finally:
             os.close(fd)
@@ -145,9 +159,10 @@ class GrowingSource:
             writer_stall=0.0,
             source_signature=self._signature.pack(),
             only_changes=bool(base),
+            overlay=() if overlay else None,
         )
 
-    def _copy(self, fd: int, base: bytes, there: bytes) -> bytes:
+    def _copy(self, fd: int | None, base: bytes, there: bytes) -> bytes:
         """Write the chunks that neither `base` nor `there` has, and return all hashes."""
         step = self._chunk_size
         old = None if self._previous is None else self._previous.manifest
@@ -156,6 +171,8 @@ class GrowingSource:
         kept = b"" if old is None else old.hashes[: max(0, last) * HASH_BYTES]
         hashes = bytearray(kept[: first * HASH_BYTES])
         for index in sorted({*changed_chunks(bytes(hashes), base)} & {*changed_chunks(bytes(hashes), there)}):
+            if fd is None:
+                break
             chunk = self._chunk(index)
             if not hashes.startswith(hash_bytes(chunk), index * HASH_BYTES):
                 raise _Rewritten
@@ -172,7 +189,7 @@ class GrowingSource:
                 if self._appended:
                     self._begin_count(tail)
             hash_, at = hash_bytes(chunk), index * HASH_BYTES
-            if not base.startswith(hash_, at) and not there.startswith(hash_, at):
+            if fd is not None and not base.startswith(hash_, at) and not there.startswith(hash_, at):
                 write_at(fd, memoryview(chunk), index * step)
             hashes += hash_
             self._count(chunk)

@@ -12,12 +12,16 @@ The previous version is kept for a while as a delta base for transfers. If no pe
 version when the next snapshot starts, the previous version's file is recycled: only the changes are written
 into it. Like a receiver's spare (`storage/spares.py`), a recycled file must be unchanged, have no other hard
 link and not be open anywhere.
+
+Where a full snapshot does not fit, a delta may take half of the room. Failing that, the version is an overlay
+on the user's file (`overlays.py`).
 """
 
 import contextlib
+import math
 import os
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from pathlib import Path
 from secrets import token_hex
@@ -26,12 +30,16 @@ from time import time
 from typing import Final
 
 from ringgossip._base.bit_set import BitSet
+from ringgossip._base.clock import monotonic
 from ringgossip._base.durable import sync_file
-from ringgossip.content.chunks import hash_bytes
+from ringgossip.content.chunks import HASH_BYTES, chunk_count, hash_bytes
 from ringgossip.content.manifest import Manifest, changed_chunks
+from ringgossip.content.record import ArtifactKey
 from ringgossip.errors import StoreError
 from ringgossip.storage.disk import (
+    NoRoom,
     Signature,
+    free_bytes,
     read_at,
     remove,
     store_error,
@@ -42,11 +50,12 @@ from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.holdings.copies import PREVIOUS_SECONDS
 from ringgossip.storage.layout import Space
 from ringgossip.storage.openers import is_sole_opener, why_readers_are_unknown
-from ringgossip.storage.places import Place, PlaceKind
+from ringgossip.storage.places import Place, PlaceKind, live_source
 from ringgossip.storage.snapshots.helper import SnapshotHelper, SnapshotTaken
 
 # An estimate: smaller databases are written in a second, and users may want them as regular files.
 CHANGES_FROM: Final = 256 * 2**20
+_ALLOWED_SECONDS: Final = 600.0  # How long `allow_overlays` lasts; a holder may restart meanwhile.
 _MAX_SPARES: Final = 4  # An estimate: few nodes write more large databases than this at a time.
 
 
@@ -60,6 +69,7 @@ class Snapshot:
     base: Place | None
     own: BitSet | None
     fresh: BitSet | None  # for a recycled file, the chunks that were hashed just now
+    source: Path | None = None  # for an overlay, the user's file
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,12 +95,21 @@ class LiveDatabases:
     _spares: OrderedDict[Path, _Spare] = field(default_factory=OrderedDict)
     # For each thread that waits to recycle a full snapshot file, the token that marks that file.
     _recycling: dict[int, bytes] = field(default_factory=dict)
+    _allowed: dict[ArtifactKey, float] = field(default_factory=dict)  # artifact -> end of `allow_overlays`
 
     def __post_init__(self) -> None:
         self.holdings.copies.reuse = self._keep_spare
 
+    def allow_overlays(self, key: ArtifactKey) -> None:
+        """Let an artifact's next versions be overlays on a tight disk, because a lasting node keeps up."""
+        self._allowed.pop(key, None)
+        self._allowed[key] = monotonic() + _ALLOWED_SECONDS
+        while self._allowed[oldest := next(iter(self._allowed))] < monotonic():
+            del self._allowed[oldest]
+
     def take(
         self,
+        source: Path,
         write: Callable[..., SnapshotTaken],
         size: int,
         chunk_size: int,
@@ -98,16 +117,45 @@ class LiveDatabases:
         still: Callable[[], None],
         recycle: bool = False,
     ) -> Snapshot:
-        """Take a snapshot of about `size` bytes.
+        """Take a snapshot of `source`, which has about `size` bytes.
 
         `write` is `SnapshotHelper.snapshot` with its source bound, or works like it. `before` is the root of
         the previous snapshot. `still` is called after the copy and may raise to reject it.
         """
+        if not self._prefers_overlay(before or b"", size):
+            with contextlib.suppress(NoRoom):
+                return self._take(None, write, size, chunk_size, before, still, recycle)
+        return self._take(source, write, size, chunk_size, before, still, recycle=False)
+
+    def _prefers_overlay(self, before: bytes, size: int) -> bool:
+        table = self.holdings.table
+        if self.changes_from is None or size < self.changes_from:
+            return False
+        if all(self._allowed.get(key, -math.inf) < monotonic() for key in table.keys_of(before)):
+            return False
+        return self.space.is_tight(size if all(place.source for place in table.places(before)) else 0)
+
+    def _take(
+        self,
+        source: Path | None,
+        write: Callable[..., SnapshotTaken],
+        size: int,
+        chunk_size: int,
+        before: bytes | None,
+        still: Callable[[], None],
+        recycle: bool,
+    ) -> Snapshot:
+        """Like `take`. With `source`, ask for an overlay; `write` may still make a full copy that fits."""
         temporary = self.holdings.layout.snapshots / f"{token_hex(8)}.tmp"
         promised = str(temporary).encode()
         # Check free space before reserving `size`: a snapshot that reuses an old file needs little of it.
-        recycle = recycle and self._can_recycle()
-        self.space.reserve(promised, size, temporary)
+        recycle = recycle and self._can_recycle() and size <= self.space.room()
+        room = None if size <= self.space.room() else self.space.room() // 2
+        if source is None:
+            self.space.reserve(promised, size if room is None else room, temporary)
+        elif room is not None:
+            # An overlay may use the space that must stay free, or `offload` could not relieve a full disk.
+            room = free_bytes(temporary.parent) // 2
         base = None
         try:
             hashes, there, often = b"", None, False
@@ -119,8 +167,12 @@ class LiveDatabases:
                 self._recycle(before, promised)
                 there = self._take_spare(promised, temporary)
                 self._drop_spares(promised)
-            if there is None:
+            if source is not None:
+                hashes = self._common_hashes(before or b"", chunk_size)
+            elif there is None:
                 base, hashes = self._base(before, size, chunk_size)
+                if base is None and room is not None:
+                    raise NoRoom("a full snapshot does not fit")
                 there = None if base is None else self._take_spare(base.root, temporary)
             taken = write(
                 temporary,
@@ -129,9 +181,15 @@ class LiveDatabases:
                 renewed=there is not None,
                 there=there or b"",
                 often=often,
+                room=room,
+                overlay=source is not None,
             )
             still()
             manifest = Manifest(taken.size, chunk_size, taken.hashes)
+            if taken.overlay is not None:
+                return Snapshot(
+                    taken, manifest, temporary, None, _bits(manifest.chunk_count, taken.overlay), None, source
+                )
             if base is not None and not taken.only_changes:
                 self.holdings.copies.base_taken(base)
                 base = None
@@ -148,6 +206,26 @@ class LiveDatabases:
             raise
         finally:
             self.space.release(promised)
+
+    def _common_hashes(self, before: bytes, chunk_size: int) -> bytes:
+        """Return the chunk hashes of `before`, spoiled where a version that peers still pull differs."""
+        table, manifests = self.holdings.table, self.holdings.manifests
+        if (last := manifests.get(before)) is None or last.chunk_size != chunk_size:
+            return b""
+        hashes = bytearray(last.hashes)
+        for place in (place for key in table.keys_of(before) for place in table.versions(key)):
+            if not place.predecessors and (older := manifests.get(place.root)) is not None:
+                for index in changed_chunks(last.hashes, older.hashes):
+                    hashes[index * HASH_BYTES : (index + 1) * HASH_BYTES] = b"\1" * HASH_BYTES
+        return bytes(hashes)
+
+    def open_source(self, place: Place) -> None:
+        """Hold an overlay's source open, which was just found to have this content."""
+        if place.source is not None:
+            place.overwritten_at = math.inf
+            self.holdings.files.reopen(place.source)
+            with contextlib.suppress(OSError):  # The next read reports it.
+                self.holdings.files.get(place.source)
 
     def _can_recycle(self) -> bool:
         """Return whether there is space for two versions, and the kernel can detect their readers."""
@@ -190,26 +268,45 @@ class LiveDatabases:
         if base is not None:
             place.kind, place.base, place.own = PlaceKind.CHANGES, base.root, snapshot.own
             self._leaning[place] = base
+        if snapshot.source is not None:
+            place.kind, place.source, place.own = (
+                PlaceKind.CHANGES,
+                live_source(snapshot.source),
+                snapshot.own,
+            )
+            self.open_source(place)
         # Recycled chunks are hashed before they are sent, or disk corruption would persist across versions.
         place.verified = snapshot.fresh
         return place
 
-    def whole_copy(self, place: Place, wanted: Callable[[], bool]) -> Place | None:
-        """Write all chunks of a snapshot to a new file; return None once `wanted()` is False."""
+    def copy(
+        self, place: Place, wanted: Callable[[], bool], source: Path | None = None, own: Iterable[int] = ()
+    ) -> Place | None:
+        """Write a snapshot to a new file; return None once `wanted()` is False.
+
+        The file is full or, with `source`, an overlay of the chunks `own`.
+        """
+        count = chunk_count(place.size, place.chunk_size)
         temporary = self.holdings.layout.snapshots / f"{token_hex(8)}.tmp"
         promised = str(temporary).encode()
-        self.space.reserve(promised, place.size, temporary)
+        if source is None:
+            self.space.reserve(promised, place.size, temporary)
         try:
             with temporary.open("xb", buffering=0) as file:
                 buffer = memoryview(bytearray(place.chunk_size))
-                for index, offset in enumerate(range(0, place.size, place.chunk_size)):
+                file.truncate(place.size)
+                for index in range(count) if source is None else own:
                     if not wanted():
                         return None
+                    offset = index * place.chunk_size
                     view = buffer[: place.size - offset]
                     self.holdings.reader.read(place.root, index, view)
                     write_at(file.fileno(), view, offset)
                 sync_file(file.fileno())
-            return _named(temporary, place.root, place.chunk_size)
+            new = _named(temporary, place.root, place.chunk_size)
+            if source is not None:
+                new.kind, new.source, new.own = PlaceKind.CHANGES, live_source(source), _bits(count, own)
+            return new
         except OSError as problem:
             raise store_error(problem, f"{temporary} cannot be written") from None
         finally:
@@ -312,8 +409,12 @@ def _has_first_chunk(path: Path, manifest: Manifest) -> bool:
 
 
 def _differing(manifest: Manifest, base: bytes) -> BitSet:
-    own = BitSet(manifest.chunk_count)
-    for index in changed_chunks(manifest.hashes, base):
+    return _bits(manifest.chunk_count, changed_chunks(manifest.hashes, base))
+
+
+def _bits(count: int, indices: Iterable[int]) -> BitSet:
+    own = BitSet(count)
+    for index in indices:
         own.add(index)
     return own
 
@@ -356,9 +457,7 @@ def _thin(holdings: Holdings, place: Place, successor: Place) -> bool:
     path = place.path.with_name(f"{place.path.stem}.thin.db")
     try:
         _copy(holdings, place, path, differing)
-        own = BitSet(old.chunk_count)
-        for index in differing:
-            own.add(index)
+        own = _bits(old.chunk_count, differing)
         signature = Signature.of(path.lstat())
         thin = Place(
             PlaceKind.SNAPSHOT, path, signature, place.root, place.chunk_size, own=own, base=successor.root

@@ -1,0 +1,78 @@
+"""Free the snapshots that a tight disk can spare, and report versions that can no longer be served.
+
+`storage/snapshots/overlays.py` explains overlays. The guard decides which snapshots may become one.
+"""
+
+from contextlib import suppress
+from pathlib import Path
+
+import trio
+
+from ringgossip._base.clock import monotonic
+from ringgossip._base.text import bytes_text, names_text
+from ringgossip.content.record import Record
+from ringgossip.errors import OperationFailed
+from ringgossip.node.engine import Engine
+from ringgossip.problems import Problem, problem
+from ringgossip.storage.places import Place
+
+INTERVAL = 10.0
+OVERWRITTEN_SECONDS = 30.0  # A shared folder normally publishes the next version sooner.
+
+
+class OverlayWatch:
+    """The periodic check of one peer's large snapshots and overlays."""
+
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+        self._places: dict[Record, Place] = {}
+
+    async def run(self) -> None:
+        """Check until cancelled."""
+        engine = self._engine
+        while True:
+            await trio.sleep(INTERVAL)
+            with suppress(OperationFailed):  # Disk errors are reported elsewhere.
+                self._places = await engine.pools.chores.call(engine.store.overlays.survey)
+                for record, place in self._places.items():
+                    await self._check(record, place)
+
+    async def _check(self, record: Record, place: Place) -> None:
+        engine, store, now = self._engine, self._engine.store, trio.current_time()
+        if place.source is not None and record in place.predecessors:
+            # Its file was replaced or rewritten, and our descriptor may be all that keeps the space in use.
+            engine.perform(engine.core.source_deleted(record, now))
+        uploads = engine.config.bucket is not None and engine.config.bucket.write
+        if not engine.core.query.may_be_overlay(record, uploads, now):
+            return
+        if not uploads:  # A new base in the bucket needs a version that outlasts its upload.
+            store.overlays.allow(record.key)
+        if place.source is not None or engine.core.query.is_pulled(record.root):
+            return
+
+        def shed() -> None:
+            if (source := store.source_of(record.kind, record.name)) is not None:
+                store.overlays.shed(record, Path(source), lambda: store.overlays.shedding is record)
+
+        store.overlays.shedding = record
+        try:
+            await engine.pools.copiers.call(shed)
+        finally:
+            store.overlays.shedding = None
+
+    def problems(self) -> list[Problem]:
+        """Return an error if a newest version was overwritten before any other node had it."""
+        query = self._engine.core.query
+        stuck = [
+            record
+            for record, place in self._places.items()
+            if monotonic() >= place.overwritten_at + OVERWRITTEN_SECONDS
+            if query.visible(record.key) == record and not query.is_unlisted(record.key)
+            if not query.other_holders(record)
+        ]
+        if not stuck:
+            return []
+        names, size = names_text([one.name for one in stuck]), bytes_text(sum(one.size for one in stuck))
+        text = f"{names} changed before another node had a copy, and this disk has no room for a snapshot"
+        remedy = f"put it under `share:`, or free {size} and publish it again"
+        return [problem("source_overwritten", text, remedy)]

@@ -1,0 +1,88 @@
+"""Overlays: versions of a live file that take almost no space, for disks that are tight.
+
+An overlay is a delta whose base is the user's own file. That file may change at any time, so each chunk from
+it is hashed when it is read, and an overlay is never pledged. An open descriptor keeps it readable after a
+rename or a deletion. Closing that drops no POSIX lock of the user's: an embedded peer has its own process.
+
+A chunk that the writer has overwritten is refused, while the others are still served. The next version stores
+every chunk that differs from a version that is still being downloaded. A receiver therefore gets each chunk
+either from the user's file or from a later overlay, and finishes while the writer goes on.
+
+A new version is an overlay if nothing else fits (`keeping.py`). This module gives up snapshots that do fit.
+"""
+
+import contextlib
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final
+
+from ringgossip._base.clock import monotonic, wall_time
+from ringgossip.content.chunks import hash_bytes
+from ringgossip.content.manifest import changed_chunks
+from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.errors import StoreError
+from ringgossip.storage.disk import free_bytes, read_at
+from ringgossip.storage.holdings import Holdings
+from ringgossip.storage.places import Place, PlaceKind, live_source
+from ringgossip.storage.publishing import Publishing
+from ringgossip.storage.snapshots.changes import MAX_SHARE
+
+SHED_FROM: Final = 32 * 2**20  # A smaller snapshot is worth more as a file that programs can open.
+IDLE_SECONDS: Final = 20.0  # A younger snapshot is likely to be superseded, or about to be opened.
+_RETRY_SECONDS: Final = 3600.0  # Each attempt reads the whole file, and its next change may undo the saving.
+
+
+@dataclass(slots=True)
+class Overlays:
+    """Replaces snapshots by overlays. For one caller at a time."""
+
+    holdings: Holdings
+    publishing: Publishing
+    shedding: Record | None = None  # The caller sets it before `shed`, so that it is not pledged meanwhile.
+    _tried: dict[Path, float] = field(default_factory=dict)
+
+    def survey(self) -> dict[Record, Place]:
+        """Return the versions that are overlays, or large enough to become one."""
+        return {
+            record: place
+            for place in self.holdings.table.all_places()
+            if place.kind in (PlaceKind.SNAPSHOT, PlaceKind.CHANGES)
+            if place.source is not None or (place.is_database and place.size >= SHED_FROM)
+            for record in list(place.records)
+        }
+
+    def allow(self, key: ArtifactKey) -> None:
+        """See `LiveDatabases.allow_overlays`. Never blocks."""
+        self.publishing.live.allow_overlays(key)
+
+    def shed(self, record: Record, source: Path, wanted: Callable[[], bool]) -> None:
+        """If the disk is tight, keep only those chunks of an idle snapshot that differ from `source`."""
+        holdings, live, now = self.holdings, self.publishing.live, monotonic()
+        old = holdings.table.version(record)
+        self._tried = {path: at for path, at in self._tried.items() if now < at + _RETRY_SECONDS}
+        if old is None or old.records != [record] or source in self._tried or live.changes_from is None:
+            return
+        if abs(wall_time() - old.signature.mtime / 1e9) < IDLE_SECONDS or not live.space.is_tight():
+            return
+        self._tried[source] = now
+        holdings.copies.forget_previous(record.key)
+
+        def is_current() -> bool:
+            return wanted() and holdings.table.versions(record.key)[:1] == [old] and not old.predecessors
+
+        # The snapshot stays if the user's file is gone or unreadable, or the disk fails.
+        with contextlib.suppress(OSError, StoreError):
+            differing = self._differing(old, source, is_current)
+            if len(differing) * old.chunk_size <= min(MAX_SHARE * old.size, free_bytes(old.path) / 2):
+                self.publishing.swap(old, live.copy(old, is_current, source, differing))
+
+    def _differing(self, place: Place, source: Path, wanted: Callable[[], bool]) -> list[int]:
+        if (manifest := self.holdings.manifests.get(place.root)) is None:
+            raise StoreError(f"the manifest of {place.path} is gone")
+        buffer, hashes = memoryview(bytearray(place.chunk_size)), bytearray()
+        with contextlib.closing(live_source(source).open()) as handle, handle as fd:
+            for offset in range(0, place.size, place.chunk_size):
+                if wanted():
+                    hashes += hash_bytes(buffer[: read_at(fd, buffer[: place.size - offset], offset)])
+        return changed_chunks(manifest.hashes, bytes(hashes))
