@@ -16,7 +16,7 @@ import trio
 
 from ringgossip.content.chunks import TINY_BYTES
 from ringgossip.content.manifest import Manifest
-from ringgossip.content.record import Record, verify_record
+from ringgossip.content.record import ArtifactKey, Record, verify_record
 from ringgossip.errors import ArtifactRefused, PeerMisbehaved
 from ringgossip.events import StorageTrouble
 from ringgossip.identity import PeerId
@@ -105,6 +105,7 @@ class DiskEffects:
         )
         self._tiny_queue: _Queue = Batches(pools.tiny, one_by_one)
         self._queues: dict[bytes, tuple[_Queue, int]] = {}  # by content root: (job queue, pending jobs)
+        self._partials: dict[bytes, ArtifactKey] = {}  # the open partial files, by content root
 
     # --- records ------------------------------------------------------------------------
 
@@ -260,6 +261,10 @@ class DiskEffects:
     def reserve(self, effect: Reserve) -> None:
         """Reserve disk space for a download."""
         root = effect.record.root
+        # Queue behind an earlier version that is being abandoned, or its chunks could not be reused.
+        for earlier, key in self._partials.items():
+            if key == effect.record.key and earlier in self._queues:
+                self._queues.setdefault(root, (self._queues[earlier][0], 0))
         self._submit_in_order(
             root,
             lambda: (self._store.reserve(effect.record), self._store.older(effect.record)),
@@ -282,6 +287,8 @@ class DiskEffects:
     def begin_partial(self, effect: BeginPartial) -> None:
         """Open the partial file, then copy into it the chunks that the store already has elsewhere."""
         record, manifest = effect.record, effect.manifest
+        if record.size > TINY_BYTES:
+            self._partials[record.root] = record.key
 
         def opened(sets: tuple[int, int]) -> list[Effect]:
             have, copying = sets
@@ -324,16 +331,19 @@ class DiskEffects:
 
     def abandon(self, effect: Abandon) -> None:
         """Stop a download, and keep or delete its partial file."""
+
+        def ended(reason: str | None) -> list[Effect]:
+            self._partials.pop(effect.root, None)
+            return [] if reason is None else self._error_effects(reason)
+
         self._submit_in_order(
-            effect.root,
-            lambda: self._store.abandon(effect.root, effect.keep),
-            lambda _: [],
-            self._error_effects,
+            effect.root, lambda: self._store.abandon(effect.root, effect.keep), ended, ended
         )
 
     def finalise(self, effect: Finalise) -> None:
         """Make a completely downloaded version visible."""
         record = effect.record
+        self._partials.pop(record.root, None)
 
         def failed(error: Exception) -> None:
             final = isinstance(error, ArtifactRefused)

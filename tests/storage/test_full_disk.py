@@ -178,7 +178,7 @@ def test_replicas_can_be_on_a_separate_disk(tmp_path: Path) -> None:
     on_small_disk(tmp_path / "data/replicas", 16 * MIB, play)
 
 
-def test_snapshot_without_space_is_refused_before_it_starts(tmp_path: Path) -> None:
+def test_database_larger_than_the_disk_is_served(tmp_path: Path) -> None:
     source = tmp_path / "games.db"
     with closing(sqlite3.connect(source)) as database:
         database.execute("CREATE TABLE games(body)")
@@ -187,9 +187,7 @@ def test_snapshot_without_space_is_refused_before_it_starts(tmp_path: Path) -> N
 
     def play(disk: Path) -> None:
         with Store.open(disk / "data", min_free_bytes=0) as store:
-            with pytest.raises(NoRoom, match="no room for"):
-                publish(store, source, "games")
-            assert not list((store.data / "snapshots").iterdir())
+            assert read_all(store, publish(store, source, "games")) == source.read_bytes()
 
     on_small_disk(tmp_path / "disk", 8 * MIB, play)
 
