@@ -266,7 +266,7 @@ def test_a_comparison_goes_on_in_the_newer_version_and_closes_the_old_one(tmp_pa
     with Merger(folder, batch=2, newest=lambda _: newest) as merger:
         list(merger.merge(first))
         steps = merger.compare(first)
-        assert next(steps) == 2 and is_open(first.path)
+        assert next(steps) == 2 and not is_open(first.path)
         with closing(node.open()) as database:
             database.execute("UPDATE games SET winner = 7")
         newest = version_of(node, 2)
