@@ -13,6 +13,7 @@ import click
 
 from ringgossip._base.text import bytes_text, names_text
 from ringgossip.cli.authority import locate, name_of_token
+from ringgossip.cli.kept_games import KeptGames
 from ringgossip.cli.options import (
     configured_data,
     data_option,
@@ -68,7 +69,9 @@ def retire_command(
         deliver(retire(place, node)[0], node, output, data, as_json)
 
 
-def _preview(name: str, generation: int | None, data: Path | None, as_json: bool) -> None:
+def _preview(
+    name: str, generation: int | None, data: Path | None, as_json: bool, games: KeptGames | None = None
+) -> None:
     """Print what an order against a node or token would hide."""
     from ringgossip.identity.certificate import TOKEN_NAMES
 
@@ -78,14 +81,25 @@ def _preview(name: str, generation: int | None, data: Path | None, as_json: bool
         else:
             hidden = _hidden(client.signed_by(name, generation=generation))
         names = {member["name"] for member in client.members()}
+        kept = (
+            {}
+            if games is None
+            else {"kept": sorted(one.text for one in games.select(client) if not one.lost)}
+        )
     if not (hidden or name in names or name.startswith(TOKEN_NAMES)):
         _warn_unknown(name, names)
-    shown = {"node": name, "order": None, "handed": False, "hidden": hidden}
-    emit(shown, as_json, lambda: _hidden_text(f"Retiring {name} would hide", hidden))
+    shown = {"node": name, "order": None, "handed": False, "hidden": hidden, **kept}
+    emit(shown, as_json, lambda: _hidden_text(f"Retiring {name} would hide", shown))
 
 
 def deliver(
-    order: bytes, node: str, output: Path | None, data: Path | None, as_json: bool, replaced: bool = False
+    order: bytes,
+    node: str,
+    output: Path | None,
+    data: Path | None,
+    as_json: bool,
+    replaced: bool = False,
+    games: KeptGames | None = None,
 ) -> None:
     """Write an order to `output`, submit it to the peer in `data`, or both; print the result."""
     from ringgossip.identity.certificate import TOKEN_NAMES
@@ -105,6 +119,8 @@ def deliver(
         result["order"] = str(output.absolute())
     if data is not None:
         with local_client(data) as client:
+            if games is not None:
+                games.prepare(client)
             before = client.artifacts()
             names = {member["name"] for member in client.members()} | {one.origin for one in before}
             result |= {**client.retire(order), "handed": True}
@@ -115,6 +131,8 @@ def deliver(
             names |= {one.origin for one in after}
             retired = {one.text for one in after if one.unlisted == "retired"}
             result["hidden"] = _hidden([one for one in before if one.text in retired])
+            if games is not None:
+                result |= games.finish(client)
         result["known"] = result["node"] in names or result["node"].startswith(TOKEN_NAMES)
         if not result["known"]:
             _warn_unknown(result["node"], names)
@@ -157,18 +175,26 @@ def _hidden(artifacts: "list[Artifact]") -> list[dict[str, Any]]:
     return [{"artifact": one.text, "size": one.size, "lost": one.lost} for one in ordered]
 
 
-def _hidden_text(opening: str, hidden: list[dict[str, Any]]) -> str:
+def _hidden_text(opening: str, result: dict[str, Any]) -> str:
     """Describe the artifacts that a retirement unlists: count, size, and how many live nodes still hold."""
-    if not hidden:
-        return f"{opening} nothing."
+    if not (hidden := result["hidden"]):
+        return f"{opening} nothing.{_kept_text(result)}"
     available = sum(not one["lost"] for one in hidden)
     what = "1 artifact" if len(hidden) == 1 else f"{len(hidden)} artifacts"
     size = bytes_text(sum(one["size"] for one in hidden))
     names = names_text([one["artifact"] for one in hidden], 5)
     text = f"{opening} {what} ({size}), {available} of them held by living nodes: {names}."
-    if any(one["artifact"].startswith("games/") for one in hidden):
-        text += "\nA new collector gets no hidden games. To keep some, see `ringgossip help revoking`."
-    return text
+    return text + _kept_text(result)
+
+
+def _kept_text(result: dict[str, Any]) -> str:
+    if "kept" in result:
+        text = f"\nGames kept as this node's own: {names_text(result['kept'], 5) or 'none'}."
+        lost = result.get("not_kept")
+        return f"{text}\nNot kept, being lost or refused: {names_text(lost, 50)}." if lost else text
+    if any(one["artifact"].startswith("games/") for one in result["hidden"]):
+        return "\nA new collector gets no hidden games. To keep some, see `ringgossip help revoking`."
+    return ""
 
 
 def _retirement_text(result: dict[str, Any], replaced: bool) -> str:
@@ -178,7 +204,7 @@ def _retirement_text(result: dict[str, Any], replaced: bool) -> str:
     if result["handed"]:
         return (
             f"{node} is shut out: all nodes reject it, and its artifacts are unlisted; "
-            f"files stay where they are.\n{_hidden_text('This hides', result['hidden'])}"
+            f"files stay where they are.\n{_hidden_text('This hides', result)}"
         )
     file = result["order"]
     return (
@@ -195,6 +221,12 @@ def _retirement_text(result: dict[str, Any], replaced: bool) -> str:
     "--replaced", is_flag=True, help="Revoke only NODE's older credentials, and keep its latest enrollment."
 )
 @click.option(
+    "--keep-games-except",
+    "excepted",
+    metavar="NODE,...",
+    help="Publish the games again as this node's own, except those of these nodes (or `none`).",
+)
+@click.option(
     "-o", "--output", metavar="FILE", type=click.Path(path_type=Path), help="Write the signed order to FILE."
 )
 @_dry_run_option
@@ -204,6 +236,7 @@ def revoke_command(
     authority: Path,
     name: str,
     replaced: bool,
+    excepted: str | None,
     output: Path | None,
     dry_run: bool,
     data: Path | None,
@@ -224,10 +257,13 @@ def revoke_command(
     authority, data = locate(authority, data, output)
     name = name_of_token(name)
     order, generation = retire(authority, name, replaced=replaced)
+    games = None if excepted is None else KeptGames(authority, name, generation, excepted)
+    if games is not None and output is not None:
+        raise UsageError("--keep-games-except needs a peer on this machine: use --data DIR instead of -o")
     if dry_run:
-        _preview(name, generation, data, as_json)
+        _preview(name, generation, data, as_json, games)
         return
-    deliver(order, name, output, data, as_json, replaced)
+    deliver(order, name, output, data, as_json, replaced, games)
     if generation == MAX_GENERATION and not name.startswith(TOKEN_NAMES):
         note(
             f"warning: this does not revoke the token with which {name} joined; "

@@ -17,8 +17,10 @@ from releases import python_of
 from waiting import until
 
 import ringgossip
-from ringgossip.errors import OperationFailed
+from ringgossip.cli.kept_games import KeptGames
+from ringgossip.errors import OperationFailed, UsageError
 from ringgossip.identity.authority import GOSSIP_KEYS
+from ringgossip.identity.certificate import MAX_GENERATION
 from ringgossip.identity.keyring import MAX_KEYS, KeyRing
 
 
@@ -82,7 +84,10 @@ def model(folder: Path, name: str) -> Path:
     return folder / name
 
 
-def test_the_manual_revokes_a_token_and_keeps_the_honest_games(cluster: Cluster, tmp_path: Path) -> None:
+@pytest.mark.parametrize("has_games", [True, False])
+def test_the_manual_revokes_a_token_and_keeps_the_honest_games(
+    cluster: Cluster, tmp_path: Path, has_games
+) -> None:
     hub = cluster.node("hub", role="training").start()
     token = token_of(cluster, hub, names="spot-*")
     (tmp_path / "spot.token").write_text(str(token["token"]))
@@ -103,14 +108,19 @@ def test_the_manual_revokes_a_token_and_keeps_the_honest_games(cluster: Cluster,
         assert [one["artifact"] for one in hidden] == theirs
     assert len(hub.client.artifacts("games")) == 4
 
-    script = "\n".join(blocks("revoking.md", "bash")[-2:]).replace("spot-k3v7oxq2mdya", stolen.name)
+    if not has_games:
+        hub = cluster.node("admin", role="selfplay").start()
+        until(lambda: sum(bool(one.holders) for one in hub.client.artifacts("games")) == 4, "the catalog")
+    with pytest.raises(UsageError, match="no node is named spot-typo"):
+        KeptGames(tmp_path, token["name"], MAX_GENERATION, "spot-typo").prepare(hub.client)
+    script = blocks("revoking.md", "bash")[-1].replace("spot-k3v7oxq2mdya", stolen.name)
     script = script.replace(" authority ", f" {cluster.authority} ").replace(
         "/data/ringgossip", str(hub.data)
     )
     program = f'ringgossip() {{ "$0" -m ringgossip "$@"; }}\n{script}'
     subprocess.run(["bash", "-ec", program, sys.executable], cwd=tmp_path, check=True, timeout=120)
     kept = hub.client.artifacts("games")
-    assert [one.origin for one in kept] == ["hub"] * 4
+    assert [one.origin for one in kept] == [hub.name] * 4
     assert all(honest.name in one.name and one.metadata["games_total"] == 1 for one in kept)
     collector = cluster.node("collector", role="training", collect=True).start()
     collected = collector.client.collected("hex8", 2)
