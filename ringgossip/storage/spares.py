@@ -55,7 +55,7 @@ from ringgossip.storage.disk import (
 from ringgossip.storage.folders import remove_all, staging_path
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.layout import Space
-from ringgossip.storage.openers import is_sole_opener
+from ringgossip.storage.openers import is_in_use
 from ringgossip.storage.places import Place, PlaceKind
 
 # A spare is used only for a file of at least this many bytes that shares at least `_MIN_COMMON` of its
@@ -298,10 +298,10 @@ class Spares:
             ours = stat.S_ISREG(found.st_mode) and Signature.of(found).inode == before.inode
             # Only a complete file can have been visible to readers.
             with self._reading:
-                in_use = _is_whole(before) and not is_sole_opener(fd)
+                in_use = _is_whole(before) and is_in_use(fd)
             if in_use:
                 idle = replace(idle, held_at=monotonic())
-            if not ours or found.st_nlink != 1 or in_use:
+            if not ours or found.st_nlink != 1 or in_use is not False:
                 raise StoreError(f"{path} is in use")
             trusted = idle.hashed if idle.is_unchanged(Signature.of(found)) else 0
             if not _is_whole(before) and same & ~trusted:
