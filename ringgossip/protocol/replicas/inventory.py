@@ -291,10 +291,6 @@ class Versions:
         self._check_at = min(self._check_at, now + LEASE)
 
     def is_leased(self, record: Record) -> bool:
-        """Return whether `lease` keeps this version."""
-        return record in self._leases
-
-    def is_leased(self, record: Record) -> bool:
         """Return whether a caller has recently requested this exact version."""
         return record in self._leases
 
