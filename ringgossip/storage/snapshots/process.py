@@ -369,8 +369,8 @@ def read_requests(source: BinaryIO, requests: "SimpleQueue[Answer]") -> None:
 
 def main() -> None:
     """Serve requests until the parent process exits."""
-    # Ctrl-C and service managers signal the whole process group; the peer decides when we exit.
-    for number in (signal.SIGINT, signal.SIGTERM):
+    # Terminals and service managers signal the whole process group; the peer decides when we exit.
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)
     out = os.fdopen(os.dup(1), "wb")
     # Redirect stdout, so that stray prints cannot corrupt the replies.
