@@ -51,6 +51,7 @@ CODES: Final = {
     "token_ends": ERROR,
     "plain_text": WARNING,
     "not_published": WARNING,
+    "lagging": WARNING,
     "leftover_file": WARNING,
     "delivery_incomplete": WARNING,
     "keep_withholds": WARNING,

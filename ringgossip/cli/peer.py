@@ -6,6 +6,7 @@ import logging
 import os
 import signal
 import socket
+import sys
 import time
 from collections.abc import Callable, Iterable, Mapping
 from datetime import datetime
@@ -45,6 +46,21 @@ log_option: Callable[[Callable[..., Any]], Callable[..., Any]] = click.option(
 )
 
 
+def try_write(write: Callable[[Any], None], line: object) -> None:
+    """Write a line of a peer's output, or lose it: a closed terminal or a full disk must not end the peer."""
+    with contextlib.suppress(OSError):
+        write(line)
+
+
+def _discard_unwritable() -> None:
+    """Discard output that cannot be written, since a failing flush at exit would change the exit code."""
+    for stream in (sys.stdout, sys.stderr):
+        try:
+            stream.flush()
+        except OSError:
+            os.dup2(os.open(os.devnull, os.O_WRONLY), stream.fileno())
+
+
 class Journal:
     """The peer's log. Each line is written whole and flushed."""
 
@@ -57,10 +73,10 @@ class Journal:
         if self.as_json:
             stamp = datetime.fromtimestamp(now).astimezone().isoformat(timespec="milliseconds")
             about = {"time": stamp, "level": level, "message": text}
-            note(json.dumps({**about, **more, **about}, default=str))
+            try_write(note, json.dumps({**about, **more, **about}, default=str))
             return
         stamp = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(now))
-        note(f"{stamp} {level.upper():7} {text}")
+        try_write(note, f"{stamp} {level.upper():7} {text}")
 
     def hear_library(self) -> None:
         """Route warnings from the `logging` module, ours and those of libraries, to this log."""
@@ -189,9 +205,9 @@ def peer_command(
 ) -> int:
     """Run this node's peer until SIGTERM or Ctrl-C; SIGHUP reloads the configuration.
 
-    On shutdown, a peer that is ephemeral or has `termination` or `drain_seconds` set first drains: it copies
-    data that only it holds to other nodes, for at most drain_seconds. Every peer then leaves the cluster
-    within 2 seconds.
+    On shutdown, the peer publishes what is finished, and waits up to drain_seconds until another node has its
+    own data. If it is ephemeral or has `termination` or `drain_seconds` set, it drains all that it holds. A
+    second signal skips the wait.
     """
     from ringgossip.config.environment import token_in_environment
     from ringgossip.node.joining import Joining
@@ -253,6 +269,8 @@ def run(
             raise
         journal.tell(str(error), "error")
         return error.exit_code
+    finally:
+        _discard_unwritable()
     return 0
 
 
@@ -347,11 +365,10 @@ class _PeerRunner:
                 stops = self._stop_requested.is_set()
                 if stops:
                     self._manager.tell("STOPPING=1", "STATUS=leaving")
-                if stops and self._config.drains_on_stop:
                     # `drain_seconds` may have been raised beyond the unit's `TimeoutStopSec`.
                     extension = round((self._config.drain_seconds + _STOP_MARGIN) * 1e6)
                     self._manager.tell(f"EXTEND_TIMEOUT_USEC={extension}")
-                    await self._drain(peer)
+                    await peer.hand_over(self._journal.tell)
                 # Flush the pending events, but do not block on a reader that has stopped.
                 events.close()
                 with trio.move_on_after(_FLUSH_TIMEOUT):
@@ -402,9 +419,9 @@ class _PeerRunner:
         self._manager.tell("READY=1", f"STATUS={peer.name} at {peer.address}")
         if self._as_json:
             ready = {"event": "Ready", "name": peer.name, "address": str(peer.address), "data": str(data)}
-            print_json(ready)
+            try_write(print_json, ready)
         else:
-            say(f"ready: {peer.name} at {peer.address}, data in {data}")
+            try_write(say, f"ready: {peer.name} at {peer.address}, data in {data}")
 
     async def _write_events(self, events: "Listener") -> None:
         """Write events as they arrive, from a thread because the reader may be slow."""
@@ -414,31 +431,11 @@ class _PeerRunner:
 
         async for event in events:
             if self._as_json:
-                await trio.to_thread.run_sync(print_json, event.as_dict(), abandon_on_cancel=True)
+                await trio.to_thread.run_sync(try_write, print_json, event.as_dict(), abandon_on_cancel=True)
             if self._verbose or is_news(event):
                 tell = partial(self._journal.tell, sentence(event), level(event), **event.as_dict())
                 await trio.to_thread.run_sync(tell, abandon_on_cancel=True)
         self._events_written.set()
-
-    async def _drain(self, peer: "Peer") -> None:
-        """Drain until the deadline, and log the artifacts that still have too few copies."""
-        below = (await peer.drain()).below
-        left = [short["artifact"] for short in below if not short["copies"]]
-        if left:
-            text = f"leaving, and no other node holds {_listed(left)}: keep {peer.config.data}"
-            self._journal.tell(text, "warning")
-        few = [
-            f"{short['artifact']} ({short['copies']} of {short['wanted']})"
-            for short in below
-            if short["copies"]
-        ]
-        if few:
-            severity = "warning" if peer.monitor.lacks_possible_copies() else "info"
-            self._journal.tell(f"leaving with too few copies elsewhere of {_listed(few)}", severity)
-
-
-def _listed(names: list[str]) -> str:
-    return ", ".join(names[:3]) + (f" and {len(names) - 3} more" if len(names) > 3 else "")
 
 
 # --- join -------------------------------------------------------------------------------------

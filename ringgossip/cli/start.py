@@ -14,6 +14,7 @@ import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -25,7 +26,7 @@ from ringgossip._base.text import utc_text
 from ringgossip.cli.authority import reads_option, rights_phrase, write_token
 from ringgossip.cli.options import config_option, read_input
 from ringgossip.cli.output import say
-from ringgossip.cli.peer import Journal, check_shares, folder_flags, peer_options, run
+from ringgossip.cli.peer import Journal, check_shares, folder_flags, peer_options, run, try_write
 from ringgossip.config import PeerConfig
 from ringgossip.config.environment import existing_config
 from ringgossip.config.loading import load_config_apart
@@ -190,7 +191,7 @@ class _TokenKeeper:
         """`rights` are those that the user gave. With `quiet`, standard output is reserved for events."""
         self._data, self._file, self._authority = data, data / JOIN_TOKEN, data / AUTHORITY
         self._ours, self._rights, self._journal = ours, rights, journal
-        self._say = journal.tell if quiet else say
+        self._say = journal.tell if quiet else partial(try_write, say)
         self._token: Token | None = None
         self._warned = ""
         self.mirrored: Mapping[str, tuple[str, ...]] = {}  # the flags to suggest for the other machines

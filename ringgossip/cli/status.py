@@ -40,6 +40,7 @@ _LABELS = {
     "sync budget": "byte budget",
     "sync below_copies": "published here, with too few copies",
     "sync oldest_below_copies_seconds": "longest wait for copies",
+    "sync lag_seconds": "age of the oldest unsent change",
     "kept count": "kept older versions of databases",
     "kept bytes": "their size",
     "disk growth_bytes_per_day": "disk growth per day",
@@ -123,6 +124,7 @@ def _summary(status: Mapping[str, Any]) -> Iterator[tuple[str, list[str]]]:
         phrase("{} missing", "sync missing"),
         phrase("{} lost", "sync lost"),
         phrase("{} of ours below their target of copies", "sync below_copies"),
+        phrase("lag {}", "sync lag_seconds"),
     ]  # fmt: skip
     yield "downloads", [
         phrase("{} running", "sync transfers", always=True),

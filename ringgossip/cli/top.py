@@ -178,6 +178,7 @@ def _delivered(figures: Mapping[str, int]) -> str:
 
 
 _FIGURES: Mapping[str, Callable[[Mapping[str, int]], str]] = {
+    "lag": lambda figures: time_left(figures.get("lag_seconds") or None),
     "kept": lambda figures: str(figures.get("kept") or ""),
     "pins": lambda figures: str(figures.get("pinned") or ""),
     "delivered": _delivered,

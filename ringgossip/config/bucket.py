@@ -5,6 +5,7 @@ import re
 from ringgossip.config.model import key, section
 from ringgossip.config.values import DAY, KIND_LIST, SWITCH, TEXT, one_of, seconds
 from ringgossip.errors import UsageError
+from ringgossip.kinds import KINDS
 
 
 def check_url(url: str) -> str:
@@ -42,6 +43,12 @@ class Bucket:
         seconds(0, DAY), "shortest time between uploads of a database", default=60.0
     )
     prune: bool = key(SWITCH, "delete expired artifacts and superseded bases", default=False)
+
+    @property
+    def stored_kinds(self) -> tuple[str, ...]:
+        """`kinds`, or by default those whose files do not grow."""
+        usual = tuple(name for name, kind in KINDS.items() if not kind.appends)
+        return usual if self.kinds is None else self.kinds
 
     def __post_init__(self) -> None:
         if self.prune and not self.write:

@@ -44,7 +44,7 @@ from ringgossip.identity import Address, check_cluster_name
 from ringgossip.kinds import KINDS
 from ringgossip.strategies import PLANS, strategy_words
 
-_DRAIN_SECONDS = 8.0  # ends the drain before Docker kills the process, 10 s after SIGTERM
+DRAIN_SECONDS = 8.0  # ends the drain before Docker kills the process, 10 s after SIGTERM
 # A backbone or proxy node stores the replicas assigned to it, and requests nothing for itself.
 ROLES = ("selfplay", "training", "coordinator", "backbone", "proxy")
 # Values of `state:`. A node receives artifacts only while it is `ready`.
@@ -604,7 +604,7 @@ class PeerConfig(Policy):
     )
     parallel: int = key(whole(1, 1000, "holders"), "holders dialed at once for one download", default=4)
     drain_seconds: float = key(
-        seconds(), "if set, SIGTERM drains for this long", default=_DRAIN_SECONDS, reload=True
+        seconds(0), "how long a stop waits; if set, it drains", default=DRAIN_SECONDS, reload=True
     )
     streams: Streams = key(block(Streams), "connections that carry chunks", default=Streams())
     memory: Memory = key(block(Memory), "memory limits", default=Memory())
@@ -658,10 +658,12 @@ class PeerConfig(Policy):
 
     @property
     def drains_on_stop(self) -> bool:
-        """Whether stopping begins with a drain: the machine may not return, or `drain_seconds` is set."""
+        """Whether a stop is a full drain: the machine may not return, or `drain_seconds` is set."""
+        if not self.drain_seconds:
+            return False
         watches = self.termination.file or self.termination.url or self.termination.provider
         # A shutdown may come before the next poll finds its notice, so watching for one is enough.
-        if self.ephemeral or watches or self.drain_seconds != _DRAIN_SECONDS:
+        if self.ephemeral or watches or self.drain_seconds != DRAIN_SECONDS:
             return True
         return self.origins.get("drain_seconds", "default") != "default"
 

@@ -189,7 +189,10 @@ async def open_peer(
 
         settings = where if isinstance(where, PeerConfig) else Joining(token, where).load(load_config)
         async with host.open_peer(settings, embedded=False) as peer:
-            yield cast(Peer, peer)  # It implements every verb; `tests/api/` checks the signatures.
+            try:
+                yield cast(Peer, peer)  # It implements every verb; `tests/api/` checks the signatures.
+            finally:
+                await peer.hand_over()
         return
     async with cancellable() as cancel:
         attachment = Attachment(where, token, cancel)

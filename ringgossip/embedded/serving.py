@@ -174,7 +174,8 @@ async def _run_peer(
 
     async def await_token(joining: Joining) -> None:
         log.info("rejoining with the new token %s", await joining.new_token(peer.orders))
-        nursery.cancel_scope.cancel()
+        if not attachments.all_detached.is_set():
+            nursery.cancel_scope.cancel()
 
     attachments.attach(order["program"])
     async with open_peer(settings, embedded=not own_process, attachments=attachments) as peer:
@@ -183,16 +184,13 @@ async def _run_peer(
         async with trio.open_nursery() as nursery:
             nursery.start_soon(_wait_for_parent, parent, attachments, order["program"])
             if own_process:
-                nursery.start_soon(_handle_signals, peer, load, attachments)
+                nursery.start_soon(_handle_signals, peer, load, attachments, nursery.cancel_scope)
             if own_process and joining is not None:
                 nursery.start_soon(await_token, joining)
             await attachments.all_detached.wait()
+            await peer.hand_over()
             nursery.cancel_scope.cancel()
-        if not attachments.all_detached.is_set():
-            return True
-        if peer.config.drains_on_stop:
-            await peer.drain()
-    return False
+        return not attachments.all_detached.is_set()
 
 
 async def _wait_for_parent(parent: socket.socket, attachments: Attachments, program: str) -> None:
@@ -202,9 +200,9 @@ async def _wait_for_parent(parent: socket.socket, attachments: Attachments, prog
 
 
 async def _handle_signals(
-    peer: "Peer", load: Callable[[], PeerConfig] | None, attachments: Attachments
+    peer: "Peer", load: Callable[[], PeerConfig] | None, attachments: Attachments, wait: trio.CancelScope
 ) -> None:
-    """Reload on SIGHUP, and stop on the second SIGTERM or SIGINT.
+    """Reload on SIGHUP, and stop on the second SIGTERM or SIGINT; if already stopping, cancel the `wait`.
 
     The first is ignored: it often goes to all processes of a service, and the programs should exit first.
     """
@@ -213,6 +211,8 @@ async def _handle_signals(
         async for number in signals:
             if number == signal.SIGHUP:
                 await _reload(peer, load)
+            elif signalled and attachments.all_detached.is_set():
+                wait.cancel()
             elif signalled:
                 attachments.all_detached.set()
             else:

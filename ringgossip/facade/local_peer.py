@@ -122,7 +122,7 @@ class LocalPeer:
     def close(self) -> None:
         """Stop the peer if we started it; otherwise only disconnect."""
         with self._lock, contextlib.suppress(RinggossipError):
-            if self._peer is not None:
+            if isinstance(self._peer, Client):  # Our own peer ends with its block, which hands over its data.
                 self._peer.close()
             self._peer = None
             self._ours.close()

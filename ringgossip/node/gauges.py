@@ -14,7 +14,7 @@ from ringgossip.results import Health
 _STATES = ("alive", "suspect", "dead", "left")
 
 
-def gauges_of(engine: Engine, healthy: Health, skipped: int) -> Mapping[str, tuple[str, float]]:
+def gauges_of(engine: Engine, healthy: Health, skipped: int, lag: float) -> Mapping[str, tuple[str, float]]:
     """Return the gauges, as name -> (help text, value). `skipped` counts unpublished shared files."""
     query, now = engine.core.query, trio.current_time()
     ours = query.certificate(engine.core.me)
@@ -26,6 +26,7 @@ def gauges_of(engine: Engine, healthy: Health, skipped: int) -> Mapping[str, tup
     return {
         "artifacts_below_copies": ("Artifacts with too few copies on other nodes", float(below)),
         "oldest_below_copies_seconds": ("Longest time that an artifact has had too few copies", oldest),
+        "lag_seconds": ("Age of the oldest change here that no other node has", lag),
         **{f"members_{state}": (f"Members that are {state}", float(states[state])) for state in _STATES},
         "breakers_open": ("Routes to peers whose circuit breaker is open", float(breakers["open"])),
         "breakers_half_open": ("Routes whose breaker is half open", float(breakers["half_open"])),

@@ -19,6 +19,7 @@ from ringgossip.node.engine import Engine
 from ringgossip.node.publisher import Publisher
 from ringgossip.node.sharing.shares import Shares
 from ringgossip.node.status import Monitor
+from ringgossip.node.stopping import Stopping
 from ringgossip.node.verbs.listing import ListingVerbs
 from ringgossip.node.verbs.membership import MembershipVerbs
 from ringgossip.node.verbs.publishing import PublishingVerbs
@@ -87,6 +88,7 @@ class Peer:
         self.drain = syncing.drain
         self.termination_noticed = syncing.termination_noticed
         self.notify = syncing.notify
+        self.hand_over = Stopping(engine, syncing, monitor).hand_over
 
         membership = MembershipVerbs(engine, monitor)
         self.members = membership.members

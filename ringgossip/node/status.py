@@ -46,6 +46,7 @@ from ringgossip.node.results import (
     quotas_to_json,
 )
 from ringgossip.node.sharing.shares import Shares
+from ringgossip.node.unsent import UnsentData
 from ringgossip.problems import HEALTHY, NOTE, Problem, problem
 from ringgossip.protocol.core import BY_BULK
 from ringgossip.protocol.views import TransferView, UploadView
@@ -97,6 +98,7 @@ class Monitor:
         self._collector = collector
         self.skipped = shares.skipped
         self.deliveries = deliveries
+        self.unsent = UnsentData(engine, shares)
         self.forecast = DiskForecast()
         self.overlays = OverlayWatch(engine)
         self._outcomes = _Outcomes()
@@ -166,6 +168,7 @@ class Monitor:
                 ),
                 "budget": self.budget_spent() or None,
                 **copies_to_json(core.query.below_copies(now)),
+                "lag_seconds": self.unsent.lag(),
                 "missing_seconds": outcomes.missing_seconds(self.missing, now),
             },
             "members": {
@@ -230,6 +233,7 @@ class Monitor:
             *engine.bucket.problems(),
             *self._collector.problems(),
             *self._shares.problems(),
+            *self.unsent.problems(),
             *self.deliveries.problems(),
             *self.overlays.problems(),
             *self.forecast.problems(self.config.disk),
@@ -259,6 +263,7 @@ class Monitor:
             "pinned": sum(subject_of(key.name) == key.name for key in core.query.pins()),
             "kept": len(kept),
             "kept_bytes": sum(record.size for record in kept),
+            "lag_seconds": int(self.unsent.lag()),
             "bucket_waiting": core.query.bucket(trio.current_time()).waiting,
             "bytes_sent_to_other_zones": self.counters.get("bytes_sent_to_other_zones", 0),
         }
@@ -274,7 +279,7 @@ class Monitor:
 
     def gauges(self) -> Mapping[str, tuple[str, float]]:
         """Return the gauges of `/metrics`, as name -> (help text, value)."""
-        return gauges_of(self._engine, self.health_check(), len(self.skipped.files()))
+        return gauges_of(self._engine, self.health_check(), len(self.skipped.files()), self.unsent.lag())
 
     def warn(self, found: Problem) -> None:
         """Log a problem that lasts until the peer is restarted, and list it."""

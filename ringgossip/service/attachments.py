@@ -112,7 +112,7 @@ class Attachments:
                 "name": peer.name,
                 "address": str(peer.address),
                 "pid": os.getpid(),
-                "drains": config.drain_seconds if config.drains_on_stop else 0.0,
+                "drains": config.drain_seconds,
                 "config": self._config,
                 "standalone": _STANDALONE in self._attached,
             }

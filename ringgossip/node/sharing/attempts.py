@@ -142,6 +142,7 @@ class Attempts:
         """Record the outcome of a file's publication, and when to retry it."""
         seen, kind = self.settling.seen[name], KINDS[self.share.kind]
         seen.tried_at, seen.content = started, None
+        seen.failure = str(outcome) if isinstance(outcome, Exception) else ""
         reading: float | None = None  # seconds spent reading a database; None: the whole attempt
         try:
             if isinstance(outcome, Exception):
@@ -149,9 +150,11 @@ class Attempts:
             published, prepared = outcome
             if self.records is not None:
                 self.records.published(name, published.record, published.leftover)
+                self.records.backdate(published.record, seen.changed_at)
             if self.sidecars is not None and prepared.root == published.record.root:
                 self.sidecars.published(name, signature, published.record)
             seen.done, seen.done_at, seen.waited = signature, started, False
+            seen.changed_at = started  # of whatever was written meanwhile
             seen.content = Target.of(self.share.kind, self.share.name_of(name), prepared.root.hex())
             appends = kind.appends and not self.share.after
             pause = prepared.snapshot_seconds / _MAX_SNAPSHOT_DUTY if appends else 0.0

@@ -36,6 +36,7 @@ class ShareRecords:
         self._engine = engine
         self._query = engine.core.query
         self._publisher = publisher
+        self.backdate = engine.core.backdate
         # Outdated files found at startup: artifact name -> (file name, our record at that time).
         self._leftovers: dict[str, tuple[str, Record]] = {}
 

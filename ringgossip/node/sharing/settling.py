@@ -8,8 +8,8 @@ the snapshot pacer allows, and at once for a drain.
 """
 
 import math
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
 from itertools import islice
 
 import trio
@@ -47,6 +47,11 @@ class Seen:
     signed: trio.Event | None = None
     content: Target | None = None  # what it held when `done` was set, unless it was refused
     target: Target | None = None  # what it points to, with `after:`
+    changed_at: float = field(init=False)  # when its oldest unpublished change was first seen
+    failure: str = ""  # why the last attempt to publish it failed
+
+    def __post_init__(self) -> None:
+        self.changed_at = self.since
 
     def release(self) -> None:
         """Mark this file's publication as over, even if it failed, so that the next file can be signed."""
@@ -80,6 +85,10 @@ class Settling:
         files = ((name, self.seen[name]) for name in names if name in self.seen)
         return [name for name, seen in files if seen.done != seen.signature and seen.done_at < since]
 
+    def changes(self) -> Iterator[tuple[str, float]]:
+        """Yield each file that waits for publication, with the time of its oldest unpublished change."""
+        return ((name, seen.changed_at) for name, seen in self.seen.items() if seen.done != seen.signature)
+
     def can_finish(self, names: Iterable[str], deadline: float) -> bool:
         """Return whether any of these files may still be published before `deadline`."""
         settle = 0.0 if self._live else self._share.settle_seconds
@@ -107,6 +116,8 @@ class Settling:
             if seen is None:
                 seen = self.seen[name] = Seen(signature, now)
             elif seen.signature != signature:
+                if seen.done == seen.signature:
+                    seen.changed_at = now
                 seen.preexisting = seen.preexisting and signature.same_file(seen.signature)
                 has_grown = self._appends and signature.has_grown_from(seen.signature)
                 seen.signature, seen.since, seen.scans = signature, seen.since if has_grown else now, 1

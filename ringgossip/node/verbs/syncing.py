@@ -1,6 +1,7 @@
 """The verbs that move artifacts now: `sync`, `drain`, and the signals of programs."""
 
 from collections.abc import Iterable, Mapping
+from functools import partial
 from itertools import count
 from pathlib import Path
 from typing import Any
@@ -11,7 +12,7 @@ from ringgossip._base.locations import AUTHORITY
 from ringgossip._base.log import log
 from ringgossip._base.text import names_text
 from ringgossip.collecting.reading import FOLDER as COLLECTED
-from ringgossip.config.settings import PRIORITIES
+from ringgossip.config.settings import DRAIN_SECONDS, PRIORITIES
 from ringgossip.content.metadata import (
     describe,
     parse_config_key,
@@ -149,10 +150,13 @@ class SyncVerbs:
 
     async def drain(self, deadline: float | None = None) -> DrainResult:
         """Publish what is pending in shared folders, and copy what only this node holds to others."""
+        seconds = (self._engine.config.drain_seconds or DRAIN_SECONDS) if deadline is None else deadline
+        return await self.run_drain(require_positive(seconds, "deadline"))
+
+    async def run_drain(self, seconds: float, is_stop: bool = False, own_only: bool = False) -> DrainResult:
+        """Flush the shared folders during a `PeerCore.drain` with these arguments."""
         await self._shares.started.wait()
         self._engine.require_open()
-        seconds = self._engine.config.drain_seconds if deadline is None else deadline
-        seconds = require_positive(seconds, "deadline")
         core, ticket = self._engine.core, next(self._tickets)
         answers: list[DrainReport] = []
         answered = trio.Event()
@@ -162,17 +166,18 @@ class SyncVerbs:
             answers.append(report)
             answered.set()
 
+        drain = partial(core.drain, ticket, is_stop=is_stop, own_only=own_only)
         folders, end = self._shares.folders(), trio.current_time() + seconds
         self._engine.reports[ticket] = answer
         try:
             # What is published already moves at once, however long a snapshot takes.
-            self._engine.perform(core.drain(ticket, seconds, trio.current_time(), awaits_more=bool(folders)))
+            self._engine.perform(drain(seconds, trio.current_time(), awaits_more=bool(folders)))
             try:
                 unpublished = await flush_all(folders, end)
             finally:
                 if folders and not (answered.is_set() or self._engine.closed):
                     now = trio.current_time()
-                    self._engine.perform(core.drain(ticket, max(0.0, end - now), now))
+                    self._engine.perform(drain(max(0.0, end - now), now))
             while not answered.is_set():
                 with trio.move_on_after(_ANSWER_POLL):
                     await answered.wait()

@@ -9,7 +9,6 @@ from typing import Any, Final, NamedTuple
 from ringgossip.config.bucket import Bucket
 from ringgossip.content.record import Record
 from ringgossip.identity import PeerId
-from ringgossip.kinds import KINDS
 from ringgossip.protocol.bucket import jobs
 from ringgossip.protocol.bucket.access import Access
 from ringgossip.protocol.bucket.audit import Auditor
@@ -100,16 +99,15 @@ class BucketMachine:
             return ""
         if mode == WRITES and not self.first_read.is_loaded:
             mode = READS  # We can fetch what we have read, but do not know yet what the bucket lacks.
-        usual = tuple(name for name, kind in KINDS.items() if not kind.appends)
-        kinds = usual if settings.kinds is None else settings.kinds
+        kinds = settings.stored_kinds
         return ability(bucket_id(settings.url, self._name), mode, kinds, self._rules.facts().abilities)
 
-    def drain(self, now: float) -> Out:
-        """Upload everything that we hold at once, and audit what the drain relies on."""
+    def drain(self, now: float, own_only: bool = False) -> Out:
+        """Upload what we hold, or only what we published, at once, and audit what the drain relies on."""
         self._due = now
         if self._settings is not None:
             self._auditor.drain(now)
-        return self.uploads.drain(now)
+        return self.uploads.drain(now, self._name if own_only else None)
 
     def view(self, now: float) -> BucketView:
         """Return the state of the bucket, for `status`."""

@@ -141,11 +141,12 @@ class Uploads:
         """Check every artifact, because the writers have changed."""
         self._scan = iter(list(self._catalog.records())) if self._holders.ours or self._pending else None
 
-    def drain(self, now: float) -> Out:
-        """Hurry everything that we hold and the bucket lacks."""
+    def drain(self, now: float, origin: str | None = None) -> Out:
+        """Hurry everything that we hold and the bucket lacks, or only the artifacts of `origin`."""
         out: Out = []
         for record in self._versions.all_visible() if self._holders.ours else ():
-            if self._is_incomplete(record) and self._holders.can_write(record.kind):
+            is_covered = origin in (None, record.origin)
+            if is_covered and self._is_incomplete(record) and self._holders.can_write(record.kind):
                 self._pending.setdefault(record.key.hash, _Pending(now)).is_urgent = True
                 out += self._decide(record.key.hash, now)
         return out

@@ -223,6 +223,10 @@ class PeerCore:
         """Set the problems and figures that our status report shows to operators."""
         self.machines.reports.describe(problems, figures)
 
+    def backdate(self, record: Record, since: float) -> None:
+        """Set when a shared file first had the changes that we published as `record`, for the lag."""
+        self.machines.unsent_versions.backdate(record, since)
+
     def collector_read(self, records: Iterable[Record]) -> None:
         """Set the versions that the local collector has read; `keep:` evicts no other listed database."""
         self.machines.guard.collector_read(records)
@@ -284,14 +288,23 @@ class PeerCore:
         m.requests.cancel(ticket)
         m.schedule.touch(ALL)
 
-    def drain(self, ticket: int, seconds: float, now: float, awaits_more: bool = False) -> list[Effect]:
+    def drain(
+        self,
+        ticket: int,
+        seconds: float,
+        now: float,
+        awaits_more: bool = False,
+        is_stop: bool = False,
+        own_only: bool = False,
+    ) -> list[Effect]:
         """Replicate our data for up to `seconds`; `DrainAnswered` lists what still lacks copies.
 
         `awaits_more` keeps the drain open while the driver publishes. It then repeats the call without it.
+        See `replicas/drain.py` for `is_stop` and `own_only`.
         """
         m = self.machines
-        out = m.drain.set_leaving(True, now) + m.bucket.drain(now)
-        return finish(m, out + m.drain.begin(ticket, seconds, now, awaits_more), now)
+        out = m.drain.set_leaving(True, now) + m.bucket.drain(now, own_only)
+        return finish(m, out + m.drain.begin(ticket, seconds, now, awaits_more, is_stop, own_only), now)
 
     def signal(self, event: Signal, now: float) -> list[Effect]:
         """Handle an application's signal about a node, and forward it to that node."""

@@ -85,6 +85,7 @@ from ringgossip.protocol.replicas.retention import Retention
 from ringgossip.protocol.replicas.shared_storage import SharedStorage
 from ringgossip.protocol.replicas.stragglers import Stragglers
 from ringgossip.protocol.replicas.survivors import Substitution, Survivors
+from ringgossip.protocol.replicas.unsent import UnsentVersions
 from ringgossip.protocol.replicas.verification import Verification
 from ringgossip.protocol.reports import Reports
 from ringgossip.protocol.requests.offers import Fetching, Offers, PendingOffers
@@ -305,12 +306,14 @@ class Machines:
             context, self.history, self.guard, self.retention, restored.flags
         )
         self.repair = Repair(context)
+        self.unsent_versions = UnsentVersions(context, lambda: not self.remembered.all_failed())
         self.drain = Drain(
             context,
             self.guard,
             self.history,
             self.earlier,
             self.repair,
+            self.unsent_versions,
             lambda: self.bucket.uploads.is_uploading(),
         )
         self.verification = Verification(context, self.retention)
@@ -375,7 +378,7 @@ class Machines:
             self.started_at,
         )
 
-        self.remembered = RememberedMembers(
+        self.remembered: RememberedMembers = RememberedMembers(
             self.membership, self._is_revoked, self.clock.wall, restored.flags, self.started_at
         )
 
@@ -407,6 +410,8 @@ class Machines:
         for record in restored.records:
             self.catalog.admit(record)
         self.versions.restore(restored.holdings, restored.history)
+        for own in (one for one in self.versions.all_visible() if one.origin == self.name):
+            self.unsent_versions.published(own, self.context.started_at)
         self.replica_map.restore()
         self.expiry.restore(restored.flags)
         self.series.restore()

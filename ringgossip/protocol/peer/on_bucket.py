@@ -87,5 +87,6 @@ def changed(m: Machines, notice: BucketChanged, now: float) -> Out:
     m.bucket.kept.check(newest, now)
     m.retention_rules.changed(newest, now)
     out += m.survivors.copy_found(key, now) if notice.is_new else m.survivors.older_version_known(key, now)
+    m.unsent_versions.recount(key)
     m.drain.changed(key.hash, now)
     return out + m.repair.copied(key, now)

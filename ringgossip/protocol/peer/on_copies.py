@@ -79,6 +79,7 @@ def became_visible(m: Machines, record: Record, now: float) -> Out:
         m.earlier.changed(now)
     m.relaying.held(record, now)
     if record.origin == m.name and m.versions.visible(record.key) == record:
+        m.unsent_versions.published(record, now)
         m.drain.published(record.key, now)
         out += m.repair.published(record, now)
     return out
@@ -127,6 +128,7 @@ def remove(m: Machines, leaving: RemoveCopy, now: float) -> Out:
 def no_longer_held(m: Machines, record: Record, now: float) -> Out:
     """Notify the other state machines and peers that we no longer hold this version."""
     m.retention.gone(record)
+    m.unsent_versions.recount(record.key)
     m.archiving.consider(record, now)
     m.survivors.copy_dropped(entry_of(record), now)
     if m.versions.visible(record.key) is None:
@@ -208,6 +210,7 @@ def confirmed(m: Machines, holder: PeerId, entries: list[bytes], now: float) -> 
             if m.placement.is_spared(m.me, record) and not m.rules.is_asked(record):
                 out += m.transfer.unwant(record.key, now)
             out += m.transfer.copy_confirmed(record.key, holder, now)
+            m.unsent_versions.recount(record.key)
             m.drain.changed(record.key.hash, now)
             out += m.repair.copied(record.key, now)
             m.retention_rules.changed(record, now)

@@ -117,6 +117,9 @@ class Queries(MemberQueries):
         self.confirmed_holders = m.replica_map.confirmed  # holders of this version or a later one
         self.other_holders = m.guard.other_holders
         self.lost = m.survivors.lost
+        self.unsent = m.unsent_versions.artifacts
+        self.has_receiver = m.unsent_versions.has_receiver
+        self.expects_receiver = m.unsent_versions.expects_receiver
         self.missing_copies = m.repair.missing_copies
         self.artifact = views.artifact_view
         self.artifacts = views.artifacts

@@ -7,6 +7,8 @@
 - Our own versions need their target number of copies. Any other needs one, whose holder repairs the rest. The
   confirmed bucket is enough for both, so that the last nodes can leave too.
 - Few offers are in flight, so that a slow uplink carries the most endangered data first.
+- Every stop is a drain, by default an `own_only` one: it covers our own versions, and one copy is enough. A
+  stop has no second try, so it also waits for an expected receiver of what is unsent.
 """
 
 from collections.abc import Callable, Iterable
@@ -30,6 +32,7 @@ from ringgossip.protocol.replicas.history import History
 from ringgossip.protocol.replicas.inventory import Reason
 from ringgossip.protocol.replicas.repair import Repair, quality_of
 from ringgossip.protocol.replicas.replica_map import entries_of, entry_of, parts_of
+from ringgossip.protocol.replicas.unsent import UnsentVersions
 from ringgossip.protocol.requests.answers import DrainReport, Short
 from ringgossip.protocol.timers import Deadlines
 from ringgossip.wire.messages import EarlierOffer, Pledged, PledgeWanted
@@ -62,6 +65,8 @@ class _Run:
     """A running drain. Requests that overlap share it, and each is answered by its own deadline."""
 
     began: float
+    own_only: bool = True  # Every request was.
+    is_stop: bool = False  # Any request was.
     deadlines: dict[int, float] = field(default_factory=dict)  # by ticket
     awaits_more: dict[int, bool] = field(default_factory=dict)  # by ticket: more is about to be published
     items: dict[bytes, list[_Item]] = field(default_factory=dict)  # by key hash
@@ -89,6 +94,7 @@ class Drain:
         history: History,
         earlier: EarlierVersions,
         repair: Repair,
+        unsent: UnsentVersions,
         is_uploading: Callable[[], bool],
     ) -> None:
         self._context = context
@@ -99,6 +105,7 @@ class Drain:
         self._history = history
         self._earlier = earlier
         self._repair = repair
+        self._unsent = unsent
         self._is_uploading = is_uploading  # to the bucket; a drain waits for that too
         self._handover = Handover(context)
         self._run: _Run | None = None
@@ -106,7 +113,9 @@ class Drain:
 
     # --- inputs -----------------------------------------------------------------------------------
 
-    def begin(self, ticket: int, seconds: float, now: float, awaits_more: bool = False) -> Out:
+    def begin(
+        self, ticket: int, seconds: float, now: float, awaits_more: bool, is_stop: bool, own_only: bool
+    ) -> Out:
         """Start copying our holdings to other peers; `DrainAnswered` follows when done or after `seconds`.
 
         Call `set_leaving` first. With `awaits_more` the drain is not done before this is called again for the
@@ -115,11 +124,15 @@ class Drain:
         self._placement.draining = True
         run = self._run = self._run or _Run(now)
         if ticket not in run.deadlines:
+            run.own_only, run.is_stop = run.own_only and own_only, run.is_stop or is_stop
             held = sorted(self._context.inventory.versions(), key=lambda one: not self._is_own(one))
-            for key in dict.fromkeys(record.key for record in held):
+            for key in dict.fromkeys(
+                record.key for record in held if self._is_own(record) or not run.own_only
+            ):
                 self._cover(run, key, now)
         run.deadlines[ticket], run.awaits_more[ticket], run.tick_at = now + seconds, awaits_more, now
-        self._handover.begin()
+        if not run.own_only:
+            self._handover.begin()
         return self.wake(now)
 
     def published(self, key: ArtifactKey, now: float) -> None:
@@ -231,9 +244,12 @@ class Drain:
         """Count the confirmed copies of a version, and decide whether it needs questions or offers."""
         record, placement, was_in_window = item.record, self._placement, item in run.window
         self._settle(run, item)
-        if not self._is_covered(item):
+        if not self._is_covered(item) or (run.own_only and placement.is_backed_up(record)):
             return
-        bucket, needed = placement.bucket, self._wanted(record) if self._is_own(record) else 1
+        bucket, needed = (
+            placement.bucket,
+            self._wanted(record) if self._is_own(record) and not run.own_only else 1,
+        )
         sure = placement.staying(peer for peer, is_granted in item.answers.items() if is_granted)
         run.relied_on |= {one.peer: None for one in sure}
         places: dict[object, None] = {one.place: None for one in sure}
@@ -256,7 +272,8 @@ class Drain:
             placement.unsecured[record] = item.is_exact
             places |= {one.place: None for one in (*holders, *self._receivers(item))}
             places |= {BUCKET: None} if bucket.takes(record.kind) or bucket.serves(record) else {}
-        if item.copies < len(places):
+        is_stranded = run.is_stop and not places and record.key in self._unsent
+        if item.copies < len(places) or (is_stranded and self._unsent.expects_receiver(record.kind)):
             run.pending[item] = None
         if item.expected < len(places):
             run.to_offer[item] = None
@@ -380,7 +397,7 @@ class Drain:
             run.copied.update(filter(None, map(self._context.versions.visible, handed_over)))
             out, run.tick_at = out + offers, now + _TICK
         is_busy = run.pending or self._handover.is_pending or any(map(run.awaits_more.get, run.deadlines))
-        if now >= max(run.deadlines.values()) or not (is_busy or self._is_uploading()):
+        if now >= max(run.deadlines.values()) or not (is_busy or (not run.own_only and self._is_uploading())):
             return self._end(run, now)
         for ticket in [ticket for ticket, deadline in run.deadlines.items() if now >= deadline]:
             del run.deadlines[ticket]
@@ -409,7 +426,11 @@ class Drain:
         self._handover.end()
         answers = (DrainAnswered(ticket, report) for ticket in run.deadlines)
         event = DrainCompleted(report.copied, tuple(short.artifact for short in report.below))
-        return [*self._context.serving.give_first([], now), *answers, Tell(event)]
+        return [
+            *self._context.serving.give_first([], now),
+            *answers,
+            *([] if run.own_only else [Tell(event)]),
+        ]
 
     def next_wakeup(self) -> float:
         """Return the nearest deadline."""

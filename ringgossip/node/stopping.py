@@ -1,0 +1,82 @@
+"""The one way out of a peer: publish what is finished, hand it to another node, and name what stays behind.
+
+A signal to a standalone peer and the end of an embedded one both come here before they close the peer.
+"""
+
+import logging
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
+
+import trio
+
+from ringgossip._base.log import log
+from ringgossip._base.text import names_text
+from ringgossip.errors import PeerGone
+from ringgossip.node.engine import Engine
+from ringgossip.node.status import Monitor
+from ringgossip.node.verbs.syncing import SyncVerbs
+from ringgossip.results import DrainResult
+
+_LAST_SCAN: Final = 0.5  # seconds for a peer that does not wait to find out what stays behind
+_QUIET: Final = 2.0  # seconds of waiting until the log says why
+
+Log = Callable[[str, str], None]  # takes the text and the name of a level
+
+
+def _log(text: str, level: str) -> None:
+    log.log(logging.getLevelNamesMapping()[level.upper()], "%s", text)
+
+
+class Stopping:
+    """Prepares a peer for its end."""
+
+    def __init__(self, engine: Engine, syncing: SyncVerbs, monitor: Monitor) -> None:
+        self._engine = engine
+        self._syncing = syncing
+        self._monitor = monitor
+
+    async def hand_over(self, emit: Log = _log) -> None:
+        """Wait up to `drain_seconds` until a node that stays has our own data, or drain if so configured.
+
+        Logs what stays behind, also if the wait is cancelled or the peer is closed.
+        """
+        config, query, result = self._engine.config, self._engine.core.query, None
+        may_send = any(query.has_receiver(kind) or query.expects_receiver(kind) for kind in query.kinds)
+        is_full = config.drains_on_stop
+        seconds = config.drain_seconds if config.drain_seconds and (may_send or is_full) else _LAST_SCAN
+        try:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._announce, seconds, emit)
+                with suppress(PeerGone):
+                    result = await self._syncing.run_drain(seconds, is_stop=True, own_only=not is_full)
+                nursery.cancel_scope.cancel()
+        finally:
+            self._report(result, emit)
+
+    async def _announce(self, seconds: float, emit: Log) -> None:
+        await trio.sleep(_QUIET)
+        what = names_text(self._monitor.unsent.names()) or "its copies"
+        emit(
+            f"waiting up to {seconds:g} s for another node to confirm {what}; a second signal skips this",
+            "info",
+        )
+
+    def _report(self, result: DrainResult | None, emit: Log) -> None:
+        config, below = self._engine.config, result.below if result else ()
+        left = set(self._monitor.unsent.names())
+        left.difference_update(result.unpublished if result else ())  # The drain has logged these.
+        bare = {short["artifact"] for short in below if not short["copies"]}
+        has_failures = any(member.state in ("suspect", "dead") for member in self._monitor.recent_members())
+        if config.drains_on_stop or has_failures:
+            left |= bare
+        if left:
+            keep = f"{config.data} and the original files"
+            emit(f"leaving, and no other node holds {names_text(sorted(left))}: keep {keep}", "warning")
+        if sent := sorted(bare - left):  # This is normal when a whole cluster stops.
+            emit(f"leaving, and the nodes that received {names_text(sent)} are gone or leaving too", "info")
+        if few := [
+            f"{one['artifact']} ({one['copies']} of {one['wanted']})" for one in below if one["copies"]
+        ]:
+            level = "warning" if self._monitor.lacks_possible_copies() else "info"
+            emit(f"leaving with too few copies elsewhere of {names_text(few)}", level)

@@ -1,0 +1,90 @@
+"""This node's own data that no other node has yet: unpublished changes in shared folders, unsent versions.
+
+The age of the oldest such change is the node's lag.
+"""
+
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+
+import trio
+
+from ringgossip._base.text import seconds_text
+from ringgossip.content.record import ArtifactKey
+from ringgossip.kinds import KINDS
+from ringgossip.node.engine import Engine
+from ringgossip.node.sharing.shares import Shares
+from ringgossip.node.sharing.watcher import SharedFolder
+from ringgossip.problems import Problem, problem
+
+_MAX_LAG: Final = 60.0  # seconds; a longer lag is a warning
+
+
+class _Change(NamedTuple):
+    since: float
+    kind: str
+    name: str  # of a file in `folder`; without one, of an artifact
+    folder: SharedFolder | None
+
+
+class UnsentData:
+    """Reads the core and the shared folders. It does no I/O."""
+
+    def __init__(self, engine: Engine, shares: Shares) -> None:
+        self._engine = engine
+        self._query = engine.core.query
+        self._shares = shares
+
+    def _changes(self) -> Iterator[_Change]:
+        for key, since in self._query.unsent().items():
+            yield _Change(since, key.kind, key.name, None)
+        for folder in self._shares.folders():
+            for name, since in folder.settling.changes():
+                yield _Change(since, folder.share.kind, name, folder)
+
+    def _key(self, change: _Change) -> ArtifactKey:
+        return ArtifactKey(change.kind, self._engine.core.name, change.name)
+
+    def _label(self, change: _Change) -> str:
+        return str(change.folder.share.folder / change.name) if change.folder else self._key(change).text
+
+    def names(self) -> list[str]:
+        """Return the unsent artifacts, and the paths of the files with unpublished changes."""
+        return sorted(map(self._label, self._changes()))
+
+    def lag(self) -> float:
+        """Return the age of the oldest change in seconds; 0 if there is none."""
+        now = trio.current_time()
+        return now - min((change.since for change in self._changes()), default=now)
+
+    def problems(self) -> list[Problem]:
+        """Return a warning, with the cause for the oldest change, if the lag is too long."""
+        now = trio.current_time()
+        oldest = min(self._changes(), key=lambda change: change.since, default=None)
+        if oldest is None or now - oldest.since <= _MAX_LAG:
+            return []
+        cause, remedy = self._why(oldest)
+        text = f"{self._label(oldest)} is {seconds_text(now - oldest.since)} ahead of all other nodes"
+        return [problem("lagging", f"{text}: {cause}", remedy)]
+
+    def _why(self, change: _Change) -> tuple[str, str]:
+        """Return the cause of a change's delay, and the remedy."""
+        if not self._query.has_receiver(change.kind):
+            return (
+                f"no living member or bucket takes {change.kind}",
+                "start a node that does, or add a bucket",
+            )
+        if (folder := change.folder) is None:
+            key = self._key(change)
+            if any(self._query.is_pulled(record.root) for record in self._query.held() if record.key == key):
+                return "it is still being sent", "if this lasts, check the link and `bandwidth:`"
+            return "no node is downloading it", f"`ringgossip explain {key.text} NODE` says why"
+        seen = folder.settling.seen[change.name]
+        if slow := self._engine.store.snapshots.why_slow(folder.share.folder / change.name):
+            return slow
+        if seen.failure:
+            return seen.failure, "its publication is retried"
+        if not seen.busy and trio.current_time() < seen.done_at + self._engine.config.min_interval_seconds:
+            return "its next version is not due yet", "lower `min_interval_seconds`"
+        if seen.busy or KINDS[change.kind].has_games:
+            return "reading it takes long", "if this lasts, check the load on its disk"
+        return "it does not count as finished", "rename it into place, or lower `settle_seconds`"

@@ -1,0 +1,98 @@
+"""Unsent versions: those that this node published, and that no other node or bucket has confirmed yet.
+
+Each version has the time of its oldest change. Under a steady writer the newest version is always young, so
+an artifact's lag is the age of the first version after the last confirmed one. Confirmations are not
+persisted: after a start, all our versions are unsent until their holders report them.
+
+A confirmed version stays sent when its holders go. That is a matter for repair, and for the drain.
+"""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Final
+
+from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.identity import PeerId
+from ringgossip.protocol.context import Context
+from ringgossip.protocol.policy.eligibility import may_push
+from ringgossip.protocol.replicas.inventory import Reason
+
+_MAX_VERSIONS: Final = 64  # per artifact; beyond that, neighbours are merged, which can only overstate a lag
+
+
+@dataclass(slots=True)
+class _Version:
+    record: Record
+    since: float
+
+
+class UnsentVersions:
+    """Tracks the unsent versions, and who could take them. It has no timers and no effects."""
+
+    def __init__(self, context: Context, is_rejoining: Callable[[], bool]) -> None:
+        """`is_rejoining` returns whether a member of an earlier run has yet to be dialled."""
+        self._context = context
+        self._placement = context.placement
+        self._rules = context.rules
+        self._is_rejoining = is_rejoining
+        self._versions: dict[ArtifactKey, list[_Version]] = {}  # the oldest first
+
+    def __contains__(self, key: ArtifactKey) -> bool:
+        return key in self._versions
+
+    def published(self, record: Record, now: float) -> None:
+        """Track a version of ours that became visible."""
+        versions = self._versions.setdefault(record.key, [])
+        versions.append(_Version(record, now))
+        if len(versions) > _MAX_VERSIONS:
+            index = min(range(len(versions) - 2), key=lambda at: versions[at + 2].since - versions[at].since)
+            versions[index].record = versions.pop(index + 1).record
+        self.recount(record.key)
+
+    def backdate(self, record: Record, since: float) -> None:
+        """Note that a version has changes that its file already had at `since`."""
+        for version in self._versions.get(record.key, ()):
+            if version.record == record:
+                version.since = min(version.since, since)
+
+    def recount(self, key: ArtifactKey) -> None:
+        """Forget the versions of an artifact that have been confirmed, or all if we no longer hold it."""
+        versions = [one for one in self._versions.pop(key, ()) if not self._is_sent(one.record)]
+        if versions and self._context.versions.visible(key) is not None:
+            self._versions[key] = versions
+
+    def _is_sent(self, record: Record) -> bool:
+        if self._context.versions.reason(record) is Reason.PREDECESSOR:
+            return bool(self._placement.confirmed(record)) or self._placement.in_bucket(record)
+        return bool(self._context.replica_map.confirmed(record)) or self._placement.bucket.has(record)
+
+    def artifacts(self) -> dict[ArtifactKey, float]:
+        """Return the time of the oldest unsent change of each listed artifact that should have copies."""
+        rules, kinds = self._rules, self._context.catalog.kinds
+        copied = [kind for kind in kinds if rules.settings.copies_of(kind) or rules.plan(kind).copies]
+        return {
+            key: versions[0].since
+            for key, versions in self._versions.items()
+            if key.kind in copied and not self._context.catalog.is_unlisted(key)
+        }
+
+    def has_receiver(self, kind: str) -> bool:
+        """Return whether a living member or the bucket takes this kind."""
+        alive = self._context.membership.alive()
+        return self._placement.bucket.takes(kind) or any(self._takes(peer, kind) for peer in alive)
+
+    def expects_receiver(self, kind: str) -> bool:
+        """Return whether a seed, our bucket or a recently lost member may soon take this kind."""
+        membership, bucket = self._context.membership, self._rules.settings.bucket
+        if len(membership.alive()) <= 1 and (membership.seeds() or self._is_rejoining()):
+            return True
+        if bucket is not None and bucket.write and kind in bucket.stored_kinds:
+            return True
+        lost = (one.peer for one in membership.members() if self._rules.is_remembered(one.peer))
+        return any(self._takes(peer, kind) for peer in lost)
+
+    def _takes(self, peer: PeerId, kind: str) -> bool:
+        other = None if peer == self._context.me else self._rules.candidate(peer)
+        if other is None or (other.reader is not None and not other.reader.may_read_kind(kind)):
+            return False
+        return bool(may_push(self._rules.myself(), other, kind))
