@@ -1,6 +1,7 @@
 """Machines that are given back: which copies a drain, `keep:`, `gc` and `offload` count."""
 
 import pytest
+from cores import ask, core, publish_with, quiet, world_of
 from lifecycle_stories import Ending, play
 
 from ringgossip.errors import OperationFailed
@@ -141,3 +142,16 @@ def test_gc_does_not_rely_on_the_authors_snapshot_of_an_earlier_database() -> No
         more="faults: [{crash: {peer: a, at: 8, seconds: 6}}]",
     )
     assert ending.held("a") == ["w/file@1"]
+
+
+def test_later_database_stands_in_only_if_its_record_shows_all_games() -> None:
+    world = world_of(*quiet(4))
+    records = []
+    for holder, games in ((1, 30), (2, 5), (3, 40)):
+        records.append(publish_with(world, 0, "games", "g.db", games))
+        world.run(2.0)
+        ask(world, holder, records[-1])
+        world.run(3.0)
+    m = core(world, 1).machines
+    assert sorted(map(m.membership.name_of, m.placement.confirmed(records[0]))) == ["n0", "n2", "n3"]
+    assert sorted(map(m.membership.name_of, m.guard.other_holders(records[0]))) == ["n0", "n3"]

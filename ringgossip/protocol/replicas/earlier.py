@@ -294,8 +294,10 @@ class EarlierVersions:
 
     def arrived(self, record: Record, now: float) -> None:
         """Handle a complete version: the artifact's next download can begin."""
-        if record.key in self._fetching:
+        if (queue := self._fetching.get(record.key)) is not None:
             self._renew_at = now
+            if next(iter(queue.records)) == record and not is_replicated(record):
+                queue.until = now  # It may have left the history meanwhile, and is then dropped at once.
 
     def waiting(self) -> int:
         """Return how many earlier versions wait behind another."""
@@ -310,7 +312,11 @@ class EarlierVersions:
                     queue.until = now + _GIVE_UP
                 if now < queue.until and not self._is_covered(record) and not self._catalog.is_unlisted(key):
                     self._versions.expect_predecessor(record, is_replicated(record))
-                    out += [] if self._gives_way(key) else self._history.fetch(record, now)
+                    out += (
+                        []
+                        if self._gives_way(key)
+                        else self._history.fetch(record, now, lease=is_replicated(record))
+                    )
                     break
                 del queue.records[record]
                 queue.until = now + _GIVE_UP

@@ -239,14 +239,14 @@ class History:
 
     # --- fetching ---------------------------------------------------------------------------------
 
-    def fetch(self, record: Record, now: float) -> Out:
+    def fetch(self, record: Record, now: float, lease: bool = True) -> Out:
         """Download exactly this version, and lease it. The caller repeats this until the version is here.
 
         An artifact has one download at a time. This one goes ahead of the newest version, except where it
         would then get the artifact's plain path and lose it moments later.
         """
         key, newest = record.key, self._catalog.get(record.key)
-        if record != newest:
+        if record != newest and lease:
             self._versions.lease(record, now)
         if newest is None or record in self._versions.held(key):
             return []
