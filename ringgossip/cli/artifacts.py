@@ -305,6 +305,10 @@ def wait_command(
         )
     if artifact.warning:
         note(f"warning: {artifact.warning}")
+    if artifact.path is None and not as_json:
+        raise OperationFailed(
+            f"{name} has no path, because this node stores it as a delta: open your own file"
+        )
     emit({"artifact": artifact.as_dict()}, as_json, lambda: str(artifact.path), is_file=True)
 
 

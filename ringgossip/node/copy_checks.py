@@ -46,6 +46,8 @@ class CopyChecks:
         result: bool | OperationFailed
         try:
             result = await self.verify(effect.record, trio.current_time() + effect.seconds)
+            if result and self._store.path_of(effect.record) is None:
+                await self._pools.copiers.call(partial(self._store.overlays.expand, effect.record))
         except (OperationFailed, OSError) as error:
             result = OperationFailed(f"{effect.record.key.text} cannot be checked: {describe(error)}")
         self._host.perform(self._host.core.copy_checked(effect.ticket, result, trio.current_time()))

@@ -68,6 +68,8 @@ def test_snapshot_is_freed_once_a_lasting_node_holds_it(cluster: Cluster, tmp_pa
     spot = cluster.node("spot", ephemeral=True).start()
     until(lambda: spot.holds(artifact), "the ephemeral copy")
     probe_rounds([worker], 1)
-    assert (snapshot := Path(str(artifact.path))).exists()
+    snapshot = Path(str(artifact.path))
+    content = snapshot.read_bytes()
     cluster.node("trainer").start()
     until(lambda: not snapshot.exists(), "the snapshot to go")
+    assert Path(str(worker.client.wait_for("games", "games.db").path)).read_bytes() == content

@@ -77,6 +77,13 @@ class Overlays:
             if len(differing) * old.chunk_size <= min(MAX_SHARE * old.size, free_bytes(old.path) / 2):
                 self.publishing.swap(old, live.copy(old, is_current, source, differing))
 
+    def expand(self, record: Record) -> None:
+        """Give a small overlay a full file again, for a program that waits for it. Thread-safe."""
+        live = self.publishing.live
+        if record.size < (live.changes_from or 0):
+            with contextlib.suppress(StoreError):  # The version then has no path, like any delta.
+                self.publishing.expand_delta(record, lambda: True)
+
     def _differing(self, place: Place, source: Path, wanted: Callable[[], bool]) -> list[int]:
         if (manifest := self.holdings.manifests.get(place.root)) is None:
             raise StoreError(f"the manifest of {place.path} is gone")
