@@ -36,7 +36,6 @@ class ShareRecords:
         self._engine = engine
         self._query = engine.core.query
         self._publisher = publisher
-        self.backdate = engine.core.backdate
         # Outdated files found at startup: artifact name -> (file name, our record at that time).
         self._leftovers: dict[str, tuple[str, Record]] = {}
 
@@ -104,6 +103,10 @@ class ShareRecords:
         """Note the record that a file was published with or, if `is_leftover`, that it did not displace."""
         if is_leftover or record.stamp == LEFTOVER_STAMP:
             self._leftovers[record.name] = file, record
+
+    def backdate(self, record: Record, since: float) -> None:
+        """Carry the age of a file's oldest change over to the version that publishes it."""
+        self._engine.core.backdate(record, since)
 
     def problems(self) -> list[Problem]:
         """Return a warning for each outdated file from startup that differs from the current version."""
