@@ -306,9 +306,7 @@ def wait_command(
     if artifact.warning:
         note(f"warning: {artifact.warning}")
     if artifact.path is None and not as_json:
-        raise OperationFailed(
-            f"{name} has no path, because this node stores it as a delta: open your own file"
-        )
+        note(f"warning: {name} has no path, because this node stores it as a delta: open your own file")
     emit({"artifact": artifact.as_dict()}, as_json, lambda: str(artifact.path), is_file=True)
 
 
