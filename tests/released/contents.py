@@ -1,0 +1,103 @@
+"""Write files like those in the archives, and describe files in the notation of `expected.json`."""
+
+import hashlib
+import io
+import json
+import sqlite3
+import zipfile
+from collections.abc import Iterable
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+_GAME = "game_id, board_type, num_players, game_status, winner, total_moves"
+_SCHEMA = """
+create table if not exists games(game_id text primary key, board_type text, num_players int,
+    game_status text, winner int, total_moves int, state blob);
+create table if not exists game_moves(game_id text references games, move_number int, move_json text,
+    primary key(game_id, move_number));
+"""
+
+
+def model(seed: int, mebibytes: int = 1) -> bytes:
+    """Return a zip file like those of `torch.save`."""
+    raw = io.BytesIO()
+    with zipfile.ZipFile(raw, "w") as file:
+        weights = b"".join(hashlib.blake2b(b"%d %d" % (seed, n)).digest() * 2**14 for n in range(mebibytes))
+        for name, content in (("data.pkl", b"\x80\x02}q\x00."), ("data/0", weights), ("version", b"3\n")):
+            file.writestr(zipfile.ZipInfo(f"model/{name}"), content)
+    return raw.getvalue()
+
+
+def save(path: Path, content: bytes) -> Path:
+    """Rename a file into place."""
+    (temporary := path.with_name(".saving.tmp")).write_bytes(content)
+    return temporary.replace(path)
+
+
+def play(path: Path, numbers: Iterable[int], board: str = "hex8") -> Path:
+    """Add finished games to a database, which is created if necessary."""
+    with closing(sqlite3.connect(path, timeout=30)) as database, database:
+        database.executescript(_SCHEMA)
+        for n in numbers:
+            database.execute(
+                f"INSERT INTO games({_GAME}) VALUES(?, ?, 2, 'completed', 1, 8)", (f"game-{n}", board)
+            )
+            moves = [(f"game-{n}", move, json.dumps({"to": [n, move]})) for move in range(8)]
+            database.executemany("INSERT INTO game_moves VALUES(?, ?, ?)", moves)
+    return path
+
+
+def append(path: Path, numbers: Iterable[int]) -> str:
+    """Append games as JSON Lines, and return the new text."""
+    games = [{"game_id": f"line-{n}", "moves": [[n, move] for move in range(8)]} for n in numbers]
+    with path.open("a") as file:
+        file.write(text := "".join(f"{json.dumps(game)}\n" for game in games))
+    return text
+
+
+def change(path: Path, statement: str, *values: object) -> list[Any]:
+    with closing(sqlite3.connect(path, isolation_level=None, timeout=30)) as database:
+        return database.execute(statement, values).fetchall()
+
+
+def select(path: Path, query: str) -> list[list[Any]]:
+    with closing(sqlite3.connect(f"{path.resolve().as_uri()}?mode=ro", uri=True, timeout=30)) as database:
+        return [list(row) for row in database.execute(query)]
+
+
+def digest(content: bytes) -> str:
+    return hashlib.blake2b(content, digest_size=20).hexdigest()
+
+
+def games_digest(path: Path, columns: str = _GAME) -> str:
+    games = select(path, f"SELECT {columns} FROM games ORDER BY 1")
+    moves = select(path, "SELECT game_id, move_number, move_json FROM game_moves ORDER BY 1, 2")
+    return digest(json.dumps([games, moves]).encode())
+
+
+def by_bytes(path: Path) -> Any:
+    """Describe a file, a symlink or a folder exactly."""
+    try:
+        if path.is_symlink():
+            return f"link to {path.readlink()}"
+        if path.is_dir():
+            return {entry.name: by_bytes(entry) for entry in path.iterdir()}
+        content, is_executable = path.read_bytes(), path.stat().st_mode & 0o100
+    except FileNotFoundError:
+        return "gone"
+    return f"{len(content)} bytes, {digest(content)}{', executable' if is_executable else ''}"
+
+
+def by_target(path: Path) -> Any:
+    """Like `by_bytes`, but follow `path` if it is a symlink."""
+    return by_bytes(path.resolve())
+
+
+def by_games(path: Path) -> Any:
+    """Like `by_target`, but describe a database by its rows."""
+    try:
+        [[count]] = select(path, "SELECT count(*) FROM games")
+        return f"{count} games, {games_digest(path, f'{_GAME}, hex(state)')}"
+    except sqlite3.DatabaseError:
+        return by_target(path)

@@ -1,0 +1,186 @@
+"""Unpack what a release left on its disks, and compare what this version shows of it with `expected.json`."""
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+import tarfile
+from collections.abc import Callable, Iterable, Mapping
+from decimal import Decimal
+from pathlib import Path
+from typing import Any
+
+from blake3 import blake3
+from contents import by_target, change
+from sandbox import HERE, Sandbox, becomes
+from waiting import TIMEOUT, until
+
+from ringgossip.client import Client
+
+_TABLES_WITH_PATHS = ("holdings", "sources", "publications", "changes", "old_folders")
+
+
+def like(found: Mapping[str, Any], keys: Iterable[str]) -> dict[str, Any]:
+    """Return only these keys: a later version may add others."""
+    return {key: found.get(key) for key in keys}
+
+
+class Stored:
+    """One release's archive, restored as from a backup: files keep their times, but get new inodes."""
+
+    def __init__(self, sandbox: Sandbox, version: str, describe: Callable[[Path], Any] = by_target) -> None:
+        self.sandbox, self.root, self.describe = sandbox, sandbox.root, describe
+        self.expected = json.loads((HERE / version / "expected.json").read_text())
+        with tarfile.open(HERE / version / "state.tar.gz") as archive:
+            archive.extraction_filter = getattr(tarfile, "tar_filter", None)  # since Python 3.11.4
+            archive.extractall(self.root)
+            for entry in archive:  # tarfile drops the nanoseconds.
+                mtime = int(Decimal(entry.pax_headers.get("mtime", entry.mtime)) * 10**9)
+                os.utime(self.root / entry.name, ns=(mtime, mtime), follow_symlinks=False)
+        if (self.root / "bucket").exists():
+            shutil.copytree(self.root / "bucket", self.root / "bucket-copy")
+        self._relocate()
+
+    # --- private files, touched only before their peer runs -----------------------------------------
+
+    def _relocate(self) -> None:
+        root, quoted = str(self.root), json.dumps(str(self.root))[1:-1]
+        self.fill_in("*/node.yaml", "@ROOT@", quoted)
+        self.fill_in("*/data/last_command", "@ROOT@", root)
+        for index in self.root.glob("*/data/index.db"):
+            for (table,) in change(index, "SELECT name FROM sqlite_master"):
+                if table in _TABLES_WITH_PATHS:
+                    change(index, f"UPDATE {table} SET path = replace(path, '@ROOT@', ?)", root)
+        # A ledger is named after the hash of its folder's path, and delivered symlinks are absolute.
+        for ledger in list(self.root.glob("*/data/delivered/@*@.db")):
+            folder = ledger.parents[2] / ledger.stem.strip("@").replace("LEDGER", "delivered")
+            change(ledger, "UPDATE delivered SET entry = replace(entry, '@ROOT@', ?)", quoted)
+            ledger.rename(ledger.with_stem(blake3(bytes(folder)).hexdigest(8)))
+            for link in [path for path in folder.glob("*/*") if path.is_symlink()]:
+                target = link.resolve()
+                link.unlink()
+                link.symlink_to(target)
+
+    def fill_in(self, pattern: str, placeholder: str, value: str) -> None:
+        for file in self.root.glob(pattern):
+            file.write_text(file.read_text().replace(placeholder, value))
+
+    def remember(self, node: str, **addresses: str) -> None:
+        """Set the addresses of the members that `node` remembers; those not named do not answer."""
+        index, silent = self.data(node) / "index.db", self.sandbox.silent_address()
+        for (placeholder,) in change(index, "SELECT DISTINCT name FROM marks WHERE mark = 'member'"):
+            address = addresses.get(placeholder.strip("@"), silent)
+            change(
+                index, "UPDATE marks SET name = ? WHERE mark = 'member' AND name = ?", address, placeholder
+            )
+            self.fill_in(f"{node}/data/credentials/token.json", placeholder, address)
+
+    # --- what users do ------------------------------------------------------------------------------
+
+    def data(self, node: str) -> Path:
+        return self.root / node / "data"
+
+    def start(self, node: str, *words: object, **options: Any) -> Any:
+        """Start a node with its node.yaml; the command is `peer` unless `words` name another."""
+        config = self.root / node / "node.yaml"
+        return self.sandbox.start(node, *(words or ["peer"]), "--config", config, **options)
+
+    def start_token_node(self, node: str, *words: object, **variables: str) -> str:
+        """Start a node that has no node.yaml and wants nothing; return its name."""
+        variables |= {
+            "RINGGOSSIP_LISTEN": "127.0.0.1:0",
+            "RINGGOSSIP_ROLE": "coordinator",
+            "RINGGOSSIP_COPIES": "0",
+        }
+        return self.sandbox.start(node, *words, "--data", self.data(node), **variables)["name"]
+
+    def ask(self, node: str, *words: object, **options: Any) -> Any:
+        return self.sandbox.json(*words, "--data", self.data(node), **options)
+
+    def status(self, node: str) -> Any:
+        with Client(self.data(node)) as client:
+            return client.status()
+
+    def catalog(self, node: str) -> dict[str, Any]:
+        found = self.ask(node, "artifacts", "--all")["artifacts"]
+        return {f"{one['kind']}/{one['origin']}/{one['name']}": one for one in found}
+
+    def listed(self, node: str) -> dict[str, Any]:
+        with Client(self.data(node)) as client:
+            return {one.text: one for one in client.artifacts()}
+
+    def publish(self, node: str, kind: str, path: Path, copies: int = 1) -> Any:
+        return self.ask(node, "publish", kind, path, "--copies", copies, "--timeout", TIMEOUT)["artifact"]
+
+    def wait(self, node: str, *words: object) -> Path:
+        return Path(self.ask(node, "wait", *words, "--timeout", TIMEOUT)["artifact"]["path"])
+
+    def collected(self, node: str, sequence: int, since: int = 0, board: str = "hex8") -> Any:
+        """Wait until the collected database reaches `sequence`; return it with the games after `since`."""
+
+        def has_reached() -> bool:
+            databases = self.status(node)["collected"]["databases"]
+            return any(
+                Path(one["path"]).stem == f"{board}_2p" and one["sequence"] >= sequence for one in databases
+            )
+
+        until(has_reached, f"{node} to collect up to number {sequence}")
+        return self.ask(node, "collected", "--board-type", board, "--num-players", 2, "--since", since)
+
+    def restore(self, text: str) -> Path:
+        """Restore a database with nothing but the script in the bucket."""
+        target = self.root / f"restored-{text.rpartition('/')[2]}"
+        command = [sys.executable, "-B", "bucket/restore.py", "bucket", text, target]
+        subprocess.run(command, cwd=self.root, check=True, timeout=TIMEOUT)
+        return target
+
+    # --- checks -------------------------------------------------------------------------------------
+
+    def check_catalog(self, node: str) -> None:
+        found, expected = self.catalog(node), self.expected["nodes"][node]["artifacts"]
+        assert sorted(found) == sorted(expected)
+        for text, keys in expected.items():
+            self.check_artifact(found[text], keys)
+
+    def check_artifact(self, found: dict[str, Any], expected: dict[str, Any]) -> None:
+        content = expected["path"] and found["path"] and self.describe(Path(found["path"]))
+        seen = found | {"metadata": like(found["metadata"], expected["metadata"]), "path": content}
+        assert like(seen, expected) == expected, found["name"]
+
+    def check_files(self, *nodes: str) -> None:
+        expected = {name: one for name, one in self.expected["files"].items() if name.startswith(nodes)}
+        assert expected and {name: self.describe(self.root / name) for name in expected} == expected
+
+    def check_collected(self, node: str, board: str = "hex8") -> Path:
+        """The collected games have their old numbers. Return the path of the database."""
+        expected, totals = self.expected["collected"], ("games", "sequence", "origins")
+        found = self.collected(node, expected["sequence"], board=board)
+        assert like(found, totals) == like(expected, totals)
+        assert [like(game, expected["since"][0]) for game in found["since"]] == expected["since"]
+        return Path(found["path"])
+
+    def check_nothing_was_fetched(self, *nodes: str) -> None:
+        for node in nodes:
+            assert self.status(node)["counters"]["chunk_bytes_received"] == 0, node
+
+    def collects(self, node: str, numbers: Iterable[object], since: int = 0, board: str = "hex8") -> Any:
+        """Wait until exactly these games were collected after `since`, each once."""
+        expected = sorted(f"game-{number}" for number in numbers)
+        found = self.collected(node, since + len(expected), since, board)
+        assert sorted(game["game_id"] for game in found["since"]) == expected
+        return found
+
+    def meets(self, node: str, *members: str) -> None:
+        with Client(self.data(node)) as client:
+            becomes(
+                lambda: {*members} - {one.name for one in client.members() if one.state == "alive"}, set()
+            )
+
+    def confirms(self, node: str, text: str, *holders: str) -> None:
+        becomes(lambda: {*holders} - {*self.listed(node)[text].holders}, set())
+
+    def arrives(self, name: str, expected: Any) -> None:
+        """Wait until the path `name` fits a description, or has the content of another path."""
+        expected = self.describe(expected) if isinstance(expected, Path) else expected
+        becomes(lambda: self.describe(self.root / name), expected)

@@ -1,0 +1,410 @@
+"""This version opens each release's folders and buckets, shows all they held, and continues their work.
+
+From 0.2.0 on, peers are first checked alone, so that none can get back from another what it has lost.
+"""
+
+import hashlib
+import json
+import shutil
+import struct
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+from cluster import free_port
+from contents import (
+    append,
+    by_bytes,
+    by_games,
+    by_target,
+    change,
+    digest,
+    games_digest,
+    model,
+    play,
+    save,
+    select,
+)
+from sandbox import HOST, Sandbox, becomes, get
+from stored import Stored, like
+from waiting import TIMEOUT, until
+
+pytestmark = pytest.mark.slow
+
+
+def may_read(old: Stored, node: str, name: str) -> bool:
+    """Return whether the stored certificate of `node` gets a model from alpha's HTTPS port."""
+    address, credentials = old.status("alpha")["https"], old.root / node / "credentials"
+    with suppress(OSError):
+        return get(address, f"/models/alpha/{name}", tls=True, credentials=credentials)[0] == 200
+    return False
+
+
+# --- 0.1.0 ----------------------------------------------------------------------------------------
+
+
+def adopt_inodes(data: Path) -> None:
+    """Write the unpacked files' inodes and times into the index, as in an upgrade on the same disk."""
+    index = data / "index.db"
+    for record, path in change(index, "SELECT record, path FROM holdings"):
+        stat = (data / path).stat()
+        values = stat.st_mtime_ns, stat.st_ctime_ns, stat.st_ino, record
+        change(index, "UPDATE holdings SET mtime = ?, ctime = ?, inode = ? WHERE record = ?", *values)
+    for (root,) in change(index, "SELECT root FROM partials"):
+        inode = (data / f"partial/{root.hex()}.part").stat().st_ino
+        change(index, "UPDATE partials SET inode = ? WHERE root = ?", inode, root)
+    for kind, path in change(index, "SELECT kind, path FROM sources WHERE kind != 'games'"):
+        stat = Path(path).stat()
+        signature = struct.pack("<qqqQ", stat.st_size, stat.st_mtime_ns, stat.st_ctime_ns, stat.st_ino)
+        change(index, "UPDATE sources SET signature = ? WHERE kind = ? AND path = ?", signature, kind, path)
+
+
+def check_hashes(folder: Path, files: dict[str, Any]) -> None:
+    for name, expected in files.items():
+        content = (folder / name).read_bytes()
+        assert [len(content), hashlib.blake2b(content).hexdigest()] == expected, name
+
+
+def test_0_1_replicas_a_partial_download_and_a_pending_sync(sandbox: Sandbox) -> None:
+    old, nodes = Stored(sandbox, "0.1.0"), ("alpha", "beta")
+    expected = {one["artifact"]: one for one in old.expected["artifacts"]}
+    for node in nodes:
+        old.fill_in("*/node.yaml", f"@PORT_{node.upper()}@", str(free_port(HOST)))
+        adopt_inodes(old.data(node))
+        old.start(node)
+    until(lambda: old.expected["later"].keys() <= old.listed("beta").keys())
+    for node in nodes:
+        found = old.catalog(node)
+        assert sorted(found) == sorted(expected)
+        for text, one in expected.items():
+            assert (found[text]["sequence"], found[text]["unlisted"]) == (one["sequence"], one["unlisted"])
+            if not one["unlisted"]:
+                assert found[text]["size"] == one["size"]
+                old.confirms(node, text, *one["holders"])
+        check_hashes(old.data(node) / "replicas", old.expected["replicas"][node])
+    check_hashes(old.data("beta") / "replicas", old.expected["later"])
+    check_hashes(old.root, old.expected["users_files"])
+    assert old.status("beta")["counters"]["chunk_bytes_received"] <= old.expected["may_travel"]
+
+    old.publish("alpha", "models", save(old.root / "alpha/files/best.pth", model(9)))
+    assert old.listed("beta")["models/alpha/best.pth"].sequence == 3
+    sandbox.run("enroll", "authority", "--node", "delta")
+
+
+# --- 0.2.0 ----------------------------------------------------------------------------------------
+
+
+def bearer(old: Stored, node: str) -> dict[str, str]:
+    return {"Authorization": f"Bearer {(old.data(node) / 'https/token').read_text().strip()}"}
+
+
+def test_0_2_large_database_in_an_index_of_format_2(sandbox: Sandbox) -> None:
+    """The peer compares each chunk with the hashes in its index before it sends it."""
+    old = Stored(sandbox, "0.2.0")
+    token = bearer(old, "vault")
+    old.start("vault")
+    old.check_catalog("vault")
+    for span, expected in old.expected["large"].items():
+        headers = token | {"Range": f"bytes={span}"}
+        code, _, body = get(old.status("vault")["https"], "/games/vault/huge.db", headers, tls=True)
+        assert (code, digest(body)) == (206, expected)
+
+
+def test_0_2_collected_games_keep_their_numbers_and_the_users_marks(sandbox: Sandbox) -> None:
+    old = Stored(sandbox, "0.2.0")
+    expected, seed = old.expected["collected"], old.start("alpha")["address"]
+    path = old.check_collected("alpha")
+    marks = "SELECT game_id, excluded_from_training, my_note FROM games"
+    marks += " WHERE excluded_from_training OR my_note NOTNULL ORDER BY 1"
+    assert (games_digest(path), select(path, marks)) == (expected["rows"], expected["marks"])
+    newer = [game["game_id"] for game in expected["since"] if game["sequence"] > expected["cursor"]]
+    assert [game["game_id"] for game in old.collected("alpha", 0, expected["cursor"])["since"]] == newer
+
+    old.start("beta", RINGGOSSIP_SEEDS=seed)
+    source = play(old.root / "beta/files/selfplay.db", range(40, 43))
+    change(source, "UPDATE games SET winner = 2 WHERE game_id = 'game-3'")
+    old.publish("beta", "games", source)
+    games = old.collects("alpha", [3, 40, 41, 42], expected["sequence"])["since"]
+    assert {game["game_id"]: game["revision"] for game in games if game["revision"] != 1} == {"game-3": 2}
+    assert select(path, marks) == expected["marks"]
+
+
+def test_0_2_folders_keys_tokens_and_orders(sandbox: Sandbox) -> None:
+    old = Stored(sandbox, "0.2.0")
+    token, joined = bearer(old, "alpha"), old.expected["joined"]
+    seeds = [old.start(node)["address"] for node in ("alpha", "beta")]
+    for node in ("alpha", "beta"):
+        assert old.status(node)["gossip_key"] == old.expected["nodes"][node]["gossip_key"]
+        old.check_catalog(node)
+    for folder, name in (("files", "checkpoint/shards/two.pth"), ("data/saved", "policy.pth")):
+        body = get(old.status("alpha")["https"], f"/models/alpha/{name}", token, tls=True)[2]
+        assert digest(body) == digest((old.root / "alpha" / folder / name).read_bytes())
+    assert may_read(old, "beta", "policy.pth") and not may_read(old, "gamma", "policy.pth")
+
+    # The node that had joined returns without its token, and brings the others together.
+    old.fill_in("spot/data/credentials/token.json", "@SEEDS@", json.dumps(seeds))
+    assert old.start_token_node("spot", "peer") == joined
+    new = old.start_token_node("new", "join", "@spot.token", RINGGOSSIP_SEEDS=seeds[0])
+    old.meets("beta", "alpha", joined, new)
+    old.check_catalog("spot")
+    old.confirms("alpha", "models/alpha/checkpoint/", "alpha", "beta")
+    old.confirms("alpha", "games/beta/selfplay.db", "alpha", "beta")
+    old.confirms("alpha", rented := f"games/{joined}/rented.db", "alpha", joined)
+    old.check_nothing_was_fetched("alpha", "beta")
+    assert {name: by_bytes(old.root / name) for name in old.expected["files"]} == old.expected["files"]
+
+    folder = save(old.root / "alpha/files/checkpoint/step.txt", b"1300\n").parent
+    assert old.publish("alpha", "models", folder)["sequence"] == 3
+    assert by_target(old.wait("beta", "models", "checkpoint", "--newer-than", 2)) == by_bytes(folder)
+    beyond_its_rights = save(old.root / "beta/files/other.pth", model(8))
+    sandbox.run("publish", "models", beyond_its_rights, "--data", old.data("beta"), codes=(1, 2))
+    assert "models/beta/other.pth" not in old.listed("beta")
+    old.ask("alpha", "retire", "token.order")
+    becomes(lambda: old.catalog("alpha")[rented]["unlisted"], "retired")
+    assert sandbox.json("enroll", "authority", "--node", "gamma")["generation"] == 2
+
+
+# --- 0.3.0 ----------------------------------------------------------------------------------------
+
+
+def test_0_3_bucket_serves_a_new_node_and_takes_the_next_version(sandbox: Sandbox) -> None:
+    old = Stored(sandbox, "0.3.0")
+    files, text = old.root / "scribe/files", "games/scribe/archive.db"
+    objects = [path for part in ("files", "patches") for path in (old.root / "bucket" / part).rglob("*")]
+    before = {path: by_bytes(path) for path in objects if path.is_file()}
+    old.start("heir")
+    old.start("scribe")
+    old.check_catalog("scribe")
+    old.check_files("scribe")
+    assert games_digest(old.wait("heir", "games", "archive.db")) == games_digest(files / "archive.db")
+    for kind, name in (("games", "archive.jsonl"), ("models", "final.pth"), ("models", "parts")):
+        assert by_target(old.wait("heir", kind, name)) == by_bytes(files / name)
+    assert "models/scribe/wrong.pth" not in old.listed("heir")
+
+    source = play(files / "archive.db", range(1915, 1920))
+    assert old.publish("scribe", "games", source, copies=0)["sequence"] == 5
+    old.confirms("scribe", text, "(bucket)")
+    assert games_digest(old.restore(text)) == games_digest(source)
+    assert {path: by_bytes(path) for path in before} == before
+
+
+def test_0_3_token_extensions(sandbox: Sandbox) -> None:
+    """The token ended in 2025. Its node has the extension on disk, and a new node learns it from alpha."""
+    old = Stored(sandbox, "0.3.0")
+    old.remember("spot")
+    assert old.start_token_node("spot", "peer") == old.expected["joined"]
+    old.meets("spot", old.expected["joined"])
+    old.remember("alpha")
+    seed = old.start("alpha")["address"]
+    old.meets("alpha", old.start_token_node("new", "join", "@spot.token", RINGGOSSIP_SEEDS=seed))
+    assert old.ask("alpha", "extend", "late.order")["token"] == old.expected["tokens"]["late"]
+
+
+def test_0_3_versions_pins_deliveries_and_rights(sandbox: Sandbox) -> None:
+    old = Stored(sandbox, "0.3.0")
+    old.remember("alpha")
+    old.remember("beta")
+    alpha, beta = old.start("alpha", RINGGOSSIP_HTTPS=f"{HOST}:0"), old.start("beta")
+    check_0_3_nodes(old, "alpha", "beta")
+    versions = old.ask("beta", "versions", "models", "best.pth")["versions"]
+    assert [like(one, old.expected["versions"][0]) for one in versions] == old.expected["versions"]
+    for number in (1, 2, 3):
+        assert old.wait("beta", "models", "best.pth", "--version", number).read_bytes() == model(number)
+    path = old.check_collected("alpha", "go19")
+    notes = select(path, "SELECT game_id, my_note FROM games WHERE my_note NOTNULL ORDER BY 1")
+    assert [games_digest(path), notes] == old.expected["collected"]["rows"]
+    assert may_read(old, "rented", "best.pth") and not may_read(old, "rented", "step-3.pth")
+    assert may_read(old, "beta", "step-3.pth")
+
+    # `rented` has no seed. It brings the others together, since it remembers them.
+    old.remember("rented", alpha=alpha["address"], beta=beta["address"])
+    old.start("rented")
+    old.meets("beta", "alpha", "rented")
+    old.confirms("alpha", "models/alpha/best.pth", "alpha", "beta", "rented")
+    old.confirms("alpha", "models/alpha/pinned.bin", "alpha", "beta")
+    old.confirms("alpha", "games/beta/moves.jsonl", "alpha", "beta")
+    old.check_nothing_was_fetched("alpha", "beta", "rented")
+    check_0_3_nodes(old, "alpha", "beta", "rented")
+    continue_0_3_models(old)
+    continue_0_3_games(old)
+    assert all("/best." in text for text, one in old.catalog("rented").items() if one["complete"])
+
+
+def check_0_3_nodes(old: Stored, *nodes: str) -> None:
+    for node in nodes:
+        old.check_catalog(node)
+        assert sorted(old.status(node)["pinned"]) == sorted(old.expected["nodes"][node]["pinned"])
+    old.check_files("alpha", "beta")
+    for expired in ("step-2.pth", "brief.bin"):
+        assert not (old.root / "beta/delivered" / expired).exists()
+
+
+def continue_0_3_models(old: Stored) -> None:
+    """Only its ledger lets beta replace what it delivered. What the user changed or pinned there stays."""
+    files, delivered = old.root / "alpha/files", old.root / "beta/delivered"
+    save(files / "tuned.pth", model(19))
+    old.wait("beta", "models", "tuned.pth", "--newer-than", 1)
+    assert old.listed("alpha")["models/alpha/best.pth"].sequence == 4, "a scan undid the rollback"
+    checksum = f"{hashlib.sha256(model(5)).hexdigest()}  best.pth\n".encode()
+    new = {"best.pth": model(5), "best.pth.sha256": checksum, "best.pth.meta.json": b'{"seed": 5}\n'}
+    for path in [save(files / name, content) for name, content in new.items()]:
+        old.arrives(f"beta/delivered/{path.name}", path)
+    assert old.listed("beta")["models/alpha/best.pth"].sequence == 5
+    assert old.wait("rented", "models", "best.pth", "--newer-than", 4).read_bytes() == model(5)
+    old.ask("alpha", "rollback", "models", "best.pth", "--to", 3, "--timeout", TIMEOUT)
+    old.arrives("beta/delivered/best.pth.meta.json", save(old.root / "third.json", b'{"seed": 3}\n'))
+    assert (delivered / "best.pth").read_bytes() == model(3)
+
+    folder = save(files / "other/sharded/two.bin", model(18)).parent
+    old.publish("alpha", "models", folder)
+    old.arrives("beta/delivered/sharded", folder)
+    old.arrives("beta/delivered/step-4.pth", save(files / "step-4.pth", model(10)))
+    until(lambda: "models/alpha/step-3.pth" not in old.listed("beta"))
+    assert old.catalog("beta")["models/alpha/step-3.pth"]["unlisted"] == "expired"
+    old.check_files("beta/delivered/tuned.pth", "beta/delivered/step-1.pth")
+
+
+def continue_0_3_games(old: Stored) -> None:
+    append(lines := old.root / "beta/files/moves.jsonl", range(60, 70))
+    before = old.expected["nodes"]["beta"]["artifacts"]["games/beta/moves.jsonl"]["metadata"]
+    assert old.publish("beta", "games", lines)["metadata"]["jsonl_epoch"] == before["jsonl_epoch"]
+    old.arrives("alpha/delivered/beta/moves.jsonl", lines)
+    old.publish("beta", "games", play(old.root / "beta/files/selfplay.db", range(115, 118), "go19"))
+    old.collects("alpha", range(115, 118), old.expected["collected"]["sequence"], "go19")
+
+
+# --- 0.4.0 ----------------------------------------------------------------------------------------
+
+PUBLIC_METADATA = {"board_type", "num_players", "games_total", "games_completed", "jsonl_epoch", "file_epoch"}
+
+
+def check_0_4_node(old: Stored, node: str) -> None:
+    """An ended name may be forgotten, but must not return. An author need not show its snapshots."""
+    found, expected, name = old.catalog(node), old.expected["nodes"][node], old.status(node)["node"]
+    listed = sorted(text for text, one in expected.items() if not one["unlisted"])
+    assert sorted(text for text, one in found.items() if not one["unlisted"]) == listed
+    for text in found.keys() & expected.keys():
+        assert found[text]["unlisted"] == expected[text]["unlisted"], text
+    for text in listed:
+        one, keys = found[text], like(expected[text], ("sequence", "size", "root", "metadata", "path"))
+        keys["metadata"] = like(keys["metadata"], PUBLIC_METADATA & keys["metadata"].keys())
+        if one["origin"] == name and one["kind"] != "models" and not one["path"]:
+            keys["path"] = None
+        old.check_artifact(one, keys)
+    old.check_files(node)
+
+
+def test_0_4_pruned_bucket_keeps_deleted_games_and_earlier_epochs(sandbox: Sandbox) -> None:
+    old, text = Stored(sandbox, "0.4.0", by_games), "games/scribe/rolling.db"
+    old.start("heir")
+    old.start("scribe")
+    check_0_4_node(old, "scribe")
+    source = play(old.root / "scribe/files/rolling.db", range(1050, 1055))
+    assert old.publish("scribe", "games", source, copies=0)["sequence"] == 3
+    old.confirms("scribe", text, "(bucket)")
+    sandbox.stop("scribe")
+    expected = old.expected["restorable"] | {text: by_games(source)}
+    assert {version: by_games(old.restore(version)) for version in expected} == expected
+
+    kinds = {"moves.ndjson": "games", "eval.log": "files", "step-8.pth": "models", "step-9.pth": "models"}
+    for name, kind in kinds.items():
+        assert by_games(old.wait("heir", kind, name)) == old.expected["files"][f"scribe/files/{name}"]
+    old.collects("heir", [*range(1000, 1050), *range(2000, 2012), *range(2100, 2115), *range(3000, 3068)])
+    assert "models/scribe/step-7.pth" not in old.listed("heir")
+
+
+def test_0_4_start_join_epochs_cutoffs_and_deliveries(sandbox: Sandbox) -> None:
+    old = Stored(sandbox, "0.4.0", by_games)
+
+    def flags(node: str, shared: str, delivered: str) -> list[str]:
+        home = old.root / node
+        return ["--share", f"{shared}={home / shared}", "--deliver", f"{delivered}={home / delivered}"]
+
+    old.remember("trainer")
+    old.remember("player")
+    token = old.data("trainer") / "join.token"
+    ended = token.read_text()
+    seed = old.start("trainer", "start", "--may", "all", *flags("trainer", "models", "games"))["address"]
+    check_0_4_node(old, "trainer")
+    assert by_games(old.check_collected("trainer")) == old.expected["collected"]["rows"]
+
+    until(lambda: token.read_text() != ended, "`start` to extend the token, and write its address into it")
+    shutil.copy(token, old.root / "player")
+    player = old.start(
+        "player", "join", f"@{old.root}/player/join.token", *flags("player", "games", "models")
+    )
+    assert player["name"] == old.expected["player"]
+    old.start("new", "join", "@new/join.token", *flags("new", "games", "models"), RINGGOSSIP_SEEDS=seed)
+    check_0_4_newcomer(old)
+    sandbox.stop("new")
+
+    old.check_nothing_was_fetched("trainer", "player")
+    for node in ("trainer", "player"):
+        check_0_4_node(old, node)
+    for name in ("inbox/candidate-1.pth", "models/step-1.pth", "models/global_step1", "games/batch.db"):
+        assert not (old.root / "player" / name).exists()
+    continue_0_4_games(old)
+    continue_0_4_models(old)
+    sandbox.run("enroll", "trainer/data", "--node", "later", "-o", "later")
+
+
+def check_0_4_newcomer(old: Stored) -> None:
+    """A node that joins with the old token gets the earlier epoch and offloaded games, but nothing ended."""
+    collected, files = old.expected["collected"], old.expected["files"]
+    found = old.collects("new", [game["game_id"].removeprefix("game-") for game in collected["since"]])
+    assert by_games(Path(found["path"])) == collected["rows"]
+    for author in (old.expected["former"], old.expected["player"]):
+        old.arrives(f"new/board/{author}/train.log", files[f"trainer/board/{author}/train.log"])
+    for name in ("step-2.pth", "step-3.pth", "global_step3/weights.pt"):
+        old.arrives(f"new/models/{name}", files[f"player/models/{name}"])
+    assert [text for text in old.listed("new") if old.expected["nodes"]["trainer"][text]["unlisted"]] == []
+
+
+def continue_0_4_games(old: Stored) -> None:
+    """A database and a log continue their epochs. A database that is begun again leaves its games behind."""
+    games, player, before = (
+        old.root / "player/games",
+        old.expected["player"],
+        old.expected["nodes"]["trainer"],
+    )
+    play(games / "selfplay.db", range(50, 53))
+    play(old.root / "new.db", range(400, 425)).replace(games / "arena.db")
+    play(old.root / "new.db", range(500, 515)).replace(games / "batch.db")
+    with (old.root / f"trainer/board/{player}/train.log").open() as follower:
+        follower.read()
+        added = append(log := old.root / "player/logs/train.log", range(2110, 2120))
+        old.arrives(f"trainer/board/{player}/train.log", log)
+        assert follower.read() == added
+    numbers = [*range(50, 53), *range(400, 425), *range(500, 515)]
+    old.collects("trainer", numbers, old.expected["collected"]["sequence"])
+    old.arrives(f"trainer/copies/{player}/selfplay.db", games / "selfplay.db")
+    for name in ("selfplay.db", "arena.db", "batch.db"):
+        old.arrives(f"trainer/games/{player}/{name}", games / name)
+    epochs = {f"games/{player}/selfplay.db": "jsonl_epoch", f"files/{player}/train.log": "file_epoch"}
+    for text, key in epochs.items():
+        assert old.listed("trainer")[text].metadata.get(key) == before[text]["metadata"].get(key)
+    old.check_files("trainer/data/replicas")
+    for text in (f"games/{player}/arena.db", f"games/{player}/batch.db"):
+        old.arrives(f"trainer/data/replicas/{text}@{before[text]['sequence']}", before[text]["path"])
+
+
+def continue_0_4_models(old: Stored) -> None:
+    """Only its ledgers let the player replace and remove deliveries. The series spans its two authors."""
+    old.arrives("player/models/first.pth", save(old.root / "trainer/models/first.pth", model(30)))
+    assert "models/trainer/wrong.pth" not in old.listed("trainer"), "a scan undid the withdrawal"
+    seeds = {
+        "inbox/candidate-1.pth": 31,
+        "inbox/candidate-2.pth": 32,
+        "models/wrong.pth": 33,
+        "models/step-4.pth": 4,
+    }
+    saved = {name: save(old.root / "trainer/models" / Path(name).name, model(seeds[name])) for name in seeds}
+    saved["models/latest"] = save(old.root / "trainer/run/latest", b"global_step3")
+    for name, source in saved.items():
+        old.arrives(f"player/{name}", source)
+    old.arrives("player/models/global_step2", "gone")  # It had expired, and the pointer has moved on.
+    until(lambda: f"models/{old.expected['former']}/step-2.pth" not in old.listed("player"))
+    listed, withdrawn = old.listed("player"), "models/trainer/wrong.pth"
+    assert "models/trainer/step-3.pth" in listed
+    assert listed[withdrawn].sequence > old.expected["nodes"]["player"][withdrawn]["sequence"]
