@@ -21,7 +21,6 @@ import os
 import random
 import re
 import signal
-import socket
 import subprocess
 import sys
 from collections.abc import Iterator, Sequence
@@ -31,6 +30,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from cluster import free_port
 from games import add_games, create_games_db
 from manual import REPOSITORY, TEXTS, table_rows
 from netns import Lan, missing, run
@@ -163,23 +163,12 @@ print(urllib.request.urlopen(sys.argv[-1], timeout=10).read().decode(), end="")
 """
 
 
-def free_ports(count: int) -> list[int]:
-    sockets = [socket.socket() for _ in range(count)]
-    try:
-        for one in sockets:
-            one.bind(("127.0.0.1", 0))
-        return [one.getsockname()[1] for one in sockets]
-    finally:
-        for one in sockets:
-            one.close()
-
-
 class Machines:
     """The manual's machines: a folder each, the same PATH, ports of 127.0.0.1."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
-        one, two, three, status, spot = free_ports(5)
+        one, two, three, status, spot = (free_port("127.0.0.1") for _ in range(5))
         self.addresses = {
             "10.0.0.1:7946": f"127.0.0.1:{one}",
             "10.0.0.2:7946": f"127.0.0.1:{two}",

@@ -3,6 +3,7 @@
 import random
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import numpy
@@ -71,10 +72,13 @@ def test_overwritten_model_transfers_only_changed_weights(nodes: list[Node], tmp
     change(path, draw)
     publish(nodes, "models", path)
 
-    copies = (nodes[0].data / "published").glob
+    def is_copied() -> bool:
+        with suppress(FileNotFoundError):  # The peer removes the copies of earlier versions meanwhile.
+            return path.read_bytes() in map(Path.read_bytes, nodes[0].data.glob("published/*.copy"))
+        return False
+
     for _ in range(2):
-        content = path.read_bytes()
-        until(lambda: any(copy.read_bytes() == content for copy in copies("*.copy")), "a copy of it")  # noqa: B023
+        until(is_copied, "a copy of it")
         time.sleep(0.5)  # The copy gets its name shortly before the publisher starts to read from it.
         change(path, draw)
         came, spared = publish(nodes, "models", path)

@@ -133,7 +133,7 @@ def test_reloaded_keep_evicts_replicas_that_others_keep(nodes: dict[str, Node], 
     node.send(signal.SIGHUP)
     gone = until(lambda: [event["artifact"] for event in node.events("ArtifactEvicted")], "something to go")
     until(lambda: sum(node.holds(artifact) for artifact in held) <= 1, "all but the newest to go")
-    assert gone and any(line.endswith("reloaded: keep") for line in node.lines)
+    assert gone and any(line.endswith("reloaded: keep") for line in node.logs("reloaded: keep"))
     assert all(nodes["play-2"].holds(artifact) for artifact in held)
 
 

@@ -8,7 +8,6 @@ import hmac
 import http.client
 import os
 import shutil
-import socket
 import subprocess
 import sys
 import tempfile
@@ -20,16 +19,12 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from itertools import count
 from pathlib import Path
 
+from cluster import free_port
+
 KEY, SECRET = "DUMMYKEYFORTESTS", "dummy-secret-for-tests"
 KEYS = {"AWS_ACCESS_KEY_ID": KEY, "AWS_SECRET_ACCESS_KEY": SECRET}
 WARM_UP = 16.0
 NO_SERVER = "no S3 server is installed: put SeaweedFS's `weed` or `moto_server` on PATH"
-
-
-def _free_ports(number: int) -> list[int]:
-    with contextlib.ExitStack() as stack:
-        sockets = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(number)]
-        return [each.getsockname()[1] for each in sockets]
 
 
 def _program(name: str, variable: str) -> str | None:
@@ -55,7 +50,7 @@ class Server:
 
     def __init__(self) -> None:
         self._folder = Path(tempfile.mkdtemp(prefix="s3-"))
-        self.port, *others = _free_ports(8)
+        self.port, *others = (free_port("127.0.0.1") for _ in range(8))
         self.endpoint = f"http://127.0.0.1:{self.port}"
         self._numbers = count()
         self._ports = others

@@ -1,20 +1,31 @@
 """An OpenSSH server on a loopback port with throwaway keys, and an `ssh` wrapper that trusts only it."""
 
 import os
+import pwd
 import shutil
 import signal
-import socket
 import subprocess
 import sys
 from collections.abc import Sequence
 from pathlib import Path
 
+from cluster import free_port
 from waiting import TIMEOUT, until
 
 import ringgossip
 
 SSHD = shutil.which("sshd", path=f"{os.environ.get('PATH', '')}:/usr/sbin:/usr/local/sbin")
-AVAILABLE = bool(SSHD and shutil.which("ssh") and shutil.which("ssh-keygen"))
+
+
+def _may_log_in() -> bool:
+    """Return False for a service account, and for a container's user without an account."""
+    try:
+        return Path(pwd.getpwuid(os.geteuid()).pw_shell).name not in ("nologin", "false")
+    except KeyError:
+        return False
+
+
+AVAILABLE = bool(SSHD and shutil.which("ssh") and shutil.which("ssh-keygen") and _may_log_in())
 
 # As root, sshd needs its privilege separation directory, which the system service normally creates.
 _EMPTY = Path("/run/sshd")
@@ -39,9 +50,7 @@ class Sshd:
         self.host_key = folder / "host_key"
         self.make_key(self.key)
         self.make_key(self.host_key)
-        with socket.socket() as sock:
-            sock.bind(("127.0.0.1", 0))
-            self.port = int(sock.getsockname()[1])
+        self.port = free_port("127.0.0.1")
         self.trust(self.host_key)
         (folder / "sshd_config").write_text(
             f"ListenAddress {host}\nPort {self.port}\nHostKey {self.host_key}\n"

@@ -27,7 +27,7 @@ NOWHERE = Address("127.0.0.1", 9)
 @pytest.fixture
 def sshd(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Sshd]:
     if not AVAILABLE:
-        pytest.skip("OpenSSH is not installed")
+        pytest.skip("needs OpenSSH, and a user with a login shell")
     made = Sshd(tmp_path / "sshd")
     monkeypatch.setenv("PATH", f"{made.bin}:{os.environ['PATH']}")
     try:

@@ -139,7 +139,8 @@ async def test_unreadable_paths_are_reported_and_block_only_their_folder(far: Ma
     (far.there / "step-2/sub").chmod(0)
     (far.there / "step-3/b").chmod(0)
     problems = await twice(far.fetcher(match="step-*", folders=True))
-    (far.there / "step-2/sub").chmod(0o755)
+    for folder in ("step-2/sub", "lost+found"):  # Otherwise only root could clean up.
+        (far.there / folder).chmod(0o755)
     assert far.fetched() == {"step-1/a": "a"}
     assert "Permission denied" in problems[f"far:{far.there}/step-2"]
     assert problems[f"far:{far.there}"].endswith("; and 1 more")

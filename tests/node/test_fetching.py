@@ -20,7 +20,7 @@ from ringgossip.node.opening import open_runtime_peer
 from ringgossip.node.sharing import fetching
 
 pytestmark = pytest.mark.skipif(
-    not (AVAILABLE and shutil.which("rsync")), reason="OpenSSH or rsync is not installed"
+    not (AVAILABLE and shutil.which("rsync")), reason="needs OpenSSH, rsync, and a user with a login shell"
 )
 
 

@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 import trio
+from cluster import free_port
 from waiting import TIMEOUT, until_async
 
 import ringgossip
@@ -28,9 +29,7 @@ Make = Callable[..., PeerConfig]
 
 
 def free_address() -> Address:
-    ports = open_ports(Address("127.0.0.1", 0))
-    ports.close()
-    return ports.address
+    return Address("127.0.0.1", free_port("127.0.0.1"))
 
 
 async def fetch(
