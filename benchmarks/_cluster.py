@@ -21,6 +21,8 @@ from ringgossip.errors import RinggossipError
 from ringgossip.identity.authority import create_cluster, enroll
 
 _TICKS = os.sysconf("SC_CLK_TCK")
+# For rsyncd.conf: root's daemon would become `nobody`, and that of another user fails if these are set.
+RSYNC_ACCOUNT = "uid = 0\ngid = 0\n" if os.getuid() == 0 else ""
 
 
 _ports = iter(random.sample(range(12_000, 32_000), 20_000))

@@ -33,7 +33,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from statistics import median
 
-from _cluster import RunningPeer, cluster, free_port, scratch, table
+from _cluster import RSYNC_ACCOUNT, RunningPeer, cluster, free_port, scratch, table
 from _games import add_games
 
 _INSIDE = "RINGGOSSIP_BENCHMARK_NAMESPACE"
@@ -86,7 +86,10 @@ def enter_namespace() -> int | None:
         else:
             print("tc is missing: the link is not rate-limited", file=sys.stderr)
         return None
-    unshare = ["unshare", "--net"] if os.getuid() == 0 else ["unshare", "--map-root-user", "--net"]
+    unshare = ["unshare", "--net", *(["--map-current-user", "--keep-caps"] if os.getuid() else [])]
+    if subprocess.run([*unshare, "true"]).returncode:
+        print("skipped, since this user may not make a network namespace")
+        return 0
     environment = {**os.environ, _INSIDE: "1"}
     return subprocess.run([*unshare, sys.executable, *sys.argv], env=environment).returncode
 
@@ -120,8 +123,7 @@ def rsync_daemon(folder: Path) -> Iterator[str | None]:
         return
     port, config = free_port(), folder / "rsyncd.conf"
     config.write_text(
-        f"port = {port}\naddress = 127.0.0.1\nuse chroot = no\n[files]\npath = {folder}\n"
-        f"uid = {os.getuid()}\ngid = {os.getgid()}\n"
+        f"port = {port}\naddress = 127.0.0.1\nuse chroot = no\n[files]\npath = {folder}\n" + RSYNC_ACCOUNT
     )
     daemon = subprocess.Popen(["rsync", "--daemon", "--no-detach", f"--config={config}"])
     try:

@@ -28,7 +28,17 @@ from functools import partial
 from pathlib import Path
 from statistics import median
 
-from _cluster import RunningPeer, cluster, cpu_seconds, free_port, random_file, scratch, table, wait_until
+from _cluster import (
+    RSYNC_ACCOUNT,
+    RunningPeer,
+    cluster,
+    cpu_seconds,
+    free_port,
+    random_file,
+    scratch,
+    table,
+    wait_until,
+)
 
 Sample = tuple[float, float, float]  # wall seconds, CPU seconds, peak bytes
 
@@ -55,7 +65,7 @@ def rsync_daemon(folder: Path) -> tuple[subprocess.Popen[bytes], str]:
     config = folder / "rsyncd.conf"
     config.write_text(
         f"port = {port}\naddress = 127.0.0.1\nuse chroot = no\n[files]\npath = {folder}\nread only = yes\n"
-        f"uid = {os.getuid()}\ngid = {os.getgid()}\n"
+        + RSYNC_ACCOUNT
     )
     process = subprocess.Popen(["rsync", "--daemon", "--no-detach", f"--config={config}"])
     time.sleep(0.3)
