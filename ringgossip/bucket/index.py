@@ -186,7 +186,7 @@ class Index:
         return [mark[1] for one in first if (mark := layout.parse_mark(one.key))]
 
     def mark(self, key_hash: bytes, sequence: int) -> None:
-        """Mark a stored version as one that may have games which later versions lack."""
+        """Mark a stored version that later ones do not replace: it is offloaded, or has games of its own."""
         self.put(layout.mark_key(key_hash, sequence))
 
     def chain(self, entry: bytes) -> list[Stored]:
@@ -229,6 +229,8 @@ class Index:
         stored = Stored(
             record.key.hash, record.sequence, record.root, form, parent, 0.0, layout.suffix_of(record)
         )
+        if record.life.offloaded:
+            self.mark(stored.key_hash, stored.sequence)
         self.put(stored.key, description._replace(manifest_bytes=sum(map(len, manifest))).pack(), *manifest)
         self._skipped.pop(stored.key, None)
         self._kept.pop((stored.key_hash, stored.sequence), None)
@@ -294,7 +296,10 @@ class Index:
                 return found
             kind = KINDS.get(found[0].record.kind)
             if kind is None or not kind.live:
-                return [*found, *islice(versions, _MAX_HISTORY)]
+                found += islice(versions, _MAX_HISTORY)
+                marks = self.marked(key_hash) if len(found) > _MAX_HISTORY else []
+                older = (mark for mark in reversed(marks) if mark < found[-1].record.sequence)
+                return found + [one for mark in older for one in at(key_hash, mark)]
             newest = found[0].record
             # The newest sequence may have a second version too, from another data folder.
             same = takewhile(lambda one: one.sequence == newest.sequence, objects)

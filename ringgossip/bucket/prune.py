@@ -1,20 +1,21 @@
 """`prune: true`: the only code that deletes in a bucket. `protocol/bucket/pruning.py` has the rule.
 
-It reads listings and the records of bases, and no content. Content is deleted before record objects, so an
-interrupted run is finished by the next one.
+It reads listings and records, and no content. A chain goes only if this cluster signed all its records.
+Content is deleted before record objects, so an interrupted run is finished by the next one.
 """
 
 from collections.abc import Callable
+from functools import partial
 from itertools import pairwise
 
 from ringgossip.bucket import layout
 from ringgossip.bucket.backend import listing, prefetched
 from ringgossip.bucket.index import Damaged, Index
-from ringgossip.bucket.layout import Form, Stored, short
+from ringgossip.bucket.layout import Description, Form, Stored, short
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.bucket.jobs import Prune
-from ringgossip.protocol.bucket.pruning import Chain, bases_to_leave, removable
+from ringgossip.protocol.bucket.pruning import Chain, bases_to_leave, is_spared, removable
 
 
 def prune(index: Index, job: Prune, require_present: Callable[[Record], object]) -> None:
@@ -26,11 +27,13 @@ def prune(index: Index, job: Prune, require_present: Callable[[Record], object])
     groups = _by_base(list(index.versions(record.key.hash, record.sequence)))
     if not job.expired and len(groups) <= bases_to_leave(record):
         return
-    chains = [Chain(group[0].sequence, group[-1].sequence, _is_linear(group)) for group in groups]
+    read = partial(_verified, index)
+    firsts = prefetched(read, [group[0] for group in groups], index.threads)
+    ours = [(group, first.covers) for group, first in zip(groups, firsts) if first is not None]
+    groups = [group for group, _ in ours]
+    chains = [Chain(group[0].sequence, group[-1].sequence, _is_linear(group), note) for group, note in ours]
     kept: set[int] = set()
-    if KINDS[record.kind].live and not job.expired:
-        notes = prefetched(lambda group: _note(index, group[0]), groups, index.threads)
-        chains = [chain._replace(covers=note) for chain, note in zip(chains, notes)]
+    if groups and KINDS[record.kind].live and not job.expired:
         kept = {*index.read(groups[0][-1])[0].kept, *index.marked(record.key.hash)}
     going = removable(record, job.expired, chains, kept)
     if going and not job.expired:
@@ -46,14 +49,16 @@ def prune(index: Index, job: Prune, require_present: Callable[[Record], object])
                 chains[at] = chains[at]._replace(covers=())
                 going = removable(record, job.expired, chains, kept)
     for at in going:
-        _delete(index, record.key, groups[at])
+        versions = prefetched(read, groups[at], index.threads)
+        if all(one is not None and not is_spared(one.record, record, job.expired) for one in versions):
+            _delete(index, record.key, groups[at])
 
 
-def _note(index: Index, base: Stored) -> tuple[int, ...]:
+def _verified(index: Index, stored: Stored) -> Description | None:
     try:
-        return index.read(base)[0].covers
+        return index.read(stored)[0]
     except Damaged:
-        return ()
+        return None
 
 
 def _delete(index: Index, key: ArtifactKey, group: list[Stored]) -> None:

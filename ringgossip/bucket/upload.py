@@ -97,6 +97,10 @@ class Uploader:
             index.write(description, Form.SAME)
         return Uploaded(False, problem)
 
+    def forget(self, record: Record) -> None:
+        """Build no patch on an artifact's cached tip, because its chain is about to be deleted."""
+        self._tips.pop(record.key.hash, None)
+
     def _put_database(self, job: Upload, description: Description) -> Uploaded:
         record, key_hash = job.record, job.record.key.hash
         tip, problem = self._tip(job, is_live=True)

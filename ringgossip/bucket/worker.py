@@ -130,6 +130,8 @@ class Worker:
             case Verify():
                 Download(self._index, job.record, self._folder).verify(throttle)
             case Prune():
+                if job.expired:
+                    self._uploader.forget(job.record)
                 prune(self._index, job, partial(require_present, self._index))
             case Rebase():
                 self._uploader.rebase(job)

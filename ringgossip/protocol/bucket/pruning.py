@@ -8,7 +8,7 @@ later version. The newest chains always stay, so by induction every game remains
 from collections.abc import Collection, Sequence
 from typing import Final, NamedTuple
 
-from ringgossip.content.record import Record
+from ringgossip.content.record import Record, is_offloaded, outlasts_expiry
 from ringgossip.kinds import KINDS
 
 MIN_BASES: Final = 2  # whole copies of an artifact that pruning leaves
@@ -34,6 +34,18 @@ def bases_to_leave(newest: Record) -> int:
     return max(MIN_BASES, newest.life.versions)
 
 
+def goes_at_expiry(kind: str) -> bool:
+    """Return whether an expired artifact is deleted. Games are not: no version would have them."""
+    return not KINDS[kind].live or KINDS[kind].appends
+
+
+def is_spared(record: Record, newest: Record, expired: bool) -> bool:
+    """Return whether a version was offloaded and has not ended, so that its chain must stay."""
+    if expired:
+        return outlasts_expiry(record, newest)
+    return is_offloaded(record, newest) and record.sequence > newest.life.since
+
+
 def removable(newest: Record, expired: bool, chains: Sequence[Chain], kept: Collection[int]) -> list[int]:
     """Return the indices of the chains that may go, the oldest first. `chains` starts with the newest.
 
@@ -43,7 +55,7 @@ def removable(newest: Record, expired: bool, chains: Sequence[Chain], kept: Coll
     if not KINDS[newest.kind].live:
         return list(older)
     if expired:
-        return []  # No version would remain to have its games.
+        return list(older) if goes_at_expiry(newest.kind) else []
     return [
         index
         for index in older
