@@ -3,7 +3,8 @@
     files/KIND/NODE/NAME@SEQUENCE/ROOT/FILE            a plain file, or each file of a folder
     patches/KIND/NODE/NAME@SEQUENCE/ROOT-PARENT.gz     a database's changes since the content PARENT
     records/KEYHASH/COUNTDOWN-ROOT.FORM                the signed record and the manifest; written last
-    records/KEYHASH/-kept-SEQUENCE                     empty: this version may have games that later ones lack
+    records/KEYHASH/-kept-SEQUENCE                     empty: later versions do not replace this one
+    identity/AUTHORITY-ID                              the marker; see `marker.py`
     orders/HASH                                        an order of the authority
     members/NODE                                       signed node metadata; it changes
     restore.py                                         restores a database without ringgossip
@@ -26,6 +27,7 @@ from ringgossip.content.record import MAX_SEQUENCE, ArtifactKey, Record, unpack_
 from ringgossip.errors import PeerMisbehaved
 
 FILES, RECORDS, ORDERS, MEMBERS, SCRIPT = "files", "records", "orders", "members", "restore.py"
+IDENTITY: Final = "identity"
 MAX_DESCRIPTION: Final = 16 * 1024
 MAX_KEPT: Final = 1000
 MAX_KEY_BYTES: Final = 1024  # S3's limit

@@ -3,6 +3,7 @@
 Nothing here shares a thread pool with replication, so a bucket that hangs delays nothing else.
 """
 
+import os
 import queue
 import threading
 from collections.abc import Callable
@@ -15,18 +16,22 @@ import trio
 from ringgossip._base.clock import monotonic
 from ringgossip._base.text import printable
 from ringgossip.bucket.backend import Backend, BucketError, Counted
+from ringgossip.bucket.index import Index
+from ringgossip.bucket.marker import FileMemory, Marker
 from ringgossip.bucket.s3 import NoKeys
 from ringgossip.bucket.worker import Worker, open_bucket
 from ringgossip.collecting.ledger import GameLedger
 from ringgossip.config import PeerConfig
 from ringgossip.content.record import Record, verify_record
 from ringgossip.errors import PeerGone, PeerMisbehaved
+from ringgossip.identity.credentials import Credentials
 from ringgossip.net.thread_pools import Mailbox, Workers
 from ringgossip.node.disk_effects import DiskHost
 from ringgossip.node.faults import Faults
+from ringgossip.node.signer import CredentialsSigner
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.bucket.jobs import Cause, Failed, FetchChunks, Progress, Result
-from ringgossip.protocol.core import NEVER, Signer, UseBucket
+from ringgossip.protocol.core import NEVER, UseBucket
 from ringgossip.storage.store import Store
 
 _THREADS: Final = 36  # more than the core ever runs jobs; they start on demand
@@ -48,7 +53,7 @@ class BucketDriver:
         config: PeerConfig,
         host: DiskHost,
         store: Store,
-        signer: Signer,
+        credentials: Credentials,
         mailbox: Mailbox,
         faults: Faults,
     ) -> None:
@@ -56,7 +61,8 @@ class BucketDriver:
         self._settings = host.core.query.settings.rules.bucket
         self._host = host
         self._store = store
-        self._signer = signer
+        self._signer = CredentialsSigner(credentials)
+        self._authority = credentials.authority.public_key_bytes
         self._mailbox = mailbox
         self._faults = faults
         self._threads = Workers("bucket", _THREADS, mailbox)
@@ -79,11 +85,21 @@ class BucketDriver:
         ledger = GameLedger(folder, self._store.path_of)
         return Worker(self._backend, self._config.node, self._store, folder, self._verify, ledger)
 
+    @cached_property
+    def _marker(self) -> Marker:
+        settings, index = self._settings, Index(self._backend, self._verify, threads=1)
+        assert settings is not None
+        address = f"{self._authority.hex()} {settings.endpoint} {settings.url.rstrip('/')}"
+        memory = FileMemory(self._store.data / "bucket", address)
+        return Marker(index, self._authority, memory, settings.write, os.urandom(16))
+
     def perform(self, effect: UseBucket) -> None:
         """Start a job; its result becomes an input of the core."""
         core, job = self._host.core, effect.job
 
         def done(result: Result) -> None:
+            if isinstance(result, Failed) and result.is_foreign:
+                vars(self).pop("_worker", None)  # Its caches may describe either bucket.
             self._host.perform(core.bucket_done(effect.ticket, result, trio.current_time()))
 
         def failed(error: Exception) -> None:
@@ -110,7 +126,8 @@ class BucketDriver:
                 self._mailbox.post(lambda: done(Progress()))
             return 0
 
-        self._threads.submit(partial(self._worker.run, job, copied, throttle), done, failed)
+        run = partial(self._worker.run, job, copied, throttle)
+        self._threads.submit(partial(self._marker.guarded, job, run), done, failed)
 
     def close(self) -> None:
         """End the running transfers. A request that hangs is not waited for."""

@@ -172,7 +172,7 @@ class Engine:
         self.sending = BufferPool(_SENDING_BYTES)
         self._disk = DiskEffects(self, store, pools, cluster, SharedDisk(config.shared_folder, store.data))
         self.copies = CopyChecks(self, store, pools)
-        self.bucket = BucketDriver(config, self, store, signer, mailbox, self.faults)
+        self.bucket = BucketDriver(config, self, store, credentials, mailbox, self.faults)
         self._links: Links | None = None
         self._perform = self._table()
 

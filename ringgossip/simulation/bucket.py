@@ -13,6 +13,7 @@ from ringgossip.bucket import layout
 from ringgossip.bucket.backend import PAGE, BucketError, Bytes, Counted, Listed, Missing
 from ringgossip.bucket.index import Damaged, Index
 from ringgossip.bucket.layout import Description, Form
+from ringgossip.bucket.marker import Marker
 from ringgossip.bucket.prune import prune
 from ringgossip.bucket.upload import may_lack_games, stored_tip
 from ringgossip.content.manifest import Manifest, changed_chunks
@@ -34,6 +35,7 @@ class SimulatedBucket:
         self.objects: dict[str, tuple[bytes, float]] = {}  # key -> (content, time of writing)
         self.manifests: dict[bytes, Manifest] = {}  # by root
         self.outage = ""
+        self.is_unmounted = False  # Nodes that have used the bucket see an empty one instead.
         self.latency = 0.1  # seconds per job
         self.bytes_per_second = 50e6
         self.uploads: list[tuple[str, Record]] = []  # (node, version) of each completed upload
@@ -82,6 +84,9 @@ class BucketJobs:
         self.backend = Counted(lambda: bucket)
         self._index = Index(self.backend, effects.signer.verify_record, threads=1)
         self.outage = ""  # like the bucket's, for this node alone
+        settings = core.query.settings.rules.bucket
+        writes = settings is not None and settings.write
+        self._marker = Marker(self._index, b"authority", self._disk, writes, self._disk.store)
 
     def perform(self, effect: UseBucket) -> None:
         """Start a job."""
@@ -117,6 +122,15 @@ class BucketJobs:
             return Failed(Cause.BUCKET, self.outage)
         if isinstance(job, jobs.Upload | jobs.Announce) and self._core.query.may_send(now) == NEVER:
             return Failed(Cause.BUCKET, "this node's send budget is used up")
+        bucket = self._bucket
+        mounted = bucket.objects, bucket.uploads
+        if bucket.is_unmounted and self._disk.marker_id:
+            bucket.objects, bucket.uploads = {}, []
+        result = self._marker.guarded(job, lambda: self._run(job))
+        bucket.objects, bucket.uploads = mounted
+        return result
+
+    def _run(self, job: jobs.Job) -> Result:
         try:
             match job:
                 case jobs.Scan():

@@ -86,6 +86,7 @@ class Disk:
     unreadable: bool = False  # Every read fails while this is set.
     false_chunks: float = 0.0  # The fraction of chunks that a Byzantine peer serves with wrong bytes.
     boots: int = 0
+    marker_id: str = ""  # of the bucket that this peer has used
     # Each artifact's spare: an old version that is kept as a delta base.
     previous: dict[ArtifactKey, Manifest] = field(default_factory=dict)
     _by_root: dict[bytes, dict[tuple[ArtifactKey, int], Holding]] = field(default_factory=dict)

@@ -23,7 +23,7 @@ from ringgossip.bucket.worker import Worker
 from ringgossip.collecting.ledger import GameLedger
 from ringgossip.content.chunks import hash_bytes
 from ringgossip.content.manifest import Manifest
-from ringgossip.content.record import Record
+from ringgossip.content.record import Life, Record
 from ringgossip.errors import StoreError
 from ringgossip.protocol.bucket import jobs
 from ringgossip.protocol.bucket.jobs import Cause, Failed, Uploaded
@@ -637,3 +637,33 @@ def test_script_restores_intact_pages_with_a_warning(
 
 def test_script_accepts_what_publish_accepts() -> None:
     assert (restore.BROKEN_RULE, restore.MAX_CHECKED) == (BROKEN_RULE, CHECK_UP_TO)
+
+
+def test_offloaded_version_is_spared_and_found_behind_a_long_history(folder: Path, tmp_path: Path) -> None:
+    writer, reader = pair(folder, tmp_path)
+    writer.publish(b"final", "final.pt", "models")
+    offloaded = writer.publish(b"final", "final.pt", "models", life=Life(offloaded=True))
+    for number in range(35):
+        last = writer.publish(b"%d" % number, "final.pt", "models")
+    assert offloaded in reader.newest(last, history=True).records
+    writer.worker.run(jobs.Prune(last, expired=False))
+    assert writer.bases() == [1, 36, 37]
+    writer.worker.run(jobs.Prune(last, expired=True))
+    assert writer.bases() == [1] and reader.fetch(offloaded) == b"final"
+
+
+def test_prune_leaves_what_this_cluster_did_not_sign(folder: Path, tmp_path: Path) -> None:
+    writer, _ = pair(folder, tmp_path)
+    first, last = (writer.publish(data, "best.pt", "models") for data in (b"theirs", b"ours"))
+    worker = Worker(writer.backend, "alice", writer, tmp_path, lambda one, _: "no" if one == first else None)
+    worker.run(jobs.Prune(last, expired=True))
+    assert writer.bases() == [1]
+
+
+def test_expired_log_is_pruned_and_goes_up_whole_if_it_grows_again(folder: Path, tmp_path: Path) -> None:
+    writer, reader = pair(folder, tmp_path)
+    for lines in (1, 2):
+        last = writer.publish(b"line\n" * lines, "run.log", "files")
+    writer.worker.run(jobs.Prune(last, expired=True))
+    assert writer.keys("files") == writer.keys("patches") == []
+    assert reader.fetch(writer.publish(b"line\n" * 3, "run.log", "files")) == b"line\n" * 3

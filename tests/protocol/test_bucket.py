@@ -633,7 +633,8 @@ def test_another_writer_takes_over_from_one_whose_keys_fail() -> None:
 def test_objects_that_vanish_are_uploaded_again() -> None:
     world = started(spec("a", KEYS), spec("b"))
     record = publish(world, 1, "models", "net.pt")
-    bucket_of(world).objects.clear()
+    for key in [key for key in bucket_of(world).objects if not key.startswith(layout.IDENTITY)]:
+        bucket_of(world).delete(key)
     world.run(1400.0)
     assert bucket_of(world).has(record)
 
@@ -645,6 +646,39 @@ def test_deleted_files_whose_records_remain_are_uploaded_again() -> None:
         del bucket_of(world).objects[layout.file_key(record)]
     world.run(610.0)
     assert all(map(bucket_of(world).has, records))
+
+
+def test_unmounted_bucket_counts_for_nobody_until_it_is_back() -> None:
+    world = started(spec("a", KEYS), spec("b"))
+    old = publish(world, 1, "models", "old.pt")
+    bucket_of(world).is_unmounted = True
+    new = publish(world, 1, "models", "new.pt")
+    assert receipt(world, 1, old) == receipt(world, 1, new) == ("a",)
+    assert "its marker is gone" in core(world, 0).query.bucket(world.now).problem
+    bucket_of(world).is_unmounted = False
+    world.run(40.0)
+    assert receipt(world, 1, old) == receipt(world, 1, new) == ("(bucket)", "a")
+
+
+def test_one_folder_at_two_paths_is_one_bucket() -> None:
+    world = started(spec("a", Bucket(url="file:///nas")), spec("b", Bucket(url="file:///mnt/nas")))
+    assert core(world, 0).query.bucket(world.now).writers == ("a", "b")
+
+
+def test_slow_bucket_always_has_a_checkpoint_and_is_still_pruned() -> None:
+    rules = RuleSettings(
+        bucket=replace(KEYS, prune=True), retention=(RetentionRule(kind="models", newest=1),)
+    )
+    world = started(PeerSpec("a", rules=rules), spec("b"))
+    records, bucket = [publish(world, 0, "models", "0.pt")], bucket_of(world)
+    bucket.bytes_per_second = MB / 100
+    for number in range(1, 20):
+        records.append(publish(world, 0, "models", f"{number}.pt", wait=40.0))
+        ended = {layout.Stored.parse(key).key_hash for key in bucket.objects if key.endswith(".withdrawn")}
+        assert any(bucket.has(one) and one.key.hash not in ended for one in records)
+    assert not bucket.has(records[0])
+    world.run(800.0)
+    assert list(filter(bucket.has, records)) == records[-1:]
 
 
 def test_outage_fault_ends() -> None:

@@ -609,12 +609,13 @@ def test_unauthenticated_traffic_is_refused_and_counted() -> None:
 # --- the bucket -----------------------------------------------------------------------------------
 
 
-def test_bucket_outage_delays_uploads_until_it_ends() -> None:
+@pytest.mark.parametrize("fault", ["bucket_outage", "bucket_unmounted"])
+def test_bucket_outage_delays_uploads_until_it_ends(fault: str) -> None:
     rules = RuleSettings(bucket=Bucket(url="s3://bucket"))
     world = World([PeerSpec("writer", rules=rules), PeerSpec("other")], seed=1)
     world.start()
     world.run(15.0)
-    begin(world, "bucket_outage", seconds=20.0)
+    begin(world, fault, seconds=20.0)
     world.publish(0, "models", "net.pt")
     world.run(19.0)
     bucket = world.nodes[0].shared.bucket

@@ -49,12 +49,13 @@ class Access:
         self.writing = Health()
         self.running: dict[int, tuple[Job, float]] = {}  # ticket -> (job, start time)
         self._ticket = 0
+        self.is_foreign = False  # from a job that missed our marker, until a scan finds it
         self._faults: dict[bytes, tuple[str, float]] = {}  # key hash -> (what is wrong with it, since when)
 
     @property
     def mode(self) -> str:
         """The mode to advertise; empty until the bucket has answered once."""
-        if not self.reading.is_advertised:
+        if self.is_foreign or not self.reading.is_advertised:
             return FAILS if self.reading.has_worked else ""
         return WRITES if self.writing.is_advertised else READS
 
@@ -70,9 +71,14 @@ class Access:
 
     def done(self, job: Job, result: Result, now: float) -> Out:
         """Update the health of reading or writing with the result of a job."""
-        if isinstance(job, Prune | Rebase):
-            return []  # Keys that may not delete, or a base that times out, must not stop patches.
         health = self.writing if isinstance(job, Announce | Upload) else self.reading
+        if isinstance(result, Failed) and result.is_foreign:
+            health, self.is_foreign, self.writing.works = self.reading, True, False
+            health.failed_job = Scan
+        elif isinstance(job, Scan) and not isinstance(result, Failed):
+            self.is_foreign = False
+        elif isinstance(job, Prune | Rebase):
+            return []  # Keys that may not delete, or a base that times out, must not stop patches.
         is_probe, before = isinstance(job, Scan | Announce), health.problem
         if isinstance(result, Failed) and (result.cause is Cause.BUCKET or is_probe):
             if health.works or is_probe:  # Jobs that ran at the same time count as one failure.

@@ -93,14 +93,15 @@ class BucketMachine:
                 self._auditor.start(now)
 
     def ability(self) -> str:
-        """Return the word that advertises our access; empty until the bucket has answered."""
+        """Return the words that advertise our access; empty until the bucket has answered."""
         settings, mode = self._settings, self.access.mode
         if settings is None or not mode or not self.first_read.is_scanned:
             return ""
         if mode == WRITES and not self.first_read.is_loaded:
             mode = READS  # We can fetch what we have read, but do not know yet what the bucket lacks.
         kinds = settings.stored_kinds
-        return ability(bucket_id(settings.url, self._name), mode, kinds, self._rules.facts().abilities)
+        marker, others = self.discovery.marker, self._rules.facts().abilities
+        return ability(bucket_id(settings.url, self._name, marker), marker, mode, kinds, others)
 
     def drain(self, now: float, own_only: bool = False) -> Out:
         """Upload what we hold, or only what we published, at once, and audit what the drain relies on."""
@@ -277,6 +278,8 @@ class BucketMachine:
         job, _ = self.access.running.pop(ticket)
         was_loading = self.is_loading()
         out = self.access.done(job, result, now)
+        if self.access.is_foreign:
+            out += self.discovery.found_foreign()
         if was_loading and not self.is_loading():
             out.append(BucketProgressed())
         match job:

@@ -73,6 +73,7 @@ class Discovery:
         self._orders = orders
         self._rng = context.rng
         self.first_read = first_read
+        self.marker = ""  # the id of the bucket, from the last scan
         self._scan_at = self._announce_at = self._list_at = NEVER
         self._scan_began = self._scanned_at = -NEVER
         self._alone = Backoff(_FIRST_RESCAN, SCAN_INTERVAL)
@@ -105,6 +106,9 @@ class Discovery:
             return []
         self._scanned_at = now
         delay = self._alone.failed() if len(self._membership.alive()) <= 1 else SCAN_INTERVAL
+        if result.is_own_marker and not self.marker:
+            delay = _FIRST_RESCAN  # Another node may have created one at the same time.
+        self.marker = result.marker
         self._scan_at = now + delay * max(1.0, result.requests / _SCAN_REQUESTS) * (
             1 + self._rng.random() / 10
         )
@@ -130,6 +134,12 @@ class Discovery:
             *self._outdated([*outdated, *result.readable]),
             *self.first_read.scanned(unread, now),
         ]
+
+    def found_foreign(self) -> Out:
+        """Count nothing as stored any longer, unless another member still sees the right bucket."""
+        if any(peer != self._membership.me for peer in self._holders.readers()):
+            return []
+        return self._replace((), NEVER, True)
 
     def _is_new(self, entry: bytes) -> bool:
         """Return whether a stored version may replace the catalog's. This reads no archived record."""

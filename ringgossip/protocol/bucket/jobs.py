@@ -139,6 +139,8 @@ class Scanned:
     members: tuple[tuple[bytes, bytes], ...]  # (metadata, certificate), the most recently written first
     requests: int
     readable: tuple[bytes, ...] = ()  # key hashes of the artifacts whose unreadable object can be read again
+    marker: str = ""  # the id of the bucket, if it has one
+    is_own_marker: bool = False  # This run of the peer created it.
 
 
 @frozen
@@ -196,6 +198,7 @@ class Failed:
 
     cause: Cause
     reason: str
+    is_foreign: bool = False  # The bucket answers, but its marker is gone or is not ours.
 
 
 Result = Scanned | Names | Described | Uploaded | Manifest | Progress | int | Failed | None

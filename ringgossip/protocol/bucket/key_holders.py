@@ -5,6 +5,8 @@ writes), `r` (reads) or `-` (the bucket fails for it), and KINDS is a bit mask o
 Every peer ranks these members the same way from their metadata, so no election is needed; when a node dies or
 loses access, its artifacts pass to the next one.
 
+`marker:ID` says which bucket that is. Releases before 0.5.0 know only the ID in the first word.
+
 Token nodes run on other people's machines. They count only while no enrolled member can do the job, so that a
 false claim cannot stop uploads.
 """
@@ -26,15 +28,17 @@ WRITES, READS, FAILS = "w", "r", "-"
 _WORD: Final = re.compile(r"bucket:([0-9a-f]{8}):([wr-]):([0-9a-f]{1,8})")
 
 
-def bucket_id(url: str, node: str) -> str:
-    """Return the id by which nodes recognise one bucket. Equal paths on two machines may be two disks."""
+def bucket_id(url: str, node: str, marker: str) -> str:
+    """Return the id that older releases compare. Equal paths on two machines may be two disks."""
+    if marker and url.startswith("file:"):
+        return marker[:8]
     return hash_bytes(f"{url.rstrip('/')} {node if url.startswith('file:') else ''}".encode())[:4].hex()
 
 
-def ability(id_: str, mode: str, kinds: Iterable[str], abilities: Iterable[str]) -> str:
-    """Return the word that advertises our access, given our other abilities."""
+def ability(id_: str, marker: str, mode: str, kinds: Iterable[str], abilities: Iterable[str]) -> str:
+    """Return the words that advertise our access, separated by a space, given our other abilities."""
     mask = sum(1 << bit for bit, kind in enumerate(kinds_of(abilities)) if kind in kinds)
-    return f"bucket:{id_}:{mode}:{mask:x}"
+    return f"bucket:{id_}:{mode}:{mask:x}" + (marker and f" marker:{marker[:8]}")
 
 
 class _Access(NamedTuple):
@@ -42,6 +46,10 @@ class _Access(NamedTuple):
     mode: str
     kinds: tuple[str, ...]
     joined: bool
+    marker: str
+
+    def is_same_bucket(self, other: "_Access") -> bool:
+        return self.marker == other.marker if self.marker and other.marker else self.bucket == other.bucket
 
 
 def _access_of(abilities: frozenset[str]) -> _Access | None:
@@ -49,7 +57,8 @@ def _access_of(abilities: frozenset[str]) -> _Access | None:
         if found := _WORD.fullmatch(word):
             mask = int(found[3], 16)
             kinds = tuple(kind for bit, kind in enumerate(kinds_of(abilities)) if mask >> bit & 1)
-            return _Access(found[1], found[2], kinds, JOINED in abilities)
+            marker = min((one for one in abilities if one.startswith("marker:")), default="")
+            return _Access(found[1], found[2], kinds, JOINED in abilities, marker)
     return None
 
 
@@ -75,11 +84,13 @@ class KeyHolders:
         else:
             self._all[peer] = access
         best = min(
-            self._all.values(), key=lambda one: (one.joined, one.mode != WRITES, one.bucket), default=None
+            self._all.values(),
+            key=lambda one: (one.joined, one.mode != WRITES, one.bucket, one.marker),
+            default=None,
         )
         followed = self._all.get(self._membership.me, best)
         self.ours = {
-            peer: one for peer, one in sorted(self._all.items()) if followed and one.bucket == followed.bucket
+            peer: one for peer, one in sorted(self._all.items()) if followed and one.is_same_bucket(followed)
         }
         self._able.clear()
         return True

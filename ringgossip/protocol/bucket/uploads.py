@@ -26,7 +26,8 @@ from ringgossip.protocol.bucket.claims import Claims
 from ringgossip.protocol.bucket.contents import Contents
 from ringgossip.protocol.bucket.discovery import Discovery
 from ringgossip.protocol.bucket.jobs import Cause, Failed, Head, Prune, Rebase, Upload, Uploaded
-from ringgossip.protocol.bucket.pruning import MIN_BASES, bases_to_leave
+from ringgossip.protocol.bucket.pruning import MIN_BASES, bases_to_leave, goes_at_expiry
+from ringgossip.protocol.bucket.successors import Successors
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, Out
 from ringgossip.protocol.membership.node_metadata import EPOCHS
@@ -92,6 +93,8 @@ class Uploads:
         self._claims = claims
         self._membership = context.membership
         self._pending: dict[bytes, _Pending] = {}  # by key hash
+        self._successors = Successors(context.catalog, contents)
+        self._deferred: dict[bytes, None] = {}  # key hashes of the withdrawals that wait for a successor
         self._deadlines = Deadlines()
         self._ready: dict[str, dict[bytes, None]] = {kind: {} for kind in kinds_by_rank()}
         self._running: dict[bytes, Upload | Prune] = {}
@@ -109,6 +112,7 @@ class Uploads:
     def changed(self, record: Record, now: float, urgent: bool = False) -> None:
         """Check an artifact, because its record, our copy or the bucket's has changed."""
         key_hash = record.key.hash
+        self._successors.changed(record)
         if self._placement.draining:  # Not for other nodes' new versions, or a drain might never end.
             urgent = urgent or record.origin == self._name or key_hash in self._discovery.damaged
         is_ours = record.origin == self._name or bool(self._versions.predecessors_of(record.key))
@@ -124,6 +128,8 @@ class Uploads:
             pending.since, pending.attempts = now, 0
         if pending is not None or self._is_incomplete(record):
             self.changed(record, now)
+        while self._deferred:
+            self._deadlines.set(("", self._deferred.popitem()[0]), now)
 
     def hurry_if_ours(self, record: Record, now: float) -> bool:
         """Hurry a version if this node has yet to upload it, or may have to; return whether that is so."""
@@ -164,7 +170,7 @@ class Uploads:
     def _has_excess(self, key_hash: bytes, bases: int) -> bool:
         """Return whether the bucket has more whole copies of an artifact than pruning leaves."""
         if (archived := self._catalog.archive.find(key_hash)) is not None:
-            return bases > 0 and not KINDS[archived.kind].live and self._catalog.has_expired(archived)
+            return bases > 0 and goes_at_expiry(archived.kind) and self._catalog.has_expired(archived)
         record = self._catalog.in_memory(key_hash)
         return record is not None and bases > (0 if self._is_expired(record) else bases_to_leave(record))
 
@@ -196,7 +202,9 @@ class Uploads:
             out += self._failed(job, result, now)
         self._versions.release(record)
         self.changed(record, now)
-        return out + self._decide(key_hash, now)  # at once, so that a drain sees what is left
+        for one in (key_hash, *self._deferred):
+            out += self._decide(one, now)  # at once, so that a drain sees what is left
+        return out
 
     def _may_rebase(self, key_hash: bytes, now: float) -> bool:
         """Return whether to begin a new base now. If not, the next patch asks again."""
@@ -214,7 +222,7 @@ class Uploads:
             return self._discovery.found_damaged(record, failed.reason, now)
         # A user's file that was overwritten during its upload is no fault: the next version follows.
         is_replaced = not record.withdrawn and record not in self._versions.held(record.key)
-        if isinstance(job, Upload) and (failed.cause is Cause.BUCKET or is_replaced):
+        if failed.is_foreign or (isinstance(job, Upload) and (failed.cause is Cause.BUCKET or is_replaced)):
             return []
         if isinstance(job, Upload) and (pending := self._pending.get(key_hash)) is not None:
             pending.attempts += 1
@@ -229,7 +237,7 @@ class Uploads:
         return self._me in self._holders.writers()
 
     def _is_expired(self, record: Record) -> bool:
-        return not KINDS[record.kind].live and self._catalog.unlisted(record) == "expired"
+        return goes_at_expiry(record.kind) and self._catalog.unlisted(record) == "expired"
 
     def _forget(self, key: ArtifactKey) -> None:
         self._pending.pop(key.hash, None)
@@ -302,6 +310,10 @@ class Uploads:
         self._ready[newest.kind].pop(key_hash, None)
         if key_hash in self._running:
             return []
+        if lacking.withdrawn and self._me in writers and self._successors.are_missing(lacking):
+            self._deferred[key_hash] = None
+            self._deadlines.set(("", key_hash), now + _RECHECK.delay(1))
+            return []
         record, out = self._uploadable(lacking), Out()
         is_earlier = record is not None and self._is_earlier(record)
         if is_earlier and self._contents.described(key_hash) is None and not pending.attempts:
@@ -369,7 +381,7 @@ class Uploads:
                 newest = self._catalog.with_key_hash(key_hash)
                 lacking = None if newest is None else self._lacking(newest)
                 record = None if lacking is None else self._uploadable(lacking)
-                if record is None:
+                if record is None or (record.withdrawn and self._successors.are_missing(record)):
                     out += self._decide(key_hash, now)
                     ready.pop(key_hash, None)
                 elif self._has_slot(record):
@@ -416,7 +428,8 @@ class Uploads:
             return []
         if self._holders.ranked(newest, writes=True)[:1] != [self._me]:
             return []
-        if self._is_expired(newest) and self._is_caught_up():  # Else its author may have pinned it since.
+        is_over = self._is_expired(newest) and not self._successors.are_missing(newest)
+        if is_over and self._is_caught_up():  # Else its author may have pinned it since.
             return self._run(Prune(newest, expired=True), now)
         # A database that changes every minute is rarely stored in its newest version.
         stored = newest if entry == entry_of(newest) else self._stored.get(key_hash)
@@ -426,7 +439,9 @@ class Uploads:
         return []
 
     def _run(self, job: Upload | Rebase | Prune, now: float) -> Out:
-        if isinstance(job, Rebase) or (isinstance(job, Prune) and KINDS[job.record.kind].live):
+        if isinstance(job, Rebase) or (
+            isinstance(job, Prune) and KINDS[job.record.kind].live and not job.expired
+        ):
             self._beside[job.record.key.hash] = job
         else:
             self._running[job.record.key.hash] = job

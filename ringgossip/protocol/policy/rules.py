@@ -185,7 +185,7 @@ class Rules:
         me = self.myself()
         kinds = kinds_of(self._facts.abilities)
         refuses = refusals(me, kinds, self.settings.disk)
-        words = {self.bucket_ability, LEAVING if self.is_leaving else ""} - {""}
+        words = {*self.bucket_ability.split(), LEAVING if self.is_leaving else ""} - {""}
         return replace(
             self._facts,
             state=self.settings.state,

@@ -351,7 +351,7 @@ class _Drawing:
 
     def _outage(self, seconds: int = 10) -> None:
         if any("bucket" in peer for peer in self._peers):
-            self._fault("bucket_outage", {"seconds": seconds})
+            self._fault("bucket_unmounted" if int(self._now) % 2 else "bucket_outage", {"seconds": seconds})
 
     def _fail_over(self) -> None:
         """Lose a trainer. The other one goes on, perhaps while the bucket is out of reach."""

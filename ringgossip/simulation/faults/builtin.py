@@ -237,6 +237,19 @@ class BucketOutage(Fault):
 
 
 @dataclass(frozen=True, slots=True)
+class BucketUnmounted(Fault):
+    """The peers that have used the bucket find it empty, without its marker. What they write is lost."""
+
+    seconds: float | None = 60.0
+
+    def begin(self, world: World) -> End:
+        def put(active: "list[BucketUnmounted]") -> None:
+            world.nodes[0].shared.bucket.is_unmounted = bool(active)
+
+        return world.faults.overlap("mount", 0, self, put)
+
+
+@dataclass(frozen=True, slots=True)
 class BitRot(Fault):
     """One stored chunk is silently corrupted. `chance` (0 to 1) selects the chunk."""
 

@@ -1,0 +1,72 @@
+"""The rule that a name ends in the bucket only after what replaces it is stored there.
+
+Members may have the newer checkpoints of a series, or a file's new name, long before a slow bucket does. If
+the old name were withdrawn or pruned there first, a cluster that starts from the bucket would have neither.
+"""
+
+from collections.abc import Iterator
+from typing import Final
+
+from ringgossip.content.catalog import Catalog
+from ringgossip.content.record import Record
+from ringgossip.content.sidecars import is_bundle, subject_of
+from ringgossip.protocol.bucket.contents import Contents
+
+_SLACK: Final = 1000  # changes of the catalog, beyond its size, until the index is dropped
+
+
+class Successors:
+    """Finds the ends that must wait."""
+
+    def __init__(self, catalog: Catalog, contents: Contents) -> None:
+        self._catalog = catalog
+        self._contents = contents
+        # Series or root -> key hashes. Built on demand; it may name records that have changed since.
+        self._index: dict[int | bytes, list[bytes]] = {}
+        self._changes_left = 0
+
+    def changed(self, record: Record) -> None:
+        """Handle a record that may be new in the catalog."""
+        self._changes_left -= 1
+        if self._changes_left > 0:
+            self._add(record)
+        else:
+            self._index.clear()
+
+    def are_missing(self, end: Record) -> bool:
+        """Return whether a record ends a name in favour of others, none of which the bucket has yet."""
+        catalog = self._catalog
+        if is_bundle(end) and catalog.unlisted(end):  # Sidecars stay with their file.
+            end = catalog.get(end.key._replace(name=subject_of(end.name))) or end
+        is_renamed = catalog.is_renamed(end)
+        if not (is_renamed or catalog.is_counted_out(end)):
+            return False
+        is_awaited = False
+        for one in self._group(end.root if is_renamed else end.series):
+            is_own = one.origin == end.origin
+            if one.kind != end.kind or is_bundle(one):
+                continue
+            stored = self._contents.sequence(one.key)
+            has_content = one.life.since < stored <= one.sequence - one.withdrawn
+            if catalog.unlisted(one):
+                # A bucket that never catches up has only expired names. The last one to expire stays.
+                if has_content and is_own and one.stamp > end.stamp and catalog.is_counted_out(one):
+                    return False
+            elif is_own if is_renamed else (is_own or one.life.newest) and not one.life.pinned:
+                if self._contents.has(one) if is_renamed else has_content:
+                    return False
+                is_awaited = True
+        return is_awaited
+
+    def _add(self, record: Record) -> None:
+        for label in (record.series, record.root) if record.series else (record.root,):
+            self._index.setdefault(label, []).append(record.key.hash)
+
+    def _group(self, label: int | bytes) -> Iterator[Record]:
+        """Yield the records of a series, or with a root; the most recently changed first."""
+        if not self._index:
+            for record in self._catalog.records():
+                self._add(record)
+            self._changes_left = len(self._index) + _SLACK
+        records = map(self._catalog.in_memory, reversed(self._index.get(label, ())))
+        return (one for one in records if one is not None and label in (one.series, one.root))
