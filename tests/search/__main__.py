@@ -1,0 +1,146 @@
+"""Search for faults with random stories on real peers, in virtual time.
+
+    python -m tests.search 1..1000 --jobs 2
+    python -m tests.search 17 --shrink > story.yaml
+    python -m tests.search story.yaml --verbose
+
+A seed always gives the same story, but the peers' own randomness differs from run to run.
+"""
+
+import argparse
+import gc
+import logging
+import math
+import multiprocessing
+import sys
+import time
+from collections import Counter
+from functools import partial
+from pathlib import Path
+
+import yaml
+
+from ringgossip._base.log import log
+from ringgossip.simulation.debugging import Budget
+from ringgossip.simulation.explore.drawing import Data
+from ringgossip.simulation.explore.search import simplest, story_text
+from tests.search.drawing import draw
+from tests.search.expected import known_fault
+from tests.search.oracle import Finding
+from tests.search.playing import Play
+
+LONG_RUN = 300  # stories, which must reach each of these situations
+SITUATIONS = (
+    *(f"saved {how}" for how in ("slowly", "by rename", "and died")),
+    *(f"read {what}" for what in (".db", ".jsonl", ".log", ".pth", ".sha256", "latest", "a folder")),
+    *(f"{command} vouched" for command in ("drain", "stop", "offload", "pin")),
+    "checkpoint rotated",
+    "file added to an old checkpoint",
+    "run copied",
+    "name reused after offload",
+    "delivery taken",
+    "rolled back",
+    "drain failed",
+    "several left at once",
+    "peer killed",
+    "machine replaced",
+    "disk restored",
+    "games collected",
+    "bucket unmounted",
+    "only the bucket has it",
+    "status named what is missing",
+)
+
+
+def play(story: Data, seed: int) -> tuple[list[Finding], set[str]]:
+    """Return the unexpected findings of a story, and the situations and known faults that it reached."""
+    run = Play(story, seed)
+    known = {finding: known_fault(story, finding) for finding in run.run()}
+    reached = {*+run.history.reached, *(f"expected: {name}" for name in known.values() if name)}
+    unexpected = [finding for finding, name in known.items() if not name]
+    if unexpected and log.isEnabledFor(logging.INFO):
+        print("\n".join(f"{seed}: {line}" for line in run.lines), file=sys.stderr)
+    return unexpected, reached
+
+
+def shrunk(story: Data, seed: int, findings: list[Finding]) -> tuple[Data, list[Finding]]:
+    """Return the simplest story found that has the first of these faults, and its findings."""
+    budget = Budget(seconds=120)
+
+    def fails(candidate: Data) -> bool:
+        nonlocal findings
+        same = (
+            []
+            if budget.spent()
+            else [one for one in play(candidate, seed)[0] if one.fault == findings[0].fault]
+        )
+        findings = same or findings
+        return bool(same)
+
+    return simplest(story, fails), findings
+
+
+def _try(options: argparse.Namespace, end: float, source: int | Path) -> set[str]:
+    """Play a seed or a file unless the time is over, and print the story if it fails."""
+    if time.time() > end:
+        return set()
+    story, seed = (
+        (draw(source), source) if isinstance(source, int) else (yaml.safe_load(source.read_text()), 0)
+    )
+    findings, reached = play(story := {"faults": []} | story, seed)
+    if findings:
+        if options.shrink:
+            story, findings = shrunk(story, seed, findings)
+        lines = [f"{source}: {one.fault}: {one.name} on {one.machine} {one.detail}" for one in findings]
+        print("# " + "\n".join(lines).replace("\n", "\n# "), story_text(story), sep="\n", flush=True)
+    return reached | {"played", *["failed"] * bool(findings)}
+
+
+def _sources(text: str) -> list[int | Path]:
+    if Path(text).is_file():
+        return [Path(text)]
+    first, _, last = text.partition("..")
+    if not (first.isdecimal() and (last or first).isdecimal() and int(first) <= int(last or first)):
+        raise argparse.ArgumentTypeError(f"{text} is not a seed, a range such as 1..100, or a file")
+    return list(range(int(first), int(last or first) + 1))
+
+
+def summarize(counts: Counter[str]) -> int:
+    """Print in how many stories each situation arose; return the exit code."""
+    for name in (*SITUATIONS, *sorted(name for name in counts if name.startswith("expected"))):
+        print(f"# {counts[name]:5} {name}")
+    unreached = [name for name in SITUATIONS if not counts[name] and counts["played"] >= LONG_RUN]
+    print(
+        f"# {counts['played']} stories, {counts['failed']} failed",
+        *(f"never: {one}" for one in unreached),
+        sep="; ",
+    )
+    return 1 if counts["failed"] or unreached else 0
+
+
+def main(arguments: list[str]) -> int:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    parser.add_argument("stories", nargs="+", type=_sources, help="SEED, FIRST..LAST, or a story's file")
+    parser.add_argument("--jobs", type=int, default=1, help="processes")
+    parser.add_argument("--seconds", type=float, default=math.inf, help="begin no story after this time")
+    parser.add_argument(
+        "--shrink", action="store_true", help="simplify each failing story, for two minutes at most"
+    )
+    parser.add_argument("--verbose", action="store_true", help="print the events of each failing run")
+    options = parser.parse_args(arguments)
+    if options.verbose:
+        log.setLevel(logging.INFO)
+    attempt = partial(_try, options, time.time() + options.seconds)
+    sources = [source for each in options.stories for source in each]
+    if options.jobs <= 1:
+        results = list(map(attempt, sources))
+    else:
+        with multiprocessing.get_context("fork").Pool(options.jobs) as pool:
+            results = pool.map(attempt, sources, chunksize=1)
+    return summarize(Counter(name for reached in results for name in reached))
+
+
+if __name__ == "__main__":
+    gc.freeze()
+    gc.set_threshold(10_000)
+    sys.exit(main(sys.argv[1:]))

@@ -1,0 +1,74 @@
+"""Known faults of ringgossip. The search counts them, but does not fail for them.
+
+Each has a story in `stories/expected/` that must still show it. When you fix one, delete it here, and move
+its story one folder up.
+"""
+
+from collections.abc import Callable
+from fnmatch import fnmatch
+
+from ringgossip.simulation.explore.drawing import SERIES, Data
+from tests.search.oracle import Finding
+from tests.search.programs import REPORT
+
+
+def _has_step(story: Data, words: str, **wanted: object) -> bool:
+    steps = (item for step in story["workload"] for item in step.items())
+    return any(word in words.split() and wanted.items() <= keys.items() for word, keys in steps)
+
+
+def _has_rule(story: Data, block: str, key: str) -> bool:
+    changes = [step["change"] for step in story["workload"] if "change" in step]
+    return any(rule.get(key) for settings in story["peers"] + changes for rule in settings.get(block, ()))
+
+
+def folder_arrives_file_by_file(story: Data, found: Finding) -> bool:
+    """Without `folders: true`, which no flag can set, the files of a checkpoint travel singly."""
+    return found.fault == "unfinished folder" and {"kind": "models"} in (
+        entry for peer in story["peers"] for entry in peer.get("share", ())
+    )
+
+
+def killed_save_is_published(story: Data, found: Finding) -> bool:
+    """A folder counts as finished when it is quiet, also if its writer died."""
+    name = found.name.removeprefix("old-")
+    return found.fault == "unfinished folder" and _has_step(story, "save publish", name=name, how="and died")
+
+
+def half_rewritten_file_is_published(story: Data, found: Finding) -> bool:
+    """The kind `files` takes every file for a log, also an archive that is being saved."""
+    is_slow = _has_step(story, "save publish", name=REPORT, how="slowly")
+    return (found.fault, found.name) == ("unfinished file", REPORT) and is_slow
+
+
+def renamed_file_stays_under_both_names(story: Data, found: Finding) -> bool:
+    """A rename withdraws the old name, and withdrawn deliveries stay."""
+    return found.fault == "delivered twice" and _has_step(story, "rename", name=found.name)
+
+
+def rotated_checkpoints_pile_up(story: Data, found: Finding) -> bool:
+    """What a trainer deletes stays on other nodes, and `status` does not say so."""
+    return found.fault == "deleted checkpoints pile up" and _has_step(story, "save publish", rotate=2)
+
+
+def new_file_times_expire_the_newest_checkpoint(story: Data, found: Finding) -> bool:
+    """`newest` orders by file times, which a copy or an added file changes."""
+    is_gone = found.fault in ("not listed", "not delivered", "lost after drain") and fnmatch(
+        found.name, SERIES
+    )
+    return is_gone and _has_rule(story, "retention", "newest") and _has_step(story, "evaluate copy_run")
+
+
+EXPECTED: list[Callable[[Data, Finding], bool]] = [
+    folder_arrives_file_by_file,
+    killed_save_is_published,
+    half_rewritten_file_is_published,
+    renamed_file_stays_under_both_names,
+    rotated_checkpoints_pile_up,
+    new_file_times_expire_the_newest_checkpoint,
+]
+
+
+def known_fault(story: Data, found: Finding) -> str | None:
+    """Return the name of the known fault that explains a finding."""
+    return next((explains.__name__ for explains in EXPECTED if explains(story, found)), None)

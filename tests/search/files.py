@@ -1,0 +1,61 @@
+"""Read files as a user would. Each game, line and checkpoint holds a unique label: `<a:best.pth:7>`."""
+
+import os
+import re
+import sqlite3
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+from ringgossip.bucket import restore
+
+_LABEL = re.compile(rb"<[a-z]:[\w./-]+:\d+>")
+
+
+def files_in(top: Path) -> Iterator[Path]:
+    """Yield the files below `top`, or `top` itself, without hidden files and SQLite's journals."""
+    if top.is_file():
+        yield top
+    for folder, folders, names in os.walk(top):
+        folders[:] = [name for name in folders if not name.startswith(".")]
+        for name in names:
+            if not name.startswith(".") and not name.endswith(("-wal", "-shm", "-journal")):
+                yield Path(folder, name)
+
+
+def content(path: Path, mode: str = "immutable=1") -> bytes:
+    """Return the bytes of a file, or the labels in a database's rows; nothing if the file is missing."""
+    try:
+        data = path.read_bytes()
+    except FileNotFoundError:
+        return b""
+    if not data.startswith(restore.SQLITE):
+        return data
+    try:
+        with closing(sqlite3.connect(f"{path.as_uri()}?{mode}", uri=True)) as database:
+            return " ".join(label for (label,) in database.execute("SELECT label FROM games")).encode()
+    except sqlite3.Error as error:
+        return str(error).encode()
+
+
+def labels(data: bytes) -> list[str]:
+    return [label.decode() for label in _LABEL.findall(data)]
+
+
+def labels_in(*tops: Path) -> set[str]:
+    return {label for top in tops for path in files_in(top) for label in labels(content(path))}
+
+
+def labels_in_bucket(bucket: Path) -> set[str]:
+    """Return what the manual's restore without ringgossip can get from a bucket."""
+    found, scratch = labels_in(bucket / "files"), bucket.with_name("restored")
+    for versions in restore.versions(bucket).values():
+        for chain in (restore.chain_of(versions[start:]) for start in range(len(versions))):
+            if len(chain) > 1 and restore.restore(chain, scratch) is None:
+                found |= labels_in(scratch)
+    return found
+
+
+def generation(path: Path) -> int:
+    """Return a number that is higher for content that was written later; 0 if there is none."""
+    return max((int(label[:-1].rpartition(":")[2]) for label in labels_in(path)), default=0)

@@ -1,0 +1,105 @@
+"""What the users of a story know: what they wrote, what they ended, and what commands vouched for."""
+
+import math
+from collections import Counter
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from fnmatch import fnmatch
+
+import trio
+
+from ringgossip.simulation.explore.drawing import Data
+
+# A lifetime that is raised later than this many seconds before its end may have ended on other nodes.
+_NOTICE = 8.0
+
+
+@dataclass
+class Item:
+    """One game, log line or checkpoint file."""
+
+    kind: str
+    saved_at: float
+    names: set[tuple[str, str]]  # each (machine, name) that it has had
+    written_at: float = math.inf  # when a program last finished writing its file
+    is_finished: bool = False
+    is_overwritten: bool = False
+    is_ended: bool = False  # The user withdrew it, or deleted this game.
+    expires_at: float = math.inf  # by `publish --expires`
+    rule_expires_at: float = math.inf  # by `retention:`
+    series: list[Data] = field(default_factory=list)  # the `newest` rules that have applied to it
+    vouchers: set[tuple[str, str]] = field(default_factory=set)  # (command, machine)
+
+
+class History:
+    def __init__(self) -> None:
+        self.items: dict[str, Item] = {}  # by label
+        self.states: set[bytes] = set()  # each finished state of each file
+        self.logs: set[bytes] = set()  # the states of files that grow byte by byte
+        self.reached: Counter[str] = Counter()
+
+    def label(self, machine: str, kind: str, name: str) -> str:
+        """Return the label of a new item."""
+        label = f"<{machine}:{name}:{len(self.items) + 1}>"
+        self.items[label] = Item(kind, trio.current_time(), {(machine, name)})
+        return label
+
+    def named(self, name: str, machine: str | None = None) -> dict[str, Item]:
+        """Return the items that have had this name, on one machine or on any."""
+        return {
+            label: item
+            for label, item in self.items.items()
+            if any(had == name and machine in (None, where) for where, had in item.names)
+        }
+
+    def overwrite(self, machine: str | None, name: str, but: Iterable[str] = ()) -> None:
+        """Note that a name gets other content. That never ends a game."""
+        for label, item in self.named(name, machine).items():
+            if label not in but:
+                item.is_overwritten = item.kind != "games"
+                if any(command == "offload" for command, _ in item.vouchers):
+                    self.reached["name reused after offload"] += 1
+
+    def apply_retention(self, machine: str, rules: list[Data], *, may_extend: bool = False) -> None:
+        """Note the earliest end that these rules allow for each item of a machine."""
+        for item in self.items.values():
+            for name in (name for where, name in item.names if where == machine):
+                ours = [
+                    one for one in rules if one["kind"] == item.kind and fnmatch(name, one.get("match", "*"))
+                ]
+                item.series += [one for one in ours if "newest" in one and one not in item.series]
+                end = item.saved_at + next((one["seconds"] for one in ours if "seconds" in one), math.inf)
+                is_in_time = len(item.names) == 1 and item.rule_expires_at > trio.current_time() + _NOTICE
+                item.rule_expires_at = end if may_extend and is_in_time else min(end, item.rule_expires_at)
+
+    def vouch(self, command: str, machine: str, labels: Iterable[str]) -> None:
+        self.reached[f"{command} vouched"] += bool(labels)
+        for label in labels:
+            self.items[label].vouchers.add((command, machine))
+
+    def counts(self, item: Item) -> bool:
+        """Return whether nothing that the user did or configured may have ended an item."""
+        return item.is_finished and not (item.is_ended or item.is_overwritten or self._may_have_expired(item))
+
+    def is_owed(self, item: Item) -> bool:
+        """Return whether an item must be obtainable, because a command vouched for it."""
+        commands = {command for command, _ in item.vouchers}
+        if not commands or item.is_ended or (item.is_overwritten and "offload" not in commands):
+            return False
+        return item.is_finished and ("pin" in commands or not self._may_have_expired(item))
+
+    def _may_have_expired(self, item: Item) -> bool:
+        if min(item.expires_at, item.rule_expires_at) <= trio.current_time():
+            return True
+        for rule in item.series:
+            later = {
+                (where, name)
+                for other in self.items.values()
+                if other.kind == item.kind and other.written_at >= item.saved_at
+                for where, name in other.names - item.names
+                if fnmatch(name, rule.get("match", "*"))
+                if rule.get("authors") == "all" or where in dict(item.names)
+            }
+            if len(later) >= rule["newest"]:
+                return True
+        return False

@@ -1,0 +1,134 @@
+"""One machine: its disk, its programs, and a real peer that can be stopped and started again."""
+
+import json
+import socket
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from pathlib import Path
+from random import Random
+
+import trio
+
+from ringgossip._base.log import log
+from ringgossip.config import PeerConfig, load_config
+from ringgossip.identity import Address
+from ringgossip.identity.authority import enroll
+from ringgossip.net.ports import Ports, open_tcp
+from ringgossip.node.opening import open_runtime_peer
+from ringgossip.node.peer import Peer
+from ringgossip.simulation.explore.drawing import Data
+from tests.search.files import labels_in
+from tests.search.history import History
+from tests.search.programs import Programs
+from tests.search.virtual_time import Jobs
+
+KINDS = ("models", "games", "files")
+
+
+class ReservedPorts:
+    """A port that stays bound while its peer is down, so that no other process gets its traffic."""
+
+    def __init__(self) -> None:
+        while True:
+            self._tcp, self._udp = socket.socket(), socket.socket(type=socket.SOCK_DGRAM)
+            self._tcp.bind(("127.0.0.1", 0))
+            with suppress(OSError):
+                self._udp.bind(self._tcp.getsockname())
+                break
+            self.close()
+        # This socket never listens, so Linux lets the peer's share its port, and else refuses connections.
+        self._tcp.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        self._udp.setblocking(False)
+        self.address = Address(*self._tcp.getsockname())
+
+    def open(self) -> Ports:
+        with suppress(BlockingIOError):
+            while True:
+                self._udp.recv(1)  # It was sent while the peer was down.
+        return Ports(open_tcp(self.address, "listen"), self._udp.dup(), self.address)
+
+    def close(self) -> None:
+        self._tcp.close()
+        self._udp.close()
+
+
+class Machine:
+    def __init__(self, top: Path, settings: Data, history: History, random: Random) -> None:
+        """`settings` has the keys of node.yaml, without paths and addresses."""
+        self.settings = dict(settings)
+        self.name: str = self.settings.pop("name")
+        self.disk = top / self.name
+        self.data, self.work, self.inbox = (self.disk / name for name in ("data", "work", "in"))
+        self.programs = Programs(self.name, self.work, history)
+        self.peer: Peer | None = None
+        self.jobs = Jobs(random)
+        self.exists = False
+        self.is_leaving = False
+        self.taken: set[str] = set()  # the labels that a program took out of the inbox
+        self.pinned: set[str] = set()  # the artifacts that were ever pinned here
+        self.writing = trio.StrictFIFOLock()  # One program at a time changes `work`.
+        self.operating = trio.StrictFIFOLock()  # One step at a time stops or starts the peer.
+        self.ports = ReservedPorts()
+        self._credentials = enroll(top / "authority", self.name)
+        self._random = random
+
+    def config(self) -> PeerConfig:
+        keys = self.settings | {
+            "cluster": "search",
+            "node": self.name,
+            "data": self.data,
+            "credentials": self._credentials,
+            "listen": str(self.ports.address),
+        }
+        for key, top in (("share", self.work), ("deliver", self.inbox)):
+            keys[key] = [entry | {"folder": top / entry["kind"]} for entry in keys.get(key, ())]
+        if "bucket" in keys:
+            keys["bucket"] = keys["bucket"] | {"url": self.disk.with_name("bucket").as_uri()}
+        (self.disk / "node.yaml").write_text(json.dumps(keys, default=str))
+        return load_config(self.disk / "node.yaml", {})
+
+    def shared(self) -> list[Path]:
+        """Return the files and checkpoint folders that `share:` selects."""
+        return [
+            path
+            for entry in self.settings.get("share", ())
+            for path in (self.work / entry["kind"]).glob(entry.get("match", "*"))
+            if path.suffix != ".tmp" and (path.is_dir() or not entry.get("folders"))
+        ]
+
+    def listed_labels(self) -> set[str]:
+        """Return what the peer holds of listed artifacts."""
+        assert self.peer is not None
+        return labels_in(*(Path(one.path) for one in self.peer.artifacts() if one.path))
+
+    async def run(self, task_status: trio.TaskStatus[None]) -> None:
+        """Run the peer until `stop` is called."""
+        for kind in KINDS:
+            (self.work / kind).mkdir(parents=True, exist_ok=True)
+        self.exists, self.jobs, self._stopped = True, Jobs(self._random), trio.Event()
+        ports = self.ports.open()
+        async with open_runtime_peer(self.config(), embedded=False, ports=ports, executor=self.jobs) as peer:
+            self._is_clean = False
+            try:
+                async with trio.open_nursery() as self._commands:
+                    self.peer = peer
+                    task_status.started()
+                    async with peer.listen(opening=True) as events:
+                        async for event in events:
+                            log.info("%s: %s", self.name, event)
+            finally:
+                self.peer = None
+                await self.jobs.close()
+                await peer.close(graceful=self._is_clean)
+        self._stopped.set()
+
+    def command(self, call: Callable[[Peer], Awaitable[None]]) -> None:
+        """Start a command if the peer runs. It ends with the peer."""
+        if self.peer is not None:
+            self._commands.start_soon(call, self.peer)
+
+    async def stop(self, *, cleanly: bool = False) -> None:
+        if self.peer is not None:
+            self.peer, self._is_clean = None, cleanly
+            self._commands.cancel_scope.cancel()
+            await self._stopped.wait()

@@ -1,0 +1,206 @@
+"""Judge a cluster as its users would: by files, and by what commands answer.
+
+1. What a command vouched for can be obtained, unless the user ended it or a fault destroyed its holders.
+2. Whatever a reader finds was once a finished state of its source, or a prefix of a growing file.
+3. At rest, delivered folders hold what counts, each thing once, and disks hold little that is not listed.
+4. While that is not so, `status` says it.
+"""
+
+import hashlib
+import json
+from collections import Counter
+from collections.abc import Iterator
+from fnmatch import fnmatch
+from pathlib import Path
+from typing import NamedTuple
+
+from ringgossip.simulation.explore.drawing import POINTER, SERIES, Data
+from tests.search.files import content, files_in, labels, labels_in, labels_in_bucket
+from tests.search.history import History
+from tests.search.machine import Machine
+from tests.search.programs import CHECKPOINT, SIDECAR
+
+_MAX_ROTATED = 5  # delivered checkpoints that their trainer has deleted
+_MAX_EXPIRED = 2  # expired names on one disk: a series' last checkpoint, and a pointer's target
+_SPARE_BYTES = 256 * 1024
+
+
+class Finding(NamedTuple):
+    fault: str
+    machine: str
+    name: str  # of the file or checkpoint folder
+    detail: str = ""
+
+
+def is_reported(machine: Machine, finding: Finding) -> bool:
+    """Return whether a problem in a machine's `status` names the finding's file."""
+    return bool(finding.name) and finding.name in json.dumps(machine.peer.status()["problems"])
+
+
+def is_busy(machine: Machine) -> bool:
+    """Return whether a machine's `status` shows that something is wrong or still to come."""
+    return bool(machine.peer.missing) or any(
+        one["severity"] != "note" for one in machine.peer.status()["problems"]
+    )
+
+
+def _rule(machine: Machine, kind: str, name: str) -> Data | None:
+    rules = machine.settings.get("deliver", ())
+    return next((one for one in rules if one["kind"] == kind and fnmatch(name, one.get("match", "*"))), None)
+
+
+class Oracle:
+    def __init__(self, machines: list[Machine], bucket: Path, history: History) -> None:
+        self._machines, self._bucket, self._history = machines, bucket, history
+        self._read: dict[Machine, list[object]] = {}
+
+    @property
+    def living(self) -> list[Machine]:
+        return [machine for machine in self._machines if machine.peer is not None]
+
+    # --- at any time ------------------------------------------------------------------------------
+
+    def read(self, machine: Machine) -> Iterator[Finding]:
+        """Read a machine's delivered files, if any has changed."""
+        paths = [path for path in files_in(machine.inbox) if path.exists()]
+        stamps = [(path, (state := path.stat()).st_ctime_ns, state.st_size) for path in paths]
+        if self._read.get(machine) == stamps:
+            return
+        self._read[machine], history = stamps, self._history
+        for path in paths:
+            data = content(path)
+            is_in_folder = path.name in CHECKPOINT
+            history.reached["read " + ("a folder" if is_in_folder else path.suffix or path.name)] += 1
+            if data not in history.states and not any(log.startswith(data) for log in history.logs):
+                yield Finding("unfinished file", machine.name, path.name, f"{len(data)} bytes")
+            if is_in_folder and any(
+                labels(content(path.with_name(one))) != labels(data) for one in CHECKPOINT
+            ):
+                yield Finding("unfinished folder", machine.name, path.parent.name)
+            model = path.suffix == SIDECAR and self._shares_with("sidecars") and content(path.with_suffix(""))
+            if model and hashlib.sha256(model).hexdigest().encode() != data:
+                yield Finding("sidecar of another model", machine.name, path.stem)
+            if path.name == POINTER and self._shares_with("after") == SERIES and not machine.taken:
+                for target in data.decode().split()[1:]:
+                    if _rule(machine, "models", target) and not any(machine.inbox.rglob(target)):
+                        yield Finding("pointer without its target", machine.name, target)
+
+    def _shares_with(self, key: str) -> object:
+        entries = (entry for machine in self._machines for entry in machine.settings.get("share", ()))
+        return next((entry[key] for entry in entries if key in entry), None)
+
+    # --- at rest ----------------------------------------------------------------------------------
+
+    def judge(self) -> Iterator[Finding]:
+        """Yield what is wrong, or not right yet, after the last step."""
+        yield from self._lost()
+        for machine in self.living:
+            for check in (self._unlisted, self._undelivered, self._surplus, self._uncollected, self._waste):
+                for finding in check(machine):
+                    if is_reported(machine, finding):
+                        self._history.reached["status named what is missing"] += 1
+                    else:
+                        yield finding
+
+    def _lost(self) -> Iterator[Finding]:
+        owed = {label for label, item in self._history.items.items() if self._history.is_owed(item)}
+        for machine in self.living:
+            owed -= labels_in(machine.work, machine.data / "replicas") | machine.listed_labels()
+        stored = owed and owed & labels_in_bucket(self._bucket)
+        self._history.reached["only the bucket has it"] += bool(stored)
+        for label in sorted(owed - stored):
+            command, machine = max(self._history.items[label].vouchers)
+            yield Finding(f"lost after {command}", machine, label.split(":")[1], label)
+
+    def _unlisted(self, author: Machine) -> Iterator[Finding]:
+        """Check that every node lists what counts in a machine's shared folders."""
+        listed = [{(one.text, one.sequence): one for one in each.peer.artifacts()} for each in self.living]
+        ours = listed[self.living.index(author)]
+        for key, artifact in ours.items():
+            if not all(key in catalog for catalog in listed):
+                yield Finding("listed only on some nodes", author.name, artifact.name)
+        names = {one.name.partition("/")[0] for one in ours.values()}
+        for path in author.shared():
+            if path.name not in names and self._counting(path):
+                yield Finding("not listed", author.name, path.name)
+
+    def _counting(self, path: Path) -> set[str]:
+        return {label for label in labels_in(path) if self._history.counts(self._history.items[label])}
+
+    def _undelivered(self, machine: Machine) -> Iterator[Finding]:
+        due: list[tuple[str, str, Path]] = []  # kind, name, and a file with the content
+        listed = machine.peer.artifacts()
+        authors = Counter(one.name for one in listed)
+        for one in listed:
+            counts = (
+                authors[one.name] == 1 or one.kind == "games" or (one.kind == "models" and not one.newer_by)
+            )
+            if one.path and one.origin != machine.name and counts:
+                due.append((one.kind, one.name, Path(one.path)))
+        # The catalog may be wrong too, so also compare with the files of names that have only one author.
+        for author in self.living:
+            for path in author.shared() if author is not machine else ():
+                writers = {
+                    where for item in self._history.named(path.name).values() for where, _ in item.names
+                }
+                if len(writers) == 1 and not is_reported(author, Finding("", "", path.name)):
+                    due.append((path.parent.name, path.name, path))
+        # A restored author's games may be an earlier epoch by now, which is kept but not delivered.
+        earlier = (path for one in self.living for path in one.data.glob("replicas/games/*/*@*"))
+        delivered = labels_in(machine.inbox) | (labels_in(*earlier) - machine.listed_labels())
+        for kind, name, path in due:
+            rule = _rule(machine, kind, name)
+            if rule is not None:
+                missing = self._counting(path) - delivered - (machine.taken if rule.get("once") else set())
+                if missing:
+                    yield Finding("not delivered", machine.name, name.partition("/")[0], min(missing))
+
+    def _surplus(self, machine: Machine) -> Iterator[Finding]:
+        """Check that no checkpoint is delivered under two names, and that deleted ones do not pile up."""
+        existing = {path.name for one in self.living for path in one.shared()}
+        found = {
+            path: labels_in(path) for path in (machine.inbox / "models").glob("*") if path.name != POINTER
+        }
+        for path, inside in found.items():
+            twins = [other.name for other in found if other != path and inside and found[other] == inside]
+            if path.name not in existing and existing.intersection(twins):
+                yield Finding("delivered twice", machine.name, path.name, twins[0])
+        authors = {one.name for one in self.living if one.settings.get("share")}
+        rotated = [
+            path
+            for path, inside in found.items()
+            if path.match(SERIES)
+            and path.name not in existing
+            and any(label[1] in authors for label in inside)
+        ]
+        if len(rotated) > _MAX_ROTATED and not any(map(is_busy, self.living)):
+            yield Finding("deleted checkpoints pile up", machine.name, "", f"{len(rotated)} of them")
+
+    def _uncollected(self, machine: Machine) -> Iterator[Finding]:
+        if machine.settings.get("collect"):
+            databases = (machine.data / "collected").glob("*.db")
+            collected = Counter(label for path in databases for label in labels(content(path, "mode=ro")))
+            self._history.reached["games collected"] += bool(collected)
+            for one in machine.peer.artifacts("games"):
+                for path in (machine.data / "replicas/games" / one.origin).glob(f"{one.name}*"):
+                    for label in sorted(self._counting(path)) if one.name.endswith(".db") else ():
+                        if collected[label] != 1:
+                            fault = "collected twice" if collected[label] else "not collected"
+                            yield Finding(fault, machine.name, one.name, label)
+
+    def _waste(self, machine: Machine) -> Iterator[Finding]:
+        known, status = machine.peer.artifacts(unlisted=True), machine.peer.status()
+        expired = {
+            one.name.partition("/")[0]
+            for one in known
+            if one.unlisted == "expired" and one.text not in machine.pinned
+            if (machine.data / "replicas" / one.text).exists()
+        }
+        if len(expired) > _MAX_EXPIRED:
+            yield Finding("expired replicas stay", machine.name, min(expired), f"{len(expired)} of them")
+        folders = ("replicas", "partial", "published", "snapshots", "sidecars", "saved", "damaged")
+        used = sum(path.lstat().st_size for name in folders for path in files_in(machine.data / name))
+        # Rules keep up to three versions, and the manual allows one more for a file that changes.
+        allowed = 4 * sum(one.size for one in known if one.unlisted != "expired") + status["kept"]["bytes"]
+        if used > allowed + _SPARE_BYTES:
+            yield Finding("data folder too large", machine.name, "", f"{used} bytes")

@@ -1,0 +1,139 @@
+"""Play one story on real peers, and collect the oracle's findings."""
+
+import logging
+import os
+import tempfile
+import traceback
+from pathlib import Path
+from random import Random
+
+import trio
+
+from ringgossip._base.clock import monotonic
+from ringgossip._base.log import log
+from ringgossip.identity.authority import create_cluster
+from ringgossip.simulation.explore.drawing import Data
+from tests.search import virtual_time
+from tests.search.history import History
+from tests.search.machine import Machine
+from tests.search.oracle import Finding, Oracle, is_busy
+from tests.search.steps import Steps
+
+_READ_INTERVAL = 1.0
+_QUIET = 30  # seconds after the last step in which a late deletion can still happen
+_JUDGE_INTERVAL = 15
+_MAX_SILENCE = 90  # seconds in which `status` must show that a delivery is missing
+_DEADLINE = 240
+_COLLECTOR_POLLS = 60  # The collector is a process, so it needs real time: half a second for each poll.
+_MEMORY = "/dev/shm"  # Syncs cost nothing there.
+# Waiting does not undo these, so the story ends without it.
+_FINAL = ("delivered twice", "deleted checkpoints pile up")
+
+
+class Play(logging.Handler):
+    """One run of a story. An exception that a peer logs is a finding too."""
+
+    def __init__(self, story: Data, seed: int = 0) -> None:
+        super().__init__()
+        self.story, self.history = story, History()
+        self.lines: list[str] = []  # what was logged
+        self._random = Random(seed)
+        self._findings: list[Finding] = []
+
+    def emit(self, record: logging.LogRecord) -> None:
+        self.lines.append(f"{monotonic():7.2f} {record.getMessage()}")
+        if record.exc_info:
+            self._findings.append(Finding("exception", "", "", self.format(record)))
+
+    def run(self) -> list[Finding]:
+        """Return one finding for each fault and name."""
+        log.addHandler(self)
+        with tempfile.TemporaryDirectory(
+            prefix="ringgossip-search-", dir=_MEMORY if os.access(_MEMORY, os.W_OK) else None
+        ) as name:
+            top = Path(name).resolve()
+            create_cluster(top / "authority", "search")
+            self._bucket = top / "bucket"
+            self._bucket.mkdir()
+            machines = [
+                Machine(top, settings, self.history, self._random) for settings in self.story["peers"]
+            ]
+            self._machines = {machine.name: machine for machine in machines}
+            self._oracle = Oracle(machines, self._bucket, self.history)
+            try:
+                virtual_time.run(self._play, self._clock_offset())
+            except Exception:
+                self._findings.append(Finding("exception", "", "", traceback.format_exc()))
+            finally:
+                log.removeHandler(self)
+                for machine in machines:
+                    machine.ports.close()
+        return list({(one.fault, one.name): one for one in reversed(self._findings)}.values())
+
+    def _clock_offset(self) -> float:
+        """Return how far the virtual wall clock is ahead of the kernel's.
+
+        A file's ctime cannot be set, and a peer takes one after the mtime as the sign of a rename. So only a
+        clock that is behind shows renames, and only one that is ahead suits programs that write in pieces.
+        """
+        ways = {keys.get("how") for step in self.story["workload"] for keys in step.values()}
+        return 3600.0 if ways & {"slowly", "and died"} else -3600.0
+
+    async def _play(self) -> None:
+        script = [item for step in self.story["workload"] + self.story["faults"] for item in step.items()]
+        successors = {keys.get("successor") for _, keys in script}
+        async with trio.open_nursery() as peers:
+            for machine in self._machines.values():
+                machine.settings["seeds"] = [str(one.ports.address) for one in self._machines.values()]
+                if machine.name not in successors:
+                    await peers.start(machine.run)
+            peers.start_soon(self._read)
+            steps = Steps(self._machines, self._bucket, self.history, peers)
+            async with trio.open_nursery() as users:
+                for word, keys in sorted(script, key=lambda step: step[1]["at"]):
+                    await trio.sleep_until(max(keys["at"], trio.current_time() + 0.001))
+                    log.info("step: %s %s", word, keys)
+                    for machine in self._machines.values():
+                        if keys["by"] in (machine.name, "all"):
+                            users.start_soon(getattr(steps, word), machine, keys)
+            await self._await_rest()
+            for machine in self._oracle.living:
+                log.info(
+                    "%s at the end: %s %s",
+                    machine.name,
+                    machine.peer.artifacts(unlisted=True),
+                    [machine.peer.status()[key] for key in ("problems", "collected")],
+                )
+                await machine.stop()
+            peers.cancel_scope.cancel()
+
+    async def _read(self) -> None:
+        while True:
+            await trio.sleep(_READ_INTERVAL)
+            for machine in self._machines.values():
+                self._findings += self._oracle.read(machine)
+
+    async def _await_rest(self) -> None:
+        end, polls = trio.current_time() + _DEADLINE, 0
+        silent_since: dict[Finding, float] = {}
+        await trio.sleep(_QUIET)
+        while True:
+            wrong, now = list(self._oracle.judge()), trio.current_time()
+            is_silent = not any(map(is_busy, self._oracle.living))
+            overdue = [
+                one for one, since in silent_since.items() if now - since > _MAX_SILENCE and one not in wrong
+            ]
+            self._findings += [one._replace(fault="late, and status was silent") for one in overdue]
+            silent_since = {
+                one: silent_since.get(one, now) for one in wrong if is_silent and one.fault == "not delivered"
+            }
+            if now >= end or all(one.fault in _FINAL for one in wrong):
+                self._findings += wrong
+                return
+            if (
+                any(one.fault == "not collected" for one in wrong)
+                and (polls := polls + 1) <= _COLLECTOR_POLLS
+            ):
+                await virtual_time.real_sleep(0.5)
+            else:
+                await trio.sleep(_JUDGE_INTERVAL)

@@ -1,0 +1,160 @@
+"""The programs of one machine: trainers, players and loggers, which know nothing of ringgossip."""
+
+import hashlib
+import io
+import json
+import shutil
+import sqlite3
+import zipfile
+from contextlib import closing
+from pathlib import Path
+
+import trio
+
+from ringgossip.simulation.explore.drawing import LOG, POINTER, SERIES, Data
+from tests.search.files import content, files_in, generation, labels, labels_in
+from tests.search.history import History
+from tests.search.virtual_time import next_tick, touch
+
+CHECKPOINT = ("weights.pth", "optimizer.pth", "state.json")  # the files of a folder, in the order of writing
+REPORT = "report.zip"  # of the kind `files`, but rewritten as a whole
+SIDECAR = ".sha256"
+_PIECES, _REPORT_PIECES = 3, 12
+_PAUSE = 0.7  # between two pieces of a slow save
+
+
+def remove(path: Path) -> None:
+    if path.is_dir() and not path.is_symlink():
+        shutil.rmtree(path)
+    else:
+        path.unlink(missing_ok=True)
+
+
+def _modified(path: Path) -> float:
+    return max((one.stat().st_mtime for one in files_in(path)), default=0.0)
+
+
+def _archive(label: str) -> bytes:
+    """Return a zip archive, as `torch.save` writes."""
+    buffer = io.BytesIO()
+    with zipfile.ZipFile(buffer, "w") as archive:
+        archive.writestr("model/data.pkl", label.rjust(4096))
+    return buffer.getvalue()
+
+
+class Programs:
+    """Writes below `work/KIND`, and notes each finished state in the history."""
+
+    def __init__(self, machine: str, work: Path, history: History) -> None:
+        self._machine, self._work, self._history = machine, work, history
+
+    def checkpoints(self) -> list[Path]:
+        """Return the numbered checkpoints, oldest first."""
+        found = (self._work / "models").glob(SERIES)
+        return sorted((path for path in found if path.suffix not in (SIDECAR, ".tmp")), key=generation)
+
+    async def save(self, path: Path, keys: Data) -> None:
+        history, how = self._history, keys.get("how", "at once")
+        history.overwrite(self._machine, path.name, labels_in(path) if keys.get("append") else ())
+        if path.suffix == ".db":
+            self._record_games(path, keys)
+        elif path.suffix == ".jsonl" or path.name.endswith(LOG):
+            await self._append(path, keys)
+        else:
+            history.reached[f"saved {how}"] += 1
+            await self._save_whole(path, keys, how)
+            if how == "and died":
+                return
+        for label in labels_in(path):
+            history.items[label].is_finished = True
+            history.items[label].written_at = trio.current_time()
+
+    def evaluate(self, checkpoint: Path) -> None:
+        """Add a result to a checkpoint folder."""
+        self._history.states.add(result := b'{"elo": 1500}')
+        (checkpoint / "eval.json").write_bytes(result)
+        touch(checkpoint / "eval.json")
+
+    def _label(self, path: Path) -> str:
+        return self._history.label(self._machine, path.parent.name, path.name)
+
+    async def _save_whole(self, path: Path, keys: Data, how: str) -> None:
+        target = path.with_name(f"{path.name}.tmp") if how == "by rename" else path
+        if keys.get("folder"):
+            label = self._label(path)
+            remove(target)
+            target.mkdir()
+            for name in CHECKPOINT[: 1 if how == "and died" else None]:
+                data = _archive(label + name) if name.endswith(".pth") else json.dumps(label).encode()
+                await self._write(target / name, data, "at once")
+                await trio.sleep(0 if how == "at once" else _PAUSE)
+        else:
+            if path.name == POINTER:
+                newest = [one.name for one in sorted(self.checkpoints(), key=_modified)[-1:]]
+                data = " ".join([self._label(path), *newest]).encode()
+            else:
+                data = _archive(self._label(path))
+            if target.is_dir():
+                remove(target)
+            await self._write(target, data, how)
+        if target != path:
+            await next_tick()
+            if path.is_dir() or target.is_dir():
+                remove(path)
+            target.replace(path)
+        if keys.get("sidecar") and path.is_file() and how != "and died":
+            await next_tick()
+            await self._write(Path(f"{path}{SIDECAR}"), hashlib.sha256(data).hexdigest().encode(), "at once")
+
+    async def _write(self, path: Path, data: bytes, how: str, mode: str = "wb") -> None:
+        self._history.states.add(data)
+        pieces = _REPORT_PIECES if path.name == REPORT else _PIECES
+        size = len(data) // pieces + 1 if how in ("slowly", "and died") else len(data)
+        with path.open(mode, buffering=0) as file:
+            file.write(data[:size])
+            touch(path)
+            for start in range(size, 0 if how == "and died" else len(data), size):
+                await trio.sleep(_PAUSE)
+                file.write(data[start : start + size])
+                touch(path)
+
+    async def _append(self, path: Path, keys: Data) -> None:
+        is_log = path.suffix != ".jsonl"
+        mode = "wb" if is_log and not keys.get("append") else "ab"
+        state = content(path) if mode == "ab" else b""
+        lines = [
+            json.dumps({"id": self._label(path)}).encode() + b"\n" for _ in range(keys.get("games") or 5)
+        ]
+        if state and not state.endswith(b"\n"):  # The last writer was killed in the middle of a line.
+            lines.insert(0, b"\n")
+        for line in lines:
+            state += line
+            (self._history.logs if is_log else self._history.states).add(state)
+        await self._write(path, b"".join(lines), keys.get("how", "at once"), mode)
+
+    def _record_games(self, path: Path, keys: Data) -> None:
+        before = labels_in(path)
+        with closing(sqlite3.connect(path)) as database, database:
+            database.execute("PRAGMA synchronous=OFF")
+            if keys.get("wal"):
+                database.execute("PRAGMA journal_mode=WAL")
+            database.execute(
+                "CREATE TABLE IF NOT EXISTS games(game_id INTEGER PRIMARY KEY AUTOINCREMENT,"
+                " board_type, num_players, game_status, total_moves, label)"
+            )
+            database.execute("CREATE TABLE IF NOT EXISTS game_moves(game_id, move_number, move_json)")
+            oldest = "SELECT game_id FROM games LIMIT ?"
+            for table in ("game_moves", "games"):
+                database.execute(
+                    f"DELETE FROM {table} WHERE game_id IN ({oldest})", [keys.get("delete_games", 0)]
+                )
+            for label in [self._label(path) for _ in range(keys["games"])]:
+                game = database.execute(
+                    "INSERT INTO games VALUES(NULL, 'hex8', 2, 'completed', 6, ?)", [label]
+                )
+                moves = [(game.lastrowid, number, json.dumps({"to": label})) for number in range(6)]
+                database.executemany("INSERT INTO game_moves VALUES(?, ?, ?)", moves)
+        self._history.states.add(state := content(path, "mode=rw"))
+        touch(path)
+        for label in before.difference(labels(state)):
+            self._history.items[label].is_ended = True

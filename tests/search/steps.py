@@ -1,0 +1,372 @@
+"""The steps of a story. Each public method of `Steps` is a word that a story can use."""
+
+import shutil
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, nullcontext
+from functools import partial
+from pathlib import Path
+
+import trio
+
+from ringgossip._base.log import log
+from ringgossip.errors import RinggossipError
+from ringgossip.node.peer import Peer
+from ringgossip.results import Artifact
+from ringgossip.simulation.explore.drawing import Data
+from tests.search.files import files_in, labels_in, labels_in_bucket
+from tests.search.history import History
+from tests.search.machine import Machine
+from tests.search.programs import SIDECAR, remove
+from tests.search.virtual_time import next_tick, touch
+
+_TIMEOUT = 20.0
+Step = Callable[["Steps", Machine, Data], Awaitable[None]]
+
+
+def _program(step: Step) -> Step:
+    """Mark a step that changes a machine's own files, whether or not its peer runs."""
+
+    async def run(self: "Steps", machine: Machine, keys: Data) -> None:
+        async with machine.writing:
+            await next_tick()
+            if machine.exists and not machine.is_leaving:
+                await step(self, machine, keys)
+                self._note_names(machine)
+
+    return run
+
+
+def _command(step: Callable[["Steps", Machine, Data, Peer], Awaitable[None]]) -> Step:
+    """Mark a step that needs a running peer, which may refuse it."""
+
+    async def call(self: "Steps", machine: Machine, keys: Data, peer: Peer) -> None:
+        try:
+            await step(self, machine, keys, peer)
+        except RinggossipError as error:
+            log.info("%s refused %s: %s", machine.name, step.__name__, error)
+
+    async def run(self: "Steps", machine: Machine, keys: Data) -> None:
+        if not machine.is_leaving:
+            machine.command(partial(call, self, machine, keys))
+
+    return run
+
+
+def _operation(step: Step) -> Step:
+    """Mark a step that stops a peer."""
+
+    async def run(self: "Steps", machine: Machine, keys: Data) -> None:
+        async with machine.operating:
+            if machine.peer is not None:
+                await step(self, machine, keys)
+
+    return run
+
+
+def _path(machine: Machine, keys: Data) -> Path:
+    return machine.work / keys["kind"] / keys["name"]
+
+
+class Steps:
+    def __init__(
+        self, machines: dict[str, Machine], bucket: Path, history: History, peers: trio.Nursery
+    ) -> None:
+        self._machines, self._history, self._peers = machines, history, peers
+        self._bucket, self._unmounted = bucket, bucket.with_name("unmounted")
+        self._reached = history.reached
+
+    def _note_names(self, machine: Machine) -> None:
+        for path in machine.work.glob("*/*"):
+            for label in labels_in(path):
+                self._history.items[label].names.add((machine.name, path.name))
+        self._history.apply_retention(machine.name, machine.settings.get("retention", []))
+
+    @contextmanager
+    def _destroying(self, path: Path) -> Iterator[None]:
+        """Release the promises for what the block destroys at `path`, unless a copy stays elsewhere."""
+        doomed = labels_in(path)
+        yield
+        staying = (one.data / "replicas" for one in self._machines.values() if not one.is_leaving)
+        for label in doomed - labels_in(*staying) - labels_in_bucket(self._bucket):
+            self._history.items[label].vouchers.clear()
+
+    # --- programs ---------------------------------------------------------------------------------
+
+    def _delete(self, path: Path) -> None:
+        with self._destroying(path):
+            remove(path)
+            remove(Path(f"{path}{SIDECAR}"))
+
+    @_program
+    async def save(self, machine: Machine, keys: Data) -> None:
+        if keys.get("begin_again"):
+            self._delete(_path(machine, keys))
+        await machine.programs.save(_path(machine, keys), keys)
+        if "rotate" in keys and keys.get("how") != "and died":
+            for old in machine.programs.checkpoints()[: -keys["rotate"]]:
+                self._reached["checkpoint rotated"] += 1
+                self._delete(old)
+
+    @_program
+    async def delete(self, machine: Machine, keys: Data) -> None:
+        self._delete(_path(machine, keys))
+
+    @_program
+    async def rename(self, machine: Machine, keys: Data) -> None:
+        path = _path(machine, keys)
+        if path.exists() and not (target := path.with_name(f"old-{path.name}")).exists():
+            self._history.overwrite(machine.name, target.name)
+            for other in self._machines.keys() - {machine.name}:  # No earlier author counts after a rename.
+                self._history.overwrite(other, path.name)
+            with self._destroying(path):  # The new name may not be shared.
+                path.rename(target)
+
+    @_program
+    async def evaluate(self, machine: Machine, keys: Data) -> None:
+        """Add a file to each old checkpoint folder."""
+        for checkpoint in filter(Path.is_dir, machine.programs.checkpoints()[:-1]):
+            self._reached["file added to an old checkpoint"] += 1
+            machine.programs.evaluate(checkpoint)
+
+    @_program
+    async def copy_run(self, machine: Machine, keys: Data) -> None:
+        """Copy the checkpoints of `origin` with new file times, the newest first."""
+        source = self._machines.get(keys["origin"], machine)
+        for path in reversed(source.programs.checkpoints()):
+            await next_tick()
+            target = machine.work / "models" / path.name
+            if path.exists() and not target.exists() and not source.writing.locked():
+                self._reached["run copied"] += 1
+                self._history.overwrite(machine.name, path.name)
+                (shutil.copytree if path.is_dir() else shutil.copy)(path, target)
+                for file in files_in(target):
+                    touch(file)
+
+    async def take(self, machine: Machine, keys: Data) -> None:
+        """Consume a delivered file."""
+        for path in list(machine.inbox.rglob(keys["name"])):
+            self._reached["delivery taken"] += 1
+            machine.taken |= labels_in(path)
+            remove(path)
+
+    # --- commands ---------------------------------------------------------------------------------
+
+    async def publish(self, machine: Machine, keys: Data) -> None:
+        if not keys.get("unchanged"):
+            await self.save(machine, keys)
+        await self._publish(machine, keys)
+
+    def _is_finished(self, path: Path) -> bool:
+        found = labels_in(path)
+        return bool(found) and all(self._history.items[label].is_finished for label in found)
+
+    @_command
+    async def _publish(self, machine: Machine, keys: Data, peer: Peer) -> None:
+        async with machine.writing:
+            if self._is_finished(path := _path(machine, keys)):
+                self._history.overwrite(machine.name, path.name, labels_in(path))
+                if "expires" in keys:
+                    for item in self._history.named(path.name, machine.name).values():
+                        item.expires_at = min(item.expires_at, item.saved_at + keys["expires"])
+                terms = {key: keys.get(key) for key in ("keep_versions", "expires")}
+                await peer.publish(keys["kind"], path, timeout=_TIMEOUT, **terms)
+
+    @_command
+    async def offload(self, machine: Machine, keys: Data, peer: Peer) -> None:
+        async with machine.writing:
+            if self._is_finished(path := _path(machine, keys)):
+                self._history.overwrite(machine.name, path.name, found := labels_in(path))
+                terms = {"copies": keys.get("copies", 1), "force": keys.get("force", False)}
+                await peer.offload(keys["kind"], path, timeout=_TIMEOUT, **terms)
+                self._history.vouch("offload", machine.name, found)
+
+    @staticmethod
+    def _artifacts(machine: Machine, keys: Data, peer: Peer) -> list[Artifact]:
+        """Return the artifact of this name, or the files below it."""
+        found = peer.artifacts(keys["kind"], origin=keys.get("origin", machine.name))
+        return [one for one in found if one.name.partition("/")[0] == keys["name"]]
+
+    @_command
+    async def withdraw(self, machine: Machine, keys: Data, peer: Peer) -> None:
+        for artifact in self._artifacts(machine, keys, peer):
+            try:
+                await peer.withdraw(artifact.text)
+            finally:
+                for item in self._history.named(keys["name"], machine.name).values():
+                    item.is_ended = True
+
+    @_command
+    async def pin(self, machine: Machine, keys: Data, peer: Peer) -> None:
+        for artifact in self._artifacts(machine, keys, peer):
+            machine.pinned.add(artifact.text)
+            if path := (await peer.pin(artifact.text)).path:
+                self._history.vouch("pin", machine.name, labels_in(Path(path)))
+
+    @_command
+    async def unpin(self, machine: Machine, keys: Data, peer: Peer) -> None:
+        for artifact in self._artifacts(machine, keys, peer):
+            try:
+                await peer.unpin(artifact.text)
+            finally:
+                for item in self._history.named(keys["name"]).values():
+                    item.vouchers.discard(("pin", machine.name))
+
+    @_command
+    async def gc(self, machine: Machine, keys: Data, peer: Peer) -> None:
+        await peer.gc(force=keys.get("force", False))
+
+    @_command
+    async def rollback(self, machine: Machine, keys: Data, peer: Peer) -> None:
+        for version in (await peer.versions("models", keys["name"]))[keys.get("back", 1) :][:1]:
+            try:
+                await peer.rollback(
+                    "models", keys["name"], version.sequence, origin=version.origin, timeout=_TIMEOUT
+                )
+                self._reached["rolled back"] += 1
+            finally:
+                self._history.overwrite(None, keys["name"])
+
+    @_command
+    async def wait(self, machine: Machine, keys: Data, peer: Peer) -> None:
+        await peer.wait_for(keys["kind"], keys["name"], origin=keys.get("origin"), timeout=_TIMEOUT)
+
+    @_command
+    async def change(self, machine: Machine, keys: Data, peer: Peer) -> None:
+        machine.settings |= {key: keys[key] for key in ("retention", "keep", "want") if key in keys}
+        peer.reload(machine.config())
+        self._history.apply_retention(machine.name, machine.settings.get("retention", []), may_extend=True)
+
+    @_command
+    async def drain(self, machine: Machine, keys: Data, peer: Peer) -> None:
+        await self._drain(machine, peer, keys.get("seconds"))
+
+    async def _drain(self, machine: Machine, peer: Peer, seconds: float | None = None) -> bool:
+        def covered() -> set[str]:
+            return labels_in(*filter(self._is_finished, machine.shared())) | machine.listed_labels()
+
+        before = covered()
+        result = await peer.drain(seconds)
+        log.info("%s drained: %s", machine.name, result)
+        if not result.complete:
+            self._reached["drain failed"] += 1
+        elif machine.peer is peer:
+            self._history.vouch("drain", machine.name, before & covered())
+        return result.complete
+
+    async def _hand_over(self, machine: Machine, peer: Peer) -> bool:
+        """Do what SIGTERM does first; return whether it named nothing that stays behind."""
+        own, said = labels_in(*filter(self._is_finished, machine.shared())), []
+        await peer.hand_over(lambda text, level: said.append(text))
+        log.info("%s handed over: %s", machine.name, said)
+        codes = {one["code"] for one in peer.status()["problems"]}
+        if "not_published" in codes or any(text.startswith("leaving") for text in said):
+            return False
+        self._history.vouch("stop", machine.name, own & labels_in(*machine.shared()))
+        return True
+
+    # --- machines ---------------------------------------------------------------------------------
+
+    async def _start(self, machine: Machine, keys: Data) -> None:
+        await trio.sleep(keys.get("seconds", 1))
+        self._note_names(machine)
+        await self._peers.start(machine.run)
+
+    def _wipe(self, machine: Machine, *, keep_files: bool = False) -> None:
+        self._mount()  # A new data folder could not tell the mount point from a new bucket.
+        for folder in (machine.data, machine.inbox) if keep_files else (machine.disk,):
+            remove(folder)
+        machine.exists = False
+        machine.taken.clear()
+        for item in self._history.items.values():
+            item.vouchers.discard(("pin", machine.name))
+
+    @_operation
+    async def crash(self, machine: Machine, keys: Data) -> None:
+        self._reached["peer killed"] += 1
+        await machine.stop()
+        await self._start(machine, keys)
+
+    @_operation
+    async def restart(self, machine: Machine, keys: Data) -> None:
+        await self._hand_over(machine, machine.peer)
+        await machine.stop(cleanly=True)
+        await self._start(machine, keys)
+
+    @_operation
+    async def give_back(self, machine: Machine, keys: Data) -> None:
+        """End the programs, and drain or only stop the peer. If that succeeds, destroy the machine."""
+        assert machine.peer is not None
+        async with machine.writing:
+            machine.is_leaving = True
+        if await (self._hand_over if keys.get("only_stop") else self._drain)(machine, machine.peer):
+            self._reached["several left at once"] += (
+                sum(one.is_leaving for one in self._machines.values()) > 1
+            )
+            await trio.sleep(keys.get("seconds", 0))
+            await machine.stop(cleanly=keys.get("cleanly", False))
+            # A stop vouches only for the node's own data, so the user gives up its replicas.
+            with self._destroying(machine.data / "replicas") if keys.get("only_stop") else nullcontext():
+                self._wipe(machine)
+        elif keys.get("only_stop"):
+            await machine.stop(cleanly=True)
+            await self._start(machine, keys)
+        machine.is_leaving = False
+
+    async def _lose(self, machine: Machine, keys: Data) -> None:
+        await machine.stop()
+        async with machine.writing:
+            with self._destroying(machine.disk):
+                self._wipe(machine, keep_files=keys.get("keep_files", False))
+
+    @_operation
+    async def terminate(self, machine: Machine, keys: Data) -> None:
+        await self._lose(machine, keys)
+
+    @_operation
+    async def replace(self, machine: Machine, keys: Data) -> None:
+        self._reached["machine replaced"] += 1
+        await self._lose(machine, keys)
+        successor = self._machines.get(keys.get("successor", ""), machine)
+        if machine.disk.exists():
+            machine.disk.rename(successor.disk)
+        await self._start(successor, keys)
+
+    @_operation
+    async def back_up(self, machine: Machine, keys: Data) -> None:
+        """Stop the peer and copy the whole disk, as the manual says."""
+        async with machine.writing:
+            await machine.stop(cleanly=True)
+            remove(backup := machine.disk.with_suffix(".backup"))
+            shutil.copytree(machine.disk, backup, symlinks=True)
+        await self._start(machine, keys)
+
+    @_operation
+    async def restore(self, machine: Machine, keys: Data) -> None:
+        if (backup := machine.disk.with_suffix(".backup")).exists():
+            self._reached["disk restored"] += 1
+            await self._lose(machine, keys)
+            for folder in backup.iterdir():
+                if folder.is_dir() and not (machine.disk / folder.name).exists():
+                    shutil.copytree(folder, machine.disk / folder.name, symlinks=True)
+            await self._start(machine, keys)
+
+    async def slow_disk(self, machine: Machine, keys: Data) -> None:
+        machine.jobs.extra_delay = keys.get("sync", 0.3)
+        await trio.sleep(keys["seconds"])
+        machine.jobs.extra_delay = 0.0
+
+    async def bucket_outage(self, machine: Machine, keys: Data) -> None:
+        """Unmount the bucket's disk once all its nodes have used it. The empty mount point stays."""
+        users = [one for one in self._machines.values() if "bucket" in one.settings]
+        is_known = all((self._bucket / "members" / one.name).exists() for one in users)
+        if users and is_known and not self._unmounted.exists():
+            self._reached["bucket unmounted"] += 1
+            self._bucket.rename(self._unmounted)
+            self._bucket.mkdir()
+            await trio.sleep(keys["seconds"])
+            self._mount()
+
+    def _mount(self) -> None:
+        if self._unmounted.exists():
+            remove(self._bucket)
+            self._unmounted.rename(self._bucket)

@@ -1,0 +1,5 @@
+peers:
+  - {name: a, share: [{kind: models}]}
+  - {name: b, deliver: [{kind: models}]}
+workload:
+  - save: {at: 4, by: a, kind: models, name: step-1, folder: true, how: slowly}

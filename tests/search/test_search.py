@@ -1,0 +1,81 @@
+"""The search on real peers: its stored stories, and that its oracle notices planted faults."""
+
+from collections import Counter
+from pathlib import Path
+
+import pytest
+import yaml
+
+from ringgossip.node.delivery.destination import Destination
+from ringgossip.node.verbs.syncing import SyncVerbs
+from ringgossip.results import DrainResult
+from ringgossip.simulation.explore.drawing import Data
+from tests.search.__main__ import LONG_RUN, SITUATIONS, main, play, summarize
+from tests.search.drawing import draw
+from tests.search.expected import EXPECTED
+from tests.search.steps import Steps
+
+pytestmark = pytest.mark.linux
+STORIES = Path(__file__).with_name("stories")
+
+
+def stored(name: str) -> Data:
+    return {"faults": []} | yaml.safe_load((STORIES / f"{name}.yaml").read_text())
+
+
+@pytest.mark.parametrize("name", sorted(path.stem for path in STORIES.glob("*.yaml")))
+def test_stored_story_passes(name: str) -> None:
+    findings, reached = play(stored(name), 0)
+    assert findings == []
+    assert any(one.endswith("vouched") for one in reached)
+    assert not any(one.startswith("expected") for one in reached)
+
+
+@pytest.mark.parametrize("name", [fault.__name__ for fault in EXPECTED])
+def test_expected_failure_still_happens(name: str) -> None:
+    findings, reached = play(stored(f"expected/{name}"), 0)
+    assert findings == []
+    assert f"expected: {name}" in reached
+
+
+def test_drain_that_always_succeeds_is_found_and_shrunk(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path
+) -> None:
+    async def drain(*_: object) -> DrainResult:
+        return DrainResult(True, 0, (), 0.0)
+
+    monkeypatch.setattr(SyncVerbs, "drain", drain)
+    (tmp_path / "story.yaml").write_text("""
+        peers: [{name: a, share: [{kind: games}]}]
+        workload:
+          - save: {at: 1, by: a, kind: games, name: one.jsonl}
+          - gc: {at: 2, by: a}
+          - give_back: {at: 3, by: a}
+    """)
+    assert main([str(tmp_path / "story.yaml"), "--shrink"]) == 1
+    printed = capsys.readouterr().out
+    assert "lost after drain: one.jsonl" in printed
+    assert [word for step in yaml.safe_load(printed)["workload"] for word in step] == ["save", "give_back"]
+
+
+def test_delivery_that_silently_stops_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Destination, "_mark", lambda *_: None)
+    findings, _ = play(stored("offloaded_name_is_reused"), 0)
+    assert [finding[:3] for finding in findings] == [("not delivered", "b", "best.pth")]
+
+
+def test_every_step_is_drawn() -> None:
+    words = {word for seed in range(LONG_RUN) for step in draw(seed)["workload"] for word in step}
+    assert words == {name for name in vars(Steps) if not name.startswith("_")}
+
+
+def test_half_of_the_stories_have_only_the_flags_of_the_readme() -> None:
+    for peer in (peer for seed in range(0, 40, 2) for peer in draw(seed)["peers"]):
+        assert peer.keys() == {"name", "share", "deliver"}
+        assert all(entry.keys() == {"kind"} for entry in peer["share"] + peer["deliver"])
+
+
+def test_only_a_long_run_must_reach_every_situation() -> None:
+    assert summarize(Counter(SITUATIONS, played=LONG_RUN)) == 0
+    assert summarize(Counter(SITUATIONS[1:], played=LONG_RUN)) == 1
+    assert summarize(Counter(SITUATIONS[1:], played=LONG_RUN - 1)) == 0

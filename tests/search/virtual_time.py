@@ -1,0 +1,116 @@
+"""Virtual time for real peers: a clock that jumps while all tasks wait, and a stand-in for worker threads."""
+
+import os
+import time
+from collections import deque
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from random import Random
+from threading import Condition
+
+import trio
+from trio.testing import MockClock, wait_all_tasks_blocked
+
+from ringgossip._base import clock
+
+_MIN_JUMP = 0.1  # Timers that are this close fire together, which saves turns of the event loop.
+_KERNEL_TICK = 0.012
+_BUCKET = "bucket"  # This pool's jobs wait for the event loop, so they need a thread.
+_THREAD_POLL = 0.1  # real seconds after which a waiting thread reads the clock again
+
+
+class _VirtualClock(clock.Clock):
+    def __init__(self, offset: float) -> None:
+        self.trio = MockClock()
+        self._start = time.time() + offset
+
+    def monotonic(self) -> float:
+        return self.trio.current_time()
+
+    def wall_time(self) -> float:
+        return self._start + self.trio.current_time()
+
+    def wait(self, condition: Condition, seconds: float) -> None:
+        condition.wait(min(seconds, _THREAD_POLL))
+
+    async def advance(self) -> None:
+        threads = trio.to_thread.current_default_thread_limiter()
+        while True:
+            await wait_all_tasks_blocked()
+            if threads.borrowed_tokens:
+                time.sleep(0.002)
+            else:
+                self.trio.jump(max(_MIN_JUMP, trio.lowlevel.current_statistics().seconds_to_next_deadline))
+
+
+def run(main: Callable[[], Awaitable[None]], offset: float) -> None:
+    """Like `trio.run`, in virtual time from 0. The wall clock starts `offset` seconds after the real one."""
+    virtual = _VirtualClock(offset)
+
+    async def with_clock() -> None:
+        trio.lowlevel.spawn_system_task(virtual.advance)
+        await main()
+
+    with clock.use(virtual):
+        trio.run(with_clock, clock=virtual.trio)
+
+
+async def real_sleep(seconds: float) -> None:
+    """Let real time pass, for the kernel's file times and for helper processes."""
+    await trio.to_thread.run_sync(time.sleep, seconds)
+
+
+async def next_tick() -> None:
+    """Wait until both the kernel and the virtual clock give a file another time."""
+    await real_sleep(_KERNEL_TICK)
+    await trio.sleep(_KERNEL_TICK)
+
+
+def touch(path: Path) -> None:
+    """Give a file that was just written its virtual modification time."""
+    os.utime(path, (clock.wall_time(),) * 2)
+
+
+class Jobs:
+    """The executor of one peer. It delays each job at random, so that the pools overtake each other."""
+
+    def __init__(self, random: Random) -> None:
+        self.extra_delay = 0.0
+        self._random = random
+        self._queues: dict[str, deque[Callable[[], None]]] = {}
+        self._closed = False
+        self._in_thread = trio.Lock()
+
+    def __call__(self, pool: str, job: Callable[[], None]) -> None:
+        if self._closed:
+            if pool != _BUCKET:
+                job()
+            return
+        if pool not in self._queues:
+            self._queues[pool] = deque()
+            trio.lowlevel.spawn_system_task(self._work, pool)
+        self._queues[pool].append(job)
+
+    async def _work(self, pool: str) -> None:
+        queue = self._queues[pool]
+        while queue:
+            if delay := self._random.choice((0, 0, 0, 0, 0, 0, self.extra_delay, _MIN_JUMP)):
+                await trio.sleep(delay)
+            if self._closed:
+                return
+            if pool == _BUCKET:
+                async with self._in_thread:
+                    await trio.to_thread.run_sync(queue.popleft())
+            else:
+                queue.popleft()()
+        del self._queues[pool]
+
+    async def close(self) -> None:
+        """Run all jobs at once from now on: a closing peer joins its threads before it closes its store."""
+        self._closed = True
+        for pool, queue in self._queues.items():
+            while queue and pool != _BUCKET:
+                queue.popleft()()
+        with trio.CancelScope(shield=True):
+            async with self._in_thread:
+                pass
