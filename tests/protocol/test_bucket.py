@@ -665,11 +665,11 @@ def test_one_folder_at_two_paths_is_one_bucket() -> None:
     assert core(world, 0).query.bucket(world.now).writers == ("a", "b")
 
 
-def test_slow_bucket_always_has_a_checkpoint_and_is_still_pruned() -> None:
-    rules = RuleSettings(
-        bucket=replace(KEYS, prune=True), retention=(RetentionRule(kind="models", newest=1),)
-    )
-    world = started(PeerSpec("a", rules=rules), spec("b"))
+@pytest.mark.parametrize("is_author", [True, False])
+def test_slow_bucket_always_has_a_checkpoint_and_is_still_pruned(is_author: bool) -> None:
+    keys, retention = replace(KEYS, prune=True), (RetentionRule(kind="models", newest=1),)
+    rules = RuleSettings(bucket=keys if is_author else None, retention=retention)
+    world = started(PeerSpec("a", rules=rules), spec("b", keys))
     records, bucket = [publish(world, 0, "models", "0.pt")], bucket_of(world)
     bucket.bytes_per_second = MB / 100
     for number in range(1, 20):

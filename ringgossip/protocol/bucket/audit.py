@@ -1,6 +1,6 @@
 """Notice stored objects that another program or a lifecycle rule has deleted, while members still hold them.
 
-A writer checks one of its artifacts per scan interval, in rotation, without downloading content. After a
+A writer checks a few of its artifacts an hour, in rotation, without downloading content. After a
 finding it goes on at once, because deletions come in bulk.
 
 During a drain, a node with keys audits every version that has too few copies without the bucket. A listed

@@ -50,7 +50,8 @@ class Successors:
             has_content = one.life.since < stored <= one.sequence - one.withdrawn
             if catalog.unlisted(one):
                 # A bucket that never catches up has only expired names. The last one to expire stays.
-                if has_content and is_own and one.stamp > end.stamp and catalog.is_counted_out(one):
+                is_later = end.withdrawn and one.withdrawn and one.life.published_at > end.life.published_at
+                if has_content and is_own and is_later and catalog.is_counted_out(one):
                     return False
             elif is_own if is_renamed else (is_own or one.life.newest) and not one.life.pinned:
                 if self._contents.has(one) if is_renamed else has_content:

@@ -204,7 +204,7 @@ class Guard:
             subject = record.key._replace(name=subject_of(record.name))
             is_coming = any(one.key == subject for one, _ in self._inventory.partial.values())
             return WITH_SUBJECT if is_coming or self._versions.visible(subject) else ""
-        return RELIED_ON if self._is_pulled(record.root) else ""
+        return RELIED_ON if self._is_pulled(record.root) or record in self._inventory.retained else ""
 
     def is_outlived(self, record: Record) -> bool:
         """Return whether an earlier epoch, or an earlier JSON Lines file, has passed the lifetime."""

@@ -50,9 +50,21 @@ class Outcome:
         for machine in self._running():
             for key, last in self._ended.items():
                 if key.kind in machine.stores and machine.known.get(key) == last and machine.unlisted(last):
+                    if not (last.withdrawn or self._can_store_cutoff(machine, last)):
+                        continue
                     since = self._storing[machine.name, last] = before.get((machine.name, last), now)
                     if now >= max(since, self._oracle.disturbed_at) + _STORING_SECONDS:
                         self._stored[key] = last
+
+    def _can_store_cutoff(self, here: Machine, ended: Record) -> bool:
+        """Return whether a cutoff above a record can reach the bucket, which needs its carrier's content."""
+        stores = [one for one in self._oracle.machines.values() if one.running or one.name == BUCKET]
+        known = filter(None, map(here.known.get, self._ledger.signed))
+        return any(
+            one.withdrawn or any(one in machine.held for machine in stores)
+            for one in known
+            if one.origin != ended.origin and one.life.cutoff > ended.life.position
+        )
 
     def violations(self, shown: Mapping[str, Shown]) -> Iterator[Violation]:
         """Yield what is wrong now. `shown` has an entry for each running node."""
