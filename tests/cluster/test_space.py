@@ -2,6 +2,7 @@
 
 import json
 import os
+import shutil
 import sqlite3
 import subprocess
 import sys
@@ -148,5 +149,34 @@ def test_offloaded_model_is_fetched_and_ended_after_its_name_was_reused(
 
     assert "up to version 1" in run(worker, "withdraw", done["artifact"], "--up-to", 1)
     until(lambda: holder.client.gc(force=True)["removed"], "the end of the offloaded version")
-    until(lambda: not kept[0].exists(), "its removal")
+    assert not holder.client.status()["kept"]["count"]
     assert (Path(holder.client.wait_for("models", name).path) / inner).read_text() == "third"
+
+
+def test_files_of_a_restored_machine_replace_nothing(cluster: Cluster, tmp_path: Path) -> None:
+    folder, names = tmp_path / "run", {"models": "best.pth", "files": "train.log"}
+    folder.mkdir()
+    shares = [
+        {"kind": kind, "folder": str(folder), "match": name, "settle_seconds": 0.1}
+        for kind, name in names.items()
+    ]
+    holder = cluster.node("one", want=list(names)).start()
+    worker = cluster.node("worker", share=shares).start()
+    copies = [holder.data / "replicas" / kind / "worker" / name for kind, name in names.items()]
+
+    def save(text: str) -> None:
+        for name in names.values():
+            (folder / name).write_text(text)
+        until(lambda: all(one.exists() and one.read_text() == text for one in copies), text)
+        worker.stop()
+
+    save("before the backup\n")
+    backups = {one: shutil.copytree(one, tmp_path / f"{one.name}.saved") for one in (folder, worker.data)}
+    worker.start()
+    save("after the backup\n")
+    for path, backup in backups.items():
+        shutil.rmtree(path)
+        backup.rename(path)
+    worker.start()
+    until(lambda: str(worker.client.status()["problems"]).count("is a leftover") == 2, "two leftovers")
+    assert [one.read_text() for one in copies] == ["after the backup\n"] * 2

@@ -178,7 +178,7 @@ BUGS = {
         51, "folders_right: an inbox got the same content twice", Choice, "_was_taken", returns(False)
     ),
     "inbox_remembers_only_the_name": Bug(
-        21,
+        168,
         "latest_counts: an inbox lacks new content",
         Choice,
         "_was_taken",

@@ -306,8 +306,10 @@ class Authorship:
 
     def _is_own_leftover(self, known: Record, draft: Draft) -> bool:
         """Return whether a draft is a leftover beside a version of ours that is not from this file."""
-        if not draft.life.preexisting or draft.amends or draft.forced or KINDS[known.kind].live:
+        if not draft.life.preexisting or draft.amends or draft.forced or KINDS[known.kind].has_games:
             return False
+        if KINDS[known.kind].appends and draft.life.modified_ns >= known.life.modified_ns:
+            return False  # A log may have grown while that version was being published.
         if known.root == draft.root or self._catalog.unlisted(known) == "not_permitted":
             return False
         is_from_elsewhere = self._is_detached(known) or is_rollback(known)
