@@ -3,6 +3,7 @@
 import os
 import sqlite3
 from contextlib import closing
+from itertools import cycle
 from pathlib import Path
 
 import pytest
@@ -73,3 +74,19 @@ def test_snapshot_is_freed_once_a_lasting_node_holds_it(cluster: Cluster, tmp_pa
     cluster.node("trainer").start()
     until(lambda: not snapshot.exists(), "the snapshot to go")
     assert Path(str(worker.client.wait_for("games", "games.db").path)).read_bytes() == content
+
+
+def test_upload_that_the_writer_outruns_is_reported(cluster: Cluster, tmp_path: Path) -> None:
+    (tmp_path / "bucket").mkdir()
+    bucket, bandwidth = {"url": f"file://{tmp_path}/bucket"}, {"send_bytes_per_second": "2 MB/s"}
+    worker = cluster.node("worker", bucket=bucket, bandwidth=bandwidth).start(constants=FULL)
+    path, games = large_games(tmp_path / "games.db", 250), cycle(range(240, 140, -5))
+
+    def is_reported() -> bool:
+        worker.client.publish("games", path)
+        with closing(sqlite3.connect(path, isolation_level=None)) as writer:
+            writer.execute("UPDATE games SET body = randomblob(40000) WHERE game_id = ?", (next(games),))
+        return "bucket_failing" in codes(worker)
+
+    until(is_reported, "the problem")
+    assert str(path) in worker.event("BucketTrouble")["reason"]

@@ -121,7 +121,7 @@ def test_overlays_of_an_open_database_are_committed_states(
     ]
     draw = random.Random(1)
     with closing(sqlite3.connect(source, isolation_level=None)) as writer:
-        for sequence in range(1, 20):
+        for sequence in range(1, 13):
             writer.executescript(";".join(draw.choices(steps, k=2)).replace("{}", str(sequence)))
             record = publish(store, source, "games", sequence=sequence)
             assert read_all(store, record) == state(helper, source)

@@ -222,6 +222,8 @@ class Uploads:
             return self._discovery.found_damaged(record, failed.reason, now)
         # A user's file that was overwritten during its upload is no fault: the next version follows.
         is_replaced = not record.withdrawn and record not in self._versions.held(record.key)
+        if isinstance(job, Upload) and KINDS[record.kind].live and not job.is_urgent:
+            is_replaced = False  # The writer of a database without a snapshot may outrun every attempt.
         if failed.is_foreign or (isinstance(job, Upload) and (failed.cause is Cause.BUCKET or is_replaced)):
             return []
         if isinstance(job, Upload) and (pending := self._pending.get(key_hash)) is not None:
