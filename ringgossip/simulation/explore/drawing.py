@@ -37,7 +37,7 @@ class _Drawing:
         # Themes take turns by number, so a new theme leaves the stories of other seeds as they are.
         self._is_pipeline = seed % 3 == 0
         self._is_failover = seed % 7 == 6
-        self._is_forking = seed % 11 == 1
+        self._is_forking = seed % 13 == 7
         self._is_returning = seed % 4 == 1 and not self._is_failover
         self._zoning = Random(derive(seed, "zones")) if seed % 5 == 4 else None
         self._limiting = Random(derive(seed, "keep")) if seed % 6 == 3 else None
