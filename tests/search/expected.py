@@ -43,7 +43,9 @@ def half_rewritten_file_is_published(story: Data, found: Finding) -> bool:
 
 def renamed_file_stays_under_both_names(story: Data, found: Finding) -> bool:
     """A rename withdraws the old name, and withdrawn deliveries stay."""
-    return found.fault == "delivered twice" and _has_step(story, "rename", name=found.name)
+    return found.fault == "delivered twice" and _has_step(
+        story, "rename", name=found.name.removeprefix("old-")
+    )
 
 
 def rotated_checkpoints_pile_up(story: Data, found: Finding) -> bool:

@@ -121,7 +121,8 @@ class Oracle:
                 yield Finding("listed only on some nodes", author.name, artifact.name)
         names = {one.name.partition("/")[0] for one in ours.values()}
         for path in author.shared():
-            if path.name not in names and self._counting(path):
+            had = {name for label in self._counting(path) for _, name in self._history.items[label].names}
+            if had and not had & names:
                 yield Finding("not listed", author.name, path.name)
 
     def _counting(self, path: Path) -> set[str]:
