@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 from cores import act, core, drain, holders, request, told
 from facts import says
+from lifecycle_stories import play
 
 from ringgossip.bucket import layout
 from ringgossip.config.bucket import Bucket
@@ -776,3 +777,12 @@ def test_wrong_clock_delays_a_download_until_it_is_corrected_or_contradicted(is_
         world.restart(0)
     world.run(90.0)
     assert "new" in holders(world, "models", "author", "brief")
+
+
+def test_rename_is_stored_after_the_new_name() -> None:
+    ending = play("""
+        peers: [{name: a, share: [{kind: models}], bucket: {url: "s3://bucket"}}, {name: b}]
+        workload: [save: {by: a, at: 5}, rename: {by: a, to: better, at: 20}]
+    """)
+    stored = filter(None, map(layout.Stored.parse, bucket_of(ending.world).objects))
+    assert [one.form.value for one in stored] == ["file", "file", "withdrawn"]
