@@ -74,7 +74,10 @@ def test_drain_reports_under_replicated_artifacts(pair: Pair, capsys: Captured) 
     assert "npz" in advice and "`kinds`" in advice and "models" not in advice
     assert "no copy" not in text_of(answer | {"below": [copied]})
     assert alice.client.status()["sync"]["below_copies"] == 1
-    assert as_json(capsys, "drain", "--data", boss.data)["complete"]
+    [short] = as_json(capsys, "drain", "--data", boss.data, code=1)["below"]  # Alice is leaving now.
+    alice.client.withdraw(short["artifact"])
+    until(lambda: not boss.client.artifacts("models"))
+    assert as_json(capsys, "drain", "--data", boss.data)["not_covered"] == ["models/alice/net.safetensors@1"]
 
 
 def _npz() -> bytes:
