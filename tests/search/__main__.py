@@ -8,14 +8,16 @@ A seed always gives the same story, but the peers' own randomness differs from r
 """
 
 import argparse
+import faulthandler
 import gc
 import logging
 import math
-import multiprocessing
 import sys
 import time
 from collections import Counter
+from concurrent.futures import ProcessPoolExecutor
 from functools import partial
+from multiprocessing import get_context
 from pathlib import Path
 
 import yaml
@@ -29,6 +31,7 @@ from tests.search.expected import known_fault
 from tests.search.oracle import Finding
 from tests.search.playing import Play
 
+_HANG = 600  # real seconds for one story. A job that waits for another job blocks the whole process.
 LONG_RUN = 300  # stories, which must reach each of these situations
 SITUATIONS = (
     *(f"saved {how}" for how in ("slowly", "by rename", "and died")),
@@ -55,7 +58,11 @@ SITUATIONS = (
 def play(story: Data, seed: int) -> tuple[list[Finding], set[str]]:
     """Return the unexpected findings of a story, and the situations and known faults that it reached."""
     run = Play(story, seed)
-    known = {finding: known_fault(story, finding) for finding in run.run()}
+    faulthandler.dump_traceback_later(_HANG, exit=True, file=sys.__stderr__)
+    try:
+        known = {finding: known_fault(story, finding) for finding in run.run()}
+    finally:
+        faulthandler.cancel_dump_traceback_later()
     reached = {*+run.history.reached, *(f"expected: {name}" for name in known.values() if name)}
     unexpected = [finding for finding, name in known.items() if not name]
     if unexpected and log.isEnabledFor(logging.INFO):
@@ -135,8 +142,8 @@ def main(arguments: list[str]) -> int:
     if options.jobs <= 1:
         results = list(map(attempt, sources))
     else:
-        with multiprocessing.get_context("fork").Pool(options.jobs) as pool:
-            results = pool.map(attempt, sources, chunksize=1)
+        with ProcessPoolExecutor(options.jobs, get_context("fork")) as pool:
+            results = list(pool.map(attempt, sources))
     return summarize(Counter(name for reached in results for name in reached))
 
 

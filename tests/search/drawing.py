@@ -97,6 +97,8 @@ class _Drawing:
                 ]
         if not is_author and "deliver" not in peer and self._chance(0.5):
             peer["deliver"] = entries
+        if not is_author and "games" in kinds and self._chance(0.2):
+            peer |= {"collect": True, "want": kinds}
         return peer
 
     def _episodes(self, saves: list[Data], names: list[str]) -> Iterator[Step]:

@@ -55,10 +55,9 @@ def rotated_checkpoints_pile_up(story: Data, found: Finding) -> bool:
 
 def new_file_times_expire_the_newest_checkpoint(story: Data, found: Finding) -> bool:
     """`newest` orders by file times, which a copy or an added file changes."""
-    is_gone = found.fault in ("not listed", "not delivered", "lost after drain") and fnmatch(
-        found.name, SERIES
-    )
-    return is_gone and _has_rule(story, "retention", "newest") and _has_step(story, "evaluate copy_run")
+    is_gone = found.fault in ("not listed", "not delivered", "lost after drain", "lost after stop")
+    is_retimed = _has_rule(story, "retention", "newest") and _has_step(story, "evaluate copy_run")
+    return is_gone and is_retimed and found.has_expired and fnmatch(found.name, SERIES)
 
 
 EXPECTED: list[Callable[[Data, Finding], bool]] = [

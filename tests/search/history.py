@@ -36,6 +36,7 @@ class History:
         self.items: dict[str, Item] = {}  # by label
         self.states: set[bytes] = set()  # each finished state of each file
         self.logs: set[bytes] = set()  # the states of files that grow byte by byte
+        self.rotated: set[str] = set()  # the labels of checkpoints that made room for newer ones
         self.reached: Counter[str] = Counter()
 
     def label(self, machine: str, kind: str, name: str) -> str:

@@ -11,6 +11,7 @@ import trio
 
 from ringgossip._base.log import log
 from ringgossip.config import PeerConfig, load_config
+from ringgossip.events import ArtifactExpired
 from ringgossip.identity import Address
 from ringgossip.identity.authority import enroll
 from ringgossip.net.ports import Ports, open_tcp
@@ -65,6 +66,7 @@ class Machine:
         self.exists = False
         self.is_leaving = False
         self.taken: set[str] = set()  # the labels that a program took out of the inbox
+        self.expired: set[str] = set()  # the names whose expiry the peer has reported
         self.pinned: set[str] = set()  # the artifacts that were ever pinned here
         self.writing = trio.StrictFIFOLock()  # One program at a time changes `work`.
         self.operating = trio.StrictFIFOLock()  # One step at a time stops or starts the peer.
@@ -116,6 +118,8 @@ class Machine:
                     async with peer.listen(opening=True) as events:
                         async for event in events:
                             log.info("%s: %s", self.name, event)
+                            if isinstance(event, ArtifactExpired):
+                                self.expired.add(event.artifact.split("/")[2])
             finally:
                 self.peer = None
                 await self.jobs.close()

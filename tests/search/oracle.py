@@ -30,6 +30,7 @@ class Finding(NamedTuple):
     machine: str
     name: str  # of the file or checkpoint folder
     detail: str = ""
+    has_expired: bool = False  # A peer has reported the expiry of this name.
 
 
 def is_reported(machine: Machine, finding: Finding) -> bool:
@@ -166,14 +167,7 @@ class Oracle:
             twins = [other.name for other in found if other != path and inside and found[other] == inside]
             if path.name not in existing and existing.intersection(twins):
                 yield Finding("delivered twice", machine.name, path.name, twins[0])
-        authors = {one.name for one in self.living if one.settings.get("share")}
-        rotated = [
-            path
-            for path, inside in found.items()
-            if path.match(SERIES)
-            and path.name not in existing
-            and any(label[1] in authors for label in inside)
-        ]
+        rotated = [path for path, inside in found.items() if inside & self._history.rotated]
         if len(rotated) > _MAX_ROTATED and not any(map(is_busy, self.living)):
             yield Finding("deleted checkpoints pile up", machine.name, "", f"{len(rotated)} of them")
 

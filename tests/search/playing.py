@@ -128,7 +128,8 @@ class Play(logging.Handler):
                 one: silent_since.get(one, now) for one in wrong if is_silent and one.fault == "not delivered"
             }
             if now >= end or all(one.fault in _FINAL for one in wrong):
-                self._findings += wrong
+                expired = {name for machine in self._machines.values() for name in machine.expired}
+                self._findings += [one._replace(has_expired=one.name in expired) for one in wrong]
                 return
             if (
                 any(one.fault == "not collected" for one in wrong)

@@ -105,6 +105,7 @@ class Steps:
         if "rotate" in keys and keys.get("how") != "and died":
             for old in machine.programs.checkpoints()[: -keys["rotate"]]:
                 self._reached["checkpoint rotated"] += 1
+                self._history.rotated |= labels_in(old)
                 self._delete(old)
 
     @_program
