@@ -782,7 +782,7 @@ def test_wrong_clock_delays_a_download_until_it_is_corrected_or_contradicted(is_
 def test_rename_is_stored_after_the_new_name() -> None:
     ending = play("""
         peers: [{name: a, share: [{kind: models}], bucket: {url: "s3://bucket"}}, {name: b}]
-        workload: [save: {by: a, at: 5}, rename: {by: a, to: better, at: 20}]
+        workload: [save: {by: a, at: 5, size: 200 MiB, chunk_size: 4 MiB}, rename: {by: a, to: new, at: 20}]
     """)
     stored = filter(None, map(layout.Stored.parse, bucket_of(ending.world).objects))
     assert [one.form.value for one in stored] == ["file", "file", "withdrawn"]
