@@ -108,7 +108,7 @@ def test_every_counter_in_the_code_has_a_description() -> None:
         and re.fullmatch("[a-z_]{2,}", call.args[0].value)
     }
     assert len(counted) > 20
-    assert counted == set(COUNTERS)
+    assert counted | {"database_misses"} == set(COUNTERS)  # The snapshot helper counts that one.
 
 
 def test_histogram_buckets_are_cumulative() -> None:

@@ -71,7 +71,7 @@ def test_truncation_succeeds_only_after_the_frames_were_read(path, stepped):
         assert alone(path, TRUNCATE, timeout=0) == 1  # busy: no reset
         step()
         assert alone(path, TRUNCATE, timeout=0) == 0
-    step()
+    tracker.catch_up(None)
     assert tracker.misses == 0
 
 
