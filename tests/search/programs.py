@@ -87,7 +87,7 @@ class Programs:
             for name in CHECKPOINT[: 1 if how == "and died" else None]:
                 data = _archive(label + name) if name.endswith(".pth") else json.dumps(label).encode()
                 await self._write(target / name, data, "at once")
-                await trio.sleep(0 if how == "at once" else _PAUSE)
+                await trio.sleep(0 if how == "at once" else keys.get("pause", _PAUSE))
         else:
             if path.name == POINTER:
                 newest = [one.name for one in sorted(self.checkpoints(), key=_modified)[-1:]]

@@ -2,4 +2,4 @@ peers:
   - {name: a, share: [{kind: models}]}
   - {name: b, deliver: [{kind: models}]}
 workload:
-  - save: {at: 4, by: a, kind: models, name: step-1, folder: true, how: slowly}
+  - save: {at: 10, by: a, kind: models, name: step-1, folder: true, how: slowly, pause: 4}
