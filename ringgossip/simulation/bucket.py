@@ -7,6 +7,7 @@ the next one covers if it has all its games. A job takes effect when it ends, un
 
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from functools import cached_property
 
 from ringgossip._base.bit_set import bits_of
 from ringgossip.bucket import layout
@@ -84,9 +85,13 @@ class BucketJobs:
         self.backend = Counted(lambda: bucket)
         self._index = Index(self.backend, effects.signer.verify_record, threads=1)
         self.outage = ""  # like the bucket's, for this node alone
-        settings = core.query.settings.rules.bucket
+
+    @cached_property
+    def _marker(self) -> Marker:
+        """Made at the first job, because a core that runs only membership has no bucket settings."""
+        settings = self._core.query.settings.rules.bucket
         writes = settings is not None and settings.write
-        self._marker = Marker(self._index, b"authority", self._disk, writes, self._disk.store)
+        return Marker(self._index, b"authority", self._disk, writes, self._disk.store)
 
     def perform(self, effect: UseBucket) -> None:
         """Start a job."""
