@@ -49,6 +49,8 @@ def test_count_that_cannot_expire_for_lack_of_copies_is_reported() -> None:
     assert "newest_blocked" not in codes(world, 0)
     world.run(700.0)
     assert "newest_blocked" in codes(world, 0)
+    remedies = {one.code: one.remedy for one in core(world, 0).query.problems(world.nodes[0].clock())}
+    assert "restart drained peers" in remedies["newest_blocked"]
 
 
 def test_lifetime_that_passes_without_a_confirmed_clock_is_reported() -> None:

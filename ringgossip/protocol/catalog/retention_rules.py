@@ -237,7 +237,7 @@ class RetentionRules:
                 "newest_blocked",
                 f"`newest: {rule.newest}` cannot expire older {rule.kind} that match "
                 f"{' or '.join(globs_of(rule.match))}: too few of the newer ones are safe",
-                "they need a copy on one lasting node or on two others",
+                "they need a copy on one lasting node or on two others; restart drained peers that stay",
             )
             for rule, since in self._stuck.items()
             if now >= since + _STUCK and rule in self._rules.settings.retention

@@ -29,7 +29,7 @@ def plan(m: Machines, key: ArtifactKey, copies: int, force: bool) -> list[str]:
     if (disks := disks + bucket) < copies:
         raise OperationFailed(
             f"{key.text} is not offloaded: it needs {copies} lasting nodes with separate disks, and {disks} "
-            f"can take {key.kind} now (nodes of 0.2.0 and older cannot verify); start more, or lower --copies"
+            f"can take {key.kind} now (not drained ones, nor 0.2.0 and older); start more, or lower --copies"
         )
     return sorted([each.name for each in eligible] + [BUCKET_NAME] * bucket)
 
