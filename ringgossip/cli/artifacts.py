@@ -436,18 +436,20 @@ def drain_command(deadline: float | None, data: Path | None, as_json: bool) -> i
     """
     with local_client(data) as client:
         result = client.drain(deadline)
-    emit(result, as_json, lambda: text_of(result) + _not_covered_text(result))
+        bucket = client.status().get("bucket") if result["below"] and not as_json else None
+    bucket_problem = bucket["problem"] if bucket else None
+    emit(result, as_json, lambda: text_of(result, bucket_problem) + _not_covered_text(result))
     return 0 if result["complete"] else 1
 
 
-def text_of(result: dict[str, Any]) -> str:
+def text_of(result: dict[str, Any], bucket_problem: str | None = None) -> str:
     """Format the result of a drain as text."""
     paths = [printable(path) for path in result.get("unpublished", ())]
     if not paths:
-        return _copies_text(result)
+        return _copies_text(result, bucket_problem)
     advice = "If `ringgossip status` gives no reason, wait for the writer or raise --deadline"
     lines = [f"Not published. {advice}:", *paths[:50]]
-    return "\n  ".join(lines) + f"\nOf what is published: {_copies_text(result)}"
+    return "\n  ".join(lines) + f"\nOf what is published: {_copies_text(result, bucket_problem)}"
 
 
 def _not_covered_text(result: dict[str, Any]) -> str:
@@ -459,7 +461,7 @@ def _not_covered_text(result: dict[str, Any]) -> str:
     return "\n  ".join([head, *names[:50], *more]) if names else ""
 
 
-def _copies_text(result: dict[str, Any]) -> str:
+def _copies_text(result: dict[str, Any], bucket_problem: str | None) -> str:
     took = seconds_text(result["duration_seconds"])
     below = result["below"]
     if not below:
@@ -469,9 +471,12 @@ def _copies_text(result: dict[str, Any]) -> str:
     shown = table(["artifact", "copies elsewhere", "wanted"], rows)
     only_here = ", ".join(sorted({short["artifact"].split("/")[0] for short in below if not short["copies"]}))
     state = f"Some {only_here} have no copy elsewhere" if only_here else "Each has a copy elsewhere"
+    remedy = "add their kind to the `kinds` of `bucket:` and restart that peer"
+    if bucket_problem:
+        remedy = f"fix {bucket_problem}"
     advice = (
-        f"{state}. Start a node that may receive them, raise --deadline, or add their kind to the `kinds` of "
-        "`bucket:` and restart that peer. Nodes that have drained do not count until they restart."
+        f"{state}. Start a node that may receive them, raise --deadline, or {remedy}. "
+        "Nodes that have drained do not count until they restart."
     )
     summary = f"{result['copied']} artifacts were copied in {took}; {len(below)} have too few:"
     return f"{summary}\n{shown}{more}\n{advice}"

@@ -80,6 +80,21 @@ def test_drain_reports_under_replicated_artifacts(pair: Pair, capsys: Captured) 
     assert as_json(capsys, "drain", "--data", boss.data)["not_covered"] == ["models/alice/net.safetensors@1"]
 
 
+def test_drain_names_the_problem_of_the_bucket(tmp_path: Path, capsys: Captured) -> None:
+    make_cluster(tmp_path, "alice")
+    (markers := tmp_path / "nas" / "identity").mkdir(parents=True)
+    (markers / f"{'a' * 16}-{'b' * 16}").touch()
+    (tmp_path / "x.npz").write_bytes(_npz())
+    alice = PeerProcess(write_config(tmp_path, "alice", bucket={"url": markers.parent.as_uri()})).ready()
+    try:
+        alice.client.publish("npz", tmp_path / "x.npz")
+        assert main(["drain", "--data", str(alice.data)]) == 1
+    finally:
+        alice.kill()
+    advice = capsys.readouterr().out
+    assert "its marker is another cluster's" in advice and "`kinds`" not in advice
+
+
 def _npz() -> bytes:
     import io
 

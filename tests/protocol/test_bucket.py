@@ -661,6 +661,22 @@ def test_unmounted_bucket_counts_for_nobody_until_it_is_back() -> None:
     assert receipt(world, 1, old) == receipt(world, 1, new) == ("(bucket)", "a")
 
 
+@pytest.mark.parametrize("restarts", [False, True])
+def test_drain_retries_a_failing_bucket_at_once(restarts: bool) -> None:
+    world = started(spec("a", KEYS, copies=2))
+    publish(world, 0, "models", "old.pt")
+    bucket_of(world).is_unmounted = True
+    record = publish(world, 0, "games", "games.db")
+    if restarts:
+        world.crash(0, machine=False)
+        world.start(0)
+    world.run(1000.0)
+    report = drain(world, 0, 8.0)
+    assert report.below and report.duration < 8.0
+    bucket_of(world).is_unmounted = False
+    assert drain(world, 0, 8.0).below == () and bucket_of(world).has(record)
+
+
 def test_one_folder_at_two_paths_is_one_bucket() -> None:
     world = started(spec("a", Bucket(url="file:///nas")), spec("b", Bucket(url="file:///mnt/nas")))
     assert core(world, 0).query.bucket(world.now).writers == ("a", "b")

@@ -65,6 +65,12 @@ class Access:
         self.running[self._ticket] = job, now
         return [UseBucket(self._ticket, job)]
 
+    def retry(self, now: float) -> None:
+        """Make the probes of what fails due at once."""
+        for health in (self.reading, self.writing):
+            if health.problem:
+                health.retry_at = now
+
     def count(self, matches: Callable[[Job], bool]) -> int:
         """Return the number of running jobs that match."""
         return sum(matches(job) for job, _ in self.running.values())

@@ -80,6 +80,7 @@ class BucketMachine:
         self._auditor = Auditor(context, access, discovery)
         self._is_used = False  # whether we have a bucket, or have seen a member that has one
         self._due = NEVER
+        self._drained_origin: str | None = None  # whose artifacts the last drain covered; None for all
         self._verified: dict[bytes, float] = {}  # entry -> when it was read back and found intact
         self._verifying: dict[bytes, dict[PeerId, None]] = {}  # entry -> the members that wait for that
         self._asked_at: dict[bytes, float] = {}
@@ -108,7 +109,20 @@ class BucketMachine:
         self._due = now
         if self._settings is not None:
             self._auditor.drain(now)
-        return self.uploads.drain(now, self._name if own_only else None)
+        if self.access.problem:  # The user may just have fixed it.
+            self.access.retry(now)
+            self.contents.is_probed = True
+        self._drained_origin = self._name if own_only else None
+        return self.uploads.drain(now, self._drained_origin)
+
+    def _resume_drain(self, now: float) -> Out:
+        """Hurry a drain's uploads once its probes have ended."""
+        if not self.contents.is_probed or self.is_loading():
+            return []
+        if self.access.count(lambda job: isinstance(job, jobs.Scan | jobs.Announce)):
+            return []
+        self.contents.is_probed = False
+        return self.uploads.drain(now, self._drained_origin)
 
     def view(self, now: float) -> BucketView:
         """Return the state of the bucket, for `status`."""
@@ -308,7 +322,8 @@ class BucketMachine:
     def wake(self, now: float) -> Out:
         """Start whatever is due, or has become possible."""
         self._due = NEVER
-        out = self.discovery.advance(now) + self.uploads.advance(now) + self.fetches.advance(now)
+        out = self.discovery.advance(now) + self._resume_drain(now)
+        out += self.uploads.advance(now) + self.fetches.advance(now)
         return out + self.kept.advance(now) + self._auditor.advance(now) + self._claims.advance(now)
 
     def next_wakeup(self) -> float:

@@ -273,7 +273,8 @@ class Drain:
             places |= {one.place: None for one in (*holders, *self._receivers(item))}
             places |= {BUCKET: None} if bucket.takes(record.kind) or bucket.serves(record) else {}
         is_stranded = run.is_stop and not places and record.key in self._unsent
-        if item.copies < len(places) or (is_stranded and self._unsent.expects_receiver(record.kind)):
+        is_awaited = bucket.is_probed or (is_stranded and self._unsent.expects_receiver(record.kind))
+        if item.copies < len(places) or is_awaited:
             run.pending[item] = None
         if item.expected < len(places):
             run.to_offer[item] = None
