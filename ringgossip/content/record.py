@@ -136,6 +136,22 @@ class Life(NamedTuple):
     # there, in Unix milliseconds. See `is_forked`.
     resumed_from: int = 0
     resumed_at: int = 0
+    last_offloaded: int = 0  # the latest earlier sequence that was offloaded for good, and has not ended
+
+    @property
+    def is_offloaded_for_good(self) -> bool:
+        """Whether the version was offloaded while no term would end it."""
+        return self.offloaded and (self.pinned or not (self.lifetime or self.series))
+
+    @property
+    def is_exempt(self) -> bool:
+        """Whether the author must not let the name expire, because that would end an offloaded version."""
+        return bool(self.last_offloaded) or (self.offloaded and not (self.lifetime or self.series))
+
+    def without_expiry(self) -> "Life":
+        """Return these terms without those that end the name. A cutoff of other names keeps its series."""
+        series = self.series if self.cutoff else 0
+        return self._replace(lifetime=0, lifetime_from=0, series=series, newest=0, position=0)
 
     @property
     def saved_at(self) -> int:
@@ -283,10 +299,7 @@ def is_forked(record: Record, later: Record) -> bool:
 
 def outlasts_expiry(record: Record, newest: Record) -> bool:
     """Return whether a version was offloaded for good, so that a later file's expiry must not delete it."""
-    life = record.life
-    return (
-        life.offloaded and record.root != newest.root and (life.pinned or not (life.lifetime or life.series))
-    )
+    return record.life.is_offloaded_for_good and record.root != newest.root
 
 
 def make_record(
@@ -322,9 +335,9 @@ def make_record(
             kind, origin, name, sequence, stamp, store, size, chunk_size, root, packed_metadata, signer,
         )  # fmt: skip
         extended = (*fields, withdrawn, _encoded(life))
-        if (life.lifetime_from or life.resumed_at) and _length(msgpack.packb(extended)) > MAX_RECORD_BYTES:
+        if _length(msgpack.packb(extended)) > MAX_RECORD_BYTES:
             # Drop these rather than refuse a name and metadata that fitted in 0.4.0.
-            life = life._replace(lifetime_from=0, resumed_from=0, resumed_at=0)
+            life = life._replace(lifetime_from=0, resumed_from=0, resumed_at=0, last_offloaded=0)
             extended = (*fields, withdrawn, _encoded(life))
         if (
             life.series

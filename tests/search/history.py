@@ -25,6 +25,7 @@ class Item:
     is_finished: bool = False
     is_overwritten: bool = False
     is_ended: bool = False  # The user withdrew it, or deleted this game.
+    is_for_good: bool = False  # It was offloaded without `--force` or a pin, so no rule may end it.
     expires_at: float = math.inf  # by `publish --expires`
     rule_expires_at: float = math.inf  # by `retention:`
     series: list[Data] = field(default_factory=list)  # the `newest` rules that have applied to it
@@ -87,7 +88,9 @@ class History:
         commands = {command for command, _ in item.vouchers}
         if not commands or item.is_ended or (item.is_overwritten and "offload" not in commands):
             return False
-        return item.is_finished and ("pin" in commands or not self._may_have_expired(item))
+        return item.is_finished and (
+            "pin" in commands or item.is_for_good or not self._may_have_expired(item)
+        )
 
     def _may_have_expired(self, item: Item) -> bool:
         if min(item.expires_at, item.rule_expires_at) <= trio.current_time():

@@ -180,6 +180,8 @@ class Steps:
                 terms = {"copies": keys.get("copies", 1), "force": keys.get("force", False)}
                 await peer.offload(keys["kind"], path, timeout=_TIMEOUT, **terms)
                 self._history.vouch("offload", machine.name, found)
+                for label in () if terms["force"] or machine.pinned or keys["kind"] == "games" else found:
+                    self._history.items[label].is_for_good = True
 
     @staticmethod
     def _artifacts(machine: Machine, keys: Data, peer: Peer) -> list[Artifact]:

@@ -29,8 +29,33 @@ def test_offloaded_file_survives_its_machine_and_its_name_and_is_repaired(kind):
     assert ending.held("b") == ending.held("c") == ["a/file@2", "a/file@4"]
 
 
-def test_offloaded_file_outlasts_the_expiry_of_the_next_one():
-    assert reuse(terms=", expires: 25").held("b") == ["a/file@2"]
+def test_offloaded_file_is_repaired_after_the_lifetime_of_the_next_one():
+    ending = reuse(terms=", expires: 5")
+    assert ending.held("b") == ending.held("c") == ["a/file@2", "a/file@4"]
+
+
+@pytest.mark.parametrize("term", ["seconds: 20", "newest: 1", "newest: 1, authors: all"])
+def test_later_rule_spares_offloaded_files_until_they_are_ended(term):
+    ending = play(f"""
+        peers: [{{name: a}}, {{name: b, want: all}}]
+        workload:
+          - publish: {{by: a, name: gone, size: 4 KiB}}
+          - publish: {{by: a, name: reused, size: 4 KiB}}
+          - offload: {{by: a, name: gone, copies: 1, at: 8}}
+          - offload: {{by: a, name: reused, copies: 1, at: 8}}
+          - change: {{peers: a, retention: [{{kind: models, {term}}}], at: 12}}
+          - publish: {{by: a, name: reused, size: 4 KiB, at: 15}}
+          - publish: {{by: a, name: forced, size: 4 KiB, at: 16}}
+          - offload: {{by: a, name: forced, copies: 1, force: true, at: 18}}
+          - publish: {{by: a, name: last, size: 4 KiB, expires: 9999, at: 30}}
+    """)
+    assert ending.listed("b") == ["a/gone@2", "a/last@1", "a/reused@3"]
+    assert ending.held("b") == ["a/gone@2", "a/last@1", "a/reused@2", "a/reused@3"]
+    author, key = ending.node("a"), ArtifactKey("models", "a", "reused")
+    author.awaited[-1] = lambda answer: None
+    author.give(VERB, 0, lambda now: author.core.withdraw(-1, key, now, up_to=2))
+    ending.world.run(10.0)
+    assert ending.listed("b") == ["a/gone@2", "a/last@1"]
 
 
 def test_offloaded_file_ends_by_a_withdrawal_that_spares_the_newest():

@@ -125,11 +125,14 @@ class ShareRecords:
         return [problem("leftover_file", line, "`ringgossip publish` it to make it count") for line in lines]
 
     def withdraw_renamed(self, renames: Renames, nursery: trio.Nursery) -> None:
-        """Withdraw each old name whose content another node holds under the new name."""
+        """Withdraw each old name whose content another node holds under the new name.
+
+        A name with an earlier offloaded version stays, because only listed names are repaired.
+        """
         core = self._engine.core
         for old, new in renames.pending.items():
             before, after = self._record(old), self._record(new)
-            if before is None or self._query.unlisted(before):
+            if before is None or self._query.unlisted(before) or before.life.last_offloaded:
                 renames.forget(old)
             elif after is not None and after.root == before.root and not self._query.unlisted(after):
                 alive = core.query.alive()

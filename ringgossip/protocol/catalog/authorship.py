@@ -58,11 +58,6 @@ class _PublishQueue:
     waiting: deque[Draft] = field(default_factory=deque)
 
 
-def _is_from_backup(ours: Record, lost: Record) -> bool:
-    """Return whether a restored store had published `ours` before `lost`, and not since the restore."""
-    return ours.store == lost.store and ours.life.published_at <= lost.life.published_at
-
-
 class Authorship:
     """The state machine that numbers and signs our publications."""
 
@@ -198,7 +193,9 @@ class Authorship:
                 continue
             if known is not None and not draft.forced and self._same(known, draft):
                 if draft.life.offloaded and not draft.amends and known.root == draft.root:
-                    marked = known.life._replace(offloaded=True)
+                    # A `newest` rule may have come or gone since, which decides whether it stays for good.
+                    series = known.series if known.life.newest or known.life.cutoff else draft.life.series
+                    marked = known.life._replace(offloaded=True, series=series)
                     queue.waiting.appendleft(replace(draft, life=marked, amends=True))
                 else:
                     out.append(Published(draft.ticket, known, unchanged=True))
@@ -380,9 +377,18 @@ class Authorship:
         copied = ours is not None and ours.signer == me != record.signer
         if ours is None or ours.store != self._store:
             return []
-        if not copied and (self._had_ended(ours, record) or _is_from_backup(ours, record)):
+        if not copied and (self._had_ended(ours, record) or self._is_from_backup(ours, record)):
             return []
         return self.publish(draft_of(REPUBLICATION, ours), now)
+
+    def _is_from_backup(self, ours: Record, lost: Record) -> bool:
+        """Return whether a restored store had published `ours` before `lost`, and not since the restore."""
+        if ours.store == lost.store:
+            return ours.life.published_at <= lost.life.published_at
+        # A replacement may have run between backup and restore. A fresh store is later, whatever its clock.
+        if self._fresh or ours.signer != lost.signer or is_leftover(lost.life, ours):
+            return False
+        return 0 < ours.life.published_at < lost.life.published_at
 
     def _had_ended(self, ours: Record, earlier: Record) -> bool:
         """Return whether the first scan would not have published `ours`, had it known `earlier`."""
@@ -406,7 +412,7 @@ class Authorship:
             return self.withdraw(REPUBLICATION, ours.key, now, end._replace(series=series))
         if rival.withdrawn or ours.withdrawn or rival.root == ours.root:
             return []
-        if not KINDS[ours.kind].live and (is_leftover(ours.life, rival) or _is_from_backup(ours, rival)):
+        if not KINDS[ours.kind].live and (is_leftover(ours.life, rival) or self._is_from_backup(ours, rival)):
             return self.publish(rollback_draft(REPUBLICATION, rival, rival, ours, self._wall(now)), now)
         draft = replace(draft_of(REPUBLICATION, ours), begun_again=True, forced=True, stamp=ours.stamp)
         return self.publish(draft, now) if self._inventory.holds(ours) else []

@@ -42,12 +42,24 @@ def following(known: Record, draft: Draft, unlisted: str) -> Draft:
         if draft.withdrawn and not life.expired and known.expires_at:
             # Keep the original expiry time, so that withdrawing does not delay the removal of replicas.
             life = life._replace(published_at=before.published_at, lifetime=before.lifetime)
+    life = _sparing_offloaded(known, draft, life)
     if not (draft.amends or draft.withdrawn):
         return replace(draft, life=life)
     return replace(
         draft, size=known.size, chunk_size=known.chunk_size, root=known.root, metadata=known.metadata,
         life=life,
     )  # fmt: skip
+
+
+def _sparing_offloaded(known: Record, draft: Draft, life: Life) -> Life:
+    """Keep a name from expiring while it has an offloaded version: only listed names are repaired."""
+    before = known.life
+    is_same = life.offloaded and (draft.amends or draft.root == known.root)
+    last = known.sequence if before.is_offloaded_for_good and not is_same else before.last_offloaded
+    has_ended = last <= life.since or (draft.withdrawn and not life.renamed)
+    life = life._replace(last_offloaded=0 if has_ended else last)
+    is_exempt = not has_ended or (is_same and before.is_exempt and not life.given_lifetime)
+    return life.without_expiry() if is_exempt else life
 
 
 def with_epoch(known: Record | None, draft: Draft, sequence: int, is_source_gone: bool) -> Draft:

@@ -6,6 +6,7 @@ a cutoff that ends the older names of other authors (`content/cutoffs.py`).
 
 A rule that is added later also reaches artifacts that were published without terms, by an amendment. So does
 raising or removing `seconds`. Other terms that a version already has change only with its next version.
+No rule ends a name that has a version which was offloaded for good (`Life.is_exempt`).
 """
 
 from dataclasses import replace
@@ -84,6 +85,8 @@ class RetentionRules:
 
     def will_expire(self, key: ArtifactKey, life: Life) -> bool:
         """Return whether an artifact of ours with these terms can expire, by age or by count."""
+        if life.is_exempt and not life.series:
+            return False
         life = self._terms(key, life)
         return not life.pinned and bool(self._counting(key.kind, key.name) or life.newest or life.lifetime)
 
@@ -124,6 +127,7 @@ class RetentionRules:
         listed = self._listed()
         expiring: dict[ArtifactKey, int] = {}  # -> series
         amended = {record.key: self._terms(record.key, record.life) for record in listed}
+        amended |= {one.key: amended[one.key].without_expiry() for one in listed if one.life.is_exempt}
         was_stuck, self._stuck = self._stuck, {}
         for rule, records in self._groups(listed).items():
             count = self._count(rule)
@@ -166,7 +170,7 @@ class RetentionRules:
         """Return the records that each `newest` rule counts."""
         groups: dict[RetentionRule, list[Record]] = {}
         for record in listed:
-            rule = self._counting(record.kind, record.name)
+            rule = None if record.life.is_exempt else self._counting(record.kind, record.name)
             if rule is not None and not record.life.pinned and not self._flags.is_pinned(record.key):
                 groups.setdefault(rule, []).append(record)
         return groups

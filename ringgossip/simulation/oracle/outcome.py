@@ -126,7 +126,7 @@ class Outcome:
                 yield Violation("latest_counts", "an artifact came back after its end", label(newest))
             if here.stores and self._is_ended_in_bucket(newest):
                 yield Violation("latest_counts", "the bucket brought back what had ended", label(newest))
-            if not newest.life.pinned and self._is_outnumbered(here, newest):
+            if not (newest.life.pinned or newest.life.is_exempt) and self._is_outnumbered(here, newest):
                 detail = f"{here.name} lists {label(newest)}"
                 yield Violation("space_returns", "`newest` leaves too many names", detail)
 
@@ -157,6 +157,7 @@ class Outcome:
                 one
                 for one in here.known.values()
                 if one.origin == author.name and not here.unlisted(one) and not one.life.pinned
+                if not one.life.is_exempt
                 if series_of(author.retention, one.key) == rule == ledger.version_of[one].series
                 if ledger.surely_newer(ledger.version_of[one], version) and one.kind in author.reads
                 if is_safe({each.name: each.lasting for each in staying if one in each.held}, author.name)

@@ -194,7 +194,7 @@ class Oracle:
             raise Violation("nothing_lost", "offload deleted a file that others had not verified", detail)
         newest = here.known[key]
         by_count = any(rule.newest for rule in matching(here.retention, key)) and not newest.life.pinned
-        if not force and (newest.expires_at or newest.withdrawn or by_count):
+        if not force and (newest.expires_at or newest.withdrawn or (by_count and not newest.life.is_exempt)):
             raise Violation("nothing_lost", "offload deleted a file that will expire", key.text)
         self.ledger.offloaded.add(newest)
         self.offloaded.add(self.ledger.version_of[newest])

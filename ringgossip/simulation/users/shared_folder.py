@@ -96,7 +96,7 @@ class SharedFolder:
         core, query, keys = self._core, self._core.query, []
         for old, new in list(self._renamed.items()):
             before, after = (query.record(ArtifactKey(kind, core.name, name)) for kind, name in (old, new))
-            if before is None or query.unlisted(before):
+            if before is None or query.unlisted(before) or before.life.last_offloaded:
                 del self._renamed[old]
             elif after is not None and after.root == before.root and not query.unlisted(after):
                 holders = [peer for peer in query.confirmed_holders(after) if peer != core.me]
