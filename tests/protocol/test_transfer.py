@@ -582,6 +582,16 @@ def test_full_disk_parks_the_download_with_backoff() -> None:
     assert puller.sent(GetPages)
 
 
+def test_failures_of_older_versions_do_not_delay_the_last() -> None:
+    puller = Puller()
+    puller.refusal = "a program keeps it open"
+    puller.want(puller.origin.record(FORTY), A)
+    first = puller.transfer.next_wakeup() - puller.now
+    for sequence in range(2, 12):
+        puller.want(puller.origin.record(manifest_of(1, str(sequence)), sequence=sequence), A)
+    assert puller.transfer.next_wakeup() - puller.now < 2 * first
+
+
 def test_parked_download_retries_when_enough_space_is_freed() -> None:
     puller = Puller()
     puller.refusal = "no space left"

@@ -141,6 +141,7 @@ class RetryBackoff:
         self._rng = rng
         self.waiting: dict[ArtifactKey, tuple[float, Record, str]] = {}
         self._tries: dict[ArtifactKey, int] = {}
+        self._sequences: dict[ArtifactKey, int] = {}  # the version that `_tries` counts
         self._before = dict(tries)  # attempt counts from before this peer started
 
     def __len__(self) -> int:
@@ -174,7 +175,10 @@ class RetryBackoff:
     def park(self, record: Record, now: float, reason: str = "") -> Out:
         """Record a failed attempt and schedule a retry with a longer delay."""
         key = record.key
-        tries = self._tries[key] = self._tries.get(key, 0) + 1
+        # Each new version is tried at once. Counting them all would make a database's last one wait minutes.
+        is_same = self._sequences.get(key, record.sequence) == record.sequence
+        self._sequences[key] = record.sequence
+        tries = self._tries[key] = self._tries.get(key, 0) + 1 if is_same else 1
         self.waiting[key] = (now + self._backoff.delay(tries, self._rng), record, reason)
         return [flag_rows.store_failed_tries(key, tries)]
 
@@ -196,6 +200,7 @@ class RetryBackoff:
 
     def clear(self, key: ArtifactKey) -> Out:
         """Clear an artifact's backoff, because it is complete or was rejected permanently."""
+        self._sequences.pop(key, None)
         self.waiting.pop(key, None)
         return (
             [flag_rows.store_failed_tries(key, 0)]
