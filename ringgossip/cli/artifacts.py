@@ -307,6 +307,7 @@ def wait_command(
         note(f"warning: {artifact.warning}")
     if artifact.path is None and not as_json:
         note(f"warning: {name} has no path, because this node stores it as a delta: open your own file")
+        return
     emit({"artifact": artifact.as_dict()}, as_json, lambda: str(artifact.path), is_file=True)
 
 

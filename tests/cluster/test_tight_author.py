@@ -2,6 +2,8 @@
 
 import os
 import sqlite3
+import subprocess
+import sys
 from contextlib import closing
 from itertools import cycle
 from pathlib import Path
@@ -9,7 +11,9 @@ from pathlib import Path
 import pytest
 from cluster import Cluster, Node, probe_rounds
 from games import large_games
-from waiting import until
+from waiting import TIMEOUT, until
+
+from ringgossip.errors import TimedOut
 
 HASTY = {"ringgossip.node.overlays.INTERVAL": 0.1, "ringgossip.node.overlays.OVERWRITTEN_SECONDS": 0.0}
 FULL = HASTY | {"ringgossip.storage.layout.free_bytes": bool}  # one byte; a lambda cannot be pickled
@@ -48,6 +52,18 @@ def test_file_that_is_begun_again_frees_its_space(cluster: Cluster, tmp_path: Pa
     assert holds_deleted(worker, path)
     worker.client.publish("games", large_games(path, 5))
     until(lambda: not holds_deleted(worker, path), "the space of the old file")
+
+
+def test_wait_on_the_author_refers_to_its_own_file(cluster: Cluster, tmp_path: Path) -> None:
+    deliver = [{"kind": "games", "folder": str(tmp_path / "in")}]
+    worker = cluster.node("worker", deliver=deliver).start(constants=FULL)
+    worker.client.publish("games", large_games(tmp_path / "games.db", 50))
+    line = [sys.executable, "-m", "ringgossip", "wait", "games", "games.db", "--data", str(worker.data)]
+    done = subprocess.run(line, capture_output=True, text=True, check=True, timeout=TIMEOUT)
+    assert done.stdout == ""
+    assert "open your own file" in done.stderr
+    with pytest.raises(TimedOut, match="own games are never delivered"):
+        worker.client.wait_for("games", "games.db", delivered=True, timeout=1)
 
 
 def test_overwritten_version_is_a_problem_until_the_next_arrives(cluster: Cluster, tmp_path: Path) -> None:

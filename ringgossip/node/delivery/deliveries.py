@@ -27,6 +27,7 @@ from ringgossip.events import (
     VersionLost,
 )
 from ringgossip.identity.certificate import allows_kind, rights_text
+from ringgossip.kinds import KINDS
 from ringgossip.node.delivery.commands import Commands
 from ringgossip.node.delivery.destination import MAX_LISTED, Destination
 from ringgossip.node.engine import Engine
@@ -128,6 +129,8 @@ class Deliveries:
             if timeout.cancelled_caught:
                 note = destination.notes.get(slot.path)
                 why = destination.problems.get(slot.path) or (note and f"it {note}")
+                if record.origin == self._engine.core.name and KINDS[record.kind].has_games:
+                    why = "a node's own games are never delivered to it; open your own file"
                 raise TimedOut(
                     f"version {record.sequence} of {record.key.text} is here, but not delivered to "
                     f"{paths[-1]}: {why or 'it is still being copied, or another version counts'}"
