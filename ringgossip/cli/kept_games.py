@@ -2,7 +2,7 @@
 
 No peer serves a revoked node's artifacts, so what this node lacks is fetched and published first. The rest
 follows the revocation, which hours of copying must not delay. That rest is noted in a file, so that the same
-command continues after an interruption.
+command continues after an interruption, and is pinned, so that `gc` spares it meanwhile.
 """
 
 import json
@@ -26,9 +26,13 @@ class KeptGames:
 
     def __init__(self, authority: Path, name: str, generation: int, excepted: str) -> None:
         self._name, self._generation = name, generation
-        self._excepted = {word.strip() for word in excepted.split(",")} - {"", "none"}
+        self._excepted = {word.strip() for word in excepted.split(",")} - {"none"}
+        # An unset shell variable would keep the stolen machine's games, or swallow `--dry-run`.
+        if any(not word or word.startswith("-") for word in self._excepted):
+            raise UsageError(f"--keep-games-except needs node names or `none`, not {excepted!r}")
         self._file = authority / f"{name}.unpublished.json"
         self._pending: dict[str, dict[str, Any]] = {}  # new name -> arguments of `publish`
+        self._pins: list[str] = []  # the artifacts that this command pinned, and the user did not
         self._kept: list[str] = []
         self._lost: list[str] = []
 
@@ -49,12 +53,16 @@ class KeptGames:
         from ringgossip.identity.files import PUBLIC, write_atomic
 
         with suppress(FileNotFoundError):
-            self._pending = json.loads(self._file.read_bytes())
+            self._pending, self._pins = json.loads(self._file.read_bytes())
         try:
-            me = client.status()["node"]
-            for artifact in self.select(client):
-                self._prepare_versions(client, artifact, me)
-            write_atomic(self._file, json.dumps(self._pending).encode(), PUBLIC)
+            status, selected = client.status(), self.select(client)
+            for artifact in selected:
+                self._prepare_versions(client, artifact, status["node"])
+            unpinned = {one.text for one in selected} - set(status["pinned"])
+            self._pins += unpinned
+            write_atomic(self._file, json.dumps([self._pending, self._pins]).encode(), PUBLIC)
+            for text in unpinned:
+                client.pin(text)
         except (OperationFailed, OSError) as error:
             raise OperationFailed(f"nothing is revoked, because games cannot be kept: {error}") from None
 
@@ -98,6 +106,11 @@ class KeptGames:
             for name in list(self._pending):
                 if name.partition("/")[0] not in self._excepted:
                     self._publish(client, name)
+            for text in self._pins:
+                client.unpin(text)
+        except KeyboardInterrupt:
+            note(f"{self._name} is revoked, but not all games are kept yet: run this command again")
+            raise
         except OperationFailed as error:
             raise OperationFailed(
                 f"{self._name} is revoked, but not all games are kept yet: {error}; run this command again"

@@ -113,6 +113,10 @@ def test_the_manual_revokes_a_token_and_keeps_the_honest_games(
         until(lambda: sum(bool(one.holders) for one in hub.client.artifacts("games")) == 4, "the catalog")
     with pytest.raises(UsageError, match="no node is named spot-typo"):
         KeptGames(tmp_path, token["name"], MAX_GENERATION, "spot-typo").prepare(hub.client)
+    if has_games:  # A first run is interrupted just after the revocation.
+        KeptGames(cluster.authority, token["name"], MAX_GENERATION, stolen.name).prepare(hub.client)
+        command("revoke", cluster.authority, token["name"], "--data", hub.data)
+        assert hub.client.gc(force=True)["removed"]
     script = blocks("revoking.md", "bash")[-1].replace("spot-k3v7oxq2mdya", stolen.name)
     script = script.replace(" authority ", f" {cluster.authority} ").replace(
         "/data/ringgossip", str(hub.data)
@@ -121,10 +125,17 @@ def test_the_manual_revokes_a_token_and_keeps_the_honest_games(
     subprocess.run(["bash", "-ec", program, sys.executable], cwd=tmp_path, check=True, timeout=120)
     kept = hub.client.artifacts("games")
     assert [one.origin for one in kept] == [hub.name] * 4
+    assert not hub.client.status()["pinned"]
     assert all(honest.name in one.name and one.metadata["games_total"] == 1 for one in kept)
     collector = cluster.node("collector", role="training", collect=True).start()
     collected = collector.client.collected("hex8", 2)
     until(lambda: {game.game_id for game in collected.since(0)} == {"g0", "g1"}, "both epochs")
+
+
+@pytest.mark.parametrize("excepted", ["", "spot-1,", "--dry-run"])
+def test_keeping_games_refuses_a_missing_node_name(tmp_path: Path, excepted: str) -> None:
+    with pytest.raises(UsageError, match="needs node names or `none`"):
+        KeptGames(tmp_path, "token-a", MAX_GENERATION, excepted)
 
 
 def test_token_admits_machines_until_it_is_revoked(cluster: Cluster, tmp_path: Path) -> None:
