@@ -155,3 +155,16 @@ def test_later_database_stands_in_only_if_its_record_shows_all_games() -> None:
     m = core(world, 1).machines
     assert sorted(map(m.membership.name_of, m.placement.confirmed(records[0]))) == ["n0", "n2", "n3"]
     assert sorted(map(m.membership.name_of, m.guard.other_holders(records[0]))) == ["n0", "n3"]
+
+
+def test_spot_that_wants_games_finishes_its_download_after_a_lasting_node():
+    ending = play("""
+        peers:
+          - {name: a}
+          - {name: b, want: [{kind: games, match: "g*"}], ephemeral: true, down: 8 Mbit/s}
+          - {name: c, want: all}
+        copies: 1
+        workload:
+          - publish: {by: a, kind: games, name: g.db, size: 4 MiB, games: 10, at: 30}
+    """)
+    assert ending.held("b") == ["a/g.db@1"]

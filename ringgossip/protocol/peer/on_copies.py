@@ -208,7 +208,7 @@ def confirmed(m: Machines, holder: PeerId, entries: list[bytes], now: float) -> 
         if record is not None:
             out += m.survivors.copy_found(record.key, now)
             if m.placement.is_spared(m.me, record) and not m.rules.is_asked(record):
-                out += m.transfer.unwant(record.key, now)
+                out += [] if m.rules.wanting(record) else m.transfer.unwant(record.key, now)
             out += m.transfer.copy_confirmed(record.key, holder, now)
             m.unsent_versions.recount(record.key)
             m.drain.changed(record.key.hash, now)
