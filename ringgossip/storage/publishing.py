@@ -766,7 +766,7 @@ def _stall_note(seconds: float) -> tuple[str, ...]:
         return ()
     return (
         f"its writer could not commit for {1000 * seconds:.0f} ms while it was copied: without a busy "
-        "timeout a commit fails then; PRAGMA journal_mode=WAL, kept open, avoids it",
+        "timeout a commit fails then; PRAGMA journal_mode=WAL avoids it, with an open connection or `hold`",
     )
 
 

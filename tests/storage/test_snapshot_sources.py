@@ -20,7 +20,7 @@ from waiting import TIMEOUT
 from ringgossip.content.kinds.games import check_arrival, check_sqlite_integrity
 from ringgossip.errors import ArtifactRefused, SnapshotPostponed, StoreError
 from ringgossip.storage.snapshots.helper import SnapshotHelper, SnapshotTaken
-from ringgossip.storage.snapshots.source import page_checksum
+from ringgossip.storage.snapshots.standalone import page_checksum
 
 CHUNK = 65536
 PROJECT = Path(__file__).parents[3]

@@ -365,7 +365,7 @@ class Drain:
         out = self._context.serving.give_first([item.record.root for item in window], now)
         for item in window:
             if self._is_earlier(item) and self._context.serving.is_pulled(item.record.root):
-                continue  # Every peer that takes it would keep it for good.
+                continue  # Every peer that takes it would keep it permanently.
             if now >= item.offered_at + timeout:
                 if not (offers := self._offer(item)):
                     item.tried.clear()  # Start over: a peer may have space by now.

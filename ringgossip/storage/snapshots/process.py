@@ -39,9 +39,9 @@ from ringgossip.storage.snapshots.source import (
     copy_database,
     fingerprint,
     is_in_wal_mode,
-    make_standalone,
     real_path,
 )
+from ringgossip.storage.snapshots.standalone import make_standalone
 from ringgossip.storage.snapshots.tracking import length_in_use
 
 # A forked child of the peer can keep our stdin open after the peer dies, so also poll the parent pid.

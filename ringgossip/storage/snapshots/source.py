@@ -30,11 +30,10 @@ import math
 import os
 import sqlite3
 import stat
-import struct
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import ExitStack, closing, contextmanager, suppress
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from enum import IntEnum, auto
 from io import FileIO
@@ -42,11 +41,11 @@ from pathlib import Path
 from typing import Final
 
 from ringgossip.content.chunks import hash_bytes
-from ringgossip.content.kinds.games import HEADER_BYTES, schema_too_new
+from ringgossip.content.kinds.games import HEADER_BYTES
 from ringgossip.content.kinds.jsonl import why_not_database
-from ringgossip.errors import ArtifactRefused, RinggossipError, SnapshotPostponed, StoreError
+from ringgossip.errors import ArtifactRefused, RinggossipError, SnapshotPostponed
 from ringgossip.storage.disk import NoRoom, Signature, copy_range, read_at, store_error
-from ringgossip.storage.snapshots.changes import Gathering, wal_pages
+from ringgossip.storage.snapshots.changes import Gathering
 from ringgossip.storage.snapshots.helper import PassVoided
 from ringgossip.storage.snapshots.locks import (
     CHECKPOINTER,
@@ -58,6 +57,7 @@ from ringgossip.storage.snapshots.locks import (
     unlock,
 )
 from ringgossip.storage.snapshots.reader import can_read
+from ringgossip.storage.snapshots.standalone import recover
 from ringgossip.storage.snapshots.tracking import WalTracker, length_in_use
 
 # Longer than the granularity of file timestamps (at most 10 ms), so a later write changes the mtime.
@@ -225,12 +225,13 @@ class _Copying:
                     yield_after = self.max_stall if is_last else min(self.max_stall, _YIELD_SECONDS)
                 elif self.source.stat().st_size > self.max_stall * _COMPARED_PER_SECOND:
                     raise PassVoided(f"{self.source} loses its WAL faster than it can be read")
+            began = time.monotonic() - self._waited
             try:
                 return self._attempt(wal_mode, lock, yield_after, is_cheap)
             except Again as again:
                 attempts += 1
                 if yield_after is not None and not is_cheap and gathering is not None and gathering.resumable:
-                    started = time.monotonic()  # A pass may take minutes.
+                    started += time.monotonic() - self._waited - began  # A pass may take minutes.
                 if (is_last or (lock is _Lock.WRITERS and yield_after is None)) and (
                     time.monotonic() - started > self.lock_timeout
                 ):
@@ -310,11 +311,7 @@ class _Copying:
                     if Signature.of(_stat(now.fileno())) != before:
                         raise Again("is written continuously by other programs")
             if to_recover:
-                # With SQLite's checksum VFS, pages in the WAL have no checksum until they are checkpointed.
-                has_sums = wal_mode and _has_checksums(destination)
-                sums = {page[:2] for page in wal_pages(beside)} if has_sums else ()
-                _recover(source, destination)
-                _renew_checksums(destination, sums)
+                recover(source, destination, beside if wal_mode else None)
         except OSError as problem:
             raise store_error(problem, f"{source} cannot be copied to {destination.parent}") from None
         finally:
@@ -460,7 +457,11 @@ def _refuse_long_stall(source: Path, wal_mode: bool, elapsed: float, share: floa
     needed = elapsed / share if share else elapsed
     # The first steps may hit a cold cache, so trust the projection only after a tenth of the limit.
     if elapsed > limit or (elapsed > limit / 10 and needed > limit):
-        advice = "keep it open between two games" if wal_mode else "switch it to PRAGMA journal_mode=WAL"
+        advice = (
+            "keep it open between two games, or share it with `hold`"
+            if wal_mode
+            else "switch it to PRAGMA journal_mode=WAL"
+        )
         raise SnapshotPostponed(
             f"a snapshot of {source} would block its writer for about {needed:.1f} s, "
             f"{limit:g} s are allowed: {advice}, which never blocks"
@@ -512,85 +513,6 @@ def _copy_main(file: int, destination: Path, check: Callable[[int, int], None]) 
                 copy_range(file, start, length, copy.fileno(), start)
             check(start + length, total)
         copy.truncate(total)
-
-
-def _recover(source: Path, copy: Path) -> None:
-    """Have SQLite checkpoint our copy's WAL, or roll back its journal; this reads little of `copy`."""
-    try:
-        with closing(sqlite3.connect(copy, isolation_level=None)) as database:
-            # This ignores errors in the schema, whose pages may be holes in a delta.
-            database.execute("PRAGMA writable_schema=ON")
-            database.execute("PRAGMA synchronous=OFF")
-            database.execute("PRAGMA locking_mode=EXCLUSIVE")
-            database.execute("PRAGMA schema_version").fetchone()
-            if database.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()[0]:
-                raise StoreError(f"the copy of {source} could not be recovered")
-    except sqlite3.Error as problem:
-        name = getattr(problem, "sqlite_errorname", "")
-        if name.startswith("SQLITE_FULL"):
-            raise StoreError(f"the disk of {copy.parent} is full") from None
-        if name.startswith("SQLITE_IOERR"):
-            raise StoreError(f"copying {source} to {copy.parent} failed: {problem}") from None
-        if reason := schema_too_new(problem):
-            raise ArtifactRefused(f"{source}: {reason}") from None
-        raise ArtifactRefused(f"{source} is damaged: {problem}") from None
-
-
-def make_standalone(copy: Path) -> int:
-    """Switch our copy's header to rollback mode, so that readers create no journals; return its size.
-
-    Also truncate the file after its last page, and fill in the page count: SQLite may grow files in steps,
-    and old versions did not record the count. Source: SQLite's file format, section 1.3.
-    """
-    with copy.open("r+b", buffering=0) as file:
-        size = os.fstat(file.fileno()).st_size
-        header = file.read(HEADER_BYTES)
-        page_size = _page_size(header)
-        if len(header) < HEADER_BYTES or page_size < 512:
-            return size  # Damaged; a later check reports it.
-        has_checksum = _has_checksums(copy)
-        first = bytearray(os.pread(file.fileno(), page_size, 0))
-        first[18:20] = b"\1\1"
-        if first[24:28] != first[92:96] or not any(first[28:32]):
-            first[28:32] = (size // page_size).to_bytes(4, "big")
-            first[92:96] = first[24:28]
-        if has_checksum:
-            first[-8:] = page_checksum(first)
-        os.pwrite(file.fileno(), first, 0)
-        size = min(size, int.from_bytes(first[28:32], "big") * page_size)
-        file.truncate(size)
-        return size
-
-
-def _page_size(header: bytes) -> int:
-    stated = int.from_bytes(header[16:18], "big")
-    return 65536 if stated == 1 else stated
-
-
-def _has_checksums(copy: Path) -> bool:
-    with copy.open("rb", buffering=0) as file:
-        page = os.pread(file.fileno(), _page_size(file.read(HEADER_BYTES)), 0)
-        return page[20:21] == b"\x08" and page[-8:] == page_checksum(page)
-
-
-def _renew_checksums(copy: Path, pages: Iterable[tuple[int, int]]) -> None:
-    with copy.open("r+b", buffering=0) as file:
-        for start, length in pages:
-            page = os.pread(file.fileno(), length, start)
-            if len(page) == length:
-                os.pwrite(file.fileno(), page_checksum(page), start + length - 8)
-
-
-def page_checksum(page: bytes | bytearray) -> bytes:
-    """Return what SQLite's checksum VFS keeps in the last 8 bytes of this page.
-
-    Source: SQLite, "The Checksum VFS Shim", section 3.
-    """
-    one = two = 0
-    for first, second in struct.iter_unpack("<II", page[:-8]):
-        one = (one + first + two) & 0xFFFFFFFF
-        two = (two + second + one) & 0xFFFFFFFF
-    return struct.pack("<II", one, two)
 
 
 def _read_start(path: Path, length: int) -> bytes:
