@@ -10,7 +10,8 @@ MB = 1_000_000
 
 
 def test_send_budget_is_enforced_across_a_restart(cluster: Cluster, tmp_path: Path) -> None:
-    giver = cluster.node("giver", budget={"send_bytes_per_day": 3 * MB})
+    # A peer that waits at its end sends its only copies also beyond the budget.
+    giver = cluster.node("giver", budget={"send_bytes_per_day": 3 * MB}, drain_seconds=0)
     taker = cluster.node("taker")
     for node in (giver, taker):
         node.start(wait=False)
