@@ -44,8 +44,11 @@ class Stopping:
         config, query, result = self._engine.config, self._engine.core.query, None
         may_send = any(query.has_receiver(kind) or query.expects_receiver(kind) for kind in query.kinds)
         is_full = config.drains_on_stop
-        seconds = config.drain_seconds if config.drain_seconds and (may_send or is_full) else _LAST_SCAN
+        seconds = config.drain_seconds if may_send or is_full else _LAST_SCAN
         try:
+            if not config.drain_seconds:  # Even a short drain would send beyond `budget:`.
+                await self._syncing.flush(_LAST_SCAN)
+                return
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._announce, seconds, emit)
                 with suppress(PeerGone):

@@ -90,7 +90,7 @@ def test_hosts_join_obey_limits_and_warn_of_missing_copies(fleet: Fleet) -> None
     fleet.write(rate=100, role="gpu_selfplay")
     fleet.reload()
     until(lambda: {m["name"]: m["wants"] for m in vast.client.members()}["train-1"] == ["models"])
-    # Two copies are wanted, but the first file can get only one and the second none.
+    # Two copies are wanted, but the first file's only holder is killed, and the second gets none.
     thin.kill()
     (fleet.folder / "once.pth").write_bytes(os.urandom(MB))
     vast.client.publish("models", fleet.folder / "once.pth", copies=1, timeout=TIMEOUT)
@@ -100,6 +100,5 @@ def test_hosts_join_obey_limits_and_warn_of_missing_copies(fleet: Fleet) -> None
     vast.send(signal.SIGTERM)
     assert vast.end() == 0
     said = vast.err.read_text()
-    assert "no other node holds models/vast-1/never.pth: keep" in said, said
-    assert "models/vast-1/once.pth (1 of 2)" in said, said
+    assert "models/vast-1/never.pth and models/vast-1/once.pth: keep" in said, said
     assert "; too few copies remain of models/vast-1/" in said, "the last event is told as well"

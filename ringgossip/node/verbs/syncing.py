@@ -153,6 +153,11 @@ class SyncVerbs:
         seconds = (self._engine.config.drain_seconds or DRAIN_SECONDS) if deadline is None else deadline
         return await self.run_drain(require_positive(seconds, "deadline"))
 
+    async def flush(self, seconds: float) -> None:
+        """Publish what is finished in the shared folders, without a drain."""
+        await self._shares.started.wait()
+        await flush_all(self._shares.folders(), trio.current_time() + seconds)
+
     async def run_drain(self, seconds: float, is_stop: bool = False, own_only: bool = False) -> DrainResult:
         """Flush the shared folders during a `PeerCore.drain` with these arguments."""
         await self._shares.started.wait()
