@@ -2,7 +2,6 @@
 
 import os
 import select
-import sys
 import threading
 import time
 from contextlib import suppress
@@ -134,7 +133,6 @@ def forget(path: Path) -> None:
 def start_follower() -> None:
     """Start the thread. Without it more WALs are missed, and each miss costs a pass over the database."""
     if file_events().fd >= 0:
-        sys.setswitchinterval(0.0002)  # A WAL may live for less than the default of 5 ms.
         with suppress(RuntimeError):
             threading.Thread(target=_run, args=(_wakeup()[0],), daemon=True).start()
 
