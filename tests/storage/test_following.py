@@ -194,6 +194,13 @@ def test_repeated_attempt_yields_to_a_truncating_checkpoint(live):
     assert sizes == [0, 0]
 
 
+def test_frames_of_an_open_transaction_are_not_copied(live):
+    live.run(update(1), "BEGIN; UPDATE games SET body = 0")
+    source._copy_journal(wal := Path(f"{live.path}-wal"), copy := live.copies / "wal")
+    assert len(list(changes.wal_pages(copy))) == 1 < len(list(changes.wal_pages(wal)))
+    live.snapshot()
+
+
 def test_passes_that_misses_void_are_given_up(live, monkeypatch):
     monkeypatch.setattr(source, "_COMPARED_PER_SECOND", 1)
     live.during = [lambda: live.run(update(100), CLOSE, notice=lambda: False)] * 20

@@ -389,7 +389,7 @@ def test_cooldown_after_a_slow_snapshot_is_spread_over_later_ones() -> None:
 
 def wal_of(salts: bytes, frames: int) -> bytes:
     """Return a WAL with 512-byte pages."""
-    frame = (1).to_bytes(4, "big") + bytes(4) + salts + bytes(8 + 512)
+    frame = 2 * (1).to_bytes(4, "big") + salts + bytes(8 + 512)  # page 1, which commits
     return bytes(8) + (512).to_bytes(4, "big") + bytes(4) + salts + bytes(8) + frames * frame
 
 

@@ -329,10 +329,11 @@ def _read_frame(wal: int, number: int, page_size: int) -> tuple[int, int, bytes]
 
 
 def length_in_use(wal: int) -> int:
-    """Return the length in bytes of the WAL's current generation; later frames are stale."""
+    """Return the length in bytes of the WAL's current generation, up to its last commit."""
     header = os.pread(wal, _WAL_HEADER_BYTES, 0)
     page_size = int.from_bytes(header[8:12], "big")
-    number = 0
+    number = committed = 0
     while page_size and (frame := _read_frame(wal, number, page_size)) and frame[2] == header[16:24]:
         number += 1
-    return _WAL_HEADER_BYTES + number * (_FRAME_HEADER_BYTES + page_size)
+        committed = number if frame[1] else committed
+    return _WAL_HEADER_BYTES + committed * (_FRAME_HEADER_BYTES + page_size)
