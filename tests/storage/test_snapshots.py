@@ -411,3 +411,12 @@ def test_wal_reset_during_the_copy_is_copied_again(tmp_path: Path, monkeypatch: 
     restarts = 1000
     with pytest.raises(snapshot_source.Again, match="faster than it can be copied"):
         snapshot_source._copy_journal(wal, copy)
+
+
+@pytest.mark.parametrize(("ended", "is_free"), [(400, True), (100, False)])
+def test_pass_after_a_rare_miss_delays_no_games(ended, is_free) -> None:
+    pacer = SnapshotPacer()
+    pacer.finished(30, 30)
+    pacer.finished(32, 0.1)
+    pacer.finished(ended, 20)
+    assert pacer.allowed(ended + 3) == is_free

@@ -34,7 +34,8 @@ _SHORT_COOLDOWN = 2.5
 _INSTALMENTS = 50  # Each cooldown is extended by 1/50 of the total cooldown that is still outstanding.
 MAX_DEFERRED = 60.0  # maximum deferred cooldown, in seconds
 # Once in this many seconds, a snapshot whose cooldown would exceed `MAX_DEFERRED` gets none. That covers the
-# first pass over a large database, which would otherwise delay its games by minutes.
+# first pass over a large database, which would otherwise delay its games by minutes. If quick snapshots
+# follow, as after a single miss, the next pass is free as soon as that cooldown would have ended.
 _FREE_PASS_SECONDS = 1800.0
 # quick_check reads 0.2-1.5 GB/s, so up to this size it takes about a second. For larger databases the chunk
 # hashes still guarantee a faithful copy, but the integrity of the source is not checked.
@@ -114,10 +115,10 @@ class SnapshotPacer:
     delay new games for ten times its length.
     """
 
-    __slots__ = ("_free_pass_at", "_rested_at", "due")
+    __slots__ = ("_free_pass_at", "_pass_rested_at", "_rested_at", "due")
 
     def __init__(self) -> None:
-        self.due = self._rested_at = self._free_pass_at = float("-inf")
+        self.due = self._rested_at = self._free_pass_at = self._pass_rested_at = float("-inf")
 
     def allowed(self, now: float) -> bool:
         """Return whether a snapshot may start."""
@@ -125,8 +126,11 @@ class SnapshotPacer:
 
     def finished(self, now: float, seconds: float, failed: bool = False) -> None:
         """Note that a snapshot, or a `failed` attempt at one, ended `now` and took `seconds`."""
-        if not failed and seconds / SHARE_OF_TIME - seconds > MAX_DEFERRED and now >= self._free_pass_at:
-            self._free_pass_at, seconds = now + _FREE_PASS_SECONDS, 0.0
+        cooldown = seconds / SHARE_OF_TIME - seconds
+        if not failed and cooldown <= _SHORT_COOLDOWN:
+            self._free_pass_at = min(self._free_pass_at, self._pass_rested_at)
+        elif not failed and cooldown > MAX_DEFERRED and now >= self._free_pass_at:
+            self._free_pass_at, self._pass_rested_at, seconds = now + _FREE_PASS_SECONDS, now + cooldown, 0.0
         self._rested_at = max(self._rested_at, now - seconds) + seconds / SHARE_OF_TIME
         owed = self._rested_at - now
         self.due = now + max(min(owed, _SHORT_COOLDOWN + owed / _INSTALMENTS), owed - MAX_DEFERRED)
