@@ -1,13 +1,24 @@
-"""The order of the versions of a name. The catalog, `wait`, `deliver:` and the history all use it.
+"""The order of the versions of a name, and of the names of a series.
 
-Authors are ordered by the stamp, a logical clock; the smaller name wins a tie. One author's versions are
-ordered by their sequence.
+Authors of one name are ordered by the stamp, a logical clock; the smaller name wins a tie. One author's
+versions are ordered by their sequence. Names are ordered by the position that their author gave them
+(`protocol/catalog/positions.py`), and then by their numbers.
 """
 
+import re
 from collections.abc import Iterable
-from typing import Protocol
+from typing import Final, Protocol
 
 from ringgossip.content.record import ArtifactKey, Record
+
+# A UUID, a hexadecimal id, a score such as `0.25`, or (captured) a counter.
+_VARYING: Final = re.compile(
+    r"(?<![a-z\d])(?:[a-f\d]{8}(?:-[a-f\d]{4}){3}-[a-f\d]{12}|(?=\d*[a-f])[a-f\d]{8,})(?![a-z\d])"
+    r"|-*\d+\.\d+(?:e-\d+)?|(\d+)",
+    re.ASCII | re.IGNORECASE,
+)
+
+Position = tuple[int, tuple[int, ...], str]
 
 
 class Stamped(Protocol):
@@ -38,3 +49,23 @@ def is_older(version: Stamped, other: Stamped) -> bool:
 def latest(records: Iterable[Record | None]) -> Record | None:
     """Return the version that counts among those of different authors."""
     return min(filter(None, records), key=precedence, default=None)
+
+
+def numbers(name: str) -> tuple[int, ...]:
+    """Return the counters in a name, without ids and scores: (3, 400) for `epoch=3-step=400-loss=0.25`."""
+    return tuple(int(digits) for digits in _VARYING.findall(name) if digits)
+
+
+def template(name: str) -> str:
+    """Return what names have in common that differ only in counters, ids and scores."""
+    return _VARYING.sub("*", name)
+
+
+def position_at(time: int, name: str) -> Position:
+    """Return the sort key of a name with this time. In a tie `step-9` comes before `step-10`."""
+    return time, numbers(name), name
+
+
+def position(record: Record) -> Position:
+    """Return the sort key that puts the newest name of a series last. It begins with Unix milliseconds."""
+    return position_at(record.life.position or record.life.saved_at, record.name)

@@ -7,6 +7,7 @@ fits the same content under another author or sequence. To an older peer a point
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
+from ringgossip.content.order import position_at
 from ringgossip.content.record import Record, Scalar
 
 # Holders keep this many versions, so that one whose downloads lag still has the pointer to what it holds.
@@ -62,4 +63,4 @@ def taken_mark(record: Record) -> str:
 def newest_until(modified: Mapping[str, int], limit: int) -> str | None:
     """Return the name with the latest time that is not after `limit`. In a tie `step-10` beats `step-9`."""
     early = (name for name, time in modified.items() if time <= limit)
-    return max(early, key=lambda name: (modified[name], len(name), name), default=None)
+    return max(early, key=lambda name: position_at(modified[name], name), default=None)
