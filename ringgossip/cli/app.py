@@ -115,7 +115,7 @@ def app(context: click.Context) -> None:
     Your programs keep using ordinary folders. To get checkpoints from machine A to B, and games back:
 
     \b
-      A$ ringgossip start --share models=./checkpoints --deliver games=./games
+      A$ ringgossip start --mirror models=./checkpoints --deliver games=./games
       B$ ringgossip join @join.token --deliver models=./checkpoints --share games=./games
     """
     if context.invoked_subcommand is None:

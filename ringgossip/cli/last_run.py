@@ -13,7 +13,7 @@ from ringgossip._base.locations import LAST_COMMAND, last_command
 if TYPE_CHECKING:
     from ringgossip.config import PeerConfig
 
-_FOLDER_FLAGS = {"--share": "share", "--deliver": "deliver"}
+_FOLDER_FLAGS = {"--share": "share", "--mirror": "share", "--deliver": "deliver"}
 
 
 def command_of(verb: str, given: Mapping[str, Any], flags: Mapping[str, Any], data: Path) -> list[str]:
@@ -37,14 +37,15 @@ def command_of(verb: str, given: Mapping[str, Any], flags: Mapping[str, Any], da
     for name, value in options.items():
         if value:
             words += [f"--{name}", str(value.absolute() if isinstance(value, Path) else value)]
-    for flag, key in _FOLDER_FLAGS.items():
-        for entry in flags.get(key, ()):
-            words += [flag, f"{entry.kind}={entry.folder}"]
+    for share in flags.get("share", ()):
+        words += ["--mirror" if share.mirror else "--share", f"{share.kind}={share.folder}"]
+    for rule in flags.get("deliver", ()):
+        words += ["--deliver", f"{rule.kind}={rule.folder}"]
     return words
 
 
 def dropped_flags(config: "PeerConfig") -> Iterator[str]:
-    """Yield each `--share` and `--deliver` of the previous run for which `config` has no entry."""
+    """Yield each folder flag of the previous run for which `config` has no entry."""
     from ringgossip.config.loading import has_folder
 
     words = last_command(config.data)

@@ -128,7 +128,7 @@ class ServiceManager:
 
 
 def peer_options(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Add `--share`, `--deliver`, `--json`, `--verbose` and `--log`."""
+    """Add `--share`, `--mirror`, `--deliver`, `--json`, `--verbose` and `--log`."""
     folders: dict[str, Any] = {"multiple": True, "metavar": "KIND=DIR"}
     for option in (
         log_option,
@@ -141,14 +141,17 @@ def peer_options(function: Callable[..., Any]) -> Callable[..., Any]:
         click.option(
             "--deliver", **folders, help="Put the cluster's files of this kind into DIR; repeatable."
         ),
+        click.option(
+            "--mirror", **folders, help="Like --share, and what your program rotates out of DIR expires."
+        ),
         click.option("--share", **folders, help=f"Publish the files in DIR; repeatable. {KINDS_HELP}"),
     ):
         function = option(function)
     return function
 
 
-def folder_flags(share: Iterable[str], deliver: Iterable[str]) -> dict[str, Any]:
-    """Return the entries that `--share` and `--deliver` add to node.yaml, by key."""
+def folder_flags(share: Iterable[str], deliver: Iterable[str], mirror: Iterable[str] = ()) -> dict[str, Any]:
+    """Return the entries that `--share`, `--deliver` and `--mirror` add to node.yaml, by key."""
     from ringgossip.config import DeliverRule, ShareFolder
 
     def entry(flag: str, rule: Callable[..., object], text: str) -> object:
@@ -161,10 +164,14 @@ def folder_flags(share: Iterable[str], deliver: Iterable[str]) -> dict[str, Any]
         try:
             return rule(kind=kind, folder=path)
         except UsageError as error:
-            raise UsageError(f"{flag} {text!r}: {str(error).removeprefix('kind: ')}") from None
+            why = str(error).removeprefix("kind: ").removeprefix("mirror: ")
+            raise UsageError(f"{flag} {text!r}: {why}") from None
 
     return {
-        "share": tuple(entry("--share", ShareFolder, text) for text in share),
+        "share": (
+            *(entry("--share", ShareFolder, text) for text in share),
+            *(entry("--mirror", partial(ShareFolder, mirror=True), text) for text in mirror),
+        ),
         "deliver": tuple(entry("--deliver", DeliverRule, text) for text in deliver),
     }
 
@@ -197,6 +204,7 @@ def check_shares(config: "PeerConfig", shares: "Iterable[ShareFolder]") -> None:
 def peer_command(
     config_path: Path | None,
     share: tuple[str, ...],
+    mirror: tuple[str, ...],
     deliver: tuple[str, ...],
     as_json: bool,
     verbose: bool,
@@ -213,7 +221,7 @@ def peer_command(
     from ringgossip.node.joining import Joining
 
     joining = Joining(token_in_environment(), config_path, starts=True, **beside)
-    return run(joining, Journal(log_format), as_json, verbose, folder_flags(share, deliver))
+    return run(joining, Journal(log_format), as_json, verbose, folder_flags(share, deliver, mirror))
 
 
 def run(
@@ -456,6 +464,7 @@ def join_command(
     config_path: Path | None,
     data: str | None,
     share: tuple[str, ...],
+    mirror: tuple[str, ...],
     deliver: tuple[str, ...],
     as_json: bool,
     verbose: bool,
@@ -469,4 +478,4 @@ def join_command(
     from ringgossip.node.joining import Joining
 
     joining = Joining(read_input().decode("ascii", "replace") if token == "-" else token, config_path, data)
-    return run(joining, Journal(log_format), as_json, verbose, folder_flags(share, deliver))
+    return run(joining, Journal(log_format), as_json, verbose, folder_flags(share, deliver, mirror))

@@ -94,6 +94,7 @@ def start_command(
     may: tuple[str, ...],
     reads: tuple[str, ...],
     share: tuple[str, ...],
+    mirror: tuple[str, ...],
     deliver: tuple[str, ...],
     as_json: bool,
     verbose: bool,
@@ -109,7 +110,8 @@ def start_command(
         name: read_rights(given, f"--{name}") for name, given in (("may", may), ("reads", reads)) if given
     }
     addresses = {"listen": listen, "advertise": advertise}
-    flags = folder_flags(share, deliver) | {key: text for key, text in addresses.items() if text is not None}
+    flags = folder_flags(share, deliver, mirror)
+    flags |= {key: text for key, text in addresses.items() if text is not None}
     path = existing_config(config_path)
     defaults = {
         "cluster": f"cluster-{secrets.token_hex(2)}",
@@ -123,7 +125,7 @@ def start_command(
     journal = Journal(log_format)
     keeper = _TokenKeeper(draft.data, ours, rights, journal, quiet=as_json)
     keeper.check_rights()
-    keeper.mirrored = {"--deliver": share, "--share": deliver}
+    keeper.mirrored = {"--deliver": share + mirror, "--share": deliver}
     joining = Joining("", path, str(draft.data), node=ours.name, credentials=str(draft.data / CREDENTIALS))
     return run(joining, journal, as_json, verbose, flags | {"cluster": ours.cluster}, keeper.run)
 

@@ -101,6 +101,11 @@ def _with_flags(entries: tuple[Any, ...], flags: Iterable[Any]) -> tuple[Any, ..
     for flag in flags:
         if not has_folder(entries, flag.kind, flag.folder):
             entries += (flag,)
+        elif isinstance(flag, ShareFolder) and flag.mirror:
+            entries = tuple(
+                replace(one, mirror=True) if has_folder([one], flag.kind, flag.folder) else one
+                for one in entries
+            )
     return entries
 
 

@@ -139,6 +139,7 @@ class ShareFolder:
     hold: bool = key(
         SWITCH, "keep a connection to each live database, so that no WAL is missed", default=False
     )
+    mirror: bool = key(SWITCH, "a name that is deleted here expires once it has a successor", default=False)
 
     def name_of(self, path: str) -> str:
         """Return the artifact name for a matching file or folder. `path` is relative to the shared folder."""
@@ -149,6 +150,8 @@ class ShareFolder:
             raise UsageError(f"folders: {self.kind} are published one by one, not as a folder")
         if self.hold and not KINDS[self.kind].has_games:
             raise UsageError(f"hold: it is for databases of games, not for {self.kind}")
+        if self.mirror and KINDS[self.kind].has_games:
+            raise UsageError(f"mirror: newer {self.kind} do not replace deleted ones: share them instead")
         if self.as_ and KINDS[self.kind].live:
             raise UsageError(f"as: each file of {self.kind} needs a name of its own")
         if self.sidecars and (self.folders or KINDS[self.kind].live):

@@ -178,6 +178,8 @@ def test_no_cluster_is_created_for_a_node_of_another(owner: str, monkeypatch: py
         "--share models",
         "--share modles=x",
         "--share files=.",
+        "--mirror files=.",
+        "--mirror games=g",
         "--deliver games=a/g",
         "--may=",
         "--listen 7946",
