@@ -8,17 +8,18 @@ import ctypes
 import errno
 import fcntl
 import os
-import struct
 import sys
 import time
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from threading import Lock
-from typing import Final, Generic, NamedTuple, Protocol, TypeVar
+from typing import Final, Generic, Protocol, TypeVar
 
 from ringgossip._base.durable import sync_data as sync_data
 from ringgossip._base.durable import sync_file
+from ringgossip._base.signature import SIGNATURE_BYTES as SIGNATURE_BYTES
+from ringgossip._base.signature import Signature as Signature
 from ringgossip.errors import ArtifactRefused, StoreError
 from ringgossip.protocol.policy.eligibility import DiskUse
 
@@ -58,65 +59,6 @@ class ChunkChanged(StoreError):
 
 class NoRoom(StoreError):
     """There is not enough free disk space; a later retry may succeed."""
-
-
-_PACKED: Final = struct.Struct("<qqqq")
-SIGNATURE_BYTES: Final = _PACKED.size
-
-
-class Signature(NamedTuple):
-    """The `stat` fields that reveal a change to a file without reading it (bytes, nanoseconds)."""
-
-    size: int
-    mtime: int
-    ctime: int
-    inode: int
-
-    @classmethod
-    def of(cls, found: os.stat_result) -> "Signature":
-        return cls(
-            found.st_size, _signed(found.st_mtime_ns), _signed(found.st_ctime_ns), _signed(found.st_ino)
-        )
-
-    @classmethod
-    def unpack(cls, packed: bytes) -> "Signature":
-        return cls(*_PACKED.unpack(packed))
-
-    @classmethod
-    def unpack_all(cls, packed: bytes) -> "list[Signature]":
-        """Unpack concatenated signatures."""
-        return [cls(*fields) for fields in _PACKED.iter_unpack(packed)]
-
-    def pack(self) -> bytes:
-        return _PACKED.pack(*self)
-
-    def identity(self) -> tuple[int, int, int]:
-        """Return the fields that a rename keeps: all but the ctime. Sidecar bundles store them."""
-        return self.size, self.mtime, self.inode
-
-    def same_file(self, other: "Signature") -> bool:
-        """Return whether the file is unchanged. Ignores ctime, which link, chmod and rename also update."""
-        return self.identity() == other.identity()
-
-    def has_grown_from(self, earlier: "Signature") -> bool:
-        """Return whether this is the same inode with more bytes. Ignores both times."""
-        return self.inode == earlier.inode and self.size > earlier.size
-
-    def without_ctime(self) -> "Signature":
-        """Return a signature for which `==` compares what `same_file` does."""
-        return self._replace(ctime=0)
-
-    def with_wal(self, wal: "Signature") -> "Signature":
-        """Return one signature for a database and its WAL, in which any change to the WAL alters the inode.
-
-        Size and times stay those of the database. The result is for comparisons in memory: do not store it.
-        """
-        return self._replace(inode=hash((self.inode, wal)))
-
-
-def _signed(number: int) -> int:
-    """Convert a 64-bit number to SQLite's signed range; some overlayfs inodes use all 64 bits."""
-    return number if 0 <= number < 2**63 else (number + 2**63) % 2**64 - 2**63
 
 
 class ManyFiles(Protocol):

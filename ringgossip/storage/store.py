@@ -25,6 +25,7 @@ from ringgossip.errors import StoreError
 from ringgossip.protocol.catalog.authorship import UNHEARD
 from ringgossip.protocol.core import Restored, Spent
 from ringgossip.protocol.policy.eligibility import DiskUse
+from ringgossip.protocol.sharing.settling import Source
 from ringgossip.storage import manifests, tables
 from ringgossip.storage.adoption import Strays
 from ringgossip.storage.archive import StoredArchive
@@ -302,7 +303,7 @@ class Store:
 
     # --- serving --------------------------------------------------------------------------------
 
-    def published_sources(self, kind: str, folder: Path) -> dict[str, tables.PublishedRow]:
+    def published_sources(self, kind: str, folder: Path) -> dict[str, Source]:
         """Return the files below `folder` that are published under their relative path; not databases."""
         return self._index.ask(partial(tables.published_sources, kind=kind, folder=str(folder)))
 

@@ -14,6 +14,7 @@ from ringgossip.content.folders import Listing, read_listing
 from ringgossip.content.record import ArtifactKey, Record, unpack_record
 from ringgossip.errors import PeerMisbehaved
 from ringgossip.protocol.core import Spent
+from ringgossip.protocol.sharing.settling import Source
 from ringgossip.storage.disk import Signature
 
 SCHEMA: Final = """
@@ -420,21 +421,12 @@ def source(database: sqlite3.Connection, kind: str, path: str) -> SourceRow | No
     return SourceRow(bytes(row[0]), bytes(row[1]), facts, tuple(warnings))
 
 
-@dataclass(frozen=True, slots=True)
-class PublishedRow:
-    """The state of a user's file when it was published under its path relative to a folder."""
-
-    signature: Signature
-    root: bytes
-    facts: dict[str, Any]
-
-
-def published_sources(database: sqlite3.Connection, kind: str, folder: str) -> dict[str, PublishedRow]:
+def published_sources(database: sqlite3.Connection, kind: str, folder: str) -> dict[str, Source]:
     """Return the files below `folder` that are published under their relative path, by that name."""
     query = """SELECT name, signature, root, found FROM publications JOIN sources USING (kind, path)
                WHERE kind = ? AND path = ? || '/' || rtrim(name, '/')"""
     return {
-        name: PublishedRow(Signature.unpack(signature), bytes(root), json.loads(found)[0])
+        name: Source(Signature.unpack(signature), bytes(root), json.loads(found)[0])
         for name, signature, root, found in database.execute(query, (kind, folder))
     }
 

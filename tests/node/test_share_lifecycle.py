@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 from waiting import TIMEOUT, until_async
 
+from ringgossip._base.signature import Signature
 from ringgossip.config import PeerConfig, RetentionRule, ShareFolder, load_config
 from ringgossip.content.record import ArtifactKey, Life
 from ringgossip.errors import UsageError
@@ -18,9 +19,8 @@ from ringgossip.kinds import KINDS
 from ringgossip.node.opening import open_runtime_peer
 from ringgossip.node.peer import Peer
 from ringgossip.node.sharing import watcher
-from ringgossip.node.sharing.settling import Settling
 from ringgossip.node.sharing.watcher import SharedFolder
-from ringgossip.storage.disk import Signature
+from ringgossip.protocol.sharing.settling import Settling
 
 Start = Callable[..., AbstractAsyncContextManager[Peer]]
 LONG_AGO = 1_700_000_000

@@ -18,6 +18,7 @@ from games import create_games_db
 from waiting import TIMEOUT, until_async
 
 from ringgossip import run_in_thread
+from ringgossip._base.signature import Signature
 from ringgossip.config import PeerConfig, ShareFolder
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import Life
@@ -28,17 +29,15 @@ from ringgossip.kinds import KINDS
 from ringgossip.node.opening import open_runtime_peer
 from ringgossip.node.publisher import OwnNames, Postponed
 from ringgossip.node.sharing import attempts, scanner
-from ringgossip.node.sharing.records import ShareRecords
-from ringgossip.node.sharing.renames import Renames
+from ringgossip.node.sharing.names import SharedNames
 from ringgossip.node.sharing.scanning import scan_folder
 from ringgossip.node.sharing.skipped import MAX_LISTED, Skipped
 from ringgossip.node.sharing.unmatched import by_folder
 from ringgossip.node.sharing.watcher import SharedFolder
+from ringgossip.protocol.sharing.settling import Source
 from ringgossip.simulation.signer import Authority
-from ringgossip.storage.disk import Signature
 from ringgossip.storage.openers import has_leases
 from ringgossip.storage.store import Store
-from ringgossip.storage.tables import PublishedRow
 
 
 def shared_folder(kind: str = "models") -> SharedFolder:
@@ -171,7 +170,7 @@ async def test_expired_token_is_no_disk_error_and_the_file_is_tried_again(autoju
 def test_growing_file_is_published_as_files_and_otherwise_reported(kind: str) -> None:
     folder = SharedFolder(ShareFolder(kind=kind, folder=Path("/shared")), None, None, lambda _: None)
     ready = [folder.settling.finished({"log": Signature(now, now, now, 1)}, float(now)) for now in range(40)]
-    assert (ready[-1], list(folder.settling.skipped())) == (
+    assert (ready[-1], list(folder.settling.skipped(9))) == (
         (["log"], []) if kind == "files" else ([], ["log"])
     )
 
@@ -492,7 +491,7 @@ async def names(
     retired: bool = False,
     **record: Any,
 ) -> list[str]:
-    row = PublishedRow(LOOK, root, {"entries": 5})
+    row = Source(LOOK, root, {"entries": 5})
     store: Any = SimpleNamespace(
         published_sources=lambda kind, folder: {"a.pth": row},
         serves=lambda record, path, signature: serves and path == FOLDER / "a.pth",
@@ -506,9 +505,9 @@ async def names(
     share = ShareFolder(kind="models", folder=FOLDER, metadata={"board_type": "hex8"})
     query = SimpleNamespace(record=catalog.get, unlisted=catalog.unlisted, is_unlisted=catalog.is_unlisted)
     core, pools = SimpleNamespace(query=query, name="alice"), SimpleNamespace(index=Index())
-    records = ShareRecords(share, SimpleNamespace(core=core, pools=pools, store=store), None)
+    records = SharedNames(share, SimpleNamespace(core=core, pools=pools, store=store), None)
     found = {"a.pth": look, "b.pth": look}
-    return await records.first_scan(found, dict.fromkeys(found, look.mtime), Renames())
+    return list(await records.first_scan(SharedFolder(share, None, None, None).settling, found, 0.0))
 
 
 @pytest.mark.trio

@@ -12,6 +12,7 @@ from pathlib import Path
 import trio
 
 from ringgossip._base.log import log
+from ringgossip._base.signature import Signature
 from ringgossip.config import ShareFolder
 from ringgossip.content.pointers import KEPT_VERSIONS, Target
 from ringgossip.errors import (
@@ -28,13 +29,13 @@ from ringgossip.net.thread_pools import Workers
 from ringgossip.node.delivery.deliveries import Deliveries
 from ringgossip.node.publisher import Outcome, PathTaken, Postponed, Publication
 from ringgossip.node.sharing.backlog import is_tiny
-from ringgossip.node.sharing.records import ShareRecords
 from ringgossip.node.sharing.scanner import Scanner
-from ringgossip.node.sharing.settling import Settling
 from ringgossip.node.sharing.sidecars import Sidecars
-from ringgossip.node.sharing.targets import Targets
-from ringgossip.storage.disk import Signature
-from ringgossip.storage.snapshots.helper import PassVoided, SnapshotPacer
+from ringgossip.protocol.sharing.pacing import SnapshotPacer
+from ringgossip.protocol.sharing.records import ShareRecords
+from ringgossip.protocol.sharing.settling import Settling
+from ringgossip.protocol.sharing.targets import find_target
+from ringgossip.storage.snapshots.helper import PassVoided
 
 _RETRY_SECONDS = 5.0
 _MAX_SNAPSHOT_DUTY = 0.2  # the fraction of time for the snapshots of one growing file
@@ -49,7 +50,7 @@ class Attempts:
     share: ShareFolder
     scanner: Scanner
     settling: Settling
-    targets: Targets
+    entries: Iterable[Settling]  # of all shared folders
     publish_usual: Publish
     publish_tiny: Publish
     workers: Workers
@@ -60,8 +61,13 @@ class Attempts:
     deliveries: Deliveries | None
     sidecars: Sidecars | None
 
-    async def publish(self, files: Mapping[str, Signature]) -> None:
-        """Publish finished files together."""
+    async def publish(
+        self,
+        files: Mapping[str, Signature],
+        after: trio.Event | None = None,
+        signed: trio.Event | None = None,
+    ) -> None:
+        """Publish finished files together. `after` and `signed` are those of `Publication`."""
         started = trio.current_time()
         is_batch = all(is_tiny(self.share, signature) for signature in files.values())
         publish = self.publish_tiny if is_batch else self.publish_usual
@@ -79,11 +85,11 @@ class Attempts:
             files = {
                 name: signature
                 for name, signature in files.items()
-                if self.targets.find(name, signature, started)
+                if find_target(name, signature, self.settling, self.entries, self.records, started)
             }
         if not files:
             return
-        batch = [self._publication(name, signature) for name, signature in files.items()]
+        batch = [self._publication(name, signature, after, signed) for name, signature in files.items()]
         try:
             outcomes = await publish(batch)
         except Exception as error:
@@ -91,7 +97,9 @@ class Attempts:
         for (name, signature), outcome in zip(files.items(), outcomes, strict=True):
             self._note(name, signature, outcome, started)
 
-    def _publication(self, name: str, signature: Signature) -> Publication:
+    def _publication(
+        self, name: str, signature: Signature, after: trio.Event | None, signed: trio.Event | None
+    ) -> Publication:
         share, seen = self.share, self.settling.seen[name]
         return Publication(
             share.kind,
@@ -99,15 +107,13 @@ class Attempts:
             share.name_of(name),
             share.metadata if seen.target is None else {**share.metadata, **seen.target.metadata},
             replace=bool(share.as_),
-            # An unchanged file does not undo a withdrawal or expiry, unless it was renamed to this name,
-            # or has waited for the end of a name that took its place.
-            revive=seen.waited or (name in self.settling.renames.targets and not seen.preexisting),
+            revive=self.settling.revives(name),
             inside=share.folder,
             preexisting=seen.preexisting,
             versions=KEPT_VERSIONS if share.after else 0,
             modified_ns=max(0, signature.mtime) if share.after else None,
-            after=seen.after,
-            signed=seen.signed,
+            after=after,
+            signed=signed,
         )
 
     def _skip_superseded(self, name: str, signature: Signature) -> bool:
@@ -120,7 +126,7 @@ class Attempts:
         if not seen.preexisting:
             log.info("%s is not published: it is older than the current %s", share.folder / name, share.as_)
         seen.done, seen.content = signature, None
-        seen.release()
+        seen.busy = False
         return True
 
     async def _skip_delivered(self, name: str, signature: Signature, real: Path) -> bool:
@@ -134,7 +140,7 @@ class Attempts:
             self._note(name, signature, error, trio.current_time())
         else:
             seen.done, seen.content = signature, self.deliveries.content_at(real)
-            seen.release()
+            seen.busy = False
             self.settling.refused.pop(name, None)
         return True
 
@@ -193,7 +199,7 @@ class Attempts:
             self.contain(f"the publication of {self.share.folder / name}", error)
             seen.done, seen.done_at = signature, started
         finally:
-            seen.release()
+            seen.busy = False
             if kind.has_games:
                 now = trio.current_time()
                 seconds = now - started if reading is None else reading

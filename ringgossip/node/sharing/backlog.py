@@ -10,18 +10,18 @@ from collections.abc import Awaitable, Callable, Mapping
 
 import trio
 
+from ringgossip._base.signature import Signature
 from ringgossip.config import ShareFolder
 from ringgossip.content.chunks import TINY_BYTES
 from ringgossip.kinds import KINDS
-from ringgossip.node.sharing.settling import Seen
-from ringgossip.storage.disk import Signature
+from ringgossip.protocol.sharing.settling import Seen
 
 _MAX_PUBLICATIONS = 8  # Most publications in progress at once; more than the store has threads.
 _TINY_BATCH = 64  # Most tiny files that are published in one batch.
 _TINY_BATCHES = 2  # Concurrent batches of tiny files: one is read while the other waits for the disk.
 
 
-_Publish = Callable[[Mapping[str, Signature]], Awaitable[None]]
+_Publish = Callable[[Mapping[str, Signature], trio.Event | None, trio.Event], Awaitable[None]]
 
 
 def is_tiny(share: ShareFolder, signature: Signature) -> bool:
@@ -39,14 +39,12 @@ class Backlog:
 
     def add(self, files: Mapping[str, Seen]) -> None:
         """Queue the finished files of one scan. Each is signed after the one before it in its queue."""
-        previous: dict[_Queue, trio.Event] = {}
+        begun: set[_Queue] = set()
         for name, seen in files.items():
             seen.busy = True
             queue = self._tiny if is_tiny(self._share, seen.signature) else self._usual
-            if not KINDS[self._share.kind].has_games:
-                seen.after = previous.get(queue)
-                seen.signed = previous[queue] = trio.Event()
-            queue.add(name, seen.signature)
+            queue.add(name, seen.signature, queue in begun and not KINDS[self._share.kind].has_games)
+            begun.add(queue)
 
 
 class _Queue:
@@ -57,16 +55,21 @@ class _Queue:
         self._nursery = nursery
         self._publish = publish
         self._free = tasks
-        self._waiting: deque[tuple[str, Signature]] = deque()
+        self._waiting: deque[tuple[str, Signature, bool]] = deque()
+        self._signed: trio.Event | None = None  # of the batch that began last
 
-    def add(self, name: str, signature: Signature) -> None:
-        self._waiting.append((name, signature))
+    def add(self, name: str, signature: Signature, follows: bool) -> None:
+        self._waiting.append((name, signature, follows))
         if self._free:
             self._free -= 1
             self._nursery.start_soon(self._work)
 
     async def _work(self) -> None:
         while self._waiting:
-            count = min(self._batch, len(self._waiting))
-            await self._publish(dict(self._waiting.popleft() for _ in range(count)))
+            batch = [self._waiting.popleft() for _ in range(min(self._batch, len(self._waiting)))]
+            _, _, follows = batch[0]
+            after = self._signed if follows else None
+            signed = self._signed = trio.Event()
+            await self._publish({name: signature for name, signature, _ in batch}, after, signed)
+            signed.set()  # also if nothing was signed
         self._free += 1

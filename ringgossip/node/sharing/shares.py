@@ -14,13 +14,14 @@ from ringgossip.node.engine import Engine
 from ringgossip.node.membership_problems import rights_remedy
 from ringgossip.node.publisher import Outcome, Publication, Publisher
 from ringgossip.node.sharing.fetching import FetchedFolder
-from ringgossip.node.sharing.records import ShareRecords
+from ringgossip.node.sharing.names import SharedNames
 from ringgossip.node.sharing.sidecars import Sidecars
 from ringgossip.node.sharing.skipped import Skipped
 from ringgossip.node.sharing.unmatched import warn_of_unshared
 from ringgossip.node.sharing.watcher import SharedFolder
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.core import Tell
+from ringgossip.protocol.sharing.settling import Settling
 
 _SHARED_TIMEOUT = 3600.0  # Seconds allowed for publishing one file from a shared folder, before a retry.
 
@@ -34,7 +35,8 @@ class Shares:
         self._deliveries = deliveries
         self.skipped = Skipped()  # the files in shared folders that are not published
         self.started = trio.Event()  # until then, `folders` is empty
-        self._records: dict[ShareFolder, ShareRecords] = {}
+        self._names: dict[ShareFolder, SharedNames] = {}
+        self._entries: dict[ShareFolder, Settling] = {}
         self._folders: dict[ShareFolder, SharedFolder] = {}
 
     def folders(self) -> list[SharedFolder]:
@@ -43,7 +45,7 @@ class Shares:
 
     def problems(self) -> list[Problem]:
         """Return the problems of all entries, for `status`."""
-        leftovers = (one for records in self._records.values() for one in records.problems())
+        leftovers = (one for names in self._names.values() for one in names.records.problems())
         return [*self.skipped.problems(), *leftovers]
 
     def not_permitted(self) -> Iterator[Problem]:
@@ -75,7 +77,7 @@ class Shares:
 
     def _start(self, share: ShareFolder, nursery: trio.Nursery) -> None:
         engine, keep_running = self._engine, self._engine.faults.keep_running
-        records = self._records[share] = ShareRecords(share, engine, self._publisher)
+        names = self._names[share] = SharedNames(share, engine, self._publisher)
         scanners, readers, tiny = engine.pools.for_folder()
         publish_tiny, sidecars = partial(self._publish, tiny, hold=share.hold), None
         if share.sidecars:
@@ -88,14 +90,15 @@ class Shares:
             workers=scanners,
             tell=lambda event: engine.perform([Tell(event)]),
             min_interval=engine.config.min_interval_seconds,
-            records=records,
+            names=names,
             contain=engine.contain,
             skipped=self.skipped,
             ended=partial(engine.core.query.retired_certificates, engine.core.name),
             deliveries=self._deliveries,
             sidecars=sidecars,
-            others=self._folders.values(),
+            others=self._entries.values(),
         )
+        self._entries[share] = folder.settling
         nursery.start_soon(keep_running, f"shared folder {share.folder}", folder.run)
         if share.fetch:
             fetched = FetchedFolder(share, engine.config.ssh, scanners, self.skipped)

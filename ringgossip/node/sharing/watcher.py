@@ -1,35 +1,30 @@
 """Publish the finished files in a shared folder, once per distinct content.
 
 A thread scans the folder twice a second, without reading files (`scanner.py`). Each scan shows which files
-are finished (`settling.py`). They queue up (`backlog.py`) and go to the publisher (`attempts.py`). Matching
-files that cannot be published are logged (`skipped.py`).
+are finished (`protocol/sharing/`). They queue up (`backlog.py`) and go to the publisher (`attempts.py`).
+Matching files that cannot be published are logged (`skipped.py`).
 """
 
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
 import trio
 
+from ringgossip._base.signature import Signature
 from ringgossip.config import ShareFolder
-from ringgossip.errors import (
-    StoreError,
-)
 from ringgossip.events import Event, StorageTrouble
 from ringgossip.kinds import KINDS
 from ringgossip.net.thread_pools import Workers
 from ringgossip.node.delivery.deliveries import Deliveries
 from ringgossip.node.sharing.attempts import Attempts, Publish
 from ringgossip.node.sharing.backlog import Backlog
-from ringgossip.node.sharing.records import ShareRecords
+from ringgossip.node.sharing.names import SharedNames
 from ringgossip.node.sharing.scanner import Scanner
 from ringgossip.node.sharing.scanning import reason, selected_among
-from ringgossip.node.sharing.settling import Seen, Settling
 from ringgossip.node.sharing.sidecars import Sidecars
 from ringgossip.node.sharing.skipped import MAX_SKIPPED, Skipped
-from ringgossip.node.sharing.targets import Targets
-from ringgossip.storage.disk import Signature
+from ringgossip.protocol.sharing.settling import Settling
 
 POLL_INTERVAL = 0.5
 # Scanning 100,000 files is slow, so spend at most this fraction of the time on scans.
@@ -47,14 +42,14 @@ class SharedFolder:
         workers: Workers,
         tell: Callable[[Event], None],
         min_interval: float = 0.0,
-        records: ShareRecords | None = None,
+        names: SharedNames | None = None,
         contain: Callable[[str, Exception], None] | None = None,
         skipped: Skipped | None = None,
         ended: Callable[[], object] = lambda: None,
         publish_tiny: Publish | None = None,
         deliveries: Deliveries | None = None,
         sidecars: Sidecars | None = None,
-        others: Iterable["SharedFolder"] = (),
+        others: Iterable[Settling] = (),
     ) -> None:
         """`contain` receives any unexpected exception that aborts the publication of a file.
 
@@ -71,13 +66,13 @@ class SharedFolder:
             share=share,
             scanner=self.scanner,
             settling=self.settling,
-            targets=Targets(share, self.settling, records, others),
+            entries=others,
             publish_usual=publish,
             publish_tiny=publish_tiny or publish,
             workers=workers,
             emit=tell,
             min_interval=min_interval,
-            records=records,
+            records=None if names is None else names.records,
             contain=contain,
             deliveries=deliveries,
             sidecars=sidecars,
@@ -86,7 +81,7 @@ class SharedFolder:
         self._ended = ended
         self._workers = workers
         self._emit = tell
-        self._records = records
+        self._names = names
         self._skipped = skipped or Skipped()
         self._complained = False
         self._unreadable: list[str] = []  # what the last scan found, but had to skip
@@ -116,9 +111,9 @@ class SharedFolder:
                     await self._first_scan(found, now)
                 backlog.add({name: settling.seen[name] for name in settling.finished(found, now)})
                 settling.scanned_at = started
-                if self._records is not None:
-                    self._records.withdraw_renamed(settling.renames, nursery)
-                skipped.update(settling.skipped())
+                if self._names is not None:
+                    self._names.scanned(settling, nursery)
+                skipped.update(settling.skipped(MAX_SKIPPED))
                 folder = self.share.folder
                 self._skipped.update(self, {str(folder / name): why for name, why in skipped.items()})
                 # Rescan as soon as a database's next snapshot is allowed.
@@ -153,28 +148,10 @@ class SharedFolder:
 
     async def _first_scan(self, found: Mapping[str, Signature], now: float) -> None:
         """Note which files existed at startup, and which of them are already published."""
-        if KINDS[self.share.kind].has_games:
-            return
-        done: set[str] = set()
-        if found and self._records is not None and not self.share.as_:
-            modified = {name: self.scanner.modified(name, signature) for name, signature in found.items()}
-            # If the index cannot be queried, every file is read and published as usual.
-            with suppress(StoreError):
-                done.update(await self._records.first_scan(found, modified, self.settling.renames))
+        if self._names is not None and not KINDS[self.share.kind].has_games:
+            done = await self._names.first_scan(self.settling, found, now)
             if self._sidecars is not None:
-                self._sidecars.unchanged({name: found[name] for name in done})
-        elif found and self._records is not None:
-            # With `as:`, all files are versions of one name. If several have the same mtime, only the last in
-            # sort order can be the current version, so mark the others as done.
-            last = {
-                self.scanner.modified(name, found[name]): name for name in self.scanner.in_order(found, found)
-            }
-            done = found.keys() - last.values()
-        for name, signature in found.items():
-            seen = Seen(signature, now, scans=0, done=signature if name in done else None, preexisting=True)
-            if name in done and self._records is not None and not self.share.as_:
-                seen.content = self._records.as_target(name)
-            self.settling.seen.setdefault(name, seen)
+                self._sidecars.unchanged(done)
 
     def _complain(self, error: OSError | RuntimeError) -> None:
         if not self._complained:

@@ -49,8 +49,8 @@ class Chores:
             return
         self._core = core
         self._missing.clear()
-        share = self._world.specs[node.index].share
-        self._folder = SharedFolder(share, self._user.files, core, self._user.published) if share else None
+        share, user = self._world.specs[node.index].share, self._user
+        self._folder = SharedFolder(share, user.files, core, user.published, node.clock) if share else None
         self._later(core)
 
     def _later(self, core: PeerCore) -> None:

@@ -1,18 +1,23 @@
-"""`share:` on a simulated machine: which files a scan publishes, as in `node/sharing/`.
+"""`share:` on a simulated machine: scans its files, and lets `protocol/sharing/` decide.
 
 Files are written in one step, so none has to settle.
 """
 
 from collections.abc import Callable
-from fnmatch import fnmatchcase
+from dataclasses import replace
 from typing import NamedTuple
+from zlib import crc32
 
+from ringgossip._base.signature import Signature
 from ringgossip.config.settings import ShareFolder
-from ringgossip.content.pointers import Target, newest_until, target_of
+from ringgossip.content.pointers import Target
 from ringgossip.content.record import ArtifactKey
 from ringgossip.filters import fits
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.peer import PeerCore
+from ringgossip.protocol.sharing.records import ShareRecords
+from ringgossip.protocol.sharing.settling import Settling, Source
+from ringgossip.protocol.sharing.targets import find_target
 from ringgossip.simulation.users.files import File, Files, Name
 
 
@@ -25,6 +30,22 @@ class Found(NamedTuple):
     target: Target | None  # of a pointer
 
 
+class _NoMarks:
+    def is_marked(self, name: str, signature: Signature) -> bool:
+        return False
+
+    def modified(self, name: str, signature: Signature) -> int:
+        return signature.mtime
+
+    def forget(self, name: str) -> None:
+        """There is nothing to forget."""
+
+
+def _signature(name: str, file: File) -> Signature:
+    """Return a signature in which a rename changes only the ctime, and a write the inode."""
+    return Signature(file.manifest.size, file.modified_ns, crc32(name.encode()), crc32(file.manifest.root))
+
+
 class SharedFolder:
     """The scans of one run of a peer."""
 
@@ -34,73 +55,55 @@ class SharedFolder:
         files: Files,
         core: PeerCore,
         published: Callable[[Name], File | None],
+        clock: Callable[[], float],
     ) -> None:
         """`published` returns the state in which the data folder last published a file."""
-        self._shares = shares
         self._files = files
-        self._core = core
-        self._done: dict[Name, File] = {}
-        self._preexisting = {name: file for name, file in self._found().items() if not KINDS[name[0]].live}
-        self._renamed: dict[Name, Name] = {}  # old name -> new name, until the old one is withdrawn
-        for record in core.query.listed():
-            name = record.kind, record.name
-            if record.origin != core.name or KINDS[record.kind].live or (source := published(name)) is None:
+        self._clock = clock
+        self._entries = {
+            Settling(replace(share, settle_seconds=0), _NoMarks()): ShareRecords(share, core)
+            for share in shares
+        }
+        for settling, records in self._entries.items():
+            kind, found = settling.share.kind, self._found(settling.share)
+            if KINDS[kind].has_games:
                 continue
-            rolled_back = source.manifest.root != record.root
-            is_newer = record.life.published_at > source.modified_ns // 10**6
-            is_served = is_newer if rolled_back else core.query.holds(record)
-            if name not in files.all or (files.all[name] == source and is_served):
-                self._done[name] = source
+            sources = {
+                one.name: Source(_signature(one.name, file), file.manifest.root, file.metadata)
+                for one in core.query.listed()
+                if (file := published((kind, one.name))) is not None
+            }
+            done = [
+                name
+                for name, source in sources.items()
+                if source.signature == found.get(name)
+                and records.is_published(name, source, source.signature.mtime, core.query.holds)
+            ]
+            records.first_scan(settling, found, sources, done, clock())
 
-    def _share(self, name: Name) -> ShareFolder | None:
-        return next((one for one in self._shares if one.kind == name[0] and fits(name[1], one.match)), None)
-
-    def _found(self) -> dict[Name, File]:
-        return {name: file for name, file in self._files.all.items() if self._share(name) is not None}
-
-    def _target(self, pointer: Name, pattern: str, found: dict[Name, File]) -> Target | None:
-        """Return what a pointer names; None until that is published."""
-        query, me, time = self._core.query, self._core.name, found[pointer].modified_ns
-        before = query.record(ArtifactKey(pointer[0], me, pointer[1]))
-        if before is not None and before.life.modified_ns == time and (target := target_of(before)):
-            return target
-        matches = {name[1]: name for name in found if name != pointer and fnmatchcase(name[1], pattern)}
-        newest = newest_until({path: found[name].modified_ns for path, name in matches.items()}, time)
-        if newest is None:
-            return None
-        kind, root = matches[newest][0], found[matches[newest]].manifest.root
-        record = query.record(ArtifactKey(kind, me, newest))
-        return Target.of(kind, newest, root.hex()) if record is not None and record.root == root else None
+    def _found(self, share: ShareFolder) -> dict[str, Signature]:
+        files = ((name, file) for (kind, name), file in self._files.all.items() if kind == share.kind)
+        return {name: _signature(name, file) for name, file in files if fits(name, share.match)}
 
     def scan(self) -> list[Found]:
-        """Return the files that are new or changed, the oldest first."""
-        found = self._found()
-        for name in [name for name in self._done if name not in found]:
-            file = self._done.pop(name)
-            moved = [new for new in found if found[new] == file != self._done.get(new)]
-            if moved and not KINDS[name[0]].live:
-                self._renamed[name] = moved[0]
-        self._renamed = {old: new for old, new in self._renamed.items() if old not in found and new in found}
-        changed = [name for name, file in found.items() if self._done.get(name) != file]
-        changed.sort(key=lambda name: found[name].modified_ns)
-        patterns = {name: share.after for name in changed if (share := self._share(name)) and share.after}
-        named = {name: self._target(name, pattern, found) for name, pattern in patterns.items()}
-        changed = [name for name in changed if name not in named or named[name] is not None]
-        self._done |= {name: found[name] for name in changed}
-        early = {name for name in changed if self._preexisting.pop(name, None) == found[name]}
-        targets = set(self._renamed.values()) - early
-        return [Found(name, name in early, name in targets, named.get(name)) for name in changed]
+        """Return the files to publish, in order."""
+        now, result = self._clock(), []
+        for settling in sorted(self._entries, key=lambda one: bool(one.share.after)):  # targets first
+            share, records, settling.scanned_at = settling.share, self._entries[settling], now
+            for name in settling.finished(self._found(share), now):
+                seen = settling.seen[name]
+                if not share.after or find_target(
+                    name, seen.signature, settling, self._entries, records, now
+                ):
+                    seen.done = seen.signature
+                    result.append(
+                        Found((share.kind, name), seen.preexisting, settling.revives(name), seen.target)
+                    )
+            for name, seen in settling.seen.items():
+                content = Target.of(share.kind, name, self._files.all[share.kind, name].manifest.root.hex())
+                seen.content = content if content == records.as_target(name) else None
+        return result
 
     def old_names(self) -> list[ArtifactKey]:
-        """Return, once, each name of a renamed file whose content another node holds under the new name."""
-        core, query, keys = self._core, self._core.query, []
-        for old, new in list(self._renamed.items()):
-            before, after = (query.record(ArtifactKey(kind, core.name, name)) for kind, name in (old, new))
-            if before is None or query.unlisted(before) or before.life.last_offloaded:
-                del self._renamed[old]
-            elif after is not None and after.root == before.root and not query.unlisted(after):
-                holders = [peer for peer in query.confirmed_holders(after) if peer != core.me]
-                if any(peer in query.alive() for peer in holders):
-                    del self._renamed[old]
-                    keys.append(before.key)
-        return keys
+        """Return the old names of renamed files that are to be withdrawn now."""
+        return [key for one, records in self._entries.items() for key, _ in records.renamed_away(one.renames)]

@@ -1,7 +1,7 @@
-"""Decide from successive scans when a file of a shared folder is finished. No I/O.
+"""Decide from successive scans when a file of a shared folder is finished.
 
 A file is finished once it has been unchanged for the settle time, or at the second scan if its writer has
-marked it (`scanner.py`). The store checks the file again after hashing it, which catches a writer that was
+marked it (`Marks`). The store checks the file again after hashing it, which catches a writer that was
 merely slow. A file of the kind `files` that only grows counts as unchanged, and so is published while it is
 written. A live database is never finished: it is published whenever it or its WAL has changed, as often as
 the snapshot pacer allows, and at once for a drain.
@@ -11,17 +11,16 @@ import math
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from itertools import islice
+from typing import NamedTuple, Protocol
 
-import trio
-
+from ringgossip._base.signature import Signature
 from ringgossip.config import ShareFolder
+from ringgossip.content.order import position_at
 from ringgossip.content.pointers import Target
+from ringgossip.content.record import Scalar
 from ringgossip.kinds import KINDS
-from ringgossip.node.sharing.renames import Renames
-from ringgossip.node.sharing.scanner import Scanner
-from ringgossip.node.sharing.skipped import MAX_SKIPPED
-from ringgossip.storage.disk import Signature
-from ringgossip.storage.snapshots.helper import SnapshotPacer
+from ringgossip.protocol.sharing.pacing import SnapshotPacer
+from ringgossip.protocol.sharing.renames import Renames
 
 _UNSETTLED_SECONDS = 30.0  # A file that is still changing this long after its settle time is reported.
 
@@ -43,8 +42,6 @@ class Seen:
     noted: bool = False  # its publication warnings were logged
     preexisting: bool = False  # found by the first scan, and not changed since
     last_found: float = 0.0  # the time of the last scan that found it
-    after: trio.Event | None = None  # `after` and `signed` make files get signed in order; see `Publication`.
-    signed: trio.Event | None = None
     content: Target | None = None  # what it held when `done` was set, unless it was refused
     target: Target | None = None  # what it points to, with `after:`
     changed_at: float = field(init=False)  # when its oldest unpublished change was first seen
@@ -53,25 +50,35 @@ class Seen:
     def __post_init__(self) -> None:
         self.changed_at = self.since
 
-    def release(self) -> None:
-        """Mark this file's publication as over, even if it failed, so that the next file can be signed."""
-        if self.signed is not None:
-            self.signed.set()
-        self.busy, self.after, self.signed = False, None, None
+
+class Source(NamedTuple):
+    """The state of a user's file when it was published under its path relative to a folder."""
+
+    signature: Signature
+    root: bytes
+    facts: Mapping[str, Scalar]
+
+
+class Marks(Protocol):
+    """What the last scan has found out besides signatures."""
+
+    def is_marked(self, name: str, signature: Signature) -> bool: ...
+    def modified(self, name: str, signature: Signature) -> int: ...
+    def forget(self, name: str) -> None: ...
 
 
 class Settling:
     """Follows the files of one `share:` entry from scan to scan."""
 
-    def __init__(self, share: ShareFolder, scanner: Scanner) -> None:
+    def __init__(self, share: ShareFolder, scanner: Marks) -> None:
         self.seen: dict[str, Seen] = {}
         self.refused: dict[str, str] = {}  # name -> reason, until it is published or gone
         self.pacers: dict[str, SnapshotPacer] = {}  # of live databases
         self.renames = Renames()
         self.scanned_at = -math.inf  # when the last completed scan began
         self.flushed_at = -math.inf  # when a drain last asked for every file
-        self._share = share
-        self._scanner = scanner
+        self.share = share
+        self.scanner = scanner
         self._live = KINDS[share.kind].has_games
         self._appends = KINDS[share.kind].appends and not share.after
         self._unsettled: list[str] = []  # the files that never settle, as of the last scan
@@ -91,23 +98,23 @@ class Settling:
 
     def can_finish(self, names: Iterable[str], deadline: float) -> bool:
         """Return whether any of these files may still be published before `deadline`."""
-        settle = 0.0 if self._live else self._share.settle_seconds
+        settle = 0.0 if self._live else self.share.settle_seconds
         files = map(self.seen.__getitem__, names)
         return any(seen.busy or seen.scans < 2 or seen.since + settle < deadline for seen in files)
 
-    def skipped(self) -> dict[str, str]:
+    def skipped(self, limit: int) -> dict[str, str]:
         """Return name -> reason for the files that were refused or never settle."""
-        unsettled = dict.fromkeys(self._unsettled[:MAX_SKIPPED], self._why_unsettled())
-        return dict(islice(self.refused.items(), MAX_SKIPPED)) | unsettled
+        unsettled = dict.fromkeys(self._unsettled[:limit], self._why_unsettled())
+        return dict(islice(self.refused.items(), limit)) | unsettled
 
     def finished(self, found: Mapping[str, Signature], now: float) -> list[str]:
         """Process one scan, and return the names that are ready to publish."""
         gone = [name for name, seen in self.seen.items() if name not in found and not seen.busy]
-        if not self._live and not self._share.as_:
+        if not self._live and not self.share.as_:
             self._follow_renames(gone, found)
         for name in gone:
             del self.seen[name]
-            self._scanner.forget(name)
+            self.scanner.forget(name)
             self.pacers.pop(name, None)
             self.refused.pop(name, None)
         ready, settling, self._unsettled = [], [], []
@@ -133,25 +140,34 @@ class Settling:
                 seen.unsettled_since = math.inf
                 continue
             seen.unsettled_since = min(seen.unsettled_since, now)
-            if (
-                not self._live
-                and now > seen.unsettled_since + self._share.settle_seconds + _UNSETTLED_SECONDS
-            ):
+            if not self._live and now > seen.unsettled_since + self.share.settle_seconds + _UNSETTLED_SECONDS:
                 self._unsettled.append(name)
             if seen.preexisting:
-                settling.append(self._scanner.modified(name, signature))
+                settling.append(self.scanner.modified(name, signature))
         # Keep the files found at startup in mtime order: hold back those that are ready while an older one is
         # still waiting for its settle time.
         if settling:
             oldest = min(settling)
-            early = {name for name in ready if self._scanner.modified(name, found[name]) > oldest}
+            early = {name for name in ready if self.scanner.modified(name, found[name]) > oldest}
             ready = [name for name in ready if not (name in early and self.seen[name].preexisting)]
-        return ready if self._live else self._scanner.in_order(ready, found)
+        return ready if self._live else self.in_order(ready, found)
+
+    def in_order(self, names: Iterable[str], found: Mapping[str, Signature]) -> list[str]:
+        """Sort names as they are to be signed: the oldest first."""
+        return sorted(names, key=lambda name: position_at(self.scanner.modified(name, found[name]), name))
+
+    def revives(self, name: str) -> bool:
+        """Return whether a file undoes the withdrawal or expiry of its name even with the same content.
+
+        It does if it was renamed to this name, or has waited for the end of a name that took its place.
+        """
+        seen = self.seen[name]
+        return seen.waited or (name in self.renames.targets and not seen.preexisting)
 
     def _why_unsettled(self) -> str:
         remedy = "rename it into place" if self._appends else "share a growing file with `kind: files`"
         return (
-            f"it is never unchanged for {self._share.settle_seconds:g} s; lower `settle_seconds`, or {remedy}"
+            f"it is never unchanged for {self.share.settle_seconds:g} s; lower `settle_seconds`, or {remedy}"
         )
 
     def _follow_renames(self, gone: list[str], found: Mapping[str, Signature]) -> None:
@@ -169,6 +185,6 @@ class Settling:
     def _is_finished(self, name: str, seen: Seen, now: float) -> bool:
         if self._live:
             return self.pacers.setdefault(name, SnapshotPacer()).allowed(now)
-        if seen.scans >= 2 and self._scanner.is_marked(name, seen.signature):
+        if seen.scans >= 2 and self.scanner.is_marked(name, seen.signature):
             return True
-        return now - seen.since >= self._share.settle_seconds
+        return now - seen.since >= self.share.settle_seconds

@@ -8,7 +8,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import Final
 
-from ringgossip.storage.disk import Signature
+from ringgossip._base.signature import Signature
 
 _MAX_MISSES: Final = 2  # A scan that races with a rename can miss both names.
 

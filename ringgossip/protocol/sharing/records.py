@@ -1,84 +1,88 @@
-"""What the catalog and the store know about the files of one shared folder.
+"""What the catalog knows about the files of one shared folder.
 
-The watcher (`watcher.py`) sees only files. It asks this module what is already published, when
+A scan sees only files. This module decides what is already published, when
 the old name of a renamed file can be withdrawn, and which files are leftovers: files that were there at
 startup and are older than the current version of their name.
 """
 
-from collections.abc import Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Final
 
-import trio
-
-from ringgossip._base.log import log
+from ringgossip._base.signature import Signature
 from ringgossip.config import ShareFolder
 from ringgossip.content.metadata import with_facts
 from ringgossip.content.pointers import Target, target_of
 from ringgossip.content.record import ArtifactKey, Record, without_epoch
-from ringgossip.errors import OperationFailed, StoreError, TimedOut
-from ringgossip.node.engine import Engine
-from ringgossip.node.publisher import Publisher
-from ringgossip.node.sharing.renames import Renames
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.catalog.authorship import LEFTOVER_STAMP
-from ringgossip.storage.disk import Signature
+from ringgossip.protocol.peer import PeerCore
+from ringgossip.protocol.sharing.renames import Renames
+from ringgossip.protocol.sharing.settling import Seen, Settling, Source
 
-_BATCH: Final = 256  # Yield to other trio tasks after processing this many files.
-_WITHDRAW_TIMEOUT: Final = 60.0
 _MAX_WARNINGS: Final = 5
 
 
 class ShareRecords:
     """Our records of the files of one `share:`."""
 
-    def __init__(self, share: ShareFolder, engine: Engine, publisher: Publisher) -> None:
+    def __init__(self, share: ShareFolder, core: PeerCore) -> None:
         self._share = share
-        self._engine = engine
-        self._query = engine.core.query
-        self._publisher = publisher
+        self._core = core
+        self._query = core.query
         # Outdated files found at startup: artifact name -> (file name, our record at that time).
         self._leftovers: dict[str, tuple[str, Record]] = {}
 
     def _record(self, name: str) -> Record | None:
-        return self._query.record(ArtifactKey(self._share.kind, self._engine.core.name, name))
+        return self._query.record(ArtifactKey(self._share.kind, self._core.name, name))
 
-    async def first_scan(
-        self, found: Mapping[str, Signature], modified: Mapping[str, int], renames: Renames
-    ) -> list[str]:
-        """Return the names in `found` that need no publication; note renames since the last run.
+    def _listed(self, name: str) -> Record | None:
+        key = ArtifactKey(self._share.kind, self._core.name, name)
+        return None if self._query.is_unlisted(key) else self._query.record(key)
 
-        After a restart, 20,000 unchanged files are compared with the index in one query, and none
-        is opened. A file that differs in any point is published like a new one.
-        """
-        share, store = self._share, self._engine.store
-        folder = share.folder.absolute()
-        sources = await self._engine.pools.index.call(lambda: store.published_sources(share.kind, folder))
+    def is_published(
+        self, name: str, source: Source, modified_ns: int, serves: Callable[[Record], bool]
+    ) -> bool:
+        """At startup, return whether a file that still has the signature of `source` needs no publication."""
+        if (record := self._listed(name)) is None:
+            return False
+        if source.root != record.root:
+            # A version that is newer than the file came from a rollback on this node: keep it.
+            is_done = record.life.published_at > modified_ns // 10**6
+        else:
+            metadata = with_facts(self._share.metadata, source.facts)
+            is_done = without_epoch(record.metadata) == without_epoch(metadata) and serves(record)
+        if is_done:
+            self.published(name, record, source.root != record.root)
+        return is_done
+
+    def first_scan(
+        self,
+        settling: Settling,
+        found: Mapping[str, Signature],
+        sources: Mapping[str, Source],
+        done: Collection[str],
+        now: float,
+    ) -> None:
+        """Note the files that exist at startup, of which `done` are published, and the renames meanwhile."""
         ctimes = {signature.ctime for signature in found.values()}
-        names = []
-        for number, (name, source) in enumerate(sources.items()):
-            if number % _BATCH == _BATCH - 1:
-                await trio.lowlevel.checkpoint()
-            key = ArtifactKey(share.kind, self._engine.core.name, name)
-            if self._query.is_unlisted(key) or (record := self._query.record(key)) is None:
-                continue
-            if name not in found:
-                # If a scanned file still has this ctime, only a symlink to it was deleted. A rename would
-                # have changed the ctime.
-                if share.folders or source.signature.ctime not in ctimes:
-                    renames.disappeared(name, source.signature)
-            elif source.signature != found[name]:
-                continue
-            elif source.root != record.root:
-                # The version is newer than the file, so it came from a rollback on this node: keep it.
-                if record.life.published_at > modified[name] // 10**6:
-                    names.append(name)
-                    self._leftovers[name] = name, record
-            elif without_epoch(record.metadata) == without_epoch(
-                with_facts(share.metadata, source.facts)
-            ) and store.serves(record, folder / name, source.signature):
-                names.append(name)
-                self.published(name, record)
-        return names
+        for name, source in sources.items():
+            # If a scanned file still has this ctime, only a symlink to it was deleted. A rename would have
+            # changed the ctime.
+            may_be_renamed = name.endswith("/") or source.signature.ctime not in ctimes
+            if name not in found and may_be_renamed and self._listed(name):
+                settling.renames.disappeared(name, source.signature)
+        if self._share.as_:
+            # All files are versions of one name. If several have the same mtime, only the last in sort order
+            # can be the current version, so mark the others as done.
+            last = {
+                settling.scanner.modified(one, found[one]): one for one in settling.in_order(found, found)
+            }
+            done = found.keys() - last.values()
+        for name, signature in found.items():
+            seen = Seen(signature, now, scans=0, done=signature if name in done else None, preexisting=True)
+            if name in done and not self._share.as_:
+                seen.content = self.as_target(name)
+            settling.seen.setdefault(name, seen)
 
     def target_then(self, name: str, modified_ns: int) -> Target | None:
         """Return the target with which this state of a pointer file was published before."""
@@ -106,7 +110,7 @@ class ShareRecords:
 
     def backdate(self, record: Record, since: float) -> None:
         """Carry the age of a file's oldest change over to the version that publishes it."""
-        self._engine.core.backdate(record, since)
+        self._core.backdate(record, since)
 
     def problems(self) -> list[Problem]:
         """Return a warning for each outdated file from startup that differs from the current version."""
@@ -124,12 +128,12 @@ class ShareRecords:
             lines[_MAX_WARNINGS:] = [f"{self._share.folder} has {len(lines) - _MAX_WARNINGS} more leftovers"]
         return [problem("leftover_file", line, "`ringgossip publish` it to make it count") for line in lines]
 
-    def withdraw_renamed(self, renames: Renames, nursery: trio.Nursery) -> None:
-        """Withdraw each old name whose content another node holds under the new name.
+    def renamed_away(self, renames: Renames) -> Iterator[tuple[ArtifactKey, str]]:
+        """Yield (old key, new name), once, when another node holds the content under the new name.
 
         A name with an earlier offloaded version stays, because only listed names are repaired.
         """
-        core = self._engine.core
+        core = self._core
         for old, new in renames.pending.items():
             before, after = self._record(old), self._record(new)
             if before is None or self._query.unlisted(before) or before.life.last_offloaded:
@@ -138,12 +142,4 @@ class ShareRecords:
                 alive = core.query.alive()
                 if any(peer in alive for peer in core.query.confirmed_holders(after) if peer != core.me):
                     renames.forget(old)
-                    nursery.start_soon(self._withdraw, before.key, new)
-
-    async def _withdraw(self, key: ArtifactKey, new: str) -> None:
-        try:
-            await self._publisher.withdraw(key, trio.current_time() + _WITHDRAW_TIMEOUT, renamed=True)
-        except (OperationFailed, StoreError, TimedOut) as error:
-            log.warning("%s was renamed to %s, but is still listed: %s", key.text, new, error)
-        else:
-            log.info("%s is withdrawn: it was renamed to %s", key.text, new)
+                    yield before.key, new
