@@ -12,6 +12,7 @@ from lifecycle_stories import play
 from ringgossip.bucket import layout
 from ringgossip.config.bucket import Bucket
 from ringgossip.config.settings import Keep, RetentionRule
+from ringgossip.content.pointers import Target
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.events import ArtifactCompleted, ArtifactLost, BucketRecovered, BucketTrouble
 from ringgossip.filters import Filter
@@ -696,6 +697,20 @@ def test_slow_bucket_always_has_a_checkpoint_and_is_still_pruned(is_author: bool
     assert not bucket.has(records[0])
     world.run(800.0)
     assert list(filter(bucket.has, records)) == records[-1:]
+
+
+@pytest.mark.parametrize("author", [0, 1])
+def test_pointer_reaches_the_bucket_after_its_target(author: int) -> None:
+    world = started(spec("a", KEYS), spec("b"))
+    bucket = bucket_of(world)
+    bucket.bytes_per_second = MB / 100
+    model = publish(world, author, "models", "1.pt")
+    target = Target.of("models", "1.pt", model.root.hex())
+    pointer = publish(world, author, "models", "latest", wait=30.0, size=4, metadata=target.metadata)
+    assert not bucket.has(model) and not bucket.has(pointer)
+    give_back(world, 1)
+    assert drain(world, 0, 200.0).below == ()
+    assert [name for _, name, _ in uploads(world)] == ["1.pt", "latest"]
 
 
 def test_outage_fault_ends() -> None:

@@ -2,12 +2,14 @@
 
 Members may have the newer checkpoints of a series, or a file's new name, long before a slow bucket does. If
 the old name were withdrawn or pruned there first, a cluster that starts from the bucket would have neither.
+Likewise a pointer must not get there before its target.
 """
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Final
 
 from ringgossip.content.catalog import Catalog
+from ringgossip.content.pointers import target_of
 from ringgossip.content.record import Record
 from ringgossip.content.sidecars import is_bundle, subject_of
 from ringgossip.protocol.bucket.contents import Contents
@@ -16,9 +18,10 @@ _SLACK: Final = 1000  # changes of the catalog, beyond its size, until the index
 
 
 class Successors:
-    """Finds the ends that must wait."""
+    """Finds the ends and pointers that must wait."""
 
-    def __init__(self, catalog: Catalog, contents: Contents) -> None:
+    def __init__(self, catalog: Catalog, contents: Contents, is_held: Callable[[Record], object]) -> None:
+        self._is_held = is_held
         self._catalog = catalog
         self._contents = contents
         # Series or root -> key hashes. Built on demand; it may name records that have changed since.
@@ -58,6 +61,19 @@ class Successors:
                     return False
                 is_awaited = True
         return is_awaited
+
+    def has_target(self, pointer: Record) -> bool | None:
+        """Return whether the bucket has a pointer's target; None if there is none that it will get."""
+        target, found = target_of(pointer), None
+        if target is None or not self._contents.takes(target.kind):
+            return None
+        for name in (target.name, f"{target.name}/"):
+            for one in self._catalog.rivals(target.kind, name):
+                if one.root.hex().startswith(target.root) and not self._catalog.unlisted(one):
+                    if self._contents.has(one):
+                        return True
+                    found = False if self._is_held(one) else found
+        return found
 
     def _add(self, record: Record) -> None:
         for label in (record.series, record.root) if record.series else (record.root,):

@@ -93,8 +93,8 @@ class Uploads:
         self._claims = claims
         self._membership = context.membership
         self._pending: dict[bytes, _Pending] = {}  # by key hash
-        self._successors = Successors(context.catalog, contents)
-        self._deferred: dict[bytes, None] = {}  # key hashes of the withdrawals that wait for a successor
+        self._successors = Successors(context.catalog, contents, context.placement.holders)
+        self._deferred: dict[bytes, None] = {}  # key hashes that wait for a successor or a target
         self._deadlines = Deadlines()
         self._ready: dict[str, dict[bytes, None]] = {kind: {} for kind in kinds_by_rank()}
         self._running: dict[bytes, Upload | Prune] = {}
@@ -293,6 +293,10 @@ class Uploads:
         after = max(self._contents.sequence(lacking.key), lacking.life.since)
         visible = self._versions.visible(lacking.key)
         kept = self._kept(self._catalog.get(lacking.key) or lacking)
+        if visible is not None and self._successors.has_target(visible) is False:
+            # A bucket that never catches up gets the pointer to the checkpoint that it has.
+            usable = filter(self._successors.has_target, self._versions.held(lacking.key))
+            visible = max(usable, key=lambda one: one.sequence, default=None)
         held = [
             one for one in (*kept, visible) if one is not None and (one.sequence > after or one == lacking)
         ]
@@ -312,11 +316,12 @@ class Uploads:
         self._ready[newest.kind].pop(key_hash, None)
         if key_hash in self._running:
             return []
-        if lacking.withdrawn and self._me in writers and self._successors.are_missing(lacking):
+        record, out = self._uploadable(lacking), Out()
+        is_early = record is None and self._versions.visible(newest.key) == lacking  # a pointer
+        if is_early or (lacking.withdrawn and self._me in writers and self._successors.are_missing(lacking)):
             self._deferred[key_hash] = None
             self._deadlines.set(("", key_hash), now + _RECHECK.delay(1))
             return []
-        record, out = self._uploadable(lacking), Out()
         is_earlier = record is not None and self._is_earlier(record)
         if is_earlier and self._contents.described(key_hash) is None and not pending.attempts:
             pending.attempts += 1  # The bucket usually has it, from the time when it was the newest.
