@@ -75,7 +75,8 @@ class Stopping:
             left |= bare
         if left:
             keep = f"{config.data} and the original files"
-            emit(f"leaving, and no other node holds {names_text(sorted(left))}: keep {keep}", "warning")
+            what = f"the last state of {names_text(sorted(left))}"
+            emit(f"leaving, and no other node holds {what}: keep {keep}", "warning")
         if sent := sorted(bare - left):  # This is normal when a whole cluster stops.
             emit(f"leaving, and the nodes that received {names_text(sent)} are gone or leaving too", "info")
         if few := [
