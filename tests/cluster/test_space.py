@@ -173,10 +173,16 @@ def test_files_of_a_restored_machine_replace_nothing(cluster: Cluster, tmp_path:
     save("before the backup\n")
     backups = {one: shutil.copytree(one, tmp_path / f"{one.name}.saved") for one in (folder, worker.data)}
     worker.start()
-    save("after the backup\n")
+    save("long after the backup\n")
     for path, backup in backups.items():
         shutil.rmtree(path)
         backup.rename(path)
     worker.start()
     until(lambda: str(worker.client.status()["problems"]).count("is a leftover") == 2, "two leftovers")
-    assert [one.read_text() for one in copies] == ["after the backup\n"] * 2
+    assert [one.read_text() for one in copies] == ["long after the backup\n"] * 2
+
+    with (folder / "train.log").open("a") as log:
+        log.write("on\n")
+    until(lambda: copies[1].read_text() == "before the backup\non\n", "the continued log")
+    assert [one.read_text() for one in copies[1].parent.glob("train.log@*")] == ["long after the backup\n"]
+    until(lambda: holder.client.status()["kept"]["count"] == 1, "the kept log in status")

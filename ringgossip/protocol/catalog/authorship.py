@@ -272,8 +272,10 @@ class Authorship:
         is_source_gone = known is not None and self._is_detached(known)
         draft = with_epoch(known, draft, self._catalog.sequence_after(key), is_source_gone)
         draft = draft if known is None else following(known, draft, self._catalog.unlisted(known))
-        is_resumed = self._resumed.get(key) == draft.life.resumed_at
-        if is_resumed or draft.amends or draft.withdrawn or not KINDS[key.kind].has_games:
+        if is_source_gone and KINDS[key.kind].appends:
+            known = None  # A log has no epoch to say that it continues none of its versions.
+        is_resumed = known is not None and self._resumed.get(key) == draft.life.resumed_at
+        if is_resumed or draft.amends or draft.withdrawn or not KINDS[key.kind].live:
             return draft
         # Any start may follow a restore, and we may pass the lost sequences before we hear of them.
         last, self._resumed[key] = 0 if known is None else known.sequence, draft.life.published_at

@@ -131,7 +131,9 @@ class Predecessors:
             self._stays[record] = Stays(f"its author keeps {visible.life.versions} versions")
         elif self._is_outlived(record):
             yield self._removal(record, Cause.OUTLIVED, "it has expired")
-        elif new and not record.life.offloaded and self._now >= before.retry_at:
+        elif not KINDS[record.kind].has_games:
+            self._stays[record] = Stays("a restored or replaced machine wrote a shorter file of this name")
+        elif new and self._now >= before.retry_at:
             found = (yield CompareGames(record, new, before.witness)) if before.witness else _Compared((), "")
             if found == ((), ""):
                 found = yield CompareGames(record, others, ())
