@@ -68,4 +68,5 @@ def position_at(time: int, name: str) -> Position:
 
 def position(record: Record) -> Position:
     """Return the sort key that puts the newest name of a series last. It begins with Unix milliseconds."""
-    return position_at(record.life.position or record.life.saved_at, record.name)
+    life = record.life
+    return position_at(life.position or life.saved_at or life.published_at, record.name)

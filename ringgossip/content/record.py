@@ -122,9 +122,8 @@ class Life(NamedTuple):
     preexisting: bool = False  # The source was already there when its shared folder was first scanned.
     # Since 0.4.0:
     series: int = 0  # identifies the `newest` rule that counts the artifact: see `series_id`
-    # With `authors: all`, its N and the version's place in the series. See `content/cutoffs.py`.
-    newest: int = 0
-    position: int = 0
+    newest: int = 0  # With `authors: all`, its N. See `content/cutoffs.py`.
+    position: int = 0  # in the series; 0: `saved_at`. See `protocol/catalog/positions.py`.
     cutoff: int = 0
     cutoff_count: int = 0
     renamed: bool = False  # Set in a withdrawal if the file was renamed; the name then keeps its history.
@@ -338,6 +337,8 @@ def make_record(
         if _length(msgpack.packb(extended)) > MAX_RECORD_BYTES:
             # Drop these rather than refuse a name and metadata that fitted in 0.4.0.
             life = life._replace(lifetime_from=0, resumed_from=0, resumed_at=0, last_offloaded=0)
+            if not life.newest:
+                life = life._replace(position=0, modified_ns=0 if withdrawn else life.modified_ns)
             extended = (*fields, withdrawn, _encoded(life))
         if (
             life.series

@@ -250,7 +250,7 @@ class Publisher:
             preexisting=what.preexisting, one_version=what.versions == 1, offloaded=what.offloaded
         )
         draft = Draft(ticket, one.kind, one.name, *content, revive=what.revive, life=life)
-        draft = replace(draft, begun_again=one.begun_again, restores=what.restores)
+        draft = replace(draft, begun_again=one.begun_again, restores=what.restores, files=one.files)
         return self._engine.core.publish(draft, now)
 
     async def _ask(

@@ -820,6 +820,7 @@ class Draft:
     restores: bool = False  # Bring back our expired version, pinned; refused if the content is another.
     forced: bool = False  # Sign it even if nothing has changed.
     stamp: int | None = None  # None: above every stamp of the name
+    files: tuple[tuple[int, int], ...] = ()  # (mtime in nanoseconds, size) of each file of a folder
 
 
 @frozen

@@ -87,6 +87,7 @@ class Prepared:
     modified_ns: int = 0  # mtime of the source; 0: unknown
     # An SQLite database that does not continue the one that this data folder last published under this name.
     begun_again: bool = False
+    files: tuple[tuple[int, int], ...] = ()  # see `Draft.files`
 
 
 class _Taken(NamedTuple):
@@ -168,6 +169,7 @@ class Publishing:
                 self._in_hand.pop(get_ident(), None)
         for waiting in stale if before is None else [before, *stale]:
             self._release(waiting.place)
+        files = tuple(_times_and_sizes(path, place, rules.has_games))
         return Prepared(
             kind,
             name,
@@ -180,8 +182,9 @@ class Publishing:
             not known,
             taken.writer_stall,
             taken.seconds,
-            _modified_ns(path, place, rules.has_games),
+            min(max([0, *(time for time, _ in files)]), 2**63 - 1),
             taken.begun_again,
+            () if place.listing is None else files,
         )
 
     def discard(self, prepared: Prepared) -> None:
@@ -777,16 +780,16 @@ def _whole_size(path: Path) -> int:
         raise _unreadable(path, problem) from None
 
 
-def _modified_ns(path: Path, place: Place, live: bool) -> int:
-    """Return the mtime of a source: of a folder's newest file, or the later of a database and its WAL."""
+def _times_and_sizes(path: Path, place: Place, live: bool) -> list[tuple[int, int]]:
+    """Return (mtime, size) of a source: of each file of a folder, or of a database and its WAL."""
     if place.listing is not None:
         files = [f"{path}/{entry.path}" for entry in place.listing.entries if entry.is_file]
     elif place.kind is PlaceKind.USER:
-        return max(0, place.signature.mtime)
+        return [(place.signature.mtime, place.size)]
     else:
         files = [str(path), f"{path.resolve()}-wal"] if live else [str(path)]
-    newest = 0
+    states = []
     for file in files:
         with contextlib.suppress(OSError):
-            newest = max(newest, os.stat(file).st_mtime_ns)  # noqa: PTH116  A folder may have 100,000 files.
-    return min(newest, 2**63 - 1)
+            states.append(os.stat(file))  # noqa: PTH116  A folder may have 100,000 files.
+    return [(state.st_mtime_ns, state.st_size) for state in states]

@@ -204,7 +204,7 @@ def test_count_rule_waits_until_the_successors_are_safe():
 def test_count_rule_orders_by_source_mtime():
     world = cluster(RetentionRule(kind="models", newest=1))
     author = core(world, 0)
-    publish, times = author.publish, iter((2000, 1000))
+    publish, times = author.publish, iter((2 * 10**9, 10**9))
     author.publish = lambda draft, now: publish(
         replace(draft, life=draft.life._replace(modified_ns=next(times))), now
     )

@@ -102,6 +102,73 @@ def test_successor_whose_clock_is_behind_loses_no_new_checkpoint():
     assert listed(world) == ["new/c3", "new/c4"]
 
 
+def ago(world, seconds):
+    return int((world.nodes[READER].clock.wall() - seconds) * 1e9)
+
+
+@pytest.mark.parametrize("authors", ["own", "all"])
+def test_copied_run_is_ordered_by_its_numbers_also_across_a_restart(authors):
+    world = cluster(rule(2, authors), TAKES)
+    copied = ago(world, 100)
+    for index, step in enumerate((10, 11, 8, 9)):
+        life = Life(modified_ns=copied + index * 10**9, preexisting=True)
+        publish_with(world, OLD, "models", f"c{step}", life=life)
+        world.crash(OLD)
+        world.restart(OLD)
+        world.run(15.0)
+    assert listed(world) == ["old/c10", "old/c11"]
+    save(world, OLD, 1)
+    assert listed(world) == ["old/c1", "old/c11"], "a run that begins again is newer"
+
+
+@pytest.mark.parametrize("step", [1, 2])
+@pytest.mark.parametrize("is_rewritten", [False, True])
+def test_only_a_rewritten_folder_gets_a_new_position(step, is_rewritten):
+    def write(step, *files):
+        publish_with(world, OLD, "models", f"c{step}/", life=Life(modified_ns=max(files)[0]), files=files)
+        return files[0]
+
+    world = cluster(rule(), TAKES)
+    weights = {one: write(one, (ago(world, 0), 99 * KB)) for one in (1, 2, 3)}
+    write(step, (ago(world, 0), 99 * KB) if is_rewritten else weights[step], (ago(world, 0), 20))
+    write(4, (ago(world, 0), 99 * KB))
+    assert listed(world) == [f"old/c{step if is_rewritten else 3}/", "old/c4/"]
+
+
+def test_checkpoint_after_the_clock_was_set_back_is_the_newest():
+    world = cluster(rule(1, "own"), TAKES)
+    save(world, OLD, 1)
+    world.nodes[OLD].clock.wall_offset -= 500
+    world.run(31.0)
+    save(world, OLD, 2)
+    assert listed(world) == ["old/c2"]
+
+
+@pytest.mark.parametrize("trainer", [OLD, NEW])
+def test_target_stays_until_its_pointer_moves(trainer):
+    def point(index, name):
+        target = Target.of("models", name, core(world, index).query.latest("models", name).root.hex())
+        publish_with(world, index, "models", "best", metadata=target.metadata)
+
+    world = cluster(rule(1), rule(1))
+    save(world, OLD, 1)
+    point(OLD, "c1")
+    save(world, trainer, 2, 3)
+    assert "old/c1" in listed(world)
+    point(NEW, "c3")
+    assert [name[4:] for name in listed(world) if "best" not in name] == ["c3"]
+
+
+@pytest.mark.parametrize("trainer", [OLD, NEW])
+def test_files_of_one_checkpoint_count_and_end_together(trainer):
+    world = cluster(rule(1), rule(1))
+    save(world, OLD, "1/a", "1/b")
+    save(world, trainer, "2/a")
+    assert sorted(name[4:] for name in listed(world)) == ["c1/a", "c1/b", "c2/a"]
+    save(world, trainer, "2/b")
+    assert [name[4:] for name in listed(world)] == ["c2/a", "c2/b"]
+
+
 def test_retiring_the_signer_cancels_its_cutoff():
     world = taken_over(rule(), rule(), 3, 4)
     world.retire("new", READER)

@@ -5,9 +5,8 @@ its story one folder up.
 """
 
 from collections.abc import Callable
-from fnmatch import fnmatch
 
-from ringgossip.simulation.explore.drawing import SERIES, Data
+from ringgossip.simulation.explore.drawing import Data
 from tests.search.oracle import Finding
 from tests.search.programs import REPORT
 
@@ -15,11 +14,6 @@ from tests.search.programs import REPORT
 def _has_step(story: Data, words: str, **wanted: object) -> bool:
     steps = (item for step in story["workload"] for item in step.items())
     return any(word in words.split() and wanted.items() <= keys.items() for word, keys in steps)
-
-
-def _has_rule(story: Data, block: str, key: str) -> bool:
-    changes = [step["change"] for step in story["workload"] if "change" in step]
-    return any(rule.get(key) for settings in story["peers"] + changes for rule in settings.get(block, ()))
 
 
 def folder_arrives_file_by_file(story: Data, found: Finding) -> bool:
@@ -53,20 +47,12 @@ def rotated_checkpoints_pile_up(story: Data, found: Finding) -> bool:
     return found.fault == "deleted checkpoints pile up" and _has_step(story, "save publish", rotate=2)
 
 
-def new_file_times_expire_the_newest_checkpoint(story: Data, found: Finding) -> bool:
-    """`newest` orders by file times, which a copy or an added file changes."""
-    is_gone = found.fault in ("not listed", "not delivered", "lost after drain", "lost after stop")
-    is_retimed = _has_rule(story, "retention", "newest") and _has_step(story, "evaluate copy_run")
-    return is_gone and is_retimed and found.has_expired and fnmatch(found.name, SERIES)
-
-
 EXPECTED: list[Callable[[Data, Finding], bool]] = [
     folder_arrives_file_by_file,
     killed_save_is_published,
     half_rewritten_file_is_published,
     renamed_file_stays_under_both_names,
     rotated_checkpoints_pile_up,
-    new_file_times_expire_the_newest_checkpoint,
 ]
 
 

@@ -27,7 +27,7 @@ def stored(name: str) -> Data:
 def test_stored_story_passes(name: str) -> None:
     findings, reached = play(stored(name), 0)
     assert findings == []
-    assert any(one.endswith("vouched") for one in reached)
+    assert any(one.endswith("vouched") or one.startswith("read") for one in reached)
     assert not any(one.startswith("expected") for one in reached)
 
 

@@ -6,6 +6,7 @@ starts a new one, so that holders keep the last version of the earlier epoch (`i
 
 from dataclasses import replace
 
+from ringgossip.content.order import position
 from ringgossip.content.record import EPOCH, Life, Record, is_forked, is_jsonl_name, without_epoch
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.cluster_clock import MAX_SKEW
@@ -39,6 +40,9 @@ def following(known: Record, draft: Draft, unlisted: str) -> Draft:
         life = life._replace(preexisting=before.preexisting, position=before.position or life.position)
     elif not known.withdrawn:
         life = life._replace(pinned=life.pinned or before.pinned)
+        if life.expired and life.series:  # The name may return, as a copy or with a file added.
+            modified_ns = before.modified_ns if known.is_folder else 0
+            life = life._replace(position=position(known)[0], modified_ns=modified_ns)
         if draft.withdrawn and not life.expired and known.expires_at:
             # Keep the original expiry time, so that withdrawing does not delay the removal of replicas.
             life = life._replace(published_at=before.published_at, lifetime=before.lifetime)

@@ -1,8 +1,8 @@
 """The author's side of `retention:`: put the terms into our records, and expire names by count.
 
-A rule with `newest: N` defines a series. It expires one of our names once N newer ones are safe. They are
-ordered by the mtime of their source, but no later than their publication. With `authors: all`, it also signs
-a cutoff that ends the older names of other authors (`content/cutoffs.py`).
+A rule with `newest: N` defines a series. It expires one of our checkpoints once N newer ones are safe, unless
+a pointer names it. A checkpoint is one name, or all names in a checkpoint's folder. With `authors: all`, the
+rule also signs a cutoff that ends the older checkpoints of other authors (`content/cutoffs.py`).
 
 A rule that is added later also reaches artifacts that were published without terms, by an amendment. So does
 raising or removing `seconds`. Other terms that a version already has change only with its next version.
@@ -13,11 +13,14 @@ from dataclasses import replace
 from typing import Final
 
 from ringgossip.config.settings import RetentionRule
+from ringgossip.content.order import Position, position
+from ringgossip.content.pointers import target_of
 from ringgossip.content.record import FROM_PUBLISHER, FROM_RULE, ArtifactKey, Life, Record, series_id
 from ringgossip.content.sidecars import bundle_life, is_bundle, subject_of
 from ringgossip.filters import fits, globs_of
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.catalog.authorship import ALONE, REPUBLICATION, Authorship
+from ringgossip.protocol.catalog.positions import MOST, Positions
 from ringgossip.protocol.catalog.series import Series
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, Draft, Out
@@ -27,6 +30,8 @@ _RETRY: Final = 30.0  # recheck delay, in case a record that we signed fails to 
 _BATCH: Final = 200  # records signed per pass
 _STUCK: Final = 60.0  # seconds until a rule that waits for safe copies is reported
 
+_Files = list[Record]  # of one checkpoint, the largest first
+
 
 class RetentionRules:
     """The state machine that applies this node's `retention:` to its own artifacts."""
@@ -35,6 +40,7 @@ class RetentionRules:
         self._name = context.name
         self._catalog = context.catalog
         self._series = series
+        self._positions = Positions(context.name, context.catalog, series)
         self._rules = context.rules
         self._flags = context.flags
         self._placement = context.placement
@@ -97,8 +103,8 @@ class RetentionRules:
         life = self._terms(key, draft.life._replace(lifetime_from=FROM_PUBLISHER) if is_given else draft.life)
         if (rule := self._counting(key.kind, key.name)) is not None and not life.series:
             life = life._replace(series=_series_of(rule))
-        if life.newest and not life.position:
-            life = life._replace(position=self._series.position_of(key.kind, key.name, life))
+        if not life.position and subject_of(key.name) == key.name:
+            life = life._replace(position=self._positions.assign(draft, life))
         subject = self._catalog.get(key._replace(name=subject_of(key.name)))
         if subject is not None and subject.key != key and subject.series:
             life = bundle_life(life, subject.life)
@@ -108,7 +114,7 @@ class RetentionRules:
 
     def changed(self, record: Record | None, now: float) -> None:
         """Schedule a pass after a record was admitted or copied; None: after the rules changed."""
-        if record is not None and record.origin != self._name and not record.series:
+        if record is not None and record.origin != self._name and not (record.series or target_of(record)):
             return
         if record is not None and record.origin == self._name and self._own is not None:
             self._own[record.key] = None
@@ -131,8 +137,10 @@ class RetentionRules:
         was_stuck, self._stuck = self._stuck, {}
         for rule, records in self._groups(listed).items():
             count = self._count(rule)
-            staying, beyond = self._split(records, count)
-            expiring |= {record.key: _series_of(rule) for record in beyond}
+            staying, beyond = self._split(_checkpoints(rule, records), count)
+            named = self._named(rule)
+            ending = (files for files in beyond if _checkpoint_of(rule, files[0].name) not in named)
+            expiring |= {record.key: _series_of(rule) for files in ending for record in files}
             if len(staying) > count:
                 self._stuck[rule] = was_stuck.get(rule, now)
             if rule.authors == "all" and (found := self._cutoff(rule, staying, count)) is not None:
@@ -151,8 +159,8 @@ class RetentionRules:
                 end = Life(expired=True, series=expiring[record.key])
                 out += self._authorship.withdraw(REPUBLICATION, record.key, now, end)
             else:
-                position = life.position or (max(1, life.saved_at) if life.newest else 0)
-                out += self._authorship.amend(REPUBLICATION, record, life._replace(position=position), now)
+                at = max(1, position(record)[0]) if life.newest else life.position
+                out += self._authorship.amend(REPUBLICATION, record, life._replace(position=at), now)
             signed += 1
             if signed == _BATCH:
                 break
@@ -189,32 +197,43 @@ class RetentionRules:
         """Return how many names stay. We keep as many as others consented to, until theirs have ended."""
         return max([rule.newest or 0, *(record.life.newest for record in self._others(rule))])
 
-    def _split(self, records: list[Record], count: int) -> tuple[list[Record], list[Record]]:
-        """Return those of our records that stay, and those that `count` newer, safe ones make expire."""
-        ordered, safe = sorted(records, key=_source_order, reverse=True), 0
-        for index, record in enumerate(ordered):
+    def _named(self, rule: RetentionRule) -> set[str]:
+        """Return the checkpoints that a pointer outside them names."""
+        pointers = ((key, one) for key, one in self._series.pointers().items() if one.kind == rule.kind)
+        pairs = ((key.name, _checkpoint_of(rule, target.name)) for key, target in pointers)
+        return {checkpoint for pointer, checkpoint in pairs if not pointer.startswith(f"{checkpoint}/")}
+
+    def _split(self, ordered: list[_Files], count: int) -> tuple[list[_Files], list[_Files]]:
+        """Return those of our checkpoints that stay, and those that `count` newer, safe ones make expire."""
+        ordered, safe = _finished(ordered), 0
+        for index, files in enumerate(ordered):
             if safe == count:
                 return ordered[:index], ordered[index:]
-            safe += self._placement.is_safe(record)
+            safe += all(map(self._placement.is_safe, files))
         return ordered, []
 
     def _cutoff(
-        self, rule: RetentionRule, staying: list[Record], count: int
+        self, rule: RetentionRule, staying: list[_Files], count: int
     ) -> tuple[ArtifactKey, int] | None:
-        """Return a cutoff that ends another author's name, and our record that is to carry it."""
-        others = self._others(rule)
-        own = [record for record in staying if record.series == _series_of(rule) and record.life.newest]
-        safe: dict[str, Record] = {}
-        # Count down from our newest safe name: names above it are for their own authors to count.
-        for record in sorted([*own, *others] if others else [], key=lambda one: -one.life.position):
-            is_counted = (safe or record.origin == self._name) and not record.life.preexisting
-            if is_counted and self._placement.is_safe(record):
-                safe.setdefault(record.name, record)
-            if len(safe) == count:
-                carrier, cutoff = next(iter(safe.values())), record.life.position
-                is_news = any(one.life.position < cutoff for one in others) and cutoff >= carrier.life.cutoff
-                return (carrier.key, cutoff) if is_news else None
-        return None
+        """Return a cutoff that ends another author's checkpoint, and our record that is to carry it."""
+        others = _checkpoints(rule, self._others(rule))
+        own = [files for files in staying if files[0].series == _series_of(rule) and files[0].life.newest]
+        safe: dict[str, _Files] = {}
+        # Count down from our newest safe checkpoint: those above it are for their own authors to count.
+        for files in _finished(sorted(own + others, key=_position, reverse=True)) if others else ():
+            is_counted = (safe or files[0].origin == self._name) and not files[0].life.preexisting
+            if is_counted and len(safe) < count and all(map(self._placement.is_safe, files)):
+                safe.setdefault(_checkpoint_of(rule, files[0].name), files)
+        if len(safe) < count:
+            return None
+        carrier, named = next(iter(safe.values()))[0], self._named(rule)
+        cutoff = min(_position(files)[0] for files in safe.values())
+        # A cutoff ends all below it, so it must stop at a pointer's target and between two checkpoints.
+        for files in sorted(others, key=lambda files: max(map(position, files)), reverse=True):
+            if max(map(position, files))[0] >= cutoff or _checkpoint_of(rule, files[0].name) in named:
+                cutoff = min(cutoff, *(one.life.position for one in files))
+        is_news = any(_position(files)[0] < cutoff for files in others) and cutoff >= carrier.life.cutoff
+        return (carrier.key, cutoff) if is_news else None
 
     def next_wakeup(self) -> float:
         """Return the nearest deadline."""
@@ -231,8 +250,8 @@ class RetentionRules:
             return False
         if self._own is not None and len(self._own) <= (rule.newest or 0):
             return False
-        records = self._groups(self._listed()).get(rule, [])
-        return sum(_source_order(one) > _source_order(record) for one in records) >= self._count(rule)
+        ordered = _checkpoints(rule, self._groups(self._listed()).get(rule, []))
+        return any(record in files for files in ordered[self._count(rule) :])
 
     def problems(self, now: float) -> list[Problem]:
         """Return a problem for each rule that cannot act."""
@@ -253,7 +272,28 @@ def _series_of(rule: RetentionRule) -> int:
     return series_id(rule.kind, "\n".join(sorted(glob.removesuffix("/") for glob in globs_of(rule.match))))
 
 
-def _source_order(record: Record) -> tuple[int, int, int, int, str]:
-    """Order by source mtime, then by publication; among equals `step-9` comes before `step-10`."""
-    life = record.life
-    return life.saved_at, life.modified_ns, life.published_at, len(record.name), record.name
+def _checkpoint_of(rule: RetentionRule, name: str) -> str:
+    """Return the folder above a name that a pattern such as `checkpoint-*` stands for, or else the name."""
+    globs = (glob.removesuffix("/*") for glob in globs_of(rule.match))
+    patterns = tuple(glob for glob in globs if "*" in (last := glob.rpartition("/")[2]) and last != "*")
+    folders = (name[:end] for end, letter in enumerate(name) if letter == "/")
+    return next((folder for folder in folders if fits(folder, patterns)), name.removesuffix("/"))
+
+
+def _checkpoints(rule: RetentionRule, records: list[Record]) -> list[_Files]:
+    """Group records into checkpoints, the newest first."""
+    found: dict[tuple[str, str], _Files] = {}
+    for record in sorted(records, key=lambda one: (-one.size, one.name)):
+        found.setdefault((record.origin, _checkpoint_of(rule, record.name)), []).append(record)
+    return sorted(found.values(), key=_position, reverse=True)
+
+
+def _position(files: _Files) -> Position:
+    return position(files[0])
+
+
+def _finished(ordered: list[_Files]) -> list[_Files]:
+    """Leave out the newest checkpoint while it has fewer files and bytes than the one before it."""
+    sizes = [sum(one.size for one in files) for files in ordered[:2]]
+    is_partial = len(ordered) > 1 and len(ordered[0]) < len(ordered[1]) and sizes[0] < MOST * sizes[1]
+    return ordered[1:] if is_partial else ordered

@@ -28,6 +28,7 @@ superseded version stays.
 from collections.abc import Callable, Collection, Iterable
 from typing import Final
 
+from ringgossip.content.order import position
 from ringgossip.content.record import ArtifactKey, Record, outlasts_expiry
 from ringgossip.content.sidecars import is_bundle, subject_of
 from ringgossip.identity import PeerId
@@ -168,21 +169,17 @@ class Guard:
             return False  # It has expired by age as well.
         if is_bundle(record) or self._versions.is_ours(record) or not self._rules.takes(record):
             return False
-        life = record.life
         for other in self._inventory.of_series(record.series):
             if other.key == record.key:
                 if other.sequence > record.sequence:
                     return False
             elif not is_bundle(other):
-                theirs, is_listed = other.life, not self._catalog.is_unlisted(other.key)
-                is_later = (theirs.saved_at, theirs.modified_ns, other.name) > (
-                    life.saved_at,
-                    life.modified_ns,
-                    record.name,
+                # What its author has published since, and still lists, replaces it whatever the files' times.
+                is_since = (
+                    other.origin == record.origin and other.life.published_at > record.life.published_at
                 )
-                # A listed name of the same author is newer by the author's own order.
-                is_above = other.origin == record.origin or 0 < life.position < theirs.position
-                if is_later or (is_listed and is_above and not theirs.pinned):
+                is_current = is_since and not (other.life.pinned or self._catalog.is_unlisted(other.key))
+                if is_current or position(other) > position(record):
                     return False
         return True
 

@@ -9,10 +9,12 @@ requests it, if `deliver:` needs it (`delivery_needs.py`), or if it is offered b
 """
 
 from collections.abc import Iterable
+from math import inf
 from typing import Final
 
 from ringgossip._base.text import bytes_text, seconds_text
 from ringgossip.config.settings import Keep
+from ringgossip.content.order import Position, position
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.sidecars import is_bundle
 from ringgossip.kinds import KINDS
@@ -25,7 +27,7 @@ _TOLERANCE: Final = 5000  # milliseconds by which an author's clock may be ahead
 # catalog at O(n log n).
 _STALE_SHARE: Final = 8
 
-_Order = tuple[int, int, int, str]
+_Order = tuple[int, Position, int, str]
 
 
 class KeepRules:
@@ -93,7 +95,8 @@ class KeepRules:
         return min(published or seen, seen)
 
     def _order(self, record: Record) -> _Order:
-        return self._born(record), record.life.modified_ns, record.sequence, record.key.text
+        born, at = self._born(record), position(record)  # The author's clock may be ahead.
+        return min(born, at[0] or born), at, record.sequence, record.origin
 
     def persist(self) -> Out:
         """Store the first-seen times of the copies that `keep:` covers, and drop those that are outdated."""
@@ -111,26 +114,21 @@ class KeepRules:
 
     def beyond(self, rule: Keep, records: Iterable[Record]) -> list[tuple[Record, str]]:
         """Return those of `records` that a rule does not keep, oldest first, each with the reason."""
-        counted = [
-            (self._order(record), record)
-            for record in records
-            if record.kind == rule.kind and record.origin != self._name
-            if not self._flags.is_pinned(record.key)
-        ]
-        counted.sort(key=lambda each: each[0])
-        total = sum(record.size for _, record in counted)
+        theirs = (one for one in records if one.kind == rule.kind and one.origin != self._name)
+        counted = sorted((one for one in theirs if not self._flags.is_pinned(one.key)), key=self._order)
+        total = sum(record.size for record in counted)
         found = []
-        later = sum(not is_bundle(record) for _, record in counted)  # Sidecars do not count toward `newest`.
-        for order, record in counted:
+        later = sum(not is_bundle(record) for record in counted)  # Sidecars do not count toward `newest`.
+        for record in counted:
             later -= not is_bundle(record)
             if rule.newest is not None and later >= rule.newest:
                 reason = f"this node keeps only the newest {rule.newest} {rule.kind}"
-            elif rule.seconds is not None and self._time - order[0] >= 1000 * rule.seconds:
+            elif rule.seconds is not None and self._time - self._born(record) >= 1000 * rule.seconds:
                 reason = f"this node keeps {rule.kind} for {seconds_text(rule.seconds)}"
             elif rule.bytes is not None and total > rule.bytes:
                 reason = f"this node gives {bytes_text(rule.bytes)} to {rule.kind}"
             else:
-                break
+                continue
             total -= record.size
             found.append((record, reason))
         return found
@@ -145,8 +143,8 @@ class KeepRules:
             return False  # The collector must read it once; its eviction is then remembered.
         if not self._time:
             return True  # The first scan of the catalog decides, a few seconds after the start.
-        order = self._order(record)
-        if any(rule.seconds is not None and self._time - order[0] >= 1000 * rule.seconds for rule in rules):
+        order, age = self._order(record), self._time - self._born(record)
+        if any(rule.seconds is not None and age >= 1000 * rule.seconds for rule in rules):
             return True
         if record.kind not in self._cutoffs:
             self._cutoffs[record.kind] = self._cutoff(record.kind, rules)
@@ -176,5 +174,10 @@ class KeepRules:
                 in_bucket or not alive.isdisjoint(self._placement.sources(record))
             ):
                 coming[record.key] = record
-        beyond = [found[-1][0] for rule in rules if (found := self.beyond(rule, coming.values()))]
+        # An age runs from the publication, so it says nothing about the positions below.
+        oldest = self._time - 1000 * min(
+            (one.seconds for one in rules if one.seconds is not None), default=inf
+        )
+        young = [record for record in coming.values() if self._born(record) > oldest]
+        beyond = [found[-1][0] for rule in rules if (found := self.beyond(rule, young))]
         return max(map(self._order, beyond), default=None), len(records) // _STALE_SHARE
