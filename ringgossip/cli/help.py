@@ -20,40 +20,30 @@ from ringgossip.errors import UsageError
 # it would hide that command's options from `ringgossip help COMMAND`.
 PARTS = {
     "Start": {
-        "starting": "install, and start a cluster with one command on each machine",
-        "enrolling": "set up a cluster with named nodes and a node.yaml each",
+        "starting": "start a cluster with one command on each machine, and add settings",
     },
     "Guides": {
-        "sharing": "publish the files that a program writes to a folder",
+        "sharing": "publish what a program writes to a folder, or a single file",
         "delivering": "put files where a program looks, and run a command when they arrive",
-        "publishing": "publish a file yourself, wait for its copies, or withdraw it",
-        "folders": "publish a folder, such as a sharded checkpoint, as one version",
+        "folders": "send a checkpoint of several files whole, with its checksum or pointer",
         "databases": "share a database or a log while it is written",
-        "sidecars": "send a checksum or a pointer such as latest with a checkpoint",
-        "collecting": "collect all games in one database, and train on the newest",
-        "tables": "collect a table that is not games, such as an Elo database",
-        "retention": "keep only the newest checkpoints, expire old data, pin a model",
-        "history": "roll back a bad model, or fetch an older version",
-        "space": "free disk space on one node",
-        "members": "add, restrict and remove nodes",
-        "renting": "add rented machines with a token, and extend or replace it",
-        "revoking": "lock out a stolen machine, or revoke a token",
-        "spot": "survive the loss of a spot instance or a trainer",
+        "collecting": "collect all games, or the rows of any table, in one database",
+        "retention": "expire old data, roll back a bad model, and free disk space",
+        "operation": "monitor a cluster, and run a peer under systemd, docker or Kubernetes",
+        "renting": "add rented machines with a token, and survive the loss of a spot instance",
+        "enrolling": "give a machine a name and credentials of its own",
+        "members": "remove a node, lock out a stolen machine, or revoke a token",
         "bucket": "keep a copy in S3 or on a NAS, and give all machines back",
-        "networks": "connect nodes behind NAT and firewalls",
-        "operation": "check and monitor a cluster",
-        "services": "run a peer under systemd, docker or Kubernetes",
+        "networks": "connect nodes through NAT, firewalls, HTTPS or ssh",
         "upgrades": "upgrade a cluster, or go back",
-        "selfplay": "run a whole self-play loop with folders only",
+        "pipelines": "run a Trainer, KataGo, TensorBoard or a self-play loop unchanged",
         "recipes": "publish from PyTorch, Lightning, Hugging Face or Ray",
-        "pipelines": "run KataGo, TensorBoard or a Trainer unchanged across machines",
-        "migration": "move from rsync or the sync daemon",
-        "simulation": "test your cluster against faults, in virtual time",
+        "migration": "move from rsync or the sync daemon, and keep the daemon's API",
+        "simulation": "test your cluster against faults, and choose a simulator",
     },
     "Concepts": {
-        "concepts": "the glossary and the guarantees",
+        "concepts": "the glossary, which version you get, what is deleted when, and the guarantees",
         "placement": "which node gets what: roles, copies, and traffic between regions",
-        "lifecycle": "which version you get, and what is deleted when",
         "security": "rights, quotas and the threat model",
     },
     "Reference": {
@@ -63,20 +53,33 @@ PARTS = {
         "problems": "problem codes, log lines and the answers of explain",
         "kinds": "what is checked in each kind; names, metadata and custom kinds",
         "rules": "the exact rules of shared and delivered folders",
-        "collector": "what the collected database contains",
-        "routes": "long links, the HTTPS port, ssh, relays and rsync",
         "storage": "the data folder and the bucket",
-        "facade": "the sync daemon's API, hosts file and variables",
     },
     "For contributors": {
         "design": "protocol, wire and data formats, limits of scale",
         "measurements": "measured speed and cost, with command and hardware",
-        "stories": "write a simulated cluster and its faults as YAML",
-        "experiments": "search for faults, compare settings, and extend the simulator",
-        "simulators": "when to use PeerSim, Maelstrom, turmoil, serf's simulator or ns-3 instead",
+        "stories": "write a simulated cluster as YAML, search for faults, and compare settings",
     },
 }
 TOPICS = {topic: about for topics in PARTS.values() for topic, about in topics.items()}
+# released topic -> the page that covers it now
+ALIASES = {
+    "collector": "collecting",
+    "experiments": "stories",
+    "facade": "migration",
+    "history": "retention",
+    "lifecycle": "concepts",
+    "publishing": "sharing",
+    "revoking": "members",
+    "routes": "networks",
+    "selfplay": "pipelines",
+    "services": "operation",
+    "sidecars": "folders",
+    "simulators": "simulation",
+    "space": "retention",
+    "spot": "renting",
+    "tables": "collecting",
+}
 
 
 @click.command("help")
@@ -89,6 +92,8 @@ def help_command(topic: str | None, as_json: bool) -> None:
         rows = [
             {"topic": name, "about": TOPICS[name], "part": part} for part in PARTS for name in PARTS[part]
         ]
+        pages = {row["topic"]: row for row in rows}
+        rows += [pages[name] | {"topic": alias, "alias_of": name} for alias, name in ALIASES.items()]
         emit({"topics": rows}, as_json, _list_of_topics)
         return
     if topic in COMMANDS and topic not in TOPICS:
@@ -104,8 +109,9 @@ def help_command(topic: str | None, as_json: bool) -> None:
 
 def page(topic: str) -> str:
     """Return the Markdown of one page. For an unknown topic, raise `UsageError` with the closest match."""
+    topic = ALIASES.get(topic, topic)
     if topic not in TOPICS:
-        close = difflib.get_close_matches(topic, [*TOPICS, *COMMANDS], n=1, cutoff=0.5)
+        close = difflib.get_close_matches(topic, [*TOPICS, *ALIASES, *COMMANDS], n=1, cutoff=0.5)
         hint = f"did you mean {close[0]!r}?" if close else f"the topics are {', '.join(TOPICS)}"
         raise UsageError(f"there is no page about {topic!r}; {hint}")
     text = (files("ringgossip") / "docs" / f"{topic}.md").read_text(encoding="utf-8")

@@ -10,7 +10,7 @@ import sys
 import pytest
 
 from ringgossip.cli import main
-from ringgossip.cli.help import PARTS, TOPICS
+from ringgossip.cli.help import ALIASES, PARTS, TOPICS
 
 Captured = pytest.CaptureFixture[str]
 
@@ -26,13 +26,15 @@ def test_json_lists_every_released_topic(capsys: Captured) -> None:
     released = (
         "bucket collecting commands configuration delivering design folders kinds lifecycle measurements "
         "members migration networks operation placement publishing python recipes selfplay simulation "
-        "simulators stories upgrades"
+        "simulators stories upgrades collector concepts databases enrolling experiments facade history "
+        "pipelines problems renting retention revoking routes rules security services sharing sidecars space "
+        "spot starting storage tables"
     )
     assert main(["help", "--json"]) == 0
     assert set(released.split()) <= {row["topic"] for row in json.loads(capsys.readouterr().out)["topics"]}
 
 
-@pytest.mark.parametrize("topic", TOPICS)
+@pytest.mark.parametrize("topic", [*TOPICS, *ALIASES])
 def test_a_page_is_plain_text_in_a_pipe(topic: str, capsys: Captured) -> None:
     assert main(["help", topic]) == 0
     said = capsys.readouterr().out

@@ -117,7 +117,7 @@ def test_the_manual_revokes_a_token_and_keeps_the_honest_games(
         KeptGames(cluster.authority, token["name"], MAX_GENERATION, stolen.name).prepare(hub.client)
         command("revoke", cluster.authority, token["name"], "--data", hub.data)
         assert hub.client.gc(force=True)["removed"]
-    script = blocks("revoking.md", "bash")[-1].replace("spot-k3v7oxq2mdya", stolen.name)
+    script = blocks("members.md", "bash")[-1].replace("spot-k3v7oxq2mdya", stolen.name)
     script = script.replace(" authority ", f" {cluster.authority} ").replace(
         "/data/ringgossip", str(hub.data)
     )

@@ -11,7 +11,7 @@ from manual import TEXTS
 from releases import VARIABLES
 from waiting import until
 
-[RULES] = re.findall(r"<!-- file: spot-trainer.yaml -->\n```yaml\n(.*?)```", TEXTS["spot.md"], re.DOTALL)
+[RULES] = re.findall(r"<!-- file: spot-trainer.yaml -->\n```yaml\n(.*?)```", TEXTS["renting.md"], re.DOTALL)
 
 
 def held(node: Node) -> set[str]:

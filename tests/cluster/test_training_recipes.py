@@ -20,7 +20,7 @@ from ringgossip.torch import latest
 torch = pytest.importorskip("torch")
 pytestmark = pytest.mark.slow
 
-PAGES = TEXTS["recipes.md"] + TEXTS["spot.md"]
+PAGES = TEXTS["recipes.md"] + TEXTS["renting.md"]
 PROGRAMS = {name: text for text, name in re.findall(r"```python\n(# (\w+)\.py.*?)```", PAGES, re.DOTALL)}
 
 
