@@ -57,6 +57,7 @@ CODES: Final = {
     "keep_withholds": WARNING,
     "keep_blocked": WARNING,
     "newest_blocked": WARNING,
+    "mirror_holds_back": WARNING,
     "expiry_blocked": WARNING,
     "disk_filling": WARNING,
     "names_running_out": WARNING,
@@ -64,6 +65,7 @@ CODES: Final = {
     "status_port_open": WARNING,
     "leaving": NOTE,
     "artifacts_lost": NOTE,
+    "deleted_pile_up": NOTE,
     "cluster_too_small": NOTE,
     "one_zone": NOTE,
 }

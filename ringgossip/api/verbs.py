@@ -166,6 +166,13 @@ class Verbs:
         """
 
     @waiting()
+    def expire(self, path: FilePath, *, timeout: Seconds = 60.0) -> dict[str, Any]:
+        """Expire what was deleted from a mirrored folder, without waiting for successors.
+
+        All nodes delete their copies. Pinned and offloaded names stay.
+        """
+
+    @waiting()
     def pin(self, artifact: str, *, timeout: Seconds = 60.0) -> Artifact:
         """Exempt an artifact from expiry and `keep:` on this node.
 

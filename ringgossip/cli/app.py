@@ -40,6 +40,7 @@ GROUPS = {
     },
     "Free space, or give a machine back": {
         "withdraw": ("ringgossip.cli.artifacts", "unlist an artifact of this node; files stay"),
+        "expire": ("ringgossip.cli.verb", "delete everywhere what a mirrored folder no longer has"),
         "pin": ("ringgossip.cli.pins", "exempt an artifact from expiry and `keep:`"),
         "unpin": ("ringgossip.cli.pins", "undo `pin`"),
         "offload": ("ringgossip.cli.space", "delete a file once other nodes have verified their copies"),

@@ -9,7 +9,7 @@ import re
 from collections.abc import Iterable
 from typing import Final, Protocol
 
-from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.content.record import ArtifactKey, Record, series_id
 
 # A UUID, a hexadecimal id, a score such as `0.25`, or (captured) a counter.
 _VARYING: Final = re.compile(
@@ -59,6 +59,11 @@ def numbers(name: str) -> tuple[int, ...]:
 def template(name: str) -> str:
     """Return what names have in common that differ only in counters, ids and scores."""
     return _VARYING.sub("*", name)
+
+
+def mirror_series(kind: str, name: str) -> int:
+    """Return the series of a name in a mirrored folder. It differs from that of any `newest` rule."""
+    return series_id(kind, f"\0{template(name)}")
 
 
 def position_at(time: int, name: str) -> Position:

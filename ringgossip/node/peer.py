@@ -81,6 +81,7 @@ class Peer:
         self.unpin = publishing.unpin
         self.offload = publishing.offload
         self.gc = publishing.gc
+        self.expire = shares.expire
 
         syncing = SyncVerbs(engine, shares)
         self.sync = syncing.sync

@@ -18,6 +18,7 @@ from ringgossip._base.frozen import frozen
 from ringgossip._base.text import names_text
 from ringgossip.collecting.reading import FOLDER
 from ringgossip.content.metadata import fold_name, require_artifact_name
+from ringgossip.content.order import mirror_series
 from ringgossip.content.record import ArtifactKey, Life, Record, Scalar
 from ringgossip.content.sidecars import belongs_to, bundle_key
 from ringgossip.errors import OperationFailed, StoreError, TimedOut, UsageError
@@ -249,6 +250,9 @@ class Publisher:
         life = life._replace(
             preexisting=what.preexisting, one_version=what.versions == 1, offloaded=what.offloaded
         )
+        mirrors = (share for share in self._engine.config.share if share.mirror and share.kind == one.kind)
+        if not what.offloaded and any(what.source == share.folder / one.name for share in mirrors):
+            life = life._replace(series=mirror_series(one.kind, one.name))
         draft = Draft(ticket, one.kind, one.name, *content, revive=what.revive, life=life)
         draft = replace(draft, begun_again=one.begun_again, restores=what.restores, files=one.files)
         return self._engine.core.publish(draft, now)

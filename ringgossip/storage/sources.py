@@ -90,7 +90,7 @@ class Sources:
 
     def is_deleted(self, record: Record) -> bool:
         """Return whether the source of a version, or one of its files, is missing now."""
-        return any(map(_is_missing, self._files(record)))
+        return any(map(is_missing, self._files(record)))
 
     def _files(self, record: Record) -> list[str]:
         """Return the source's path; for a folder of up to `_MAX_FILES` entries, the paths of its files."""
@@ -106,10 +106,11 @@ def is_given_up(record: Record, source: str) -> bool:
 
     A folder's version is lost when one of its files is deleted or changed; both are the user's doing.
     """
-    return record.is_folder or _is_missing(source)
+    return record.is_folder or is_missing(source)
 
 
-def _is_missing(path: str) -> bool:
+def is_missing(path: str) -> bool:
+    """Return whether a path is known not to exist; an unreadable one may."""
     try:
         os.stat(path)  # noqa: PTH116
     except (FileNotFoundError, NotADirectoryError):

@@ -190,6 +190,10 @@ def test_every_verb_through_every_entry_point(name: str, entry: str, alice: Peer
             assert (peer.name, str(peer.address), peer.data) == ("alice", alice.address, alice.data)
             return use(peer)
 
+    if name == "expire":  # `tests/node/test_mirror.py` has the successful case.
+        with pytest.raises(ringgossip.UsageError, match="not mirrored"):
+            run()
+        return
     if name == "offload":  # A single node must refuse; `tests/cluster/` has the successful case.
         with pytest.raises(OperationFailed, match="1 "):
             run()

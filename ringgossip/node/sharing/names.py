@@ -1,4 +1,4 @@
-"""Carry out what `ShareRecords` decides: compare the first scan with the index, and withdraw old names."""
+"""Carry out what `ShareRecords` and `Mirror` decide: compare the first scan with the index, and end names."""
 
 from collections.abc import Mapping
 from contextlib import suppress
@@ -10,15 +10,20 @@ import trio
 from ringgossip._base.log import log
 from ringgossip._base.signature import Signature
 from ringgossip.config import ShareFolder
-from ringgossip.content.record import ArtifactKey
+from ringgossip.content.record import ArtifactKey, Life
 from ringgossip.errors import OperationFailed, StoreError, TimedOut
+from ringgossip.net.thread_pools import Workers
 from ringgossip.node.engine import Engine
 from ringgossip.node.publisher import Publisher
+from ringgossip.node.sharing.scanning import selection_of
+from ringgossip.protocol.sharing.mirror import Mirror
 from ringgossip.protocol.sharing.records import ShareRecords
 from ringgossip.protocol.sharing.settling import Settling, Source
+from ringgossip.storage.sources import is_missing
 
 _BATCH: Final = 256  # Yield to other trio tasks after processing this many files.
 _WITHDRAW_TIMEOUT: Final = 60.0
+_RETRY: Final = 0.5
 
 
 class SharedNames:
@@ -26,6 +31,7 @@ class SharedNames:
 
     def __init__(self, share: ShareFolder, engine: Engine, publisher: Publisher) -> None:
         self.records = ShareRecords(share, engine.core)
+        self.mirror = Mirror(share, engine.core)
         self._engine = engine
         self._publisher = publisher
 
@@ -39,7 +45,7 @@ class SharedNames:
         """
         share, store, index = settling.share, self._engine.store, self._engine.pools.index
         folder, sources, done = share.folder.absolute(), dict[str, Source](), {}
-        if found and not share.as_:
+        if not share.as_:
             with suppress(StoreError):  # Then every file is read and published as usual.
                 sources = await index.call(partial(store.published_sources, share.kind, folder))
         for number, (name, source) in enumerate(sources.items(), 1):
@@ -52,12 +58,37 @@ class SharedNames:
                 ):
                     done[name] = signature
         self.records.first_scan(settling, found, sources, done, now)
+        selection = selection_of(share)
+        paths = ((name, name.removesuffix("/")) for name in sources if name not in found)
+        self.mirror.restore(
+            name for name, at in paths if selection.matches(at) and not selection.ignores_any(at)
+        )
         return done
 
     def scanned(self, settling: Settling, nursery: trio.Nursery) -> None:
         """Withdraw the old names of renamed files, as far as that is safe."""
         for key, new in self.records.renamed_away(settling.renames):
             nursery.start_soon(self._withdraw, key, new)
+
+    async def follow_deletions(self, settling: Settling, absent: list[str], workers: Workers) -> None:
+        """Check which of the names that a scan lacks are deleted, and end those that the mirror gives up."""
+        engine, folder = self._engine, settling.share.folder
+        missing = absent and await workers.call(
+            lambda: [one for one in absent if is_missing(f"{folder}/{one}")]
+        )
+        with engine.together():
+            for record, end in self.mirror.scanned(settling, missing, now := trio.current_time()):
+                engine.perform(engine.core.expire(record, end, now))
+
+    async def expire_deleted(self) -> list[str]:
+        """End the deleted names without waiting for successors, and return them."""
+        engine, records = self._engine, set(self.mirror.deleted())
+        while left := [one for one in self.mirror.deleted() if one in records]:
+            with engine.together():
+                for record in left:  # Without a series, holders do not keep the last one.
+                    engine.perform(engine.core.expire(record, Life(expired=True), trio.current_time()))
+            await trio.sleep(_RETRY)
+        return [one.key.text for one in records if engine.core.query.is_unlisted(one.key)]
 
     async def _withdraw(self, key: ArtifactKey, new: str) -> None:
         try:

@@ -109,6 +109,7 @@ class SharedFolder:
                 if first and not self._complained:
                     first = False
                     await self._first_scan(found, now)
+                absent = [] if self._names is None else self._names.mirror.absent(settling, found)
                 backlog.add({name: settling.seen[name] for name in settling.finished(found, now)})
                 settling.scanned_at = started
                 if self._names is not None:
@@ -116,6 +117,8 @@ class SharedFolder:
                 skipped.update(settling.skipped(MAX_SKIPPED))
                 folder = self.share.folder
                 self._skipped.update(self, {str(folder / name): why for name, why in skipped.items()})
+                if self._names is not None and not self._complained:
+                    await self._names.follow_deletions(settling, absent, self._workers)
                 # Rescan as soon as a database's next snapshot is allowed.
                 due = [pacer.due - now for pacer in settling.pacers.values() if pacer.due > now]
                 with trio.move_on_after(max(min([POLL_INTERVAL, *due]), (now - started) / _MAX_SCAN_DUTY)):

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 from typing import Final
 
 from ringgossip.content.catalog import Catalog
+from ringgossip.content.order import mirror_series, position
 from ringgossip.content.pointers import target_of
 from ringgossip.content.record import Record
 from ringgossip.content.sidecars import is_bundle, subject_of
@@ -41,14 +42,16 @@ class Successors:
         catalog = self._catalog
         if is_bundle(end) and catalog.unlisted(end):  # Sidecars stay with their file.
             end = catalog.get(end.key._replace(name=subject_of(end.name))) or end
-        is_renamed = catalog.is_renamed(end)
+        is_renamed = catalog.is_renamed(end) or (end.life.renamed and catalog.is_counted_out(end))
         if not (is_renamed or catalog.is_counted_out(end)):
             return False
-        is_awaited = False
+        is_awaited, is_mirrored = False, end.series == mirror_series(end.kind, end.name)
         for one in self._group(end.root if is_renamed else end.series):
             is_own = one.origin == end.origin
             if one.kind != end.kind or is_bundle(one):
                 continue
+            if is_mirrored and not is_renamed and position(one)[0] < end.life.position:
+                continue  # An older checkpoint that the trainer keeps, such as its best, replaces nothing.
             stored = self._contents.sequence(one.key)
             has_content = one.life.since < stored <= one.sequence - one.withdrawn
             if catalog.unlisted(one):
@@ -56,7 +59,7 @@ class Successors:
                 is_later = end.withdrawn and one.withdrawn and one.life.published_at > end.life.published_at
                 if has_content and is_own and is_later and catalog.is_counted_out(one):
                     return False
-            elif is_own if is_renamed else (is_own or one.life.newest) and not one.life.pinned:
+            elif is_own if is_renamed else (is_own or is_mirrored or one.life.newest) and not one.life.pinned:
                 if self._contents.has(one) if is_renamed else has_content:
                     return False
                 is_awaited = True

@@ -22,7 +22,7 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 
-from ringgossip.content.order import is_older
+from ringgossip.content.order import is_older, mirror_series
 from ringgossip.content.record import NO_LIFE, ArtifactKey, Life, Record, make_record
 from ringgossip.content.sidecars import bundle_key, bundle_life, is_bundle
 from ringgossip.errors import UsageError
@@ -324,7 +324,10 @@ class Authorship:
             return True
         equal = known.root == draft.root and known.metadata == dict(draft.metadata)
         if known.withdrawn or self._catalog.unlisted(known) == "expired":
-            return known.root == draft.root and not draft.revive
+            # A file that returns to a mirror is listed again, unless it came with a new machine's image.
+            is_back = known.life.expired and draft.life.series == mirror_series(draft.kind, draft.name)
+            is_image = draft.life.preexisting and self._is_detached(known)
+            return known.root == draft.root and not draft.revive and (is_image or not is_back)
         if (
             draft.revive
             and not KINDS[known.kind].live

@@ -13,7 +13,7 @@ from dataclasses import replace
 from typing import Final
 
 from ringgossip.config.settings import RetentionRule
-from ringgossip.content.order import Position, position
+from ringgossip.content.order import Position, mirror_series, position
 from ringgossip.content.pointers import target_of
 from ringgossip.content.record import FROM_PUBLISHER, FROM_RULE, ArtifactKey, Life, Record, series_id
 from ringgossip.content.sidecars import bundle_life, is_bundle, subject_of
@@ -101,7 +101,8 @@ class RetentionRules:
         key = ArtifactKey(draft.kind, self._name, draft.name)
         is_given = draft.life.lifetime and not draft.life.lifetime_from
         life = self._terms(key, draft.life._replace(lifetime_from=FROM_PUBLISHER) if is_given else draft.life)
-        if (rule := self._counting(key.kind, key.name)) is not None and not life.series:
+        rule = self._counting(key.kind, key.name)
+        if rule is not None and life.series in (0, mirror_series(key.kind, key.name)):
             life = life._replace(series=_series_of(rule))
         if not life.position and subject_of(key.name) == key.name:
             life = life._replace(position=self._positions.assign(draft, life))
@@ -126,8 +127,7 @@ class RetentionRules:
         if now < self._due:
             return []
         self._due = NEVER
-        # After a restore, our records are outdated until the first exchange.
-        if not self._authorship.ready or not (self._authorship.informed or now >= self._started + ALONE):
+        if not self._may_sign(now):
             self._due = now + _DELAY
             return []
         listed = self._listed()
@@ -165,6 +165,17 @@ class RetentionRules:
             if signed == _BATCH:
                 break
         return out
+
+    def expire(self, record: Record, end: Life, now: float) -> Out:
+        """End one of our names for a mirror, which asks again for as long as the name is listed."""
+        is_current = self._catalog.get(record.key) == record and not self._authorship.is_busy(record.key)
+        if not (is_current and self._may_sign(now)):
+            return []
+        return self._authorship.withdraw(REPUBLICATION, record.key, now, end)
+
+    def _may_sign(self, now: float) -> bool:
+        """After a restore, our records are outdated until the first exchange."""
+        return self._authorship.ready and (self._authorship.informed or now >= self._started + ALONE)
 
     def _listed(self) -> list[Record]:
         if self._own is None:

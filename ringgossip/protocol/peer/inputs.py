@@ -449,6 +449,11 @@ class PeerCore:
             return finish(m, m.authorship.end_older(ticket, key, up_to, now), now)
         return finish(m, m.authorship.withdraw(ticket, key, now, Life(renamed=renamed)), now)
 
+    def expire(self, record: Record, end: Life, now: float) -> list[Effect]:
+        """End a name that a mirror has given up, unless `record` is outdated. Nothing answers."""
+        m = self.machines
+        return finish(m, m.retention_rules.expire(record, end, now), now)
+
     def pin(self, ticket: int, key: ArtifactKey, pinned: bool, now: float) -> list[Effect]:
         """Set or clear a pin; `Published` or `PublishRefused` answers. An author signs it for all nodes."""
         m = self.machines

@@ -89,6 +89,7 @@ class Queries(MemberQueries):
         self.is_unlisted = m.catalog.is_unlisted
         self.set_root = m.catalog.added_root
         self.is_beyond_count = m.retention_rules.is_beyond_count
+        self.pointers = m.series.pointers
         pointing = Pointing(context, m.choice, m.history)
         self.delivery = pointing.delivery
         self.target_slots = pointing.slots
@@ -115,6 +116,7 @@ class Queries(MemberQueries):
 
         # Copies in the cluster.
         self.confirmed_holders = m.replica_map.confirmed  # holders of this version or a later one
+        self.is_safe = m.placement.is_safe
         self.other_holders = m.guard.other_holders
         self.lost = m.survivors.lost
         self.unsent = m.unsent_versions.artifacts

@@ -165,8 +165,8 @@ class Guard:
         newest = self._catalog.get(record.key)
         if not record.series or newest is None or not self._catalog.is_counted_out(newest):
             return False
-        if 0 < newest.expires_at <= self._catalog.expired_until:
-            return False  # It has expired by age as well.
+        if 0 < newest.expires_at <= self._catalog.expired_until or newest.life.renamed:
+            return False  # It has expired by age as well, or has another name now.
         if is_bundle(record) or self._versions.is_ours(record) or not self._rules.takes(record):
             return False
         for other in self._inventory.of_series(record.series):

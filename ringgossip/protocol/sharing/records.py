@@ -138,6 +138,8 @@ class ShareRecords:
             before, after = self._record(old), self._record(new)
             if before is None or self._query.unlisted(before) or before.life.last_offloaded:
                 renames.forget(old)
+            elif self._share.mirror:
+                continue  # `Mirror` lets it expire.
             elif after is not None and after.root == before.root and not self._query.unlisted(after):
                 alive = core.query.alive()
                 if any(peer in alive for peer in core.query.confirmed_holders(after) if peer != core.me):

@@ -1,0 +1,176 @@
+"""Mirrored folders on real peers with default settings, in virtual time."""
+
+import shutil
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from random import Random
+from typing import Any
+from uuid import UUID
+
+import pytest
+import trio
+
+from ringgossip.identity.authority import create_cluster
+from tests.search import virtual_time
+from tests.search.history import History
+from tests.search.machine import Machine
+
+pytestmark = pytest.mark.linux
+REST = 18  # seconds in which a file settles and arrives, and a deletion takes effect or is reported
+
+
+class Run:
+    """A trainer that mirrors a folder, and a player that gets it."""
+
+    nursery: trio.Nursery
+
+    def __init__(self, top: Path, kind: str, keys: dict[str, Any]) -> None:
+        create_cluster(top / "authority", "search")
+        trainer = {"name": "a", "share": [{"kind": kind, "mirror": True}]} | keys
+        self.a = Machine(top, trainer, History(), Random(0))
+        player = {"name": "b", "deliver": [{"kind": kind}], "seeds": [str(self.a.ports.address)]}
+        self.b = Machine(top, player, History(), Random(0))
+        self.folder = self.a.work / kind
+
+    async def save(self, *names: str, delete: str = "", size: int = 100, rest: float = REST) -> None:
+        for name in names:
+            (path := self.folder / name).parent.mkdir(parents=True, exist_ok=True)
+            path.write_bytes(b"weights" + Random(name).randbytes(size))
+            virtual_time.touch(path)
+        for path in map(self.folder.joinpath, delete.split()):
+            shutil.rmtree(path) if path.is_dir() else path.unlink()
+        await trio.sleep(rest)
+
+    def listed(self) -> set[str]:
+        return {one.name for one in self.a.peer.artifacts()}
+
+    def delivered(self) -> set[str]:
+        return {path.name for path in self.b.inbox.glob("*/[!.]*")}
+
+    def problem(self, code: str = "mirror_holds_back") -> str:
+        problems = self.a.peer.status()["problems"]
+        return " ".join(one["text"] + one["remedy"] for one in problems if one["code"] == code)
+
+
+def on_peers(kind: str = "models", **keys: Any) -> Callable[..., Callable[[Path], None]]:
+    """Turn a coroutine function that takes a `Run` into a test. `keys` configure the trainer."""
+
+    def decorate(story: Callable[[Run], Awaitable[None]]) -> Callable[[Path], None]:
+        def test(tmp_path: Path) -> None:
+            run = Run(tmp_path, kind, keys)
+
+            async def main() -> None:
+                async with trio.open_nursery() as run.nursery:
+                    for machine in (run.a, run.b):
+                        await run.nursery.start(machine.run)
+                    try:
+                        await trio.sleep(2)
+                        await story(run)
+                    finally:
+                        for machine in (run.a, run.b):
+                            await machine.stop()
+                            machine.ports.close()
+
+            virtual_time.run(main, 3600)
+
+        return test
+
+    return decorate
+
+
+@on_peers()
+async def test_rotation_keeps_the_best_checkpoint_and_a_file_that_returns(run: Run) -> None:
+    await run.save("step-1", "step-2")
+    await run.save("step-3", delete="step-2")
+    assert run.delivered() == run.listed() == {"step-1", "step-3"}
+    await run.save("step-2")
+    assert run.delivered() == {"step-1", "step-2", "step-3"}
+
+
+@on_peers()
+async def test_run_that_begins_again_ends_nothing_until_the_user_does(run: Run) -> None:
+    await run.save("v0/step-8", "v0/step-9")
+    await run.save(delete="v0/step-8", rest=2)
+    await run.save("v0/step-1", "v1/step-1", "v0/other-10", delete="v0/step-9")
+    assert "v0/step-9, v0/step-8" in run.problem() and f"`ringgossip expire {run.folder}`" in run.problem()
+    assert await run.a.peer.expire(run.folder) == {"expired": ["models/a/v0/step-8", "models/a/v0/step-9"]}
+    await trio.sleep(5)
+    assert not run.problem() and not list(run.b.disk.rglob("step-[89]"))
+
+
+@on_peers()
+async def test_name_stays_until_its_successor_is_safe(run: Run) -> None:
+    await run.save("step-1")
+    await run.b.stop(cleanly=True)
+    await run.save("step-2", delete="step-1", rest=65)
+    assert "step-1" in run.listed() and "step-1" in run.problem()
+    await run.nursery.start(run.b.run)
+    await trio.sleep(REST)
+    assert run.delivered() == {"step-2"}
+
+
+@on_peers()
+async def test_deletion_while_the_peer_is_down_counts_but_a_changed_match_does_not(run: Run) -> None:
+    await run.save("step-1", "step-2", "step-3")
+    await run.a.stop(cleanly=True)
+    await run.save("step-4", delete="step-2 step-3", rest=1)
+    run.a.settings["share"] = [{"kind": "models", "mirror": True, "match": "step-[34]"}]
+    await run.nursery.start(run.a.run)
+    await trio.sleep(2 * REST)
+    assert run.delivered() == {"step-1", "step-2", "step-4"}
+
+
+@on_peers()
+async def test_missing_or_unreadable_folder_ends_nothing(run: Run) -> None:
+    await run.save("1/weights", "2/weights")
+    shutil.rmtree(run.folder / "1")
+    (run.folder / "1").symlink_to("1")  # Not even root can read a loop.
+    await trio.sleep(REST)
+    run.folder.rename(run.folder.with_name("unmounted"))
+    await trio.sleep(REST)
+    assert await run.a.peer.expire(run.folder) == {"expired": []}
+    assert run.listed() == {"1/weights", "2/weights"}
+
+
+@on_peers(
+    share=[
+        {"kind": "models", "mirror": True, "match": "step-*"},
+        {"kind": "models", "match": "best", "after": "step-*"},
+    ]
+)
+async def test_pins_offloaded_names_and_targets_of_pointers_stay(run: Run) -> None:
+    await run.save("step-1", "best")
+    await run.save("step-2", "step-3", "step-4")
+    await run.a.peer.pin("models/a/step-2")
+    await run.a.peer.offload("models", run.folder / "step-3", copies=1)
+    await run.save("step-5", delete="step-1 step-2 step-4")
+    assert run.listed() == {"best", "step-1", "step-2", "step-3", "step-5"}
+    await run.a.peer.unpin("models/a/step-2")
+    await run.save("best")
+    assert run.delivered() == {"best", "step-3", "step-5"}
+
+
+@on_peers()
+async def test_renamed_file_leaves_no_copy_under_its_old_name(run: Run) -> None:
+    await run.save("step-1")
+    (run.folder / "step-1").rename(run.folder / "final")
+    await trio.sleep(REST)
+    assert run.delivered() == {"final"} and not list(run.b.disk.rglob("step-1"))
+
+
+@on_peers("files")
+async def test_rewritten_data_set_has_only_its_new_parts(run: Run) -> None:
+    random, old = Random(1), []
+    for parts in (3, 2):
+        new = [f"{UUID(bytes=random.randbytes(16)).hex}-{part}.parquet" for part in range(parts)]
+        await run.save(*new, delete=" ".join(old))
+        assert {path.name for path in run.b.inbox.rglob("*.parquet")} == set(new)
+        old = new
+
+
+@on_peers(share=[{"kind": "models"}])
+async def test_plain_share_keeps_deleted_checkpoints_and_says_so(run: Run) -> None:
+    await run.save(*(names := [f"step-{step}" for step in range(12)]))
+    await run.save(delete=" ".join(names[:-2]))
+    assert run.delivered() == set(names)
+    assert "--mirror" in run.problem("deleted_pile_up") and "`retention:`" in run.problem("deleted_pile_up")
