@@ -87,6 +87,17 @@ class Artifact(_ArtifactFields, LikeDataclass):
         return meets(self.name, self.metadata, conditions)
 
 
+if TYPE_CHECKING:
+
+    class LocalArtifact(Artifact):
+        """An artifact that can be read on this node."""
+
+        path: str
+
+else:
+    LocalArtifact = Artifact  # so that `type`, `repr` and pickles stay as released
+
+
 class _VersionFields(NamedTuple):
     origin: str
     sequence: int

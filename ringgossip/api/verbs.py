@@ -19,6 +19,7 @@ from ringgossip.results import (
     Explanation,
     Extended,
     Health,
+    LocalArtifact,
     Member,
     Receipt,
     Retired,
@@ -85,7 +86,7 @@ class Verbs:
         version: int | None = None,
         timeout: Seconds = 60.0,
         delivered: bool = False,
-    ) -> Artifact:
+    ) -> LocalArtifact:
         """Wait for a verified local copy of the newest obtainable version, and return the artifact.
 
         Without `origin`, use the latest version from any author. With `version`, use exactly that one. If

@@ -289,7 +289,7 @@ SAMPLE = """
 from typing import assert_type
 
 import ringgossip
-from ringgossip.results import Artifact, Receipt
+from ringgossip.results import LocalArtifact, Receipt
 
 
 async def main() -> None:
@@ -302,7 +302,8 @@ async def main() -> None:
     with ringgossip.run_peer() as blocking:
         assert_type(blocking.sync().nodes_synced, tuple[str, ...])
     async with ringgossip.open_peer() as peer:
-        assert_type(await peer.wait_for("models", "a.pth"), Artifact)
+        assert_type(await peer.wait_for("models", "a.pth"), LocalArtifact)
+        assert_type(client.wait_for("models", "a.pth").path, str)
         assert_type(peer.members()[0].facts.role, str)
         await peer.pin("models/a/b", timout=3)  # type: ignore[call-arg]
 """
