@@ -29,7 +29,7 @@ from ringgossip.content.record import Life, Record, make_record
 from ringgossip.identity.authority import enroll
 from ringgossip.identity.credentials import Credentials
 from ringgossip.protocol.flag_rows import store_expiry_horizon
-from ringgossip.storage import tables
+from ringgossip.storage.index import tables
 
 DAY = 86400
 WORKERS = 40

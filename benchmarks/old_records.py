@@ -22,7 +22,7 @@ from _cluster import RunningPeer, cluster, resident_bytes, scratch, table, wait_
 from ringgossip.content.record import Life, make_record
 from ringgossip.identity.authority import enroll
 from ringgossip.identity.credentials import Credentials
-from ringgossip.storage import tables
+from ringgossip.storage.index import tables
 
 DAY = 86400
 

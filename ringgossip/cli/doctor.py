@@ -48,8 +48,8 @@ from ringgossip.node.shared_disk import mount_of
 from ringgossip.problems import ERROR, HEALTHY, Problem
 from ringgossip.protocol.core import Dial
 from ringgossip.protocol.policy.eligibility import disk_stops
-from ringgossip.storage.disk import disk_use
-from ringgossip.storage.openers import why_readers_are_unknown
+from ringgossip.storage.files.disk import disk_use
+from ringgossip.storage.files.openers import why_readers_are_unknown
 from ringgossip.wire.messages import MAX_DATAGRAM_PLAINTEXT
 from ringgossip.wire.seal import OVERHEAD_BYTES
 

@@ -51,8 +51,8 @@ from ringgossip.protocol.core import (
 from ringgossip.protocol.peer import PeerCore
 from ringgossip.protocol.replicas.retention import pledge_answers
 from ringgossip.protocol.upload.compression import answers_to
-from ringgossip.storage.disk import store_error
-from ringgossip.storage.spares import SPARE_FROM
+from ringgossip.storage.files.disk import store_error
+from ringgossip.storage.incoming.spares import SPARE_FROM
 from ringgossip.storage.store import ChunkMissing, Store
 from ringgossip.wire.messages import Busy, NoChunks, Page, Placed, Records
 

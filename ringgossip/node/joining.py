@@ -199,7 +199,7 @@ class _PeerRuns(OperationFailed):
 def _stored_orders(data: Path, may_be_unknown: bool) -> Orders:
     """Return the orders in the index of a peer that is not running; none if there is no readable index."""
     from ringgossip.protocol.flag_rows import extension_orders
-    from ringgossip.storage import tables
+    from ringgossip.storage.index import tables
 
     try:
         uri = f"{(data / 'index.db').absolute().as_uri()}?mode=rw"

@@ -14,7 +14,7 @@ from ringgossip.content.record import Record
 from ringgossip.errors import OperationFailed
 from ringgossip.node.engine import Engine
 from ringgossip.problems import Problem, problem
-from ringgossip.storage.places import Place
+from ringgossip.storage.files.places import Place
 
 INTERVAL = 10.0
 OVERWRITTEN_SECONDS = 30.0  # A shared folder normally publishes the next version sooner.

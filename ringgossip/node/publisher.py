@@ -27,8 +27,8 @@ from ringgossip.net.thread_pools import Workers, one_by_one
 from ringgossip.node.engine import Engine
 from ringgossip.protocol.core import Draft, Effect, Published, PublishRefused
 from ringgossip.protocol.requests.answers import RollbackRequest, RolledBack
-from ringgossip.storage.disk import only
-from ringgossip.storage.publishing import Prepared, Progress
+from ringgossip.storage.files.disk import only
+from ringgossip.storage.published.publishing import Prepared, Progress
 
 _Answer = Published | PublishRefused
 # A call into the core: it takes a ticket (request id) and the current time, and returns effects.

@@ -15,8 +15,8 @@ from ringgossip.content.chunks import hash_stream
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record
 from ringgossip.errors import ArtifactRefused, StoreError
-from ringgossip.storage.disk import Handle, Signature, store_error
-from ringgossip.storage.folders import FolderFiles, combine_signatures, folder_signature, list_folder
+from ringgossip.storage.files.disk import Handle, Signature, store_error
+from ringgossip.storage.files.folders import FolderFiles, combine_signatures, folder_signature, list_folder
 
 _MAX_VERIFIED = 50_000  # cache size; an evicted file is verified again
 

@@ -18,9 +18,9 @@ from typing import IO, Final
 from ringgossip._base.processes import close_in_children
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import StoreError
-from ringgossip.storage.disk import NoRoom, disk_use, free_bytes, store_error, sync_folder
-from ringgossip.storage.folders import remove_all
-from ringgossip.storage.index import is_index
+from ringgossip.storage.files.disk import NoRoom, disk_use, free_bytes, store_error, sync_folder
+from ringgossip.storage.files.folders import remove_all
+from ringgossip.storage.index.connection import is_index
 
 # --- paths ------------------------------------------------------------------------------------
 # Layout:
@@ -150,7 +150,7 @@ class Layout:
             self._remove_empty(tuple(folders))
 
     def displaced_path(self, record: Record) -> Path:
-        """Return where a version is kept once another name needs its path (`displacing.py`)."""
+        """Return where a version is kept once another name needs its path (`incoming/displacing.py`)."""
         name = f"{record.name.removesuffix('/').rpartition('/')[2][:40]}.{record.hash[:8].hex()}"
         return self.replica_path(record.kind, record.origin, name, kept=record.sequence)
 

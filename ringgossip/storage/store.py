@@ -26,10 +26,7 @@ from ringgossip.protocol.catalog.authorship import UNHEARD
 from ringgossip.protocol.core import Restored, Spent
 from ringgossip.protocol.policy.eligibility import DiskUse
 from ringgossip.protocol.sharing.settling import Source
-from ringgossip.storage import manifests, tables
-from ringgossip.storage.adoption import Strays
-from ringgossip.storage.archive import StoredArchive
-from ringgossip.storage.disk import (
+from ringgossip.storage.files.disk import (
     ChunkChanged,
     ChunkMissing,
     NoRoom,
@@ -41,20 +38,23 @@ from ringgossip.storage.disk import (
     remove,
     store_error,
 )
-from ringgossip.storage.hashed import restore_hashed, save_hashed
+from ringgossip.storage.files.places import PlaceKind
+from ringgossip.storage.files.sqlite_files import discard_abandoned_writes
 from ringgossip.storage.holdings import Holdings
-from ringgossip.storage.index import Index, IndexBroken, IndexDamaged
+from ringgossip.storage.incoming.hashed import restore_hashed, save_hashed
+from ringgossip.storage.incoming.receiving import Arrival, Receiving
+from ringgossip.storage.incoming.spares import Spares
+from ringgossip.storage.index import manifests, tables
+from ringgossip.storage.index.archive import StoredArchive
+from ringgossip.storage.index.connection import Index, IndexBroken, IndexDamaged
 from ringgossip.storage.layout import Layout, Space
-from ringgossip.storage.places import PlaceKind
-from ringgossip.storage.publishing import Prepared, Progress, Publishing
-from ringgossip.storage.receiving import Arrival, Receiving
-from ringgossip.storage.recovery import Scrubbed, Scrubber, restore
+from ringgossip.storage.published.publishing import Prepared, Progress, Publishing
+from ringgossip.storage.published.sources import Sources, is_given_up
 from ringgossip.storage.snapshots.helper import SnapshotHelper
 from ringgossip.storage.snapshots.keeping import CHANGES_FROM, LiveDatabases
 from ringgossip.storage.snapshots.overlays import Overlays
-from ringgossip.storage.sources import Sources, is_given_up
-from ringgossip.storage.spares import Spares
-from ringgossip.storage.sqlite_files import discard_abandoned_writes
+from ringgossip.storage.upkeep.adoption import Strays
+from ringgossip.storage.upkeep.recovery import Scrubbed, Scrubber, restore
 
 __all__ = ["MIN_FREE_BYTES", "ChunkChanged", "ChunkMissing", "NoRoom", "Prepared", "Store"]
 

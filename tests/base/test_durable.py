@@ -49,7 +49,8 @@ def test_full_sync_falls_back_only_where_it_is_unsupported(
 def test_data_and_the_index_are_fully_synced(tmp_path: Path) -> None:
     work = (
         "from ringgossip._base.durable import sync_data; sync_data(os.open('.', os.O_RDONLY)); "
-        "from ringgossip.storage.index import Index; index = Index.open(pathlib.Path('index.db'), bytes(8)); "
+        "from ringgossip.storage.index.connection import Index; "
+        "index = Index.open(pathlib.Path('index.db'), bytes(8)); "
         "calls += index.ask(lambda database: database.execute('PRAGMA fullfsync').fetchone()); index.close()"
     )
     assert calls_of(work, tmp_path) == ["full", 1]

@@ -14,7 +14,7 @@ from waiting import TIMEOUT, until
 from ringgossip.content.record import Life, make_record
 from ringgossip.identity.authority import enroll
 from ringgossip.identity.credentials import Credentials
-from ringgossip.storage import tables
+from ringgossip.storage.index import tables
 
 COUNT = 1000  # a full batch, which is archived at once
 # A peer that archives without delay, and logs it.

@@ -14,7 +14,9 @@ from ringgossip.results import Artifact
 # A peer on a disk of 12 MB, of which only its replicas take any.
 SMALL_DISK = """
 import runpy
-from ringgossip.storage import layout, spares, store
+from ringgossip.storage import layout
+from ringgossip.storage.incoming import spares
+from ringgossip.storage import store
 spares.clone = lambda *_: False
 layout.free_bytes = lambda data: store.MIN_FREE_BYTES + 12_000_000 - layout.allocated(data / "replicas")
 runpy.run_module("ringgossip", run_name="__main__")

@@ -29,7 +29,7 @@ ROGUE: Program = (
     """
 import ringgossip.content.record as record
 import ringgossip.node.publisher as publisher
-import ringgossip.storage.publishing as publishing
+import ringgossip.storage.published.publishing as publishing
 record.check_artifact_name = lambda name: None
 publisher.require_artifact_name = publishing.require_artifact_name = lambda name: name
 from ringgossip.cli import main

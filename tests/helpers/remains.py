@@ -9,7 +9,7 @@ from pathlib import Path
 from ringgossip._base.bit_set import BitSet
 from ringgossip.content.chunks import chunk_length, hash_bytes
 from ringgossip.content.manifest import Manifest
-from ringgossip.storage import tables
+from ringgossip.storage.index import tables
 
 _CHUNK_SIZES = {"games": 64 * 1024, "models": 2**20, "npz": 2**20}
 

@@ -16,7 +16,7 @@ from ringgossip.events import StorageTrouble
 from ringgossip.identity import Address
 from ringgossip.node.opening import open_runtime_peer
 from ringgossip.node.peer import Peer
-from ringgossip.storage.disk import NoRoom
+from ringgossip.storage.files.disk import NoRoom
 from ringgossip.storage.store import Store
 
 pytestmark = [pytest.mark.trio, pytest.mark.usefixtures("publishes_at_once")]

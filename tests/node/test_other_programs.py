@@ -14,7 +14,7 @@ from ringgossip.kinds import KINDS
 from ringgossip.node import housekeeping
 from ringgossip.node.opening import open_runtime_peer
 from ringgossip.node.peer import Peer
-from ringgossip.storage import sources
+from ringgossip.storage.published import sources
 
 pytestmark = pytest.mark.trio
 DATA = os.urandom(200_000)

@@ -24,7 +24,7 @@ from ringgossip.protocol.core import NeedLink, Send
 from ringgossip.protocol.settings import rules_of, settings_of
 from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import World
-from ringgossip.storage.disk import Signature
+from ringgossip.storage.files.disk import Signature
 from ringgossip.wire.messages import GetChunks
 
 A = peer(1)

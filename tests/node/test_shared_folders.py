@@ -36,7 +36,7 @@ from ringgossip.node.sharing.unmatched import by_folder
 from ringgossip.node.sharing.watcher import SharedFolder
 from ringgossip.protocol.sharing.settling import Source
 from ringgossip.simulation.signer import Authority
-from ringgossip.storage.openers import has_leases
+from ringgossip.storage.files.openers import has_leases
 from ringgossip.storage.store import Store
 
 

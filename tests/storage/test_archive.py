@@ -22,7 +22,7 @@ def archive(store: Store, *records: Record) -> list[Record]:
 
 
 def test_archived_records_are_not_restored_but_can_be_read(tmp_path: Path, monkeypatch) -> None:
-    monkeypatch.setattr("ringgossip.storage.archive._PAGE", 2)
+    monkeypatch.setattr("ringgossip.storage.index.archive._PAGE", 2)
     records = [ended(f"n{number}") for number in range(6)]
     with Store.open(tmp_path) as store:
         store.persist_batch(records[:3])

@@ -11,10 +11,10 @@ from games import create_games_db
 from stores import MIB, content, fill, manifest_of, publish, read_all, receive, record_of
 
 from ringgossip.errors import StoreError
-from ringgossip.storage import reuse
-from ringgossip.storage.disk import ChunkChanged, read_at
+from ringgossip.storage.files.disk import ChunkChanged, read_at
 from ringgossip.storage.holdings import reader
-from ringgossip.storage.index import explain
+from ringgossip.storage.incoming import reuse
+from ringgossip.storage.index.connection import explain
 from ringgossip.storage.store import Store
 
 
@@ -134,7 +134,7 @@ def test_transient_read_error_does_not_withdraw_a_source(
     # The file is unchanged, so the folder watcher would never publish it again.
     path, lost, trouble = tmp_path / "net.bin", [], []
     path.write_bytes(content(MIB))
-    monkeypatch.setattr("ringgossip.storage.publishing.clone", lambda *_: False)
+    monkeypatch.setattr("ringgossip.storage.published.publishing.clone", lambda *_: False)
     with Store.open(
         tmp_path / "data", on_lost=lambda *told: lost.append(told), on_problem=trouble.append
     ) as store:
@@ -154,7 +154,7 @@ def test_snapshot_is_deleted_if_the_index_write_fails(
     full = sqlite3.OperationalError("database or disk is full")
     with Store.open(tmp_path / "data") as store:
         monkeypatch.setattr(
-            "ringgossip.storage.manifest_cache.ManifestCache.store", lambda *_: _raise(explain(full))
+            "ringgossip.storage.index.manifest_cache.ManifestCache.store", lambda *_: _raise(explain(full))
         )
         with pytest.raises(StoreError):
             store.prepare("games", tmp_path / "games.db", "games.db")
@@ -165,7 +165,7 @@ def test_snapshot_is_deleted_if_the_index_write_fails(
 def test_large_index_is_rebuilt_after_a_query_hits_damage(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, table: str
 ) -> None:
-    monkeypatch.setattr("ringgossip.storage.index._CHECK_UP_TO", 0)
+    monkeypatch.setattr("ringgossip.storage.index.connection._CHECK_UP_TO", 0)
     path, told = tmp_path / "data" / "index.db", []
     with Store.open(tmp_path / "data") as store:
         receive(store, content(MIB))

@@ -7,8 +7,10 @@ import pytest
 from stores import content, fill, manifest_of, publish, read_all, receive, record_of
 
 from ringgossip.errors import ArtifactRefused, StoreError
-from ringgossip.storage import group_sync, layout, manifest_cache
-from ringgossip.storage.disk import NoRoom
+from ringgossip.storage import layout
+from ringgossip.storage.files import group_sync
+from ringgossip.storage.files.disk import NoRoom
+from ringgossip.storage.index import manifest_cache
 from ringgossip.storage.store import Store
 
 

@@ -23,10 +23,10 @@ from waiting import until
 from ringgossip.content.chunks import chunk_length
 from ringgossip.content.folders import read_listing
 from ringgossip.content.record import Record, unpack_record
-from ringgossip.storage import partial, spares
-from ringgossip.storage.disk import Handle, write_at
-from ringgossip.storage.folders import FolderFiles, staging_path
-from ringgossip.storage.receiving import Receiving
+from ringgossip.storage.files.disk import Handle, write_at
+from ringgossip.storage.files.folders import FolderFiles, staging_path
+from ringgossip.storage.incoming import partial, spares
+from ringgossip.storage.incoming.receiving import Receiving
 from ringgossip.storage.store import Store
 
 KILLS = 24

@@ -19,7 +19,7 @@ from stores import read_all, record_of
 
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record
-from ringgossip.storage import spares
+from ringgossip.storage.incoming import spares
 from ringgossip.storage.snapshots.helper import SnapshotHelper, SnapshotTaken
 from ringgossip.storage.store import Store
 

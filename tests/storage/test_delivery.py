@@ -21,7 +21,6 @@ from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import FILE_EPOCH
 from ringgossip.content.sidecars import pack, unpack
 from ringgossip.errors import ArtifactRefused, StoreError
-from ringgossip.storage import group_sync
 from ringgossip.storage.delivery import contents
 from ringgossip.storage.delivery import folder as delivery
 from ringgossip.storage.delivery.appending import Chunks
@@ -36,8 +35,9 @@ from ringgossip.storage.delivery.folder import (
 )
 from ringgossip.storage.delivery.ledger import Ledger
 from ringgossip.storage.delivery.staging import LANES, Staging
-from ringgossip.storage.disk import only
-from ringgossip.storage.folders import FolderFiles, list_folder
+from ringgossip.storage.files import group_sync
+from ringgossip.storage.files.disk import only
+from ringgossip.storage.files.folders import FolderFiles, list_folder
 
 CHUNK = 65536
 AUTHOR = Origin()

@@ -18,7 +18,7 @@ from waiting import until
 
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record
-from ringgossip.storage.disk import ChunkChanged, ChunkMissing, NoRoom
+from ringgossip.storage.files.disk import ChunkChanged, ChunkMissing, NoRoom
 from ringgossip.storage.snapshots.keeping import thin_superseded
 from ringgossip.storage.store import Store
 

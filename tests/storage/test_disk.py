@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from ringgossip.storage.disk import copy_range
+from ringgossip.storage.files.disk import copy_range
 
 MIB = 1 << 20
 

@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 from stores import receive
 
-from ringgossip.storage import receiving
 from ringgossip.storage.delivery.folder import DeliveryFolder, Order, Source
+from ringgossip.storage.incoming import receiving
 from ringgossip.storage.store import Store
 
 

@@ -13,7 +13,8 @@ from stores import fill, manifest_of, publish, read_all, receive, record_of
 from waiting import until
 
 from ringgossip.content.record import JSONL_EPOCH, Record
-from ringgossip.storage import partial, tables
+from ringgossip.storage.incoming import partial
+from ringgossip.storage.index import tables
 from ringgossip.storage.snapshots.helper import SnapshotHelper, SnapshotTaken
 from ringgossip.storage.snapshots.keeping import thin_superseded
 from ringgossip.storage.snapshots.samples import Sample, is_begun_again, take_sample

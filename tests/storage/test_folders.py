@@ -16,10 +16,12 @@ from stores import MIB, content, fill, flip, manifest_of, publish, read_all, rec
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record
 from ringgossip.errors import ArtifactRefused, StoreError
-from ringgossip.storage import folders, layout, old_folders
-from ringgossip.storage.disk import Handle
-from ringgossip.storage.folders import FolderFiles
-from ringgossip.storage.openers import has_leases
+from ringgossip.storage import layout
+from ringgossip.storage.files import folders
+from ringgossip.storage.files.disk import Handle
+from ringgossip.storage.files.folders import FolderFiles
+from ringgossip.storage.files.openers import has_leases
+from ringgossip.storage.holdings import old_folders
 from ringgossip.storage.store import Store
 
 

@@ -17,7 +17,7 @@ import pytest
 
 from ringgossip.content.chunks import hash_stream
 from ringgossip.content.manifest import changed_chunks
-from ringgossip.storage.disk import Signature
+from ringgossip.storage.files.disk import Signature
 from ringgossip.storage.snapshots import changes, following, process, source
 from ringgossip.storage.snapshots.file_events import file_events
 from ringgossip.storage.snapshots.helper import PassVoided

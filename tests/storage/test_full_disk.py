@@ -19,7 +19,7 @@ from stores import MIB, content, fill, flip, manifest_of, publish, read_all, rec
 from ringgossip.api.connection import Connection
 from ringgossip.errors import StoreError
 from ringgossip.service.socket_path import bound_socket
-from ringgossip.storage.disk import set_room_aside
+from ringgossip.storage.files.disk import set_room_aside
 from ringgossip.storage.store import NoRoom, Store
 
 _NEW_NAMESPACE = 0x20000
@@ -96,7 +96,7 @@ def test_failed_preallocation_releases_its_blocks(tmp_path: Path, monkeypatch: p
         ctypes.set_errno(errno.ENOSPC)
         return -1
 
-    monkeypatch.setattr("ringgossip.storage.disk._fallocate", as_ext4)
+    monkeypatch.setattr("ringgossip.storage.files.disk._fallocate", as_ext4)
     with (tmp_path / "partial").open("wb") as file:
         with pytest.raises(OSError, match="No space"):
             set_room_aside(file.fileno(), 2 * MIB)

@@ -11,7 +11,7 @@ from waiting import until
 
 from ringgossip.content.chunks import hash_stream
 from ringgossip.content.manifest import changed_chunks
-from ringgossip.storage.disk import copy_range
+from ringgossip.storage.files.disk import copy_range
 from ringgossip.storage.snapshots import source as snapshot_source
 from ringgossip.storage.snapshots.changes import Gathering
 from ringgossip.storage.snapshots.helper import SnapshotHelper, SnapshotTaken

@@ -12,7 +12,7 @@ from stores import content, fill, flip, manifest_of, read_all, receive, record_o
 
 from ringgossip.content.record import Record
 from ringgossip.errors import StoreError
-from ringgossip.storage import growing
+from ringgossip.storage.incoming import growing
 from ringgossip.storage.store import Store
 
 CHUNK = 16 * 1024

@@ -17,7 +17,7 @@ from stores import MIB, content, fill, flip, manifest_of, read_all, record_of
 
 from ringgossip.content.record import Record
 from ringgossip.errors import StoreError
-from ringgossip.storage import in_place, spares
+from ringgossip.storage.incoming import in_place, spares
 from ringgossip.storage.store import NoRoom, Store
 
 pytestmark = pytest.mark.skipif(not hasattr(fcntl, "F_SETLEASE"), reason="only Linux has leases")

@@ -8,13 +8,13 @@ import pytest
 from waiting import TIMEOUT
 
 from ringgossip.errors import StoreError
-from ringgossip.storage.disk import NoRoom
-from ringgossip.storage.index import Index
+from ringgossip.storage.files.disk import NoRoom
+from ringgossip.storage.index.connection import Index
 
 
 @pytest.fixture
 def index(tmp_path, monkeypatch):
-    monkeypatch.setattr("ringgossip.storage.index._COMMIT_DELAY", 60.0)
+    monkeypatch.setattr("ringgossip.storage.index.connection._COMMIT_DELAY", 60.0)
     opened = Index.open(tmp_path / "index.db", bytes(8))
     opened.ask(lambda database: database.execute("CREATE TABLE numbers(number UNIQUE)"))
     yield opened
@@ -58,7 +58,7 @@ def test_full_disk_fails_every_write_in_the_transaction(index):
 
 
 def test_unawaited_write_is_committed_after_a_delay(index, monkeypatch):
-    monkeypatch.setattr("ringgossip.storage.index._COMMIT_DELAY", 0.01)
+    monkeypatch.setattr("ringgossip.storage.index.connection._COMMIT_DELAY", 0.01)
     committed = threading.Event()
     index.read(
         lambda database: database.set_trace_callback(lambda said: said == "COMMIT" and committed.set())

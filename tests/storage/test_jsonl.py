@@ -13,9 +13,9 @@ from ringgossip.content.kinds.jsonl import count_games, is_start_of_any, why_not
 from ringgossip.content.record import FILE_EPOCH, JSONL_EPOCH, Record
 from ringgossip.errors import ArtifactRefused, OperationFailed, SnapshotPostponed
 from ringgossip.protocol.replicas.inventory import why_shrunk
+from ringgossip.storage.files.openers import has_leases
 from ringgossip.storage.layout import Space
-from ringgossip.storage.openers import has_leases
-from ringgossip.storage.originals import Original
+from ringgossip.storage.published.originals import Original
 from ringgossip.storage.snapshots import jsonl
 from ringgossip.storage.store import Store
 

@@ -10,7 +10,7 @@ import pytest
 from games import large_games
 from stores import fill, publish, read_all, record_of
 
-from ringgossip.storage.publishing import Publishing
+from ringgossip.storage.published.publishing import Publishing
 from ringgossip.storage.snapshots.keeping import thin_superseded
 from ringgossip.storage.store import Store
 

@@ -14,10 +14,10 @@ from games import large_games
 
 from ringgossip.content.chunks import hash_bytes
 from ringgossip.content.manifest import Manifest
-from ringgossip.storage import manifest_cache, manifests, tables
-from ringgossip.storage.disk import NoRoom, Signature
+from ringgossip.storage.files.disk import NoRoom, Signature
+from ringgossip.storage.index import manifest_cache, manifests, tables
+from ringgossip.storage.index.tables import ChangesRow
 from ringgossip.storage.store import Store
-from ringgossip.storage.tables import ChangesRow
 
 BASE, OTHER, NEWER = (manifest_of(5, name) for name in ("base", "other", "newer"))
 
@@ -104,8 +104,8 @@ def test_a_version_with_one_new_chunk_adds_one_row(tmp_path: Path) -> None:
 
 
 def test_small_manifests_stay_within_the_cache_size(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("ringgossip.storage.manifest_cache._CACHE_BYTES", 2**18)
-    monkeypatch.setattr("ringgossip.storage.manifest_cache._MIN_CACHED", 1)
+    monkeypatch.setattr("ringgossip.storage.index.manifest_cache._CACHE_BYTES", 2**18)
+    monkeypatch.setattr("ringgossip.storage.index.manifest_cache._MIN_CACHED", 1)
     with Store.open(tmp_path) as store:
         cache = store._holdings.manifests
         tracemalloc.start()
@@ -117,8 +117,8 @@ def test_small_manifests_stay_within_the_cache_size(tmp_path: Path, monkeypatch:
 
 
 def test_manifests_that_do_not_fit_the_cache_are_not_read_whole_for_a_chunk(tmp_path, monkeypatch) -> None:
-    monkeypatch.setattr("ringgossip.storage.manifest_cache._CACHE_BYTES", 1)
-    monkeypatch.setattr("ringgossip.storage.manifest_cache._MIN_CACHED", 1)
+    monkeypatch.setattr("ringgossip.storage.index.manifest_cache._CACHE_BYTES", 1)
+    monkeypatch.setattr("ringgossip.storage.index.manifest_cache._MIN_CACHED", 1)
     chunks = [memoryview(number.to_bytes(8)) for number in range(2500)]
     with Store.open(tmp_path) as store:
         holdings = store._holdings

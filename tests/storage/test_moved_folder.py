@@ -11,8 +11,8 @@ import pytest
 from games import create_games_db
 from stores import MIB, content, fill, flip, manifest_of, publish, read_all, receive, record_of
 
-from ringgossip.storage import tables
-from ringgossip.storage.disk import Signature
+from ringgossip.storage.files.disk import Signature
+from ringgossip.storage.index import tables
 from ringgossip.storage.snapshots.helper import SnapshotHelper
 from ringgossip.storage.store import ChunkChanged, Store
 

@@ -11,7 +11,7 @@ from facts import says
 
 from ringgossip.cli.doctor import check_updates
 from ringgossip.config import PeerConfig
-from ringgossip.storage import openers
+from ringgossip.storage.files import openers
 
 pytestmark = pytest.mark.linux
 
@@ -25,7 +25,7 @@ sys.stdin.read()
 """
 CHECKS = """
 import os, pathlib, subprocess, sys
-from ringgossip.storage.openers import is_in_use, why_readers_are_unknown
+from ringgossip.storage.files.openers import is_in_use, why_readers_are_unknown
 
 path = pathlib.Path(sys.argv[1], "old.db")
 path.write_bytes(bytes(4096))

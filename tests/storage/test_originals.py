@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from ringgossip.errors import OperationFailed, UsageError
-from ringgossip.storage import originals
-from ringgossip.storage.openers import has_leases
-from ringgossip.storage.originals import Original
+from ringgossip.storage.files.openers import has_leases
+from ringgossip.storage.published import originals
+from ringgossip.storage.published.originals import Original
 
 pytestmark = pytest.mark.linux
 

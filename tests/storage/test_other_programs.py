@@ -81,7 +81,7 @@ class Receiver:
 
 @pytest.fixture(autouse=True)
 def _small_files_are_recycled(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("ringgossip.storage.spares.SPARE_FROM", 0)
+    monkeypatch.setattr("ringgossip.storage.incoming.spares.SPARE_FROM", 0)
 
 
 @contextlib.contextmanager
@@ -298,7 +298,7 @@ def test_unchanged_files_are_reflinked_or_hard_linked_but_not_beside_onnx(
     def clone(source: int, target: int) -> bool:
         return reflinks and bool(os.write(target, os.pread(source, MIB, 0)))
 
-    monkeypatch.setattr("ringgossip.storage.folders.clone", clone)
+    monkeypatch.setattr("ringgossip.storage.files.folders.clone", clone)
     folder.receive({"weights": SHARD, graph: b"1"})
     path = folder.receive({"weights": SHARD, graph: b"2"})
     assert (path / "weights").stat().st_nlink == links and (path / "weights").read_bytes() == SHARD

@@ -14,7 +14,7 @@ from stores import publish, read_all
 from ringgossip.content.manifest import changed_chunks
 from ringgossip.content.record import Record
 from ringgossip.storage import layout
-from ringgossip.storage.disk import ChunkChanged, ChunkMissing, NoRoom
+from ringgossip.storage.files.disk import ChunkChanged, ChunkMissing, NoRoom
 from ringgossip.storage.snapshots import keeping, overlays
 from ringgossip.storage.snapshots.helper import SnapshotHelper
 from ringgossip.storage.store import Store

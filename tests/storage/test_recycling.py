@@ -10,9 +10,9 @@ from games import RandomWriter, large_games
 from stores import flip, publish, read_all
 
 from ringgossip.errors import ArtifactRefused
-from ringgossip.storage.disk import ChunkChanged
+from ringgossip.storage.files.disk import ChunkChanged
+from ringgossip.storage.files.openers import has_leases
 from ringgossip.storage.layout import Space
-from ringgossip.storage.openers import has_leases
 from ringgossip.storage.snapshots.helper import SnapshotHelper
 from ringgossip.storage.store import Store
 

@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 from stores import manifest_of, record_of
 
-from ringgossip.storage import manifests, tables
-from ringgossip.storage.disk import Signature
+from ringgossip.storage.files.disk import Signature
+from ringgossip.storage.index import manifests, tables
 from ringgossip.storage.store import Store
 
 FILES = 20_000

@@ -2,7 +2,7 @@
 
 import pytest
 
-from ringgossip.storage.disk import Signature
+from ringgossip.storage.files.disk import Signature
 
 FILE = Signature(size=10, mtime=20, ctime=30, inode=40)
 

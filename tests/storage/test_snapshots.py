@@ -20,7 +20,7 @@ from ringgossip.content.chunks import hash_stream
 from ringgossip.content.kinds.games import check_arrival, check_sqlite_integrity, verify_game_count
 from ringgossip.errors import PeerGone, SnapshotPostponed, StoreError
 from ringgossip.protocol.sharing.pacing import SnapshotPacer
-from ringgossip.storage.disk import copy_range
+from ringgossip.storage.files.disk import copy_range
 from ringgossip.storage.snapshots import source as snapshot_source
 from ringgossip.storage.snapshots.helper import SnapshotHelper, SnapshotTaken
 

@@ -10,7 +10,7 @@ from stores import MIB, content, manifest_of, publish, read_all, receive, record
 
 from ringgossip.content.record import Life
 from ringgossip.protocol.policy.persisted_flags import EVICTED
-from ringgossip.storage import sources
+from ringgossip.storage.published import sources
 from ringgossip.storage.store import Store
 
 SHARD = content(2 * MIB + 5)
@@ -25,7 +25,7 @@ def store(tmp_path: Path) -> Iterator[Store]:
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> list[float]:
     now = [0.0]
-    for module in ("sources", "store"):
+    for module in ("published.sources", "store"):
         monkeypatch.setattr(f"ringgossip.storage.{module}.monotonic", lambda: now[0])
     return now
 
@@ -94,7 +94,7 @@ def test_a_deleted_predecessor_stops_being_the_delta_base(
 def test_an_older_deleted_version_does_not_lower_the_eviction_flag(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("ringgossip.storage.publishing.clone", lambda *_: False)
+    monkeypatch.setattr("ringgossip.storage.published.publishing.clone", lambda *_: False)
     write(tmp_path, {"net.bin": SHARD})
     with Store.open(tmp_path / "data") as store:
         record = publish(store, tmp_path / "net.bin")
@@ -107,7 +107,7 @@ def test_an_older_deleted_version_does_not_lower_the_eviction_flag(
 def test_a_file_deleted_while_no_peer_ran_is_not_downloaded_back(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("ringgossip.storage.publishing.clone", lambda *_: False)
+    monkeypatch.setattr("ringgossip.storage.published.publishing.clone", lambda *_: False)
     write(tmp_path, {"net.bin": SHARD})
     with Store.open(tmp_path / "data") as store:
         record = publish(store, tmp_path / "net.bin")

@@ -16,7 +16,8 @@ from waiting import until
 
 from ringgossip.content.chunks import compress
 from ringgossip.content.record import Record
-from ringgossip.storage import disk, tables
+from ringgossip.storage.files import disk
+from ringgossip.storage.index import tables
 from ringgossip.storage.store import Store
 
 CHUNK = 64 * 1024
@@ -60,7 +61,7 @@ class Receiver:
 @pytest.fixture(autouse=True)
 def _no_clones(monkeypatch: pytest.MonkeyPatch) -> None:
     """Disable reflinks, so that the tests behave the same on every file system."""
-    monkeypatch.setattr("ringgossip.storage.spares.clone", lambda *_: False)
+    monkeypatch.setattr("ringgossip.storage.incoming.spares.clone", lambda *_: False)
 
 
 @pytest.fixture
@@ -190,7 +191,7 @@ def test_several_readers_leave_two_spares_and_in_the_end_one(
             readers.enter_context(receiver.receive(changed(FIRST, step * CHUNK)).open("rb"))
     receiver.store._spares.tidy()
     assert len(receiver.spares) == 2
-    monkeypatch.setattr("ringgossip.storage.spares._HELD_SECONDS", 0.0)
+    monkeypatch.setattr("ringgossip.storage.incoming.spares._HELD_SECONDS", 0.0)
     receiver.store._spares.tidy()
     assert len(receiver.spares) == 1
 
@@ -218,7 +219,7 @@ def test_versions_are_received_when_readers_cannot_be_detected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, how: str
 ) -> None:
     if how == "unknown file system":
-        monkeypatch.setattr("ringgossip.storage.openers._file_system", lambda _: 0x6969)  # NFS
+        monkeypatch.setattr("ringgossip.storage.files.openers._file_system", lambda _: 0x6969)  # NFS
     if how == "no leases":
         monkeypatch.delattr("fcntl.F_SETLEASE", raising=False)
     with Store.open(tmp_path / "data", shared=how == "shared") as store:
@@ -313,7 +314,7 @@ def test_whole_second_ctime_is_trusted_only_if_two_seconds_old_at_the_stop(
     of = disk.Signature.of
     monkeypatch.setattr(disk.Signature, "of", lambda found: of(found)._replace(ctime=10**9))
     clock = SimpleNamespace(time_ns=lambda: int((1 + age) * 10**9), sleep=lambda _: None)
-    monkeypatch.setattr("ringgossip.storage.hashed.time", clock)
+    monkeypatch.setattr("ringgossip.storage.incoming.hashed.time", clock)
     stopped_with_spare(tmp_path / "data")
     with Store.open(tmp_path / "data") as store:
         assert reusable_chunks(store, THIRD, 3) == reusable
@@ -376,7 +377,7 @@ def test_with_reflinks_a_clone_is_updated_and_no_spare_is_kept(
         del written[before:]  # A reflink writes nothing; this copy does, without `os.copy_file_range`.
         return True
 
-    monkeypatch.setattr("ringgossip.storage.spares.clone", clone)
+    monkeypatch.setattr("ringgossip.storage.incoming.spares.clone", clone)
     with Store.open(tmp_path / "data") as store:
         receiver = Receiver(store)
         receiver.receive(FIRST)

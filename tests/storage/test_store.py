@@ -15,9 +15,9 @@ from stores import MIB, bits, content, fill, flip, manifest_of, publish, read_al
 from waiting import TIMEOUT
 
 from ringgossip.errors import ArtifactRefused, StoreError, UsageError
-from ringgossip.storage import partial
-from ringgossip.storage.disk import Handle
-from ringgossip.storage.places import Place
+from ringgossip.storage.files.disk import Handle
+from ringgossip.storage.files.places import Place
+from ringgossip.storage.incoming import partial
 from ringgossip.storage.store import ChunkChanged, ChunkMissing, NoRoom, Store
 
 

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from ringgossip.errors import ArtifactRefused
-from ringgossip.storage import disk
-from ringgossip.storage.disk import open_inside, place_inside
+from ringgossip.storage.files import disk
+from ringgossip.storage.files.disk import open_inside, place_inside
 from ringgossip.storage.store import Store
 
 

@@ -52,7 +52,7 @@ from ringgossip.storage.delivery.folder import (
 )
 from ringgossip.storage.delivery.ledger import Entry
 from ringgossip.storage.delivery.staging import LANES
-from ringgossip.storage.disk import ChunkMissing, store_error
+from ringgossip.storage.files.disk import ChunkMissing, store_error
 
 SWEEP_SECONDS = 5.0
 _SWEEP_PATHS: Final = 250

@@ -29,8 +29,8 @@ from ringgossip.node.sharing.rsync import Remote, Rsync, Tree, parse_listing
 from ringgossip.node.sharing.scanning import selection_of
 from ringgossip.node.sharing.selection import RESERVED
 from ringgossip.node.sharing.skipped import MAX_SKIPPED, Skipped
-from ringgossip.storage.disk import exchange
-from ringgossip.storage.folders import remove_all
+from ringgossip.storage.files.disk import exchange
+from ringgossip.storage.files.folders import remove_all
 
 FETCHING: Final = f"{RESERVED}-fetching"  # holds one staging folder for each `fetch:` entry
 POLL_SECONDS = 30.0

@@ -19,7 +19,7 @@ from ringgossip.node.sharing.scanning import selection_of
 from ringgossip.protocol.sharing.mirror import Mirror
 from ringgossip.protocol.sharing.records import ShareRecords
 from ringgossip.protocol.sharing.settling import Settling, Source
-from ringgossip.storage.sources import is_missing
+from ringgossip.storage.published.sources import is_missing
 
 _BATCH: Final = 256  # Yield to other trio tasks after processing this many files.
 _WITHDRAW_TIMEOUT: Final = 60.0

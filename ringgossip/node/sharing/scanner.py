@@ -14,7 +14,7 @@ from ringgossip.node.delivery.deliveries import Deliveries
 from ringgossip.node.sharing.scanning import has_no_writer, scan_folder
 from ringgossip.node.sharing.sidecars import Sidecars
 from ringgossip.node.sharing.whole_folders import FoundFolders
-from ringgossip.storage.disk import Signature
+from ringgossip.storage.files.disk import Signature
 
 
 class Known(Protocol):

@@ -19,8 +19,8 @@ from ringgossip.content.record import is_jsonl_name
 from ringgossip.kinds import KINDS
 from ringgossip.node.sharing.selection import Selection
 from ringgossip.node.sharing.skipped import MAX_SKIPPED
-from ringgossip.storage.disk import Signature
-from ringgossip.storage.openers import has_leases, refuses_lease
+from ringgossip.storage.files.disk import Signature
+from ringgossip.storage.files.openers import has_leases, refuses_lease
 
 _JOURNAL_SUFFIXES = ("-wal", "-shm", "-journal")
 _MAX_LINKED_FOLDERS: Final = 100  # A link may lead to a whole data set.

@@ -40,7 +40,7 @@ from ringgossip.node.publisher import Outcome, Publication
 from ringgossip.node.sharing.scanning import reason
 from ringgossip.node.sharing.skipped import MAX_SKIPPED, Skipped
 from ringgossip.protocol.catalog.rollback import ROLLBACK_OF, ROLLBACK_OVER, is_rollback
-from ringgossip.storage.disk import Signature, open_inside, set_mtime
+from ringgossip.storage.files.disk import Signature, open_inside, set_mtime
 
 BUNDLES: Final = "sidecars"  # the subfolder of the data folder from which bundles are served
 _POLL_SECONDS: Final = 0.5

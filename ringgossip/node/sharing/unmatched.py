@@ -14,7 +14,7 @@ from ringgossip.config import ShareFolder
 from ringgossip.filters import fits
 from ringgossip.net.thread_pools import Workers
 from ringgossip.node.sharing.scanning import scan_folder
-from ringgossip.storage.disk import Signature
+from ringgossip.storage.files.disk import Signature
 
 _UNSHARED_INTERVAL = 60.0
 _MAX_UNSHARED = 1000  # a scan stops counting at this many files

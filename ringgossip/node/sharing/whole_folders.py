@@ -21,8 +21,8 @@ from ringgossip.errors import (
 )
 from ringgossip.kinds import KINDS
 from ringgossip.node.sharing.scanning import CLOCK_TICK_NS, selection_of
-from ringgossip.storage.disk import Signature
-from ringgossip.storage.folders import combine_signatures, list_folder, scan
+from ringgossip.storage.files.disk import Signature
+from ringgossip.storage.files.folders import combine_signatures, list_folder, scan
 
 
 class FoundFolders:

@@ -5,8 +5,8 @@ from typing import Any, Final
 
 from ringgossip.node.engine import Engine
 from ringgossip.protocol.requests.answers import GcRequest, GcRow
-from ringgossip.storage import usage
-from ringgossip.storage.folders import remove_all
+from ringgossip.storage.files.folders import remove_all
+from ringgossip.storage.upkeep import usage
 
 _LAST_COPY: Final = "it may be the last copy of its data; --force removes it"
 

@@ -12,8 +12,8 @@ from ringgossip.kinds import KINDS
 from ringgossip.node.engine import Engine
 from ringgossip.node.publisher import Publication, Publisher
 from ringgossip.protocol.requests.answers import OffloadRequest
-from ringgossip.storage.disk import only
-from ringgossip.storage.originals import Original
+from ringgossip.storage.files.disk import only
+from ringgossip.storage.published.originals import Original
 
 
 async def offload(

@@ -34,8 +34,8 @@ from ringgossip.results import (
     Artifact,
     Receipt,
 )
-from ringgossip.storage.disk import only
-from ringgossip.storage.publishing import Progress
+from ringgossip.storage.files.disk import only
+from ringgossip.storage.published.publishing import Progress
 
 _COPIES_POLL = 0.5  # Seconds between recounts of the copies, to catch changes that emit no event.
 

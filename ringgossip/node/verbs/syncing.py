@@ -43,7 +43,7 @@ from ringgossip.results import (
     DrainResult,
     SyncResult,
 )
-from ringgossip.storage.publishing import Progress
+from ringgossip.storage.published.publishing import Progress
 
 _ANSWER_POLL = 0.25
 

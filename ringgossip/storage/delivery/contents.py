@@ -16,8 +16,8 @@ from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record
 from ringgossip.errors import ArtifactRefused
 from ringgossip.kinds import KINDS
-from ringgossip.storage import folders, sqlite_files
-from ringgossip.storage.disk import (
+from ringgossip.storage.files import folders, sqlite_files
+from ringgossip.storage.files.disk import (
     AnyFile,
     Signature,
     begin_to_write,

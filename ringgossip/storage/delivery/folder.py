@@ -40,7 +40,6 @@ from ringgossip.errors import ArtifactRefused, OperationFailed, StoreError
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.catalog.choice import outranks
 from ringgossip.protocol.catalog.delivered import may_append, with_taken, without_taken
-from ringgossip.storage import sqlite_files
 from ringgossip.storage.delivery.appending import Chunks, append
 from ringgossip.storage.delivery.contents import (
     Content,
@@ -55,7 +54,8 @@ from ringgossip.storage.delivery.contents import (
 from ringgossip.storage.delivery.ledger import Entry, Ledger
 from ringgossip.storage.delivery.rounds import Rounds
 from ringgossip.storage.delivery.staging import Lane, Staging
-from ringgossip.storage.disk import (
+from ringgossip.storage.files import sqlite_files
+from ringgossip.storage.files.disk import (
     Signature,
     Steps,
     exchange,
@@ -64,7 +64,7 @@ from ringgossip.storage.disk import (
     set_mtime,
     sync_folder,
 )
-from ringgossip.storage.folders import list_folder, remove_all
+from ringgossip.storage.files.folders import list_folder, remove_all
 from ringgossip.storage.store import MIN_FREE_BYTES
 
 LEDGERS: Final = "delivered"  # the subfolder of the data folder that holds the ledgers

@@ -17,7 +17,7 @@ from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import StoreError
 from ringgossip.protocol.catalog.delivered import epoch_of
 from ringgossip.storage.delivery.contents import Content
-from ringgossip.storage.disk import Signature, remove
+from ringgossip.storage.files.disk import Signature, remove
 
 
 class Entry(NamedTuple):

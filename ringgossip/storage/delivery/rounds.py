@@ -13,8 +13,8 @@ from pathlib import Path
 
 from ringgossip.errors import StoreError
 from ringgossip.storage.delivery.ledger import Entry, Ledger
-from ringgossip.storage.disk import Steps
-from ringgossip.storage.group_sync import GroupSync
+from ringgossip.storage.files.disk import Steps
+from ringgossip.storage.files.group_sync import GroupSync
 
 
 @dataclass(slots=True)

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from ringgossip.content.chunks import hash_bytes
-from ringgossip.storage.folders import remove_all
+from ringgossip.storage.files.folders import remove_all
 
 LANES: Final = 64  # the most deliveries in one batch
 

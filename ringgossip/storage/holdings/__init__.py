@@ -7,7 +7,7 @@ from ringgossip.storage.holdings.copies import Copies
 from ringgossip.storage.holdings.damage import Damage
 from ringgossip.storage.holdings.reader import Reader
 from ringgossip.storage.holdings.table import PlaceTable
-from ringgossip.storage.index import Index
+from ringgossip.storage.index.connection import Index
 from ringgossip.storage.layout import Layout
 
 

@@ -11,20 +11,21 @@ from typing import Final
 from ringgossip.content.folders import Listing, read_listing
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import StoreError
-from ringgossip.storage import manifests, sqlite_files, tables
-from ringgossip.storage.disk import (
+from ringgossip.storage.files import sqlite_files
+from ringgossip.storage.files.disk import (
     NoRoom,
     Signature,
     remove,
     store_error,
 )
-from ringgossip.storage.folders import remove_all
+from ringgossip.storage.files.folders import remove_all
+from ringgossip.storage.files.places import OpenFiles, Place, PlaceKind
+from ringgossip.storage.holdings.old_folders import OldFolders
 from ringgossip.storage.holdings.table import PlaceTable, is_database
-from ringgossip.storage.index import Index
+from ringgossip.storage.index import manifests, tables
+from ringgossip.storage.index.connection import Index
+from ringgossip.storage.index.manifest_cache import ManifestCache
 from ringgossip.storage.layout import Layout
-from ringgossip.storage.manifest_cache import ManifestCache
-from ringgossip.storage.old_folders import OldFolders
-from ringgossip.storage.places import OpenFiles, Place, PlaceKind
 
 PREVIOUS_SECONDS: Final = 600.0  # How long a superseded version is kept as a delta base; an estimate.
 

@@ -14,17 +14,18 @@ from typing import Final
 
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.protocol.replicas.inventory import why_shrunk
-from ringgossip.storage import manifests, sqlite_files, tables
-from ringgossip.storage.disk import (
+from ringgossip.storage.files import sqlite_files
+from ringgossip.storage.files.disk import (
     ChunkChanged,
     Signature,
     remove,
     store_error,
 )
-from ringgossip.storage.folders import remove_all
+from ringgossip.storage.files.folders import remove_all
+from ringgossip.storage.files.places import Place, PlaceKind
 from ringgossip.storage.holdings.copies import Copies
 from ringgossip.storage.holdings.table import PlaceTable
-from ringgossip.storage.places import Place, PlaceKind
+from ringgossip.storage.index import manifests, tables
 
 DAMAGED_SIZE: Final = -1  # Marks the index row of a damaged replica: no file has this size.
 

@@ -2,8 +2,8 @@
 
 `inspect` compares a file's size, modification time and inode with what we recorded. If they differ, the place
 becomes `unsure`: every chunk is hashed again before it is used, and `verify` hashes the rest. Otherwise a
-chunk that this process wrote or hashed, or that `hashed.py` restored, is trusted. A user's own file is hashed
-at every read.
+chunk that this process wrote or hashed, or that `incoming/hashed.py` restored, is trusted. A user's own file
+is hashed at every read.
 """
 
 import contextlib
@@ -19,8 +19,8 @@ from ringgossip._base.text import bytes_text
 from ringgossip.content.chunks import chunk_length, hash_bytes
 from ringgossip.content.record import Record
 from ringgossip.errors import StoreError
-from ringgossip.storage import sqlite_files, tables
-from ringgossip.storage.disk import (
+from ringgossip.storage.files import sqlite_files
+from ringgossip.storage.files.disk import (
     PASSING,
     ChunkChanged,
     ChunkMissing,
@@ -28,10 +28,11 @@ from ringgossip.storage.disk import (
     read_at,
     store_error,
 )
+from ringgossip.storage.files.places import Place, PlaceKind
 from ringgossip.storage.holdings.copies import Copies
 from ringgossip.storage.holdings.damage import Damage
 from ringgossip.storage.holdings.table import PlaceTable, is_database
-from ringgossip.storage.places import Place, PlaceKind
+from ringgossip.storage.index import tables
 
 
 def _is_lost(place: Place, problem: OSError) -> bool:

@@ -12,7 +12,7 @@ from ringgossip._base.clock import monotonic
 from ringgossip.content.chunks import TINY_BYTES
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.kinds import KINDS
-from ringgossip.storage.places import Place, PlaceKind
+from ringgossip.storage.files.places import Place, PlaceKind
 
 _DIGITS: Final = re.compile("[0-9]+")
 _SERIES_LENGTH: Final = 4  # how many of the latest versions of a series are remembered

@@ -12,7 +12,7 @@ from typing import Final
 from ringgossip.content.chunks import HASH_BYTES, chunk_count, chunk_length, hash_bytes
 from ringgossip.content.manifest import changed_chunks
 from ringgossip.errors import StoreError
-from ringgossip.storage.disk import NoRoom, copy_range, prefetch, read_at, write_at, write_changed
+from ringgossip.storage.files.disk import NoRoom, copy_range, prefetch, read_at, write_at, write_changed
 from ringgossip.storage.snapshots.counting import GameCounter, ReadPage
 from ringgossip.storage.snapshots.reader import reading
 

@@ -15,7 +15,7 @@ from pathlib import Path
 from threading import RLock
 from typing import Final
 
-from ringgossip.storage.openers import is_local
+from ringgossip.storage.files.openers import is_local
 
 _MODIFY, _MOVED, _CREATE, _DELETE, _MOVE_SELF = 0x2, 0x40 | 0x80, 0x100, 0x200, 0x800
 _CLOSE_WRITE, _OVERFLOW, _IGNORED = 0x8, 0x4000, 0x8000

@@ -23,7 +23,7 @@ from ringgossip._base.processes import command
 from ringgossip.content.kinds import Inspection
 from ringgossip.content.kinds.games import GameCounts, inspection_of
 from ringgossip.errors import ArtifactRefused, OperationFailed, PeerGone, SnapshotPostponed, StoreError
-from ringgossip.storage.disk import NoRoom
+from ringgossip.storage.files.disk import NoRoom
 from ringgossip.storage.snapshots.hash_lists import HashLists
 
 MAX_STALL = 2.0  # Seconds. A snapshot that would block a writer for longer is postponed and reported.

@@ -19,10 +19,10 @@ from ringgossip.content.kinds.jsonl import count_games, is_whole_value, why_not_
 from ringgossip.content.manifest import Manifest, changed_chunks
 from ringgossip.content.record import FILE_EPOCH, JSONL_EPOCH, Scalar
 from ringgossip.errors import ArtifactRefused, SnapshotPostponed
-from ringgossip.storage.disk import NoRoom, Signature, write_at
+from ringgossip.storage.files.disk import NoRoom, Signature, write_at
+from ringgossip.storage.index.tables import SourceRow
 from ringgossip.storage.snapshots.changes import MAX_SHARE
 from ringgossip.storage.snapshots.helper import SnapshotTaken
-from ringgossip.storage.tables import SourceRow
 
 _SAMPLE: Final = 8  # chunks, evenly spread
 _READ_ALL_NS: Final = 3600 * 10**9

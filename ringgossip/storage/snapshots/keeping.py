@@ -10,8 +10,8 @@ Keeping two versions of a 1 GiB database with 1 % changed then costs 10 to 160 M
 
 The previous version is kept for a while as a delta base for transfers. If no peer is downloading the newest
 version when the next snapshot starts, the previous version's file is recycled: only the changes are written
-into it. Like a receiver's spare (`storage/spares.py`), a recycled file must be unchanged, have no other hard
-link and not be open anywhere.
+into it. Like a receiver's spare (`storage/incoming/spares.py`), a recycled file must be unchanged, have no
+other hard link and not be open anywhere.
 
 Where a full snapshot does not fit, a delta may take half of the room. Failing that, the version is an overlay
 on the user's file (`overlays.py`).
@@ -36,7 +36,7 @@ from ringgossip.content.chunks import HASH_BYTES, chunk_count, hash_bytes
 from ringgossip.content.manifest import Manifest, changed_chunks
 from ringgossip.content.record import ArtifactKey
 from ringgossip.errors import StoreError
-from ringgossip.storage.disk import (
+from ringgossip.storage.files.disk import (
     NoRoom,
     Signature,
     free_bytes,
@@ -46,11 +46,11 @@ from ringgossip.storage.disk import (
     sync_folder,
     write_at,
 )
+from ringgossip.storage.files.openers import is_sole_opener, why_readers_are_unknown
+from ringgossip.storage.files.places import Place, PlaceKind, live_source
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.holdings.copies import PREVIOUS_SECONDS
 from ringgossip.storage.layout import Space
-from ringgossip.storage.openers import is_sole_opener, why_readers_are_unknown
-from ringgossip.storage.places import Place, PlaceKind, live_source
 from ringgossip.storage.snapshots.helper import SnapshotHelper, SnapshotTaken
 
 # An estimate: smaller databases are written in a second, and users may want them as regular files.

@@ -22,10 +22,10 @@ from ringgossip.content.chunks import hash_bytes
 from ringgossip.content.manifest import changed_chunks
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import StoreError
-from ringgossip.storage.disk import free_bytes, read_at
+from ringgossip.storage.files.disk import free_bytes, read_at
+from ringgossip.storage.files.places import Place, PlaceKind, live_source
 from ringgossip.storage.holdings import Holdings
-from ringgossip.storage.places import Place, PlaceKind, live_source
-from ringgossip.storage.publishing import Publishing
+from ringgossip.storage.published.publishing import Publishing
 from ringgossip.storage.snapshots.changes import MAX_SHARE
 
 SHED_FROM: Final = 32 * 2**20  # A smaller snapshot is worth more as a file that programs can open.

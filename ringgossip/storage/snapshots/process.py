@@ -29,7 +29,7 @@ from ringgossip.content.chunks import HASH_BYTES, hash_stream
 from ringgossip.content.kinds.games import GameCounts, count_games, schema_too_new, size_with_wal, uri_of
 from ringgossip.content.manifest import changed_chunks
 from ringgossip.errors import ArtifactRefused, RinggossipError, StoreError
-from ringgossip.storage.disk import NoRoom, free_bytes, store_error, sync_data
+from ringgossip.storage.files.disk import NoRoom, free_bytes, store_error, sync_data
 from ringgossip.storage.snapshots.changes import MAX_SHARE, Gathering, copy_changed
 from ringgossip.storage.snapshots.counting import GameCounter, ReadPage
 from ringgossip.storage.snapshots.following import follow, followed, start_follower

@@ -44,7 +44,7 @@ from ringgossip.content.chunks import hash_bytes
 from ringgossip.content.kinds.games import HEADER_BYTES
 from ringgossip.content.kinds.jsonl import why_not_database
 from ringgossip.errors import ArtifactRefused, RinggossipError, SnapshotPostponed
-from ringgossip.storage.disk import NoRoom, Signature, copy_range, read_at, store_error
+from ringgossip.storage.files.disk import NoRoom, Signature, copy_range, read_at, store_error
 from ringgossip.storage.snapshots.changes import Gathering
 from ringgossip.storage.snapshots.helper import PassVoided
 from ringgossip.storage.snapshots.locks import (

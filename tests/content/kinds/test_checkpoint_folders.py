@@ -11,7 +11,7 @@ import pytest
 from ringgossip.content.kinds import Inspection, distcp
 from ringgossip.content.kinds.folders import check_arrived_folder, inspect_folder
 from ringgossip.errors import ArtifactRefused
-from ringgossip.storage.folders import list_folder
+from ringgossip.storage.files.folders import list_folder
 
 
 def inspect(top: Path, kind: str = "models") -> Inspection:

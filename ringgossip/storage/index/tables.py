@@ -15,7 +15,7 @@ from ringgossip.content.record import ArtifactKey, Record, unpack_record
 from ringgossip.errors import PeerMisbehaved
 from ringgossip.protocol.core import Spent
 from ringgossip.protocol.sharing.settling import Source
-from ringgossip.storage.disk import Signature
+from ringgossip.storage.files.disk import Signature
 
 SCHEMA: Final = """
 CREATE TABLE meta(key TEXT PRIMARY KEY, value) WITHOUT ROWID;
@@ -64,7 +64,7 @@ LATER: Final = (
     # The listings of superseded folders that are not deleted yet.
     """CREATE TABLE IF NOT EXISTS old_folders(
     path TEXT PRIMARY KEY, listing BLOB, size INTEGER, chunk_size INTEGER)""",
-    # The first 100 bytes of each database, as published (`sqlite_files.py`).
+    # The first 100 bytes of each database, as published (`files/sqlite_files.py`).
     "CREATE TABLE IF NOT EXISTS headers(root BLOB PRIMARY KEY, header BLOB) WITHOUT ROWID",
     # A few games of the database that we last published under each name (`snapshots/samples.py`).
     """CREATE TABLE IF NOT EXISTS samples(

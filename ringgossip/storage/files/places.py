@@ -15,14 +15,14 @@ from ringgossip._base.bit_set import BitSet
 from ringgossip.content.chunks import chunk_count
 from ringgossip.content.folders import Listing
 from ringgossip.content.record import Record
-from ringgossip.storage.disk import (
+from ringgossip.storage.files.disk import (
     SIGNATURE_BYTES,
     AnyFile,
     ChunkChanged,
     Handle,
     Signature,
 )
-from ringgossip.storage.folders import FolderFiles, combine_signatures, folder_signature, survey
+from ringgossip.storage.files.folders import FolderFiles, combine_signatures, folder_signature, survey
 
 MAX_OPEN: Final = 256  # descriptors cached for serving chunks
 _SHARE: Final = 4  # Use at most 1/4 of RLIMIT_NOFILE; connections and databases need the rest.

@@ -33,8 +33,7 @@ from ringgossip.content.record import Record, Scalar, is_jsonl_name
 from ringgossip.errors import ArtifactRefused, StoreError
 from ringgossip.kinds import KINDS, Kind
 from ringgossip.protocol.replicas.inventory import why_shrunk
-from ringgossip.storage import tables
-from ringgossip.storage.disk import (
+from ringgossip.storage.files.disk import (
     PASSING,
     ChunkChanged,
     Handle,
@@ -48,7 +47,7 @@ from ringgossip.storage.disk import (
     store_error,
     sync_folder,
 )
-from ringgossip.storage.folders import (
+from ringgossip.storage.files.folders import (
     FolderFiles,
     combine_signatures,
     copy_folder,
@@ -56,9 +55,10 @@ from ringgossip.storage.folders import (
     list_folder,
     remove_all,
 )
+from ringgossip.storage.files.places import Place, PlaceKind
 from ringgossip.storage.holdings import Holdings
-from ringgossip.storage.index import Pending
-from ringgossip.storage.places import Place, PlaceKind
+from ringgossip.storage.index import tables
+from ringgossip.storage.index.connection import Pending
 from ringgossip.storage.snapshots.jsonl import GrowingSource, JsonlSource, Previous
 from ringgossip.storage.snapshots.keeping import LiveDatabases, Snapshot
 from ringgossip.storage.snapshots.samples import Sample

@@ -16,11 +16,11 @@ from typing import Final
 from ringgossip._base.bit_set import BitSet, full_set
 from ringgossip.content.chunks import chunk_count
 from ringgossip.errors import StoreError
-from ringgossip.storage import tables
-from ringgossip.storage.disk import Signature
+from ringgossip.storage.files.disk import Signature
+from ringgossip.storage.files.places import Place, PlaceKind
 from ringgossip.storage.holdings import Holdings
-from ringgossip.storage.places import Place, PlaceKind
-from ringgossip.storage.spares import SPARE_FROM, Spares
+from ringgossip.storage.incoming.spares import SPARE_FROM, Spares
+from ringgossip.storage.index import tables
 
 _COARSE_TICK: Final = 2 * 10**9  # nanoseconds; that of vfat
 _FINE_TICK: Final = 20 * 10**6  # nanoseconds; twice the longest kernel tick

@@ -10,9 +10,9 @@ import os
 from pathlib import Path
 
 from ringgossip._base.durable import sync_file
-from ringgossip.storage.disk import await_writeback, begin_to_write
-from ringgossip.storage.folders import MAX_FSYNCS, sync_file_system
-from ringgossip.storage.openers import is_local
+from ringgossip.storage.files.disk import await_writeback, begin_to_write
+from ringgossip.storage.files.folders import MAX_FSYNCS, sync_file_system
+from ringgossip.storage.files.openers import is_local
 
 
 class GroupSync:

@@ -9,10 +9,10 @@ from pathlib import PurePosixPath
 
 from ringgossip._base.log import log
 from ringgossip.content.record import Record
-from ringgossip.storage.disk import remove, sync_folder
+from ringgossip.storage.files.disk import remove, sync_folder
+from ringgossip.storage.files.places import Place, PlaceKind
+from ringgossip.storage.files.sqlite_files import remove_journals
 from ringgossip.storage.holdings import Holdings
-from ringgossip.storage.places import Place, PlaceKind
-from ringgossip.storage.sqlite_files import remove_journals
 
 
 def make_way(holdings: Holdings, record: Record) -> None:

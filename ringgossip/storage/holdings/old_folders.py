@@ -18,12 +18,12 @@ from typing import Final
 from ringgossip._base.clock import monotonic
 from ringgossip.content.folders import Listing
 from ringgossip.content.record import ArtifactKey
-from ringgossip.storage import tables
-from ringgossip.storage.disk import store_error
-from ringgossip.storage.folders import FolderFiles, remove_all
-from ringgossip.storage.index import Index
+from ringgossip.storage.files.disk import store_error
+from ringgossip.storage.files.folders import FolderFiles, remove_all
+from ringgossip.storage.files.places import Place
+from ringgossip.storage.index import tables
+from ringgossip.storage.index.connection import Index
 from ringgossip.storage.layout import Layout
-from ringgossip.storage.places import Place
 
 # Seconds before a superseded folder is deleted (estimates). The most recently superseded one gets
 # `LINGER_LAST`, because it may be a large model that is still being loaded. Older ones get `LINGER`: versions

@@ -43,7 +43,7 @@ from ringgossip.content.folders import (
 )
 from ringgossip.content.manifest import Manifest
 from ringgossip.errors import ArtifactRefused
-from ringgossip.storage.disk import (
+from ringgossip.storage.files.disk import (
     PASSING,
     Handle,
     Signature,
@@ -59,8 +59,8 @@ from ringgossip.storage.disk import (
     write_at,
     written_ranges,
 )
-from ringgossip.storage.index import Pending
-from ringgossip.storage.openers import is_in_use
+from ringgossip.storage.files.openers import is_in_use
+from ringgossip.storage.index.connection import Pending
 
 MAX_OPEN: Final = 16  # open files per folder
 MAX_HELD_OPEN: Final = 64  # A folder with more files than this is not kept open as a whole.

@@ -19,8 +19,8 @@ from typing import Any, Final, Generic, TypeVar, cast
 
 from ringgossip._base.durable import SQLITE_FULL_SYNC
 from ringgossip.errors import StoreError
-from ringgossip.storage.disk import NoRoom
-from ringgossip.storage.tables import LATER, SCHEMA
+from ringgossip.storage.files.disk import NoRoom
+from ringgossip.storage.index.tables import LATER, SCHEMA
 
 T = TypeVar("T")
 

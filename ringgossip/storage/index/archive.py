@@ -13,8 +13,8 @@ from typing import Final
 from ringgossip.content.archive import Entry
 from ringgossip.content.record import Record, unpack_record
 from ringgossip.errors import PeerMisbehaved, StoreError
-from ringgossip.storage import tables
-from ringgossip.storage.index import Index
+from ringgossip.storage.index import tables
+from ringgossip.storage.index.connection import Index
 
 _PAGE: Final = 4096
 

@@ -30,8 +30,7 @@ from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record
 from ringgossip.errors import StoreError
 from ringgossip.protocol.replicas.inventory import why_shrunk
-from ringgossip.storage import tables
-from ringgossip.storage.disk import (
+from ringgossip.storage.files.disk import (
     Handle,
     Signature,
     copy_range,
@@ -42,14 +41,15 @@ from ringgossip.storage.disk import (
     write_at,
     write_changed,
 )
+from ringgossip.storage.files.openers import has_leases, write_lease
+from ringgossip.storage.files.places import Place, PlaceKind
+from ringgossip.storage.files.sqlite_files import MAGIC, remove_journals
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.holdings.table import is_database
+from ringgossip.storage.incoming.partial import Lender, Partial
+from ringgossip.storage.incoming.spares import SPARE_FROM, same_chunks
+from ringgossip.storage.index import tables
 from ringgossip.storage.layout import Space
-from ringgossip.storage.openers import has_leases, write_lease
-from ringgossip.storage.partial import Lender, Partial
-from ringgossip.storage.places import Place, PlaceKind
-from ringgossip.storage.spares import SPARE_FROM, same_chunks
-from ringgossip.storage.sqlite_files import MAGIC, remove_journals
 
 IN_PLACE_FROM: Final = 256 * 2**20  # An estimate: a smaller file is copied in a second, if the copy fits.
 _READER_SECONDS: Final = 0.5  # How long to wait for a reader to close the replica.

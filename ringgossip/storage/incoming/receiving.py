@@ -38,8 +38,7 @@ from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record
 from ringgossip.errors import ArtifactRefused, PeerMisbehaved, StoreError
 from ringgossip.protocol.replicas.inventory import is_overtaken
-from ringgossip.storage import tables
-from ringgossip.storage.disk import (
+from ringgossip.storage.files.disk import (
     ChunkChanged,
     ChunkMissing,
     NoRoom,
@@ -54,23 +53,24 @@ from ringgossip.storage.disk import (
     store_error,
     sync_folder,
 )
-from ringgossip.storage.displacing import make_way
-from ringgossip.storage.folders import OlderFolder, folder_signature, rename_folder, set_mtimes
-from ringgossip.storage.group_sync import GroupSync
-from ringgossip.storage.growing import extend, find_prefix
-from ringgossip.storage.hashed import save_hashed
+from ringgossip.storage.files.folders import OlderFolder, folder_signature, rename_folder, set_mtimes
+from ringgossip.storage.files.group_sync import GroupSync
+from ringgossip.storage.files.places import Place, PlaceKind
+from ringgossip.storage.files.sqlite_files import remove_journals
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.holdings.copies import PREVIOUS_SECONDS
 from ringgossip.storage.holdings.damage import damaged_slot
 from ringgossip.storage.holdings.table import is_database
-from ringgossip.storage.in_place import NEEDED, InPlace, NotInPlace
+from ringgossip.storage.incoming.displacing import make_way
+from ringgossip.storage.incoming.growing import extend, find_prefix
+from ringgossip.storage.incoming.hashed import save_hashed
+from ringgossip.storage.incoming.in_place import NEEDED, InPlace, NotInPlace
+from ringgossip.storage.incoming.partial import Keeper, Lender, Partial
+from ringgossip.storage.incoming.reuse import Reuse, twin
+from ringgossip.storage.incoming.spares import SPARE_FROM, Basis, IdleFile, Spares
+from ringgossip.storage.index import tables
 from ringgossip.storage.layout import ReplicaFolders, Space
-from ringgossip.storage.partial import Keeper, Lender, Partial
-from ringgossip.storage.places import Place, PlaceKind
-from ringgossip.storage.reuse import Reuse, twin
 from ringgossip.storage.snapshots.keeping import thin_superseded
-from ringgossip.storage.spares import SPARE_FROM, Basis, IdleFile, Spares
-from ringgossip.storage.sqlite_files import remove_journals
 
 _MIN_DELTA_RATIO = 4  # An estimate: deltas this many times smaller justify keeping the previous version.
 

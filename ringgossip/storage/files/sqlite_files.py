@@ -12,8 +12,8 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
-from ringgossip.storage.disk import remove
-from ringgossip.storage.openers import is_sole_opener
+from ringgossip.storage.files.disk import remove
+from ringgossip.storage.files.openers import is_sole_opener
 
 HEADER_BYTES: Final = 100
 JOURNAL_SUFFIXES: Final = ("-wal", "-shm", "-journal")

@@ -17,17 +17,17 @@ from ringgossip.content.record import Record
 from ringgossip.errors import StoreError
 from ringgossip.protocol.core import Restored
 from ringgossip.protocol.policy.persisted_flags import ASKED, EVICTED
-from ringgossip.storage import manifests, tables
-from ringgossip.storage.disk import ChunkChanged, Signature, remove
-from ringgossip.storage.folders import file_signatures, folder_signature, remove_all, staging_path
-from ringgossip.storage.growing import undo_appends
+from ringgossip.storage.files.disk import ChunkChanged, Signature, remove
+from ringgossip.storage.files.folders import file_signatures, folder_signature, remove_all, staging_path
+from ringgossip.storage.files.places import Place, PlaceKind, live_source
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.holdings.damage import DAMAGED_SIZE
 from ringgossip.storage.holdings.table import is_database
-from ringgossip.storage.in_place import redo_updates
-from ringgossip.storage.places import Place, PlaceKind, live_source
-from ringgossip.storage.receiving import Receiving
-from ringgossip.storage.sources import is_given_up
+from ringgossip.storage.incoming.growing import undo_appends
+from ringgossip.storage.incoming.in_place import redo_updates
+from ringgossip.storage.incoming.receiving import Receiving
+from ringgossip.storage.index import manifests, tables
+from ringgossip.storage.published.sources import is_given_up
 
 # --- at startup -----------------------------------------------------------------------------------
 # A copy is accepted if its size, mtime and inode match the index. After the data folder was moved or

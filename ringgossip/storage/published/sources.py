@@ -11,9 +11,9 @@ from typing import Final
 
 from ringgossip._base.clock import monotonic
 from ringgossip.content.record import Record
-from ringgossip.storage import tables
+from ringgossip.storage.files.places import PlaceKind
 from ringgossip.storage.holdings import Holdings
-from ringgossip.storage.places import PlaceKind
+from ringgossip.storage.index import tables
 
 # Seconds for which our copy of a deleted source is kept, counted from the deletion or from its last use as a
 # delta base. A trainer deletes a checkpoint when it saves the next one, which is sent as a delta against the

@@ -16,9 +16,9 @@ from ringgossip.content.chunks import hash_stream
 from ringgossip.content.manifest import root_hash
 from ringgossip.content.record import Record
 from ringgossip.errors import OperationFailed, UsageError
-from ringgossip.storage.disk import Signature
-from ringgossip.storage.openers import has_leases, refuses_lease
-from ringgossip.storage.sqlite_files import JOURNAL_SUFFIXES
+from ringgossip.storage.files.disk import Signature
+from ringgossip.storage.files.openers import has_leases, refuses_lease
+from ringgossip.storage.files.sqlite_files import JOURNAL_SUFFIXES
 
 _PROC = Path("/proc")
 

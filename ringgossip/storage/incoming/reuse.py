@@ -24,8 +24,7 @@ from ringgossip._base.bit_set import BitSet, bits_of, full_set, set_of
 from ringgossip.content.chunks import HASH_BYTES, hash_bytes
 from ringgossip.content.manifest import Manifest
 from ringgossip.errors import StoreError
-from ringgossip.storage import manifests
-from ringgossip.storage.disk import (
+from ringgossip.storage.files.disk import (
     AnyFile,
     ChunkMissing,
     Handle,
@@ -35,10 +34,11 @@ from ringgossip.storage.disk import (
     store_error,
     write_at,
 )
-from ringgossip.storage.folders import ArrivingFolder
+from ringgossip.storage.files.folders import ArrivingFolder
+from ringgossip.storage.files.places import PlaceKind
 from ringgossip.storage.holdings import Holdings
-from ringgossip.storage.partial import Partial
-from ringgossip.storage.places import PlaceKind
+from ringgossip.storage.incoming.partial import Partial
+from ringgossip.storage.index import manifests
 
 _PIECE: Final = 1 * 2**20
 _REPORT_BYTES: Final = 64 * 2**20

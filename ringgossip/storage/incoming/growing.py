@@ -24,14 +24,14 @@ from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record
 from ringgossip.errors import StoreError
 from ringgossip.kinds import KINDS
-from ringgossip.storage import tables
 from ringgossip.storage.delivery.appending import Chunks, append
 from ringgossip.storage.delivery.contents import Content
-from ringgossip.storage.disk import Signature, remove, set_mtime, store_error
+from ringgossip.storage.files.disk import Signature, remove, set_mtime, store_error
+from ringgossip.storage.files.places import Place, PlaceKind
 from ringgossip.storage.holdings import Holdings
-from ringgossip.storage.partial import Lender, Partial
-from ringgossip.storage.places import Place, PlaceKind
-from ringgossip.storage.spares import same_chunks
+from ringgossip.storage.incoming.partial import Lender, Partial
+from ringgossip.storage.incoming.spares import same_chunks
+from ringgossip.storage.index import tables
 
 _APPEND = os.O_WRONLY | os.O_APPEND | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
 

@@ -7,7 +7,7 @@ power failure is never trusted, and a synced chunk is never downloaded again.
 A failed sync is final for the file: Linux discards the data that it could not write, and the next sync
 succeeds regardless (PostgreSQL's "fsyncgate", 2018). All unsynced chunks are then downloaded again.
 
-A partial folder is handled as one file; `folders.py` maps its chunks to files.
+A partial folder is handled as one file; `files/folders.py` maps its chunks to files.
 """
 
 import math
@@ -25,8 +25,7 @@ from ringgossip.content.chunks import HASH_BYTES, chunk_length, hash_bytes
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record
 from ringgossip.errors import StoreError
-from ringgossip.storage import tables
-from ringgossip.storage.disk import (
+from ringgossip.storage.files.disk import (
     AnyFile,
     ChunkMissing,
     Handle,
@@ -42,10 +41,17 @@ from ringgossip.storage.disk import (
     write_changed,
     written_ranges,
 )
-from ringgossip.storage.folders import ArrivingFolder, OlderFolder, folder_signature, remove_all, staging_path
-from ringgossip.storage.index import Index, Pending
-from ringgossip.storage.places import Place
-from ringgossip.storage.spares import Basis, IdleFile
+from ringgossip.storage.files.folders import (
+    ArrivingFolder,
+    OlderFolder,
+    folder_signature,
+    remove_all,
+    staging_path,
+)
+from ringgossip.storage.files.places import Place
+from ringgossip.storage.incoming.spares import Basis, IdleFile
+from ringgossip.storage.index import tables
+from ringgossip.storage.index.connection import Index, Pending
 
 SYNC_BYTES: Final = 32 * 2**20  # Number of unsynced bytes at which a file is synced in the background.
 SYNC_SECONDS: Final = 2.0  # Seconds after its first unsynced write at which a file is synced anyway.

@@ -31,7 +31,7 @@ from ringgossip.content.manifest import (
     level_lengths,
     page_changes,
 )
-from ringgossip.storage.index import FORMAT_WITH_DELTAS
+from ringgossip.storage.index.connection import FORMAT_WITH_DELTAS
 
 _PREFIX: Final = Struct(">q")
 # How many of a content's hashes are looked up to decide whether to look up all of them.

@@ -17,11 +17,12 @@ from ringgossip.content.folders import Listing
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import ArtifactRefused, StoreError
-from ringgossip.storage import sqlite_files, tables
-from ringgossip.storage.disk import Signature, read_at
-from ringgossip.storage.folders import combine_signatures, list_folder
+from ringgossip.storage.files import sqlite_files
+from ringgossip.storage.files.disk import Signature, read_at
+from ringgossip.storage.files.folders import combine_signatures, list_folder
+from ringgossip.storage.files.places import Place, PlaceKind
 from ringgossip.storage.holdings import Holdings
-from ringgossip.storage.places import Place, PlaceKind
+from ringgossip.storage.index import tables
 
 _VERSION = re.compile(r"@[0-9]+\Z")
 

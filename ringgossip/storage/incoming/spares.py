@@ -40,8 +40,7 @@ from ringgossip.content.chunks import chunk_count, hash_bytes
 from ringgossip.content.manifest import Manifest, changed_chunks
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import StoreError
-from ringgossip.storage import manifests, tables
-from ringgossip.storage.disk import (
+from ringgossip.storage.files.disk import (
     Signature,
     clone,
     read_at,
@@ -52,11 +51,12 @@ from ringgossip.storage.disk import (
     sync_folder,
     write_at,
 )
-from ringgossip.storage.folders import remove_all, staging_path
+from ringgossip.storage.files.folders import remove_all, staging_path
+from ringgossip.storage.files.openers import is_in_use
+from ringgossip.storage.files.places import Place, PlaceKind
 from ringgossip.storage.holdings import Holdings
+from ringgossip.storage.index import manifests, tables
 from ringgossip.storage.layout import Space
-from ringgossip.storage.openers import is_in_use
-from ringgossip.storage.places import Place, PlaceKind
 
 # A spare is used only for a file of at least this many bytes that shares at least `_MIN_COMMON` of its
 # chunks. Both are estimates: a smaller file is quick to write in full, and less overlap saves little.

@@ -11,8 +11,8 @@ from weakref import WeakValueDictionary
 
 from ringgossip.content.chunks import HASH_BYTES
 from ringgossip.content.manifest import HASHES_PER_PAGE, Manifest
-from ringgossip.storage import manifests
-from ringgossip.storage.index import Index, IndexBroken
+from ringgossip.storage.index import manifests
+from ringgossip.storage.index.connection import Index, IndexBroken
 
 _CACHE_BYTES: Final = 32 * 2**20
 _MIN_CACHED: Final = 3  # Each version of a database needs its own, its predecessor's and its spare's.

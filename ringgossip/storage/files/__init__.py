@@ -1,0 +1,1 @@
+"""Access to files and folders on disk: reading, writing, syncing, and who has them open."""
