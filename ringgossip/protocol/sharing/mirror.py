@@ -7,6 +7,9 @@ numbers are higher, so a run that begins again replaces nothing. A deleted name 
 2. a successor is safe. It may have been deleted too, as all are if rotation is faster than the link;
 3. the later single files that were there at its deletion are safe, because they may replace it only together.
 
+Only a few deleted names that have reached no other node wait for 2 and 3. Otherwise they would fill our disk,
+and a slow node would fall ever further behind.
+
 A renamed file's old name expires when the new one is safe. Pinned and offloaded names stay, and so do the
 targets of pointers. Each name gets a withdrawal of its own: a cutoff would also end an older best checkpoint.
 """
@@ -30,6 +33,7 @@ from ringgossip.protocol.sharing.settling import Settling
 _GRACE: Final = 5.0  # seconds in which `rm -r` reaches the successors too, or the file is written again
 _NAMES_PER_SECOND: Final = 1000  # paces the passes over a large folder
 _BATCH: Final = 1000  # records signed per pass
+_MAX_UNSENT: Final = 5  # of one series
 _PILE: Final = 10  # deleted checkpoints at which a plain share is reported
 _SHOWN: Final = 5
 
@@ -159,6 +163,7 @@ class Mirror:
         """Judge one series, the latest first. `unsafe_since`: when its oldest unpublished file was found."""
         present: list[_Step] = []  # Both lists omit the names that have a successor in them.
         safe: list[_Step] = []
+        unsent = 0
         for record in sorted(records, key=lambda one: (one.life.published_at, position(one)), reverse=True):
             step, is_safe = _Step.of(record), self._query.is_safe(record)
             has_present, has_safe = (any(one.succeeds(step) for one in steps) for steps in (present, safe))
@@ -166,12 +171,19 @@ class Mirror:
                 safe.append(step)
             if record.name in self._deleted:
                 is_replaced = has_safe and self._deleted[record.name][0] + _GRACE < unsafe_since
+                if has_present and not is_safe and self._is_only_here(record):
+                    unsent += 1
+                    is_replaced |= unsent > _MAX_UNSENT
                 yield record, _NO_SUCCESSOR if not has_present else "" if is_replaced else _UNSAFE
                 continue
             if not has_present:
                 present.append(step)
             if not (is_safe or record.is_folder):
                 unsafe_since = min(unsafe_since, settling.seen[record.name].since)
+
+    def _is_only_here(self, record: Record) -> bool:
+        others = any(peer != self._core.me for peer in self._query.confirmed_holders(record))
+        return self._query.holds(record) and not (others or self._query.is_pulled(record.root))
 
     def problems(self) -> Iterator[Problem]:
         """Yield what a mirror holds back, or that deleted checkpoints pile up under a plain share."""
