@@ -174,3 +174,12 @@ async def test_plain_share_keeps_deleted_checkpoints_and_says_so(run: Run) -> No
     await run.save(delete=" ".join(names[:-2]))
     assert run.delivered() == set(names)
     assert "--mirror" in run.problem("deleted_pile_up") and "`retention:`" in run.problem("deleted_pile_up")
+
+
+@on_peers(bandwidth={"send_bytes_per_second": 100_000})
+async def test_rotation_faster_than_the_link_fills_no_disk(run: Run) -> None:
+    await run.save("step-0", size=2_000_000, rest=7)
+    for step in range(1, 25):
+        await run.save(f"step-{step}", delete=f"step-{step - 1}", size=2_000_000, rest=7)
+    assert len(run.listed()) <= 12 and len(list(run.b.data.glob("partial/*"))) <= 12
+    assert max(int(name.removeprefix("step-")) for name in run.delivered()) >= 10

@@ -188,6 +188,10 @@ class Transfer:
         """Stop downloading an unlisted artifact, and delete those partial files that count for a quota."""
         return self.unwant(key, now) + self._lifecycle.delete_partials(self.quotas.discard(key))
 
+    def discard(self, root: bytes) -> Out:
+        """Delete what has arrived of a content, unless it is being downloaded."""
+        return self._lifecycle.delete_partials([root])
+
     def superseded(self, record: Record, now: float) -> Out:
         """Stop downloading older versions, because we published this one ourselves."""
         self.backlog.remove(record.key)  # `want` queues any newer version again.

@@ -36,7 +36,14 @@ class Stragglers:
                 self._finishing[record.series] = record
                 self._due = min(self._due, now + _CHECK)
                 return [] if other == record else self._stop(other, now)
-        return self._transfer.ended(key, now)
+        return self._end(key, now)
+
+    def _end(self, key: ArtifactKey, now: float) -> Out:
+        """Stop a download. One that has expired by count is never resumed, so its partial file goes too."""
+        wanted, newest = self._transfer.wanted(key), self._catalog.get(key)
+        is_over = newest is not None and self._catalog.is_counted_out(newest) and not newest.life.renamed
+        out = self._transfer.ended(key, now)
+        return out + self._transfer.discard(wanted.root) if wanted is not None and is_over else out
 
     def is_finishing(self, key: ArtifactKey) -> bool:
         """Return whether this artifact's download goes on although it has expired."""
@@ -47,7 +54,7 @@ class Stragglers:
         return is_wanted and self._transfer.is_progressing(record, now)
 
     def _stop(self, record: Record, now: float) -> Out:
-        return self._transfer.ended(record.key, now) if self._catalog.is_unlisted(record.key) else []
+        return self._end(record.key, now) if self._catalog.is_unlisted(record.key) else []
 
     def wake(self, now: float) -> Out:
         """Give up the downloads that have stalled, and forget those that have ended."""
