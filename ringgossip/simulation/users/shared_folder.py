@@ -11,10 +11,11 @@ from zlib import crc32
 from ringgossip._base.signature import Signature
 from ringgossip.config.settings import ShareFolder
 from ringgossip.content.pointers import Target
-from ringgossip.content.record import ArtifactKey
+from ringgossip.content.record import ArtifactKey, Life, Record
 from ringgossip.filters import fits
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.peer import PeerCore
+from ringgossip.protocol.sharing.mirror import Mirror
 from ringgossip.protocol.sharing.records import ShareRecords
 from ringgossip.protocol.sharing.settling import Settling, Source
 from ringgossip.protocol.sharing.targets import find_target
@@ -64,6 +65,8 @@ class SharedFolder:
             Settling(replace(share, settle_seconds=0), _NoMarks()): ShareRecords(share, core)
             for share in shares
         }
+        self._mirrors = {one: Mirror(one.share, core) for one in self._entries}
+        self.ends: list[tuple[Record, Life]] = []  # what the mirrors gave up in the last scan
         for settling, records in self._entries.items():
             kind, found = settling.share.kind, self._found(settling.share)
             if KINDS[kind].has_games:
@@ -80,6 +83,7 @@ class SharedFolder:
                 and records.is_published(name, source, source.signature.mtime, core.query.holds)
             ]
             records.first_scan(settling, found, sources, done, clock())
+            self._mirrors[settling].restore(name for name in sources if fits(name, settling.share.match))
 
     def _found(self, share: ShareFolder) -> dict[str, Signature]:
         files = ((name, file) for (kind, name), file in self._files.all.items() if kind == share.kind)
@@ -87,10 +91,12 @@ class SharedFolder:
 
     def scan(self) -> list[Found]:
         """Return the files to publish, in order."""
-        now, result = self._clock(), []
+        now, result, self.ends = self._clock(), [], []
         for settling in sorted(self._entries, key=lambda one: bool(one.share.after)):  # targets first
             share, records, settling.scanned_at = settling.share, self._entries[settling], now
-            for name in settling.finished(self._found(share), now):
+            found, mirror = self._found(share), self._mirrors[settling]
+            missing = mirror.absent(settling, found)
+            for name in settling.finished(found, now):
                 seen = settling.seen[name]
                 if not share.after or find_target(
                     name, seen.signature, settling, self._entries, records, now
@@ -102,6 +108,7 @@ class SharedFolder:
             for name, seen in settling.seen.items():
                 content = Target.of(share.kind, name, self._files.all[share.kind, name].manifest.root.hex())
                 seen.content = content if content == records.as_target(name) else None
+            self.ends += mirror.scanned(settling, missing, now)
         return result
 
     def old_names(self) -> list[ArtifactKey]:
