@@ -49,8 +49,9 @@ def collected_ids(trainer: Node) -> set[str]:
 
 def printed(program: str, node: Node, folder: Path, *arguments: str) -> list[str]:
     """Run a program of the manual beside `node`, and return its lines."""
-    command = [sys.executable, "-c", program.replace("/data/ringgossip", str(node.data)), *arguments]
-    return subprocess.run(command, check=True, capture_output=True, cwd=folder, text=True).stdout.splitlines()
+    command = [sys.executable, "-c", program, *arguments]
+    environment = os.environ | {"RINGGOSSIP_DATA": str(node.data)}
+    return subprocess.check_output(command, cwd=folder, env=environment, text=True).splitlines()
 
 
 @pytest.mark.slow
