@@ -1,6 +1,7 @@
 """Where the local peer's data folder is. Separate from `config`, so that a client need not import that."""
 
 import os
+from itertools import pairwise
 from pathlib import Path
 
 # What `join` and `start` keep in the data folder.
@@ -19,6 +20,11 @@ def default_data() -> Path:
     return Path(os.environ.get("XDG_DATA_HOME") or Path.home() / ".local/share") / "ringgossip"
 
 
+def used_data() -> Path | None:
+    """Return the default data folder if a peer has run on it."""
+    return default_data() if (default_data() / "index.db").exists() else None
+
+
 def last_command(data: Path | str) -> list[str]:
     """Return the words of the command that last ran a peer on this data folder; none if that is unknown."""
     import shlex
@@ -30,9 +36,6 @@ def last_command(data: Path | str) -> list[str]:
         return []
 
 
-def local_data() -> Path | None:
-    """Return the local peer's data folder: RINGGOSSIP_DATA, or the default folder if it has a store."""
-    named = os.environ.get("RINGGOSSIP_DATA", "").strip()
-    if named:
-        return Path(named)
-    return default_data() if (default_data() / "index.db").exists() else None
+def last_flag(data: Path | str, flag: str) -> str:
+    """Return the value of a flag in `last_command`; empty if it was not given."""
+    return dict(pairwise(last_command(data))).get(flag, "")

@@ -33,12 +33,13 @@ _MAX_IDLE = 4
 def connect(data: str | os.PathLike[str] | None = None, *, patience: float = SILENCE) -> "Client":
     """Return a client for the peer that runs on the data folder `data`.
 
-    `data` defaults to RINGGOSSIP_DATA, or else to the data folder of a peer that joined with a token.
+    `data` defaults to the one that commands find: by RINGGOSSIP_DATA, by node.yaml, or the default folder.
     A call raises `TimedOut` if the peer sends nothing for `patience` seconds.
     Raises `PeerGone` if no peer runs there, and `UsageError` if no data folder is given or found.
     """
-    if data is None:
-        from ringgossip._base.locations import local_data
+    # Trying the variable first saves each worker process the import of `config`.
+    if data is None and not (data := os.environ.get("RINGGOSSIP_DATA", "").strip()):
+        from ringgossip.config.environment import local_data
 
         data = local_data()
         if data is None:

@@ -9,7 +9,6 @@ import click
 from ringgossip._base.locations import AUTHORITY, CREDENTIALS
 from ringgossip._base.text import utc_text
 from ringgossip.cli.options import (
-    configured_data,
     data_option,
     duration,
     json_option,
@@ -18,6 +17,7 @@ from ringgossip.cli.options import (
     unused_data_option,
 )
 from ringgossip.cli.output import emit, note
+from ringgossip.config.environment import configured_data
 from ringgossip.errors import PeerGone, UsageError
 
 

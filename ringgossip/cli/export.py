@@ -11,12 +11,15 @@ import re
 import shutil
 import sys
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
 import click
 
+from ringgossip._base.locations import last_command
 from ringgossip.cli.options import Seconds, json_option
 from ringgossip.cli.output import emit, note
 from ringgossip.errors import OperationFailed, RinggossipError, UsageError
@@ -166,6 +169,7 @@ def _frame(panels: list[dict[str, Any]]) -> dict[str, Any]:
 # --- the command ------------------------------------------------------------------------------
 
 _KIT = Path(__file__).parents[1] / "kit"
+_USUAL_CONFIG = Path("/etc/ringgossip/node.yaml")
 _LEAVING = 15  # seconds allowed after the drain, for leaving the cluster and for a slow disk
 
 
@@ -186,8 +190,8 @@ TARGETS = {
     "systemd": Target(
         "ringgossip.service",
         "ringgossip.service",
-        "save it as /etc/systemd/system/ringgossip.service, then: systemctl daemon-reload && "
-        "systemctl enable --now ringgossip",
+        "save it as /etc/systemd/system/ringgossip.service, stop a peer that you started by hand, then: "
+        "systemctl daemon-reload && systemctl enable --now ringgossip",
     ),
     "docker": Target(
         "Dockerfile",
@@ -223,11 +227,10 @@ TARGETS = {
 @click.option(
     "--config",
     "config",
-    default="/etc/ringgossip/node.yaml",
-    show_default=True,
     metavar="FILE",
-    help="The peer's configuration, for systemd.",
+    help=f"The peer's configuration, for systemd. [default: that of its last run, else {_USUAL_CONFIG}]",
 )
+@click.option("--data", metavar="DIR", help="The peer whose last run to repeat, for systemd.")
 @click.option("--user", metavar="NAME", help="The user to run as, for systemd. [default: you]")
 @click.option(
     "--image",
@@ -253,12 +256,19 @@ TARGETS = {
 )
 @json_option
 def export_command(
-    target: str, config: str, user: str | None, image: str, drain: int, output: Path | None, as_json: bool
+    target: str,
+    config: str | None,
+    data: str | None,
+    user: str | None,
+    image: str,
+    drain: int,
+    output: Path | None,
+    as_json: bool,
 ) -> None:
     """Print a file for deploying or monitoring peers.
 
     \b
-    systemd      a unit that drains on stop and restarts after a crash
+    systemd      a unit that repeats the peer's last run, with its flags
     docker       a Dockerfile
     compose      a service for docker compose
     kubernetes   a StatefulSet with its Service and disruption budget
@@ -267,10 +277,14 @@ def export_command(
     grafana      a dashboard to import
     """
     chosen = TARGETS[target]
-    config_path = Path(config).expanduser().absolute()  # systemd starts services in `/`.
-    longest = max(drain, _configured_drain(config_path)) if target == "systemd" else drain
+    arguments = _peer_arguments(config, data) if target == "systemd" else []
+    file = dict(pairwise(arguments)).get("--config")
+    longest = max(drain, _configured_drain(Path(file))) if file else drain
+    # A peer without a file must find the node.yaml that the user writes here later.
+    folder = Path.cwd() if arguments and not file else "/"
     words = {
-        "CONFIG": _unit_word(config_path),
+        "ARGUMENTS": " ".join(map(_unit_word, arguments)),
+        "FOLDER": _unit_word(folder).strip('"'),
         "USER": _plain(user or _user(), "--user"),
         "IMAGE": _plain(image, "--image"),
         "PROGRAM": _unit_word(_program()),
@@ -286,6 +300,28 @@ def export_command(
         note(f"Next: {chosen.next}." if place is None else f"{place} is written. Next: {chosen.next}.")
 
 
+def _peer_arguments(config: str | None, data: str | None) -> list[str]:
+    """Return the arguments that repeat the local peer's last run, or else run a peer from a file."""
+    from ringgossip.config.environment import existing_config, local_data
+
+    file = Path(config).expanduser().absolute() if config else None
+    folder: Path | str | None = data
+    with suppress(RinggossipError):  # The file may exist only on another machine.
+        folder = data or local_data(file)
+    words = last_command(folder)[1:] if folder else []
+    if not words and data:
+        raise UsageError(f"no command has run a peer on {data}: run it once, or give only --config FILE")
+    if not words:
+        return ["peer", "--config", str(file or _USUAL_CONFIG)]
+    if words[0] == "start":  # It would create a new cluster if the data folder's disk is not mounted.
+        words[0] = "peer"
+    if "--config" not in words and (file := existing_config(file)):
+        words += ["--config", str(file.absolute())]
+    elif file:
+        words[words.index("--config") + 1] = str(file)
+    return words
+
+
 def _filled(template: Path, words: dict[str, str]) -> str:
     return re.sub(r"@([A-Z]+)@", lambda found: words[found[1]], template.read_text(encoding="utf-8"))
 
@@ -297,7 +333,7 @@ def _plain(word: str, option: str) -> str:
     return word
 
 
-def _unit_word(path: Path) -> str:
+def _unit_word(path: Path | str) -> str:
     """Return `path` as one word of a command line in a unit; see systemd.service(5)."""
     text = str(path)
     if re.search(r"[\x00-\x1f\\\"'$]", text):

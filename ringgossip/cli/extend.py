@@ -8,7 +8,6 @@ import click
 from ringgossip._base.text import names_text, utc_text
 from ringgossip.cli.authority import locate, name_of_token
 from ringgossip.cli.options import (
-    configured_data,
     data_option,
     duration,
     json_option,
@@ -16,6 +15,7 @@ from ringgossip.cli.options import (
     read_input,
 )
 from ringgossip.cli.output import emit
+from ringgossip.config.environment import configured_data
 from ringgossip.errors import PeerMisbehaved, UsageError
 
 

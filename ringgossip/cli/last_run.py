@@ -1,4 +1,4 @@
-"""Record the command that runs a data folder's peer. It is only ever shown as advice, and never applied."""
+"""Record the command that runs a data folder's peer, for advice, for `export`, and for its `--advertise`."""
 
 import os
 import shlex
@@ -13,6 +13,7 @@ from ringgossip._base.locations import LAST_COMMAND, last_command
 if TYPE_CHECKING:
     from ringgossip.config import PeerConfig
 
+ADDRESS_FLAGS = ("listen", "advertise", "status")
 _FOLDER_FLAGS = {"--share": "share", "--mirror": "share", "--deliver": "deliver"}
 
 
@@ -32,7 +33,7 @@ def command_of(verb: str, given: Mapping[str, Any], flags: Mapping[str, Any], da
         "config": existing_config(given["config_path"]),
         "data": data,
         "credentials": given.get("credentials") and Path(given["credentials"]).expanduser(),
-        **{name: given.get(name) for name in ("node", "listen", "advertise")},
+        **{name: given.get(name) for name in ("node", *ADDRESS_FLAGS)},
     }
     for name, value in options.items():
         if value:

@@ -2,7 +2,6 @@
 
 import functools
 import math
-import os
 import sys
 from collections.abc import Callable
 from contextlib import nullcontext
@@ -52,7 +51,7 @@ def data_option(command: Callable[..., Any]) -> Callable[..., Any]:
     def with_data(*, data: Path | None, config: Path | None, **options: Any) -> Any:
         source = click.get_current_context().get_parameter_source("data")
         if config is not None and source is not ParameterSource.COMMANDLINE:
-            data = _data_named_in(config) or data or _default_data()
+            data = data_folder(None, config)
         return command(data=data, **options)
 
     return with_data
@@ -135,41 +134,13 @@ def read_input(file: Path = Path("-")) -> bytes:
 # --- the local peer ---------------------------------------------------------------------------
 
 
-def data_folder(data: Path | None) -> Path:
-    """Return `data` if given, else the folder in the configuration file, else the default one if in use.
+def data_folder(data: Path | None, config: Path | None = None) -> Path:
+    """Return `data` if given, else `local_data(config)`. Raises `UsageError` if there is neither."""
+    if data is not None:
+        return data
+    from ringgossip.config.environment import local_data
 
-    Raises `UsageError` if there is none of these.
-    """
-    return data or configured_data() or _default_data()
-
-
-def configured_data() -> Path | None:
-    """Return the data folder in the file that RINGGOSSIP_CONFIG names, or in node.yaml here."""
-    named = os.environ.get("RINGGOSSIP_CONFIG", "").strip()
-    return _data_named_in(Path(named) if named else None)
-
-
-def _data_named_in(config: Path | None) -> Path | None:
-    """Return `data:` of this file, or by default of node.yaml here.
-
-    Other keys are not validated: commands must reach the peer while its file is being edited.
-    """
-    from ringgossip.config.environment import existing_config
-
-    if (path := existing_config(config)) is None:
-        return None
-    from ringgossip.config.yaml_nodes import read_document
-
-    keys = read_document(path).value
-    if not isinstance(keys, dict) or not isinstance(keys.get("data"), str):
-        return None
-    return Path(path.absolute().parent, os.path.expanduser(os.path.expandvars(keys["data"])))  # noqa: PTH111
-
-
-def _default_data() -> Path:
-    from ringgossip._base.locations import local_data
-
-    if (data := local_data()) is None:
+    if (data := local_data(config)) is None:
         raise UsageError(
             "which peer? give its data folder with --data DIR or its node.yaml with --config FILE, "
             "or set RINGGOSSIP_DATA"

@@ -10,7 +10,7 @@ import sys
 import time
 from collections.abc import Callable, Iterable, Mapping
 from datetime import datetime
-from functools import partial
+from functools import partial, wraps
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -23,7 +23,7 @@ from ringgossip.cli.output import note, print_json, say
 from ringgossip.errors import RinggossipError, UsageError, only_error
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable
+    from collections.abc import AsyncIterator
 
     import trio
 
@@ -127,8 +127,14 @@ class ServiceManager:
 # --- the options of `peer`, `join` and `start` ------------------------------------------------
 
 
-def peer_options(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Add `--share`, `--mirror`, `--deliver`, `--json`, `--verbose` and `--log`."""
+def peer_options(command: Callable[..., int]) -> Callable[..., int]:
+    """Add the options of every peer. The command receives those that set keys of node.yaml as `flags`."""
+
+    @wraps(command)
+    def function(share: Iterable[str], deliver: Iterable[str], mirror: Iterable[str], **options: Any) -> int:
+        addresses = {key: options.pop(key) for key in last_run.ADDRESS_FLAGS}
+        return command(flags=folder_flags(share, deliver, mirror) | addresses, **options)
+
     folders: dict[str, Any] = {"multiple": True, "metavar": "KIND=DIR"}
     for option in (
         log_option,
@@ -139,6 +145,17 @@ def peer_options(function: Callable[..., Any]) -> Callable[..., Any]:
             "--json", "as_json", is_flag=True, help="Print every event as one JSON object on its own line."
         ),
         click.option(
+            "--status", metavar="HOST:PORT", help="Serve the cluster page, such as on 127.0.0.1:8790."
+        ),
+        click.option(
+            "--advertise",
+            metavar="HOST:PORT,...",
+            help="How other machines reach this one. [default: the address of its default route]",
+        ),
+        click.option(
+            "--listen", metavar="HOST:PORT", help="The address to listen on. [default: 0.0.0.0:7946]"
+        ),
+        click.option(
             "--deliver", **folders, help="Put the cluster's files of this kind into DIR; repeatable."
         ),
         click.option(
@@ -146,7 +163,7 @@ def peer_options(function: Callable[..., Any]) -> Callable[..., Any]:
         ),
         click.option("--share", **folders, help=f"Publish the files in DIR; repeatable. {KINDS_HELP}"),
     ):
-        function = option(function)
+        option(function)
     return function
 
 
@@ -203,9 +220,7 @@ def check_shares(config: "PeerConfig", shares: "Iterable[ShareFolder]") -> None:
 @beside_options
 def peer_command(
     config_path: Path | None,
-    share: tuple[str, ...],
-    mirror: tuple[str, ...],
-    deliver: tuple[str, ...],
+    flags: dict[str, Any],
     as_json: bool,
     verbose: bool,
     log_format: str,
@@ -221,7 +236,7 @@ def peer_command(
     from ringgossip.node.joining import Joining
 
     joining = Joining(token_in_environment(), config_path, starts=True, **beside)
-    return run(joining, Journal(log_format), as_json, verbose, folder_flags(share, deliver, mirror))
+    return run(joining, Journal(log_format), as_json, verbose, flags)
 
 
 def run(
@@ -230,16 +245,16 @@ def run(
     as_json: bool = False,
     verbose: bool = False,
     flags: Mapping[str, Any] = {},
-    companion: "Callable[..., Awaitable[None]] | None" = None,
+    on_open: "Callable[[Peer], None]" = lambda _: None,
 ) -> int:
     """Run a peer until it is signalled to stop. `flags` are passed to `load_config`.
 
-    `companion` is a trio task that gets the peer; the peer is announced as ready once it has started.
+    `on_open` is called once, before the peer is announced as ready.
     """
     import trio
 
     from ringgossip.config import load_config
-    from ringgossip.config.loading import load_config_apart
+    from ringgossip.config.loading import EARLIER_RUN, load_config_apart
 
     journal.hear_library()
     started = False
@@ -262,15 +277,21 @@ def run(
 
     context = click.get_current_context()
 
-    def opened(config: "PeerConfig") -> None:
+    def opened(peer: "Peer") -> None:
+        config = peer.config
         if dropped := " ".join(last_run.dropped_flags(config)):
             text = f"the previous run had {dropped}, and flags are not remembered"
             journal.tell(f"{text}: to keep using these folders, restart with them", "warning")
-        words = last_run.command_of(str(context.command.name), context.params, flags, config.data)
-        last_run.record(config.data, words)
+        given = dict(context.params)
+        if config.origin("advertise") == EARLIER_RUN:
+            given["advertise"] = ",".join(map(str, config.advertise))
+        last_run.record(
+            config.data, last_run.command_of(str(context.command.name), given, flags, config.data)
+        )
+        on_open(peer)
 
     try:
-        trio.run(_PeerRunner(load_now, opened, joining, journal, as_json, verbose, companion).run)
+        trio.run(_PeerRunner(load_now, opened, joining, journal, as_json, verbose).run)
     except (RinggossipError, BaseExceptionGroup) as group:
         error = only_error(group)
         if not journal.as_json or not isinstance(error, RinggossipError):
@@ -293,12 +314,11 @@ class _PeerRunner:
     def __init__(
         self,
         load: "Callable[[], PeerConfig]",
-        opened: "Callable[[PeerConfig], None]",
+        opened: "Callable[[Peer], None]",
         joining: "Joining",
         journal: Journal,
         as_json: bool,
         verbose: bool,
-        companion: "Callable[..., Awaitable[None]] | None",
     ) -> None:
         """`opened` is called once, when the peer holds its data folder."""
         import trio
@@ -311,7 +331,6 @@ class _PeerRunner:
         self._manager = ServiceManager()
         self._as_json = as_json
         self._verbose = verbose
-        self._companion = companion
         self._hangups: AsyncIterator[int]
         self._stop_requested = trio.Event()
         self._events_written = trio.Event()
@@ -360,11 +379,9 @@ class _PeerRunner:
         tune_for_peer()
         async with open_peer(self._config, embedded=False) as peer, peer.listen(opening=True) as events:
             if not self._ready:
-                self._opened(self._config)
+                self._opened(peer)
             self._ready = True
             async with trio.open_nursery() as nursery:
-                if self._companion is not None:
-                    await nursery.start(self._companion, peer)
                 self._announce(peer)
                 nursery.start_soon(self._write_events, events)
                 nursery.start_soon(self._reload, peer)
@@ -458,14 +475,14 @@ class _PeerRunner:
     help="Where replicas and this machine's key are stored. "
     "[default: /var/lib/ringgossip; if not run by root, ~/.local/share/ringgossip]",
 )
+@click.option("--move", is_flag=True, help="Leave this machine's cluster if the token is of another one.")
 @peer_options
 def join_command(
     token: str,
     config_path: Path | None,
     data: str | None,
-    share: tuple[str, ...],
-    mirror: tuple[str, ...],
-    deliver: tuple[str, ...],
+    move: bool,
+    flags: dict[str, Any],
     as_json: bool,
     verbose: bool,
     log_format: str,
@@ -477,5 +494,7 @@ def join_command(
     """
     from ringgossip.node.joining import Joining
 
-    joining = Joining(read_input().decode("ascii", "replace") if token == "-" else token, config_path, data)
-    return run(joining, Journal(log_format), as_json, verbose, folder_flags(share, deliver, mirror))
+    token = read_input().decode("ascii", "replace") if token == "-" else token
+    joining = Joining(token, config_path, data)
+    joining.moves = move
+    return run(joining, Journal(log_format), as_json, verbose, flags)

@@ -1,4 +1,4 @@
-"""The command `start`: `init`, `enroll`, `token`, `extend` and `peer` in one, with no file to write.
+"""The command `start`: `init`, `enroll`, `token` and `peer` in one, with no file to write.
 
 Everything is stored in the data folder: `authority/`, `credentials/` and `join.token`. Each appears whole or
 not at all, and a run creates what an interrupted one left out.
@@ -13,32 +13,27 @@ import socket
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
-import trio
 
-from ringgossip._base.locations import AUTHORITY, CREDENTIALS, JOIN_TOKEN, default_data
-from ringgossip._base.text import utc_text
+from ringgossip._base.locations import AUTHORITY, CREDENTIALS, JOIN_TOKEN
 from ringgossip.cli.authority import reads_option, rights_phrase, write_token
-from ringgossip.cli.options import config_option, read_input
+from ringgossip.cli.options import config_option
 from ringgossip.cli.output import say
-from ringgossip.cli.peer import Journal, check_shares, folder_flags, peer_options, run, try_write
+from ringgossip.cli.peer import Journal, check_shares, peer_options, run, try_write
 from ringgossip.config import PeerConfig
 from ringgossip.config.environment import existing_config
 from ringgossip.config.loading import load_config_apart
-from ringgossip.errors import RinggossipError, UsageError
+from ringgossip.errors import UsageError
 from ringgossip.identity import Address, check_node_name
 from ringgossip.identity.authority import (
     AUTHORITY_KEY,
-    DAY,
     NODE_CERTIFICATE,
     create_cluster,
     enroll,
-    extend_token,
     issued_tokens,
 )
 from ringgossip.identity.certificate import (
@@ -51,17 +46,14 @@ from ringgossip.identity.certificate import (
 )
 from ringgossip.identity.credentials import Credentials
 from ringgossip.identity.files import sync_folder
-from ringgossip.identity.tokens import DEFAULT_RIGHTS, Token, alone, make_token, read_token
+from ringgossip.identity.tokens import DEFAULT_RIGHTS, Token, alone, make_token, read_token, token_text
 from ringgossip.kinds import normalise_kind
-from ringgossip.node.joining import Joining
+from ringgossip.node.joining import NO_CREDENTIALS, Joining, draft_config
 from ringgossip.node.settings import own_addresses
+from ringgossip.node.token_keeper import VALIDITY
 
 if TYPE_CHECKING:
     from ringgossip.node.peer import Peer
-
-_VALIDITY = 30 * DAY  # The other machines stay members for this long while this one is off.
-_CHECK_INTERVAL = 3600.0
-_NO_CREDENTIALS = Path("/")  # stands for `credentials:` until the data folder is known
 
 
 @click.command("start")
@@ -71,12 +63,6 @@ _NO_CREDENTIALS = Path("/")  # stands for `credentials:` until the data folder i
     metavar="DIR",
     help="Where replicas, the authority and join.token are stored. "
     "[default: /var/lib/ringgossip; if not run by root, ~/.local/share/ringgossip]",
-)
-@click.option("--listen", metavar="HOST:PORT", help="The address to listen on. [default: 0.0.0.0:7946]")
-@click.option(
-    "--advertise",
-    metavar="HOST:PORT,...",
-    help="How other machines reach this one. [default: the address of its default route]",
 )
 @click.option(
     "--may",
@@ -89,13 +75,9 @@ _NO_CREDENTIALS = Path("/")  # stands for `credentials:` until the data folder i
 def start_command(
     config_path: Path | None,
     data: str | None,
-    listen: str | None,
-    advertise: str | None,
     may: tuple[str, ...],
     reads: tuple[str, ...],
-    share: tuple[str, ...],
-    mirror: tuple[str, ...],
-    deliver: tuple[str, ...],
+    flags: dict[str, Any],
     as_json: bool,
     verbose: bool,
     log_format: str,
@@ -103,31 +85,24 @@ def start_command(
     """Create a cluster on this machine, and run its first peer until SIGTERM or Ctrl-C.
 
     The first run writes join.token into the data folder, and prints what to run on the other machines. Later
-    runs continue the same cluster, and keep that token valid. Flags are not remembered. --may and --reads are
-    the rights of the machines that join, and are fixed in the token.
+    runs continue the same cluster, and any peer on that folder keeps the token valid. Of the flags, only
+    --advertise is remembered. --may and --reads are the rights of the machines that join, and are fixed in
+    the token.
     """
     rights = {
         name: read_rights(given, f"--{name}") for name, given in (("may", may), ("reads", reads)) if given
     }
-    addresses = {"listen": listen, "advertise": advertise}
-    flags = folder_flags(share, deliver, mirror)
-    flags |= {key: text for key, text in addresses.items() if text is not None}
-    path = existing_config(config_path)
-    defaults = {
-        "cluster": f"cluster-{secrets.token_hex(2)}",
-        "node": _node_name(),
-        "data": str(default_data()),
-        "credentials": str(_NO_CREDENTIALS),
-    }
-    draft = load_config_apart(path, data=data, token=defaults, flags=flags)
+    path, read = existing_config(config_path), partial(load_config_apart, flags=flags)
+    draft = draft_config(read, path, data, cluster=f"cluster-{secrets.token_hex(2)}", node=_node_name())
     check_shares(draft, draft.share)
     ours = _create_what_is_missing(draft, path)
     journal = Journal(log_format)
-    keeper = _TokenKeeper(draft.data, ours, rights, journal, quiet=as_json)
-    keeper.check_rights()
-    keeper.mirrored = {"--deliver": share + mirror, "--share": deliver}
+    invitation = _Invitation(draft.data, ours, rights, journal, quiet=as_json)
+    invitation.check_rights()
+    given = click.get_current_context().params
+    invitation.mirrored = {"--deliver": given["share"] + given["mirror"], "--share": given["deliver"]}
     joining = Joining("", path, str(draft.data), node=ours.name, credentials=str(draft.data / CREDENTIALS))
-    return run(joining, journal, as_json, verbose, flags | {"cluster": ours.cluster}, keeper.run)
+    return run(joining, journal, as_json, verbose, flags | {"cluster": ours.cluster}, invitation.write)
 
 
 def _node_name() -> str:
@@ -146,7 +121,7 @@ def _create_what_is_missing(draft: PeerConfig, path: Path | None) -> NodeCertifi
     data = draft.data
     authority, credentials = data / AUTHORITY, data / CREDENTIALS
     instead = "run `ringgossip peer` to continue it, or start a new cluster"
-    configured = draft.credentials not in (_NO_CREDENTIALS, credentials)
+    configured = draft.credentials not in (NO_CREDENTIALS, credentials)
     if configured or (path is not None and (path.parent / NODE_CERTIFICATE).exists()):
         where = draft.credentials if configured else path
         raise UsageError(f"{where} belongs to an enrolled node: {instead} without this configuration")
@@ -184,8 +159,8 @@ def _create(folder: Path, fill: Callable[[Path], object]) -> None:
 # --- the token --------------------------------------------------------------------------------
 
 
-class _TokenKeeper:
-    """Writes join.token once the peer's address is known, says how to use it, and keeps it valid."""
+class _Invitation:
+    """Writes join.token once the peer's address is known, and says how to use it."""
 
     def __init__(
         self, data: Path, ours: NodeCertificate, rights: Mapping[str, Rights], journal: Journal, quiet: bool
@@ -195,12 +170,13 @@ class _TokenKeeper:
         self._ours, self._rights, self._journal = ours, rights, journal
         self._say = journal.tell if quiet else partial(try_write, say)
         self._token: Token | None = None
-        self._warned = ""
         self.mirrored: Mapping[str, tuple[str, ...]] = {}  # the flags to suggest for the other machines
 
     def check_rights(self) -> None:
         """Raise `UsageError` if the user gave other rights than the token has."""
-        self._read()
+        with suppress(UsageError):  # The peer reports a file without a token of this cluster.
+            token = read_token(token_text(self._file))
+            self._token = token if token.authority.verify(self._ours) is None else None
         for name, given in self._rights.items():
             if self._token is not None and _as_set(given) != _as_set(has := getattr(self._token.grant, name)):
                 raise UsageError(
@@ -208,49 +184,24 @@ class _TokenKeeper:
                     f"--{name}, or delete that file, start again, and give every machine the new token"
                 )
 
-    async def run(self, peer: "Peer", task_status: trio.TaskStatus[None]) -> None:
-        """Report as started once the token is written; then extend it for as long as the peer runs."""
+    def write(self, peer: "Peer") -> None:
+        """Write the token unless it exists, and print the command for the other machines."""
         addresses = peer.config.advertise or own_addresses(peer.address)
         self._say(f"{peer.name} of {self._ours.cluster} is at {', '.join(map(str, addresses))}.")
-        self._write(tuple(map(str, addresses)))
-        self._extend(peer)
+        if not self._file.exists():
+            self._make_token(tuple(map(str, addresses)))
         if self._token is not None and peer.orders().allow(self._token.grant, time.time()):
             self._explain(self._token, addresses[0], is_guess=not peer.config.advertise)
-        task_status.started()
-        while True:
-            await trio.sleep(_CHECK_INTERVAL)
-            self._read()
-            self._extend(peer)
 
-    def _read(self) -> None:
-        """Take the token in the file, which the user may have replaced; keep ours if the file is gone."""
-        if not self._file.exists():
-            return
-        try:
-            token = read_token(read_input(self._file).decode("ascii", "replace"))
-        except UsageError:
-            token = None
-        if token is None or token.authority.verify(self._ours) is not None:
-            self._warn(f"{self._file} has no token of this cluster: restore it, or delete it and start again")
-        else:
-            self._token = token
-
-    def _write(self, seeds: tuple[str, ...]) -> None:
-        if self._token is not None and not set(seeds) <= set(self._token.seeds):
-            # Seeds are not signed, so this stays the same token.
-            self._token = replace(self._token, seeds=seeds)
-            write_token(self._file, self._token.text())
-            self._say("This address is new: copy the token again to the machines that cannot find this one.")
-        if self._file.exists():
-            return
-        if not self._has_authority():
+    def _make_token(self, seeds: tuple[str, ...]) -> None:
+        if not (self._authority / AUTHORITY_KEY).is_file():
             self._warn(
                 f"there is no {self._file}: make a token with `ringgossip token` where the authority is"
             )
             return
         is_replacement = bool(issued_tokens(self._authority))
         rights: dict[str, Any] = {"may": DEFAULT_RIGHTS, **self._rights}
-        self._token = make_token(self._authority, validity=_VALIDITY, seeds=seeds, **rights)
+        self._token = make_token(self._authority, validity=VALIDITY, seeds=seeds, **rights)
         write_token(self._file, self._token.text())
         if is_replacement:
             self._warn(
@@ -260,8 +211,7 @@ class _TokenKeeper:
             return
         self._say(
             f"The cluster's authority, which admits machines, is on this one: {self._authority}\n"
-            "Back it up. To keep it off this machine, move that folder away; then run `ringgossip extend`\n"
-            "from there at least every 30 days (`ringgossip help starting`)."
+            f"Back it up, with {CREDENTIALS}/ and {JOIN_TOKEN} beside it: `ringgossip help recovery`."
         )
 
     def _explain(self, token: Token, address: Address, is_guess: bool) -> None:
@@ -298,35 +248,8 @@ class _TokenKeeper:
                     f"If the other machines cannot reach {address}, start again with --advertise HOST:PORT."
                 )
 
-    def _extend(self, peer: "Peer") -> None:
-        """Move the token's end, at most once a day."""
-        if self._token is None:
-            return
-        orders, name = peer.orders(), self._token.grant.token
-        end = orders.end_of(self._token.grant)
-        if orders.is_revoked(name):
-            self._warn(
-                f"{name} in {self._file} was revoked: for a new token, delete that file and start again"
-            )
-        elif not self._has_authority():
-            self._warn(
-                f"{name} ends at {utc_text(end)}, and the authority is not here: extend it in time with "
-                f"`ringgossip extend AUTHORITY {name} --expires 30d`",
-                "info",
-            )
-        elif end < time.time() + _VALIDITY - DAY:
-            try:
-                peer.extend(extend_token(self._authority, name, _VALIDITY).packed)
-            except (RinggossipError, OSError) as error:
-                self._warn(f"{name} ends at {utc_text(end)}, and cannot be extended: {error}")
-
-    def _has_authority(self) -> bool:
-        return (self._authority / AUTHORITY_KEY).is_file()
-
-    def _warn(self, text: str, level: str = "warning") -> None:
-        if text != self._warned:
-            self._warned = text
-            self._journal.tell(text, level)
+    def _warn(self, text: str) -> None:
+        self._journal.tell(text, "warning")
 
 
 def _as_set(rights: Rights) -> frozenset[str] | None:

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from ringgossip._base.locations import used_data
 from ringgossip.config.model import Key, keys_of
 from ringgossip.config.proxy import is_socks
 from ringgossip.config.settings import PeerConfig
@@ -19,17 +20,50 @@ from ringgossip.identity import Address
 USUAL_CREDENTIALS = Path("/etc/ringgossip")
 
 
-def existing_config(path: Path | None) -> Path | None:
-    """Return `path`, or by default the working directory's node.yaml if it exists, else None.
+def existing_config(path: Path | None = None) -> Path | None:
+    """Return `path`, else the file in RINGGOSSIP_CONFIG, else node.yaml here if it exists.
 
-    Raises `UsageError` if `path` was given and does not exist.
+    Raises `UsageError` if a file was named and does not exist.
     """
-    if path is None:
+    if (path := path or _path_in("RINGGOSSIP_CONFIG")) is None:
         here = Path("node.yaml")
         return here if here.exists() else None
     if not path.exists():
         raise UsageError(f"there is no file {path}: write it, or name the right one with --config FILE")
     return path
+
+
+def configured_data(config: Path | None = None) -> Path | None:
+    """Return `data:` of `existing_config(config)`.
+
+    Other keys are not validated: clients must reach the peer while its file is being edited.
+    """
+    if (path := existing_config(config)) is None:
+        return None
+    from ringgossip.config.yaml_nodes import read_document
+
+    return folder_named_in(path, read_document(path).value, "data")
+
+
+def folder_named_in(path: Path, keys: object, key: str) -> Path | None:
+    """Return the folder that `key` names among the unvalidated keys of the file `path`."""
+    if not isinstance(keys, dict) or not isinstance(keys.get(key), str):
+        return None
+    return Path(path.absolute().parent, os.path.expanduser(os.path.expandvars(keys[key])))  # noqa: PTH111
+
+
+def local_data(config: Path | None = None) -> Path | None:
+    """Return the data folder in which commands and programs look for the local peer.
+
+    That is the one in `config`, in RINGGOSSIP_DATA, in the default file, or the default one if it is in use.
+    """
+    named = _path_in("RINGGOSSIP_DATA")
+    found = (configured_data(config) or named) if config else (named or configured_data())
+    return found or used_data()
+
+
+def _path_in(variable: str) -> Path | None:
+    return Path(text) if (text := os.environ.get(variable, "").strip()) else None
 
 
 # --- rented containers ------------------------------------------------------------------------

@@ -13,11 +13,12 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from ringgossip._base.locations import default_data
+from ringgossip._base.locations import CREDENTIALS, JOIN_TOKEN, default_data, last_flag
 from ringgossip.config.environment import (
     TOKEN_VARIABLE,
     USUAL_CREDENTIALS,
     FromEnvironment,
+    folder_named_in,
     from_environment,
     provider_here,
     public_address,
@@ -28,13 +29,14 @@ from ringgossip.config.environment import (
 from ringgossip.config.hints import braces, empty_matches
 from ringgossip.config.model import IS_MISSING, Invalid, KeyPath, Mistake, block, dotted, leaves
 from ringgossip.config.settings import DeliverRule, PeerConfig, ShareFolder
-from ringgossip.errors import ConfigError, PeerMisbehaved
+from ringgossip.errors import ConfigError
 
 if TYPE_CHECKING:
     from ringgossip.config.yaml_nodes import Document
 
-# Required keys, which have no default.
+# Keys that are required unless credentials are found.
 _REQUIRED = ("cluster", "node", "data", "credentials")
+EARLIER_RUN = "an earlier run"  # the source of a remembered `--advertise`
 
 
 def load_config(
@@ -53,8 +55,8 @@ def load_config(
     `data` and `credentials`. If `path` is None, only the environment is read. `environment` defaults to
     `os.environ`.
 
-    Precedence, highest first: the keyword arguments, the file, the environment, and `token` (the settings
-    from a join token, formatted like environment variables). `flags` are further keys from the command
+    Precedence, highest first: the keyword arguments, the file, the environment, `token` (defaults, formatted
+    like environment variables), and what the credentials say. `flags` are further keys from the command
     line; its `share` and `deliver` are added to the configured ones, unless those have the kind and folder.
 
     Raises `ConfigError` with one line per problem. A variable that looks misspelt is reported in `notices`.
@@ -71,16 +73,13 @@ def load_config(
     said = {key: str(value) for key, value in given.items() if value}
     for key in said:
         from_env.pop(key, None)
-    usual: dict[str, str] = {}
-    if path is None:
-        usual = _complete(said, from_env)
-        _require(said.keys() | from_env.keys())
-        path, document = Path("node.yaml"), Document()
-    else:
-        path = Path(path)
-        document = read_document(path)
+    file = None if path is None else Path(path)
+    document = Document() if file is None else read_document(file)
     load = _load_hosts if is_hosts_file(document.value) else _load_node
-    settings = load(path, document, said, from_env)
+    usual = _complete(file, document.value, said, from_env) if load is _load_node else {}
+    if file is None:
+        _require(said.keys() | from_env.keys())
+    settings = load(file or Path("node.yaml"), document, said, from_env)
     settings = replace(
         settings,
         **{key: _with_flags(getattr(settings, key), entries) for key, entries in added.items()},  # type: ignore[arg-type]
@@ -117,32 +116,47 @@ def _apply_no_proxy(settings: PeerConfig, environment: Mapping[str, str]) -> Pee
     return replace(settings, proxy=replace(settings.proxy, bypass=tuple(entries)))
 
 
-def _complete(said: Mapping[str, str], from_env: dict[str, FromEnvironment]) -> dict[str, str]:
-    """Without a file, take the cluster and node names from the certificate and use the default folders.
+def _complete(
+    path: Path | None, keys: object, said: Mapping[str, str], from_env: dict[str, FromEnvironment]
+) -> dict[str, str]:
+    """Add to `from_env` the unset keys that the credentials and the data folder know; return their sources.
 
-    Returns the source of each added key.
+    `keys` is the content of the file `path`. Unless a key names the credentials, they are beside the file
+    (without a file, in the usual folder), or else in the data folder.
     """
-    from ringgossip.identity.authority import NODE_CERTIFICATE
-    from ringgossip.identity.certificate import NodeCertificate
-    from ringgossip.identity.files import first_pem
+    written = {key for key, value in keys.items() if value is not None} if isinstance(keys, dict) else set()
 
-    found: dict[str, tuple[str, str]] = {}
-    folder: Path | str | None = said.get("credentials") or (
-        from_env["credentials"].text if "credentials" in from_env else None
-    )
-    # If the default credentials folder has a node.yaml, do not guess: that file should be used.
-    if folder is None and not (USUAL_CREDENTIALS / "node.yaml").exists():
-        folder = USUAL_CREDENTIALS
-        found["credentials"] = (str(folder), "default")
-    try:
-        pem = (Path(folder or os.devnull).expanduser() / NODE_CERTIFICATE).read_bytes()
-        certificate = NodeCertificate.parse(first_pem(pem))
-    except (OSError, ValueError, PeerMisbehaved):
+    def folder_of(key: str) -> Path | None:
+        if path is not None and key in written and key not in said:
+            return folder_named_in(path, keys, key)
+        text = said.get(key) or (key in from_env and from_env[key].text)
+        return folder_named_in(Path("node.yaml"), {key: text}, key)
+
+    data, usual = folder_of("data") or default_data(), USUAL_CREDENTIALS if path is None else path.parent
+    # If the usual folder has a node.yaml, do not guess: that file should be used.
+    is_enrolled = os.path.exists(usual / "node.crt") and (path or not (usual / "node.yaml").exists())  # noqa: PTH110
+    folder = folder_of("credentials") or (usual if is_enrolled else data / CREDENTIALS)
+    is_in_data = folder == data / CREDENTIALS
+    if not is_in_data and written >= {"cluster", "node", "data"}:
+        return {}  # Nothing is missing, which saves the import of `cryptography`.
+    from ringgossip.identity.tokens import joined_before
+
+    if (node := joined_before(folder, or_enrolled=True)) is None:
         return {}  # A missing or invalid certificate is reported later, when it is needed.
-    found["cluster"] = (certificate.cluster, "the certificate")
-    found["node"] = (certificate.name, "the certificate")
-    found["data"] = (str(default_data()), "default")
-    added = {key: text for key, text in found.items() if key not in said and key not in from_env}
+    if is_in_data:
+        from_env.pop("node", None)  # RINGRIFT_NODE_ID may be set for other programs.
+    found = {
+        "cluster": (node.cluster, "the certificate"),
+        "node": (node.name, "the certificate"),
+        "data": (str(data), "default"),
+        "credentials": (str(folder), "default"),
+        "seeds": (",".join(node.seeds), f"environment {TOKEN_VARIABLE}"),
+        "ephemeral": ("1" * node.ephemeral, f"environment {TOKEN_VARIABLE}"),
+    }
+    if is_in_data and (data / JOIN_TOKEN).exists():  # The other machines rely on this address.
+        found["advertise"] = (last_flag(data, "--advertise"), EARLIER_RUN)
+    given = {*written, *said, *from_env}
+    added = {key: entry for key, entry in found.items() if entry[0] and key not in given}
     for key, (text, origin) in added.items():
         from_env[key] = FromEnvironment(key, origin, text)
     return {key: origin for key, (_, origin) in added.items()}

@@ -26,7 +26,7 @@ from ringgossip._base.scheduling import tune_for_peer
 from ringgossip.api.connection import Connection, lock_holder
 from ringgossip.config import PeerConfig, load_config
 from ringgossip.config.loading import load_config_apart
-from ringgossip.errors import ConfigError, OperationFailed, PeerGone, RinggossipError
+from ringgossip.errors import OperationFailed, PeerGone, RinggossipError
 from ringgossip.node.joining import Joining
 from ringgossip.service.attachments import Attachments
 from ringgossip.service.host import open_peer
@@ -85,12 +85,8 @@ def _settings(
     if order["settings"]:
         return pickle.loads(b64decode(order["settings"])), None
     joining = Joining(order["token"], Path(order["config"]) if order["config"] else None)
-    if begun is not None:
-        # If the early load failed, load again below with the credentials of an earlier token join, if any.
-        with contextlib.suppress(ConfigError):
-            return begun(), joining
     # Loading in a forked child is safe only in our own process, which has no threads yet.
-    return joining.load(load_config_apart if own_process else load_config), joining
+    return joining.load(load_config_apart if own_process else load_config, begun), joining
 
 
 def _opened(settings: PeerConfig, joined: bool) -> Mapping[str, Any]:

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import ringgossip
-from ringgossip._base.locations import local_data
+from ringgossip._base.locations import used_data
 from ringgossip.api.client import Client
 from ringgossip.api.connection import SILENCE
 from ringgossip.api.verbs import VERBS
@@ -27,7 +27,7 @@ class LocalPeer:
 
     def __init__(self, data: str | os.PathLike[str] | None, config: str | os.PathLike[str] | None) -> None:
         self._given = data
-        self._data = data if data is not None else local_data()
+        self._data = data or os.environ.get("RINGGOSSIP_DATA", "").strip() or used_data()
         self._config = config if config is not None else os.environ.get("RINGGOSSIP_CONFIG")
         self.overrides: dict[str, Any] = {}  # keys of the configuration, for a peer that we start
         self._lock = threading.Lock()

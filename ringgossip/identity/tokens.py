@@ -72,6 +72,7 @@ DEFAULT_VALIDITY = 7 * DAY  # Pass a longer validity for an autoscaler image tha
 _PREFIX = "ringgossip1_"
 _ANY_VERSION_PREFIX = re.compile(r"ringgossip\d+_")
 _HEAD_BYTES = 6
+_MAX_FILE_BYTES = 1 << 16
 # Max size of a token's encoded rights. They must fit in a node certificate, which is limited to 1024 bytes.
 _MAX_RIGHTS_BYTES = 110
 _EXTENSION_BYTES = 30  # what the extension for read rights takes of that, besides its content
@@ -141,6 +142,15 @@ def make_token(
 def is_token(text: str) -> bool:
     """Return whether `text` starts like a token of any version. It may still be invalid."""
     return _ANY_VERSION_PREFIX.match(text) is not None
+
+
+def token_text(file: Path) -> str:
+    """Return the contents of a token's file. Raises `UsageError`."""
+    try:
+        with file.open("rb") as opened:
+            return opened.read(_MAX_FILE_BYTES).decode("ascii", errors="replace")
+    except OSError as error:
+        raise UsageError(f"{file} cannot be read ({error.strerror}): it must hold a token") from None
 
 
 def read_token(text: str) -> Token:
@@ -372,6 +382,7 @@ def _held(folder: Path) -> _Held:
 def _refuse_foreign(last: NodeCertificate, token: Token, key: Ed25519PrivateKey, folder: Path) -> None:
     elsewhere = "give another folder with --data DIR"
     if last.cluster != token.authority.cluster or token.authority.verify(last) is not None:
+        elsewhere += ", or leave that cluster with `ringgossip join --move`" if last.grant else ""
         raise CredentialsError(
             f"{folder} belongs to node {last.name} of another cluster, {last.cluster}: {elsewhere}"
         )

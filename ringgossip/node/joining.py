@@ -8,18 +8,20 @@ happens to that file affects a node that has joined.
 """
 
 import contextlib
+import fcntl
 import os
+import shutil
 import sqlite3
 import time
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 from ringgossip._base.locations import CREDENTIALS, default_data
 from ringgossip._base.log import log
-from ringgossip.config import DEFAULT_PORT, PeerConfig
-from ringgossip.config.environment import TOKEN_VARIABLE, existing_config, from_environment
-from ringgossip.errors import ConfigError, OperationFailed, PeerMisbehaved, RinggossipError, UsageError
-from ringgossip.identity import Address
+from ringgossip.config import PeerConfig
+from ringgossip.config.environment import TOKEN_VARIABLE, existing_config
+from ringgossip.errors import OperationFailed, PeerMisbehaved, RinggossipError, UsageError
 from ringgossip.identity.certificate import NodeCertificate
 from ringgossip.identity.tokens import (
     Joined,
@@ -29,13 +31,27 @@ from ringgossip.identity.tokens import (
     join,
     joined_before,
     read_token,
+    token_text,
     why_expired,
 )
 from ringgossip.net.ports import open_ports
 
 TOKEN_FILE_INTERVAL = 2.0  # seconds between reads of an `@FILE`
 
-_MAX_TOKEN_BYTES = 1 << 16
+NO_CREDENTIALS = Path("/")  # stands for `credentials:` in a draft
+# What a data folder holds of one cluster. The credentials are last: they show that a move is unfinished.
+_OF_THE_CLUSTER = (
+    "replicas partial published snapshots sidecars delivered bucket https gossip.keys index.db* credentials"
+)
+
+
+def draft_config(
+    read: Callable[..., PeerConfig], path: Path | None, data: str | None, **names: str
+) -> PeerConfig:
+    """Load the configuration of a node that may have no credentials yet. `names` are further defaults."""
+    return read(
+        path, data=data, token={"data": str(default_data()), "credentials": str(NO_CREDENTIALS), **names}
+    )
 
 
 class Joining:
@@ -65,29 +81,36 @@ class Joining:
         self._data = data
         self._starts = starts
         self._beside = beside
-        self._listen: str | None = None
+        self.moves = False  # whether a token of another cluster is accepted at startup
+        self._needs_other_port: bool | None = None
 
-    def load(self, read: Callable[..., PeerConfig]) -> PeerConfig:
-        """Load the configuration with `read`. With a token, first create credentials if they are missing."""
+    def load(
+        self, read: Callable[..., PeerConfig], begun: Callable[[], PeerConfig] | None = None
+    ) -> PeerConfig:
+        """Load the configuration with `read`. With a token, first create credentials if they are missing.
+
+        `begun` returns the result of a `read` that has already started.
+        """
         path = existing_config(self._path)
-        if self._token is not None or self._file is not None:
-            self._running = self._running or self._join(self._data_folder(path, read))
-            return self._read(path, read, *self._running)
-        try:
-            return read(path, data=self._data, **self._beside)
-        except ConfigError:
-            before = None
-            with contextlib.suppress(ConfigError, UsageError):
-                data = self._data_folder(path, read)
-                before = joined_before(data / CREDENTIALS, or_enrolled=True)  # enrolled by `start`
-            if before is None:
-                raise
-        return self._read(path, read, data, before)
+        if self._token is None and self._file is None:
+            load = partial(read, path, data=self._data, **self._beside)
+        else:
+            data, node = self._running = self._running or self._join(self._data_folder(path, read))
+            load = partial(read, path, node=node.name, data=str(data), credentials=str(data / CREDENTIALS))
+        config = (begun or load)()
+        if self._needs_other_port is None:
+            self._needs_other_port = self._starts and _is_default_port_taken(config)
+        return load(token={"listen": "0.0.0.0:0"}) if self._needs_other_port else config
 
     def _join(self, data: Path) -> tuple[Path, Joined]:
         """Join at startup. A node that has joined before needs nothing from its token file."""
+        text = ""
+        if self.moves and (before := joined_before(data / CREDENTIALS)):
+            text = "" if self._file is None else token_text(self._file)
+            if (self._token or read_token(text)).authority.verify(before.certificate) is not None:
+                _leave_cluster(data, before.cluster)
         try:
-            text = "" if self._file is None else _contents(self._file)
+            text = text or ("" if self._file is None else token_text(self._file))  # A pipe is read only once.
             joined = self._take(text, data, lambda: _stored_orders(data, self._file is None))
         except RinggossipError as error:
             if self._file is None or (before := joined_before(data / CREDENTIALS)) is None:
@@ -135,7 +158,7 @@ class Joining:
         # The token is needed only once, so the file may be deleted, or have been a pipe.
         if self._file is None or not os.path.isfile(self._file):  # noqa: PTH113 (never raises)
             return None
-        text = _contents(self._file)
+        text = token_text(self._file)
         if self._running is None or not text.strip():
             return None
         token, (data, before), now = read_token(text), self._running, time.time()
@@ -155,41 +178,30 @@ class Joining:
 
         Raises `UsageError` if `path` configures an enrolled node.
         """
-        defaults = {"data": str(default_data()), "cluster": "unknown"}
-        if path is not None:
-            config = read(path, data=self._data, token=defaults | {"node": "unnamed", "credentials": "/"})
-            if config.origin("node").startswith(path.name):
-                raise UsageError(
-                    f"{path} is the configuration of {config.node}, and a token brings a name of its own: "
-                    f"remove `node:` there, or {TOKEN_VARIABLE} from the environment"
-                )
-            return Path(config.data)
-        around = from_environment(os.environ).get("data")
-        return Path(self._data or (defaults["data"] if around is None else around.text)).absolute()
+        if path is None:
+            named = self._data or os.environ.get("RINGGOSSIP_DATA", "").strip()
+            return Path(named or default_data()).expanduser().absolute()
+        config = draft_config(read, path, self._data, cluster="unknown", node="unnamed")
+        before = joined_before(config.data / CREDENTIALS)
+        if config.origin("node").startswith(path.name) and config.node != (before and before.name):
+            raise UsageError(
+                f"{path} is the configuration of {config.node}, and a token brings a name of its own: "
+                f"remove `node:` there, or {TOKEN_VARIABLE} from the environment"
+            )
+        return config.data
 
-    def _read(
-        self, path: Path | None, read: Callable[..., PeerConfig], data: Path, node: Joined
-    ) -> PeerConfig:
-        credentials = data / CREDENTIALS
-        # The defaults that a token supplies, formatted like environment values.
-        terms = {"cluster": node.cluster, "seeds": ",".join(node.seeds), "ephemeral": "1" * node.ephemeral}
-        defaults = {key: text for key, text in terms.items() if text}
-        if self._starts and node.certificate.grant and "listen" not in from_environment(os.environ):
-            # Probe the port under the startup lock, so that the probe cannot occupy the port just when an
-            # embedded peer binds it.
-            with alone(credentials):
-                defaults["listen"] = self._free_port()
-        return read(path, node=node.name, data=str(data), credentials=str(credentials), token=defaults)
 
-    def _free_port(self) -> str:
-        """Return the default listen address: the standard port, or port 0 if that one is in use."""
-        if self._listen is None:
-            self._listen = f"0.0.0.0:{DEFAULT_PORT}"
-            try:
-                open_ports(Address.parse(self._listen)).close()
-            except OperationFailed:
-                self._listen = "0.0.0.0:0"
-        return self._listen
+def _is_default_port_taken(config: PeerConfig) -> bool:
+    """Return whether this is a token node without `listen`, whose standard port is in use."""
+    if config.origin("listen") != "default" or joined_before(config.credentials) is None:
+        return False
+    # Probe under the startup lock, so as not to occupy the port just when an embedded peer binds it.
+    with alone(config.credentials):
+        try:
+            open_ports(config.listen).close()
+        except OperationFailed:
+            return True
+    return False
 
 
 class _PeerRuns(OperationFailed):
@@ -218,9 +230,19 @@ def _stored_orders(data: Path, may_be_unknown: bool) -> Orders:
     return Orders(revoked.__contains__, extension_orders(flags))
 
 
-def _contents(file: Path) -> str:
+def _leave_cluster(data: Path, cluster: str) -> None:
+    """Move the former cluster's state into a folder of its own. An interrupted call can be repeated."""
+    former = data / f"former.{cluster}.{int(time.time())}"
     try:
-        with file.open("rb") as opened:
-            return opened.read(_MAX_TOKEN_BYTES).decode("ascii", errors="replace")
+        with (data / "lock").open("a") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            former.mkdir(mode=0o700)
+            if (data / "delivered").exists():  # New ledgers take over the deliveries from there.
+                shutil.copytree(data / "delivered", data / "delivered.before", dirs_exist_ok=True)
+            for path in [path for pattern in _OF_THE_CLUSTER.split() for path in data.glob(pattern)]:
+                path.rename(former / path.name)
+    except BlockingIOError:
+        raise OperationFailed(f"a peer runs on {data}: stop it before you move this machine") from None
     except OSError as error:
-        raise UsageError(f"{file} cannot be read ({error.strerror}): it must hold a token") from None
+        raise OperationFailed(f"cannot move {error.filename} to {former}: {error.strerror}") from None
+    log.warning("left %s; its replicas are in %s, until you delete that folder", cluster, former)

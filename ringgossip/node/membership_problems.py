@@ -2,11 +2,13 @@
 
 from ringgossip._base.text import utc_text
 from ringgossip.identity import Address
+from ringgossip.identity.authority import DAY, EARLIER
 from ringgossip.identity.certificate import NodeCertificate
-from ringgossip.problems import Problem, problem
+from ringgossip.problems import WARNING, Problem, problem
 from ringgossip.protocol.peer import PeerCore
 
-TOKEN_WARNING = 86_400.0  # A token is reported for this many seconds before its end, and after it.
+_WARN_AHEAD = 7 * DAY  # A token that a peer keeps extending never comes this close to its end.
+TOKEN_WARNING = DAY  # The problem is an error for this long before a token's end, and after it.
 _CLOCK_SKEW = 60.0  # A node that was lost less than this long before its token's end was probably cut off.
 
 
@@ -17,7 +19,11 @@ def membership_problems(core: PeerCore, wall: float, now: float) -> list[Problem
     for certificate, died_at in core.query.token_nodes():
         end, died = certificate.not_after, died_at - now + wall
         affected = died > wall or (wall > end and died > end - _CLOCK_SKEW)
-        if certificate.grant is not None and affected and abs(end - wall) <= TOKEN_WARNING:
+        if certificate.grant is None or not affected:
+            continue
+        # A token that was made for a week or less would warn from its first minute.
+        is_short = end - (certificate.grant.not_before + EARLIER) <= _WARN_AHEAD
+        if -TOKEN_WARNING <= end - wall <= (TOKEN_WARNING if is_short else _WARN_AHEAD):
             in_use[certificate.grant.token] = end
     problems = [] if usurper is None else [address_taken(*usurper)]
     return problems + [
@@ -30,8 +36,9 @@ def token_ends(token: str, end: int, wall: float) -> Problem:
     state = f"ends at {utc_text(end)}, and its nodes will be cut off"
     if wall > end:
         state = f"ended at {utc_text(end)}, and its nodes are cut off"
-    remedy = f"run `ringgossip extend AUTHORITY {token} --expires 30d`"
-    return problem("token_ends", f"{token} {state}", remedy, about=token)
+    remedy = f"run `ringgossip extend AUTHORITY {token} --expires 30d`, or see `ringgossip help recovery`"
+    found = problem("token_ends", f"{token} {state}", remedy, about=token)
+    return found._replace(severity=WARNING) if end - wall > TOKEN_WARNING else found
 
 
 def rights_remedy(ours: NodeCertificate, needed: str) -> str:

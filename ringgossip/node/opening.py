@@ -36,6 +36,7 @@ from ringgossip.node.publisher import Publisher
 from ringgossip.node.settings import own_addresses
 from ringgossip.node.sharing.shares import Shares
 from ringgossip.node.termination import watch_termination
+from ringgossip.node.token_keeper import TokenKeeper
 from ringgossip.node.token_start import await_extension
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.core import Tell
@@ -155,6 +156,8 @@ async def _opened(
                 chores = Housekeeping(
                     settings, credentials.certificate, store, pools.chores, engine, engine.core.disk_changed
                 )
+                tokens = TokenKeeper(peer, credentials.certificate)
+                tokens.check()
                 notices = partial(
                     watch_termination,
                     settings.termination,
@@ -165,6 +168,7 @@ async def _opened(
                     ("watching published files", partial(watch_sources, engine)),
                     ("what opening found", reports.emit_startup_errors),
                     ("housekeeping", chores.run),
+                    ("extending tokens", tokens.run),
                     ("shared folders", shares.run),
                     ("delivering", deliveries.run),
                     ("collecting games", collector.run),

@@ -8,21 +8,20 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
-import trio
 from waiting import TIMEOUT, until, until_async
 
 from ringgossip.cli import last_run, main, start
 from ringgossip.cli.peer import Journal
 from ringgossip.client import Client
-from ringgossip.config import PeerConfig, load_config
+from ringgossip.config import load_config
 from ringgossip.identity import Address
 from ringgossip.identity.authority import DAY, create_cluster, enroll, retire
 from ringgossip.identity.credentials import Credentials
 from ringgossip.identity.tokens import Token, join, make_token, read_token
+from ringgossip.node import token_keeper
 from ringgossip.service.host import open_peer
 
 Captured = pytest.CaptureFixture[str]
@@ -124,7 +123,7 @@ def test_moved_authority_is_named_as_the_cause(capsys: Captured) -> None:
 def test_suggested_command_has_only_what_the_token_allows(capsys: Captured) -> None:
     create_cluster(Path("ours"), "ringrift")
     ours = Credentials.load(enroll(Path("ours"), "a")).certificate
-    keeper = start._TokenKeeper(Path(), ours, {}, Journal(), quiet=False)
+    keeper = start._Invitation(Path(), ours, {}, Journal(), quiet=False)
     keeper.mirrored = {"--deliver": ("models=m",), "--share": ("games=g",)}
     token = make_token(Path("ours"), seeds=("127.0.0.1:1",), may=(), reads=())
     keeper._explain(token, Address("127.0.0.1", 1), is_guess=False)
@@ -200,17 +199,22 @@ async def test_token_is_extended_while_it_is_valid_and_the_authority_is_here(
     assert main(START) == 0
     data = tmp_path / "a"
     ours = Credentials.load(data / "credentials").certificate
-    config = PeerConfig(cluster=ours.cluster, node=ours.name, data=data, credentials=data / "credentials")
-    monkeypatch.setattr(start, "_CHECK_INTERVAL", 0.01)
-    keeper = start._TokenKeeper(data, ours, {}, Journal(), quiet=True)
-    async with open_peer(replace(config, listen="127.0.0.1:0")) as peer, trio.open_nursery() as nursery:
-        await nursery.start(keeper.run, peer)
-        grant = token_of_a().grant
+    grants = []
+    for name in ("join.token", "join.trainer.token", "other.token"):
+        token = make_token(data / "authority", validity=30 * DAY, seeds=("127.0.0.1:1",))
+        (data / name).write_text(token.text())
+        grants.append(token.grant)
+    monkeypatch.setattr(token_keeper, "_CHECK_INTERVAL", 0.01)
+    async with open_peer(load_config(None, data=data)) as peer:
+        assert token_of_a().seeds == ("127.0.0.1:1", str(peer.address))
         if state == "revoked":
-            peer.retire(retire(data / "authority", grant.token)[0])
+            peer.retire(retire(data / "authority", grants[0].token)[0])
         elif state == "authority moved":
             (data / "authority").rename("laptop")
         set_date_ahead(2 * DAY)
-        await until_async(lambda: keeper._warned or peer.orders().extensions)
-        assert (peer.orders().end_of(grant) > time.time() + 29 * DAY) == (state == "valid")
-        nursery.cancel_scope.cancel()
+        if state == "authority moved":
+            token_keeper.TokenKeeper(peer, ours).check()
+        else:
+            await until_async(lambda: peer.orders().extensions)
+        extended = [peer.orders().end_of(grant) > time.time() + 29 * DAY for grant in grants]
+        assert extended == [state == "valid", state != "authority moved", False]
