@@ -123,7 +123,7 @@ def cluster(
     again: bool = False,
     statuses: Sequence[str] = (),
     last_program: str = "",
-    settle: float = 3.0,
+    settle: float = 0.5 if "--quick" in sys.argv else 3.0,
     own: Sequence[str] = (),
     prefix: str = "node",
     seed: int = 0,
@@ -134,7 +134,7 @@ def cluster(
     - `again`: restart the peers that ran in this folder before, with their data.
     - `statuses`: the `status:` address of each peer.
     - `last_program`: Python code to run in the last peer's process before the peer starts.
-    - `settle`: seconds to wait before yielding.
+    - `settle`: seconds to wait before yielding. A self-check measures nothing, so it hardly waits.
     - `prefix`: the start of the names. With another one, new nodes join the cluster of this folder.
     - `seed`: the port of a running peer to join, instead of the first of these.
     """

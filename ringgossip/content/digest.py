@@ -341,7 +341,7 @@ def _runs(tree: _Tree) -> Iterator[bytes]:
 # **Fan-out** (for 1,000,000 entries, 100 differences and a budget of 29,696 bytes): descending 4 bits costs
 # 64 bytes per level and difference. Descending 2 bits costs 16 bytes (32 with 8-byte hashes) but twice the
 # messages. When at most 16 nodes differ, messages matter more than bytes, so the walk descends 4 bits. See
-# benchmarks/catalogs.py. Source: Dynamo (DeCandia et al. 2007), section 4.7.
+# benchmarks/cost_anti_entropy.py. Source: Dynamo (DeCandia et al. 2007), section 4.7.
 
 HASHES: Final = 0
 IDS: Final = 1

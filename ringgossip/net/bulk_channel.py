@@ -3,7 +3,7 @@
 The two threads do all the work on a body, however many connections there are: read, verify, encrypt and send;
 or receive, decrypt, verify and write. Trio's thread is notified afterwards. This keeps the bytes in the cache
 of one core: a GiB takes 4.0 to 6.1 CPU seconds, against 5.7 to 7.9 when it is handed from thread to thread
-(`benchmarks/one_file.py`).
+(`benchmarks/transfer_one_file.py`).
 
 Bodies are striped over the connections in segments (`segments.py`). On a local link, and to an older release,
 there is one connection and a segment is the whole body, for which the threads block in the kernel.

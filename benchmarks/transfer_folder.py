@@ -8,8 +8,8 @@ Each case alternates with its baseline, because machine load varies: compare rat
     one shard changed    the next version of that folder, versus that shard as a separate file
     10,000 small files   a folder, versus `tar | socket | tar` (no hashing) and one `sync -f`
 
-    python benchmarks/folders.py            1 GiB, 4 rounds
-    python benchmarks/folders.py --quick    64 MiB and 1,000 files, 1 round: a self-check
+    python benchmarks/transfer_folder.py            1 GiB, 4 rounds
+    python benchmarks/transfer_folder.py --quick    64 MiB and 1,000 files, 1 round: a self-check
 """
 
 import argparse

@@ -11,8 +11,9 @@ on average; Syncthing's watcher gets that delay (default: 10 s), and its puller 
 Syncthing is `--syncthing`, or found on the PATH. The benchmark then moves into a network namespace of its
 own (`unshare`, `ip`). Without Syncthing, ringgossip is measured alone.
 
-    python benchmarks/share_to_deliver.py            1 GiB, and 5,000 files of 10 KB; 3 rounds: 4 minutes
-    python benchmarks/share_to_deliver.py --quick    16 MiB and 100 files, 1 round: a self-check
+    python benchmarks/transfer_share_to_deliver.py
+        1 GiB, and 5,000 files of 10 KB; 3 rounds: 4 minutes
+    python benchmarks/transfer_share_to_deliver.py --quick    16 MiB and 100 files, 1 round: a self-check
 """
 
 import argparse

@@ -6,9 +6,9 @@ node (over loopback), eight processes get each version with `latest` and copy it
 are two baselines. Shared folder: the trainer writes and renames the whole file, and actors poll every
 10 ms, with one disk and no network. HTTP: each actor downloads each whole version from the trainer.
 
-    python benchmarks/weights.py                 100 MB, 8 actors, 10 steps
-    python benchmarks/weights.py --peers 8       one node per actor
-    python benchmarks/weights.py --quick         10 MB, 2 actors, 3 steps: a self-check
+    python benchmarks/latency_save_to_load.py                 100 MB, 8 actors, 10 steps
+    python benchmarks/latency_save_to_load.py --peers 8       one node per actor
+    python benchmarks/latency_save_to_load.py --quick         10 MB, 2 actors, 3 steps: a self-check
 """
 
 import argparse

@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """Kill spot nodes without notice, and check that a trainer joining later collects all surviving games.
 
-python benchmarks/churn.py            100 deaths
-python benchmarks/churn.py --quick    4 deaths: a self-check
+python benchmarks/collector_spot_churn.py            100 deaths
+python benchmarks/collector_spot_churn.py --quick    4 deaths: a self-check
 
 Real peers. Spot nodes join with a token, publish a growing database over a slow uplink, and get
 SIGKILL, mostly in mid-transfer; their disks are deleted. Two permanent nodes replicate all games.

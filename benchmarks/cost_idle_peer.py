@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """Measure the memory, CPU time and packets of an idle peer.
 
-python benchmarks/idle.py            10 peers, 30 seconds
-python benchmarks/idle.py --quick    3 peers, 5 seconds: a self-check
+python benchmarks/cost_idle_peer.py            10 peers, 30 seconds
+python benchmarks/cost_idle_peer.py --quick    3 peers, 5 seconds: a self-check
 
 The cost is that of about four wakeups a second. SWIM itself needs three (two datagrams and the probe), which
 is the floor for this design. The rest maintains links, and compares holder lists and catalogs.

@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """Measure what a buggy or misconfigured member costs the other members.
 
-python benchmarks/faulty_member.py            two clusters of 10 peers, 10 minutes
-python benchmarks/faulty_member.py --quick    two clusters of 3 peers, 2 seconds: a self-check
+python benchmarks/cost_faulty_member.py            two clusters of 10 peers, 10 minutes
+python benchmarks/cost_faulty_member.py --quick    two clusters of 3 peers, 2 seconds: a self-check
 
 Both clusters run at once, so they see the same machine load. The last peer of the second cluster is
 faulty: it claims to share a disk with the first peer, requests chunks, lists, records and certificates
@@ -82,15 +82,15 @@ def main() -> int:
     options = parser.parse_args()
     count = options.peers or (3 if options.quick else 10)
     seconds = options.seconds or (2.0 if options.quick else 600.0)
-    pause, settle = (0.5, 0.5) if options.quick else (10.0, 3.0)
+    pause = 0.5 if options.quick else 10.0
     with scratch(None) as folder:
         folders = [folder / "calm", folder / "faulty"]
         for one in folders:
             one.mkdir()
         shares = "storage_group: lab\n"
         with (
-            cluster(folders[0], count, only_first=shares, settle=settle) as calm,
-            cluster(folders[1], count, only_first=shares, last_program=FAULTY, settle=settle) as faulty,
+            cluster(folders[0], count, only_first=shares) as calm,
+            cluster(folders[1], count, only_first=shares, last_program=FAULTY) as faulty,
         ):
             began = time.monotonic()
             cpu = [[peer.cpu() for peer in peers[:-1]] for peers in (calm, faulty)]

@@ -7,9 +7,10 @@ under one name (`as:`), and under the Trainer's own names with `retention: newes
 peer's data folder and the deleted files that it holds open, but not its index. The link is limited to
 1 Gbit/s: loopback is faster than the compressor, so it would get no deltas.
 
-    python benchmarks/trainer.py                  20 checkpoints of a model of 34 MB, with the optimizer state
-    python benchmarks/trainer.py --only-model     without the optimizer state
-    python benchmarks/trainer.py --quick          4 small checkpoints: a self-check
+    python benchmarks/delta_trainer_checkpoints.py
+        20 checkpoints of a model of 34 MB, with the optimizer state
+    python benchmarks/delta_trainer_checkpoints.py --only-model     without the optimizer state
+    python benchmarks/delta_trainer_checkpoints.py --quick          4 small checkpoints: a self-check
 
 It needs the `recipes` extra.
 """

@@ -10,10 +10,10 @@ Unlike rsync's daemon, we hash each byte three times (to publish, send and recei
 is over a third of our CPU time; the event loops take a fifth. Two things do not help: passing a chunk between
 threads, which loses the cache of its core, and chunks of 2 or 4 MiB, although they need fewer Python calls.
 
-    python benchmarks/one_file.py               2 GiB, 3 rounds
-    python benchmarks/one_file.py --quick       64 MiB, 1 round: a self-check
-    python benchmarks/one_file.py --no-compare  ours alone, for profiling
-    python benchmarks/one_file.py --kills 5     what is sent twice of 300 MB if B is killed 5 times
+    python benchmarks/transfer_one_file.py               2 GiB, 3 rounds
+    python benchmarks/transfer_one_file.py --quick       64 MiB, 1 round: a self-check
+    python benchmarks/transfer_one_file.py --no-compare  ours alone, for profiling
+    python benchmarks/transfer_one_file.py --kills 5     what is sent twice of 300 MB if B is killed 5 times
 """
 
 import argparse

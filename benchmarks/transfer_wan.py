@@ -10,9 +10,9 @@ manifest, fsync and the receipt. The others only move bytes, to one receiver, an
 Random loss makes single runs vary by a factor of two; compare medians, and ratios within one run.
 Needs root, `ip` and a C compiler; without them it says so and measures nothing.
 
-    python benchmarks/wan.py                     all rows, 3 rounds: about half an hour
-    python benchmarks/wan.py --rows loss swarm   some rows
-    python benchmarks/wan.py --quick             one small file: a self-check
+    python benchmarks/transfer_wan.py                     all rows, 3 rounds: about half an hour
+    python benchmarks/transfer_wan.py --rows loss swarm   some rows
+    python benchmarks/transfer_wan.py --quick             one small file: a self-check
 """
 
 import argparse

@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """Measure how fast the membership of a cluster of real peers converges.
 
-python benchmarks/membership.py            50 peers, 5 rounds
-python benchmarks/membership.py --quick    6 peers, 1 round: a self-check
+python benchmarks/latency_membership.py            50 peers, 5 rounds
+python benchmarks/latency_membership.py --quick    6 peers, 1 round: a self-check
 
 All peers share this process and one core, like the implementations that the targets come from. They use
 real sockets, TLS, stores and files. The peer that crashes is a separate process and gets SIGKILL.

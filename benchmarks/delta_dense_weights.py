@@ -5,8 +5,8 @@ A perceptron of 2.4 million weights learns a random function with AdamW, at fall
 checkpoint is written by `torch.save`, and goes to one other peer over a link that is limited to 40 MB/s. In
 the second run the sender makes no byte planes, so it uses plain zstd frames. It needs torch.
 
-    python benchmarks/dense_updates.py            fp32 and bf16
-    python benchmarks/dense_updates.py --quick    a smaller network in bf16: a self-check
+    python benchmarks/delta_dense_weights.py            fp32 and bf16
+    python benchmarks/delta_dense_weights.py --quick    a smaller network in bf16: a self-check
 """
 
 import argparse

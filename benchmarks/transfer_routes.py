@@ -6,8 +6,9 @@ The tools write a file and sync it. Runs alternate, because machine load varies:
 seconds. Over ssh our bytes are encrypted twice. Both sides use the same small Python proxy. "Files" is
 curl against a peer's own HTTPS port. Needs OpenSSH's server, rsync and curl.
 
-    python benchmarks/routes.py              200 MB, 5 rounds
-    python benchmarks/routes.py --quick      10 MB, 1 round: a self-check; skipped without OpenSSH's server
+    python benchmarks/transfer_routes.py              200 MB, 5 rounds
+    python benchmarks/transfer_routes.py --quick
+        10 MB, 1 round: a self-check; skipped without OpenSSH's server
 """
 
 import argparse

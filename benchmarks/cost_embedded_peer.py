@@ -5,8 +5,8 @@ The worker plays games in pure Python threads. Its files should arrive as fast a
 and it should play as many games as without a peer. Games are counted with 3 threads on a dedicated core.
 The "standalone" column runs the same busy worker next to a separate peer.
 
-    python benchmarks/embedded.py           5 rounds, 50 and 500 MB
-    python benchmarks/embedded.py --quick   1 round, 5 and 50 MB, 3 busy threads: a self-check
+    python benchmarks/cost_embedded_peer.py           5 rounds, 50 and 500 MB
+    python benchmarks/cost_embedded_peer.py --quick   1 round, 5 and 50 MB, 3 busy threads: a self-check
 """
 
 import argparse

@@ -6,8 +6,8 @@ verifies and syncs them. Both are polled every 20 ms, first idle and then under 
 `http.server` is polled too: the load saturates two cores, so its latency shows the scheduling delay
 that every process suffers.
 
-python benchmarks/health.py            30 s of load, files of 256 MiB
-python benchmarks/health.py --quick    5 s, files of 32 MiB: a self-check
+python benchmarks/latency_health_page.py            30 s of load, files of 256 MiB
+python benchmarks/latency_health_page.py --quick    2 s, files of 32 MiB: a self-check
 """
 
 import argparse
@@ -125,7 +125,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--quick", action="store_true")
     quick = parser.parse_args().quick
-    seconds, size = (5.0, 2**25) if quick else (30.0, 2**28)
+    seconds, size = (2.0, 2**25) if quick else (30.0, 2**28)
     ports = {"the publisher": free_port(), "the receiver": free_port()}
     statuses = [f"127.0.0.1:{port}" for port in ports.values()]
     ports["a bare server"] = free_port()

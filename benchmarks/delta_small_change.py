@@ -12,9 +12,9 @@ traffic in both directions, including gossip and TCP headers. The cases:
 Time runs from the `publish` call, snapshot included, to the receipt for the verified copy. rsync (a
 daemon, 4 KiB blocks, `--inplace`) transfers the same change between the old and the new replica.
 
-    python benchmarks/changes.py                 all, 3 rounds: 10 minutes
-    python benchmarks/changes.py --only games    one case
-    python benchmarks/changes.py --quick         a tenth of the sizes, 1 round: a self-check
+    python benchmarks/delta_small_change.py                 all, 3 rounds: 10 minutes
+    python benchmarks/delta_small_change.py --only games    one case
+    python benchmarks/delta_small_change.py --quick         a tenth of the sizes, 1 round: a self-check
 """
 
 import argparse

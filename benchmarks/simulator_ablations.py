@@ -3,8 +3,8 @@
 
 All figures are virtual, so they are the same on any machine and under any load.
 
-    python benchmarks/mechanisms.py            means of 3 seeds; of 24 for the failure detector
-    python benchmarks/mechanisms.py --quick    few peers and one seed: a self-check
+    python benchmarks/simulator_ablations.py            means of 3 seeds; of 24 for the failure detector
+    python benchmarks/simulator_ablations.py --quick    few peers and one seed: a self-check
 """
 
 import argparse

@@ -7,8 +7,10 @@ reloaded with SIGHUP, the last two in mid-transfer. The rate comes from B's chun
 transfer is active. A third program with cluster credentials pings both peers over UDP 20 times a
 second, before and during the transfer.
 
-    python benchmarks/limits.py           10 s per limit: 5, 20 and 60 MB/s at either side; every kind at 20
-    python benchmarks/limits.py --quick   three limits for 2 s, one changed in mid-transfer: a self-check
+    python benchmarks/transfer_rate_limits.py
+        10 s per limit: 5, 20 and 60 MB/s at either side; every kind at 20
+    python benchmarks/transfer_rate_limits.py --quick
+        three limits for 2 s, one changed in mid-transfer: a self-check
 """
 
 import argparse

@@ -4,8 +4,8 @@
 Each figure is the best of several runs, because other load can only slow a run down. Runs alternate
 with those of a bare interpreter.
 
-python benchmarks/doors.py            20 rounds
-python benchmarks/doors.py --quick    3 rounds: a self-check
+python benchmarks/latency_cli_and_client.py            20 rounds
+python benchmarks/latency_cli_and_client.py --quick    3 rounds: a self-check
 """
 
 import argparse

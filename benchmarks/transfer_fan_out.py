@@ -11,9 +11,10 @@ Every row receives the same total bytes, so small clusters run more rounds. Rows
 round costs twice as much when the host must first supply page cache memory, and a median would jump
 between the two values. The first round, which opens the connections, is also shown separately.
 
-    python benchmarks/many_peers.py                       2, 9, 19 and 39 receivers of 100 MB and of 1 MB
-    python benchmarks/many_peers.py --quick               3 receivers of 20 MB: a self-check
-    python benchmarks/many_peers.py --receivers 19 --rounds 1 --no-compare
+    python benchmarks/transfer_fan_out.py
+        2, 9, 19 and 39 receivers of 100 MB and of 1 MB
+    python benchmarks/transfer_fan_out.py --quick               3 receivers of 20 MB: a self-check
+    python benchmarks/transfer_fan_out.py --receivers 19 --rounds 1 --no-compare
 """
 
 import argparse
@@ -27,7 +28,7 @@ from statistics import mean
 from typing import NamedTuple
 
 from _cluster import RunningPeer, cluster, random_file, scratch, table
-from swarm import rsync
+from transfer_swarm import rsync
 
 _SMALL = 1_000_000  # bytes: one chunk
 _IDLE = 0.01  # of a core
@@ -110,7 +111,7 @@ def main() -> int:
     for count in counts:
         with scratch(options.folder) as folder:
             samples = []
-            with cluster(folder, count + 1, settle=0.5 if options.quick else 3.0) as peers:
+            with cluster(folder, count + 1) as peers:
                 wait_until_idle(peers)
                 random_file(folder / "small.safetensors", _SMALL)
                 small = publish(peers, folder / "small.safetensors")

@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """What do wanted artifacts cost whose only holder is dead?
 
-python benchmarks/unserved.py            10,000 artifacts
-python benchmarks/unserved.py --quick    200: a self-check
+python benchmarks/cost_unserved_artifacts.py            10,000 artifacts
+python benchmarks/cost_unserved_artifacts.py --quick    200: a self-check
 
 Three real peers. The receiver is measured twice in one run, without and with the dead node's artifacts:
 the time from `publish` on a living node to the verified copy, and its idle CPU time from /proc.
@@ -40,7 +40,7 @@ def main() -> int:
     parser.add_argument("--artifacts", type=int)
     options = parser.parse_args()
     count = options.artifacts or (200 if options.quick else 10_000)
-    seconds = 3.0 if options.quick else 30.0
+    seconds = 0.5 if options.quick else 30.0
     with scratch(None) as folder:
         shared = folder / "shared"
         shared.mkdir()

@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """What do ended records cost a peer, and do they delay a new node's first model?
 
-python benchmarks/age.py                   1,000,000 records; needs 1 GB of disk
-python benchmarks/age.py --quick           2,000: a self-check
+python benchmarks/cost_archived_records.py                   1,000,000 records; needs 1 GB of disk
+python benchmarks/cost_archived_records.py --quick           2,000: a self-check
 
 One real peer starts three times with an empty catalog, and three times with the records of 40 workers: npz
 that expired by age, and every fourth one withdrawn. They are written straight into its index as a peer

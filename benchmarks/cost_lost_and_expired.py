@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """What do records cost whose artifacts are expired or lost?
 
-python benchmarks/old_records.py            100,000 of each
-python benchmarks/old_records.py --quick    1,000: a self-check
+python benchmarks/cost_lost_and_expired.py            100,000 of each
+python benchmarks/cost_lost_and_expired.py --quick    1,000: a self-check
 
 Two real peers, measured three times in one run: with an empty catalog, with expired artifacts, and with
 lost ones. The records are signed by a node that never runs, and written straight into both indexes.
@@ -81,7 +81,7 @@ def main() -> int:
     parser.add_argument("--artifacts", type=int)
     options = parser.parse_args()
     count = options.artifacts or (1000 if options.quick else 100_000)
-    seconds = 1.5 if options.quick else 90.0
+    seconds = 0.3 if options.quick else 90.0
     none = measure(0, "none", seconds)
     rows = [["none", *(f"{value:.2f}" for value in none), ""]]
     for state in ("expired", "lost"):

@@ -4,8 +4,8 @@
 Startup ends when the control socket answers. Bytes read are the kernel's `rchar` after the peer has
 rescanned its folder: they should cover modules and the index, but none of the files.
 
-    python benchmarks/restart.py           20,000 files of 16 KiB
-    python benchmarks/restart.py --quick   100 files: a self-check
+    python benchmarks/cost_restart.py           20,000 files of 16 KiB
+    python benchmarks/cost_restart.py --quick   100 files: a self-check
 """
 
 import argparse

@@ -13,9 +13,9 @@
 Bytes and requests are counted by a proxy in front of the server, so they include retries. In the last two
 rows it delays each request by 50 ms.
 
-    python benchmarks/bucket.py                 all rows; needs 17 GB of disk
-    python benchmarks/bucket.py speed games     some rows
-    python benchmarks/bucket.py --quick         small sizes, all rows at once: a self-check
+    python benchmarks/cost_bucket.py                 all rows; needs 17 GB of disk
+    python benchmarks/cost_bucket.py speed games     some rows
+    python benchmarks/cost_bucket.py --quick         small sizes, all rows at once: a self-check
 """
 
 import argparse

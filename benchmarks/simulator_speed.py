@@ -1,9 +1,9 @@
 #!/usr/bin/env python3
 """Measure the simulator's speed and peak memory. Each row runs in a separate process.
 
-python benchmarks/simulator.py            full sizes: minutes
-python benchmarks/simulator.py --quick    small sizes, a self-check: seconds
-python benchmarks/simulator.py --only stories
+python benchmarks/simulator_speed.py            full sizes: minutes
+python benchmarks/simulator_speed.py --quick    small sizes, a self-check: seconds
+python benchmarks/simulator_speed.py --only stories
 
 The profile is flat: no function takes more than a few percent. Compiling membership and the hot half of the
 simulation with mypyc saves about a third, which is not enough for a second build.

@@ -7,8 +7,8 @@ all replicas. Next, 50 games are added to one replica, with a small and with a l
 and `since` is timed during collection. Finally, with two real peers, games are committed one at a time
 at one peer and timed until they appear in the other's collected database.
 
-    python benchmarks/collecting.py             40 replicas of 500 games; 10,000 and 100,000 collected
-    python benchmarks/collecting.py --quick     small sizes: a self-check
+    python benchmarks/collector_speed.py             40 replicas of 500 games; 10,000 and 100,000 collected
+    python benchmarks/collector_speed.py --quick     small sizes: a self-check
 """
 
 import argparse

@@ -6,8 +6,8 @@ other, and a third have different values. One anti-entropy walk runs through msg
 Bytes and CPU time count both sides; the lower bound is d * (32 + 32) bytes. Exits 1 if the walk does
 not find exactly the differences, or if a target is missed (--quick skips the timing targets).
 
-    python benchmarks/catalogs.py            n = 1,000,000
-    python benchmarks/catalogs.py --quick    n = 100,000: a self-check of a few seconds
+    python benchmarks/cost_anti_entropy.py            n = 1,000,000
+    python benchmarks/cost_anti_entropy.py --quick    n = 100,000: a self-check of a few seconds
 """
 
 import argparse

@@ -27,9 +27,9 @@ transaction, and `misses` how often the worker's peer lost track of the changes.
 processes: CPU seconds, MB read and written by system calls, and the peak size of its own folder in multiples
 of the database. The exit code is 1 if ringgossip leaves a game missing. Allow six times the size on disk.
 
-    python benchmarks/live_database.py --gb 5 --database /data/5gb    45 s a phase; keeps the database
-    python benchmarks/live_database.py --contestants ringgossip,idle --only recorder,moves --hold --busy
-    python benchmarks/live_database.py --quick                        10 MB, four phases: a self-check
+    python benchmarks/delta_live_database.py --gb 5 --database /data/5gb    45 s a phase; keeps the database
+    python benchmarks/delta_live_database.py --contestants ringgossip,idle --only recorder,moves --hold --busy
+    python benchmarks/delta_live_database.py --quick                        10 MB, four phases: a self-check
 """
 
 import argparse

@@ -5,8 +5,8 @@ Two peers run on this machine. Each round appends 1 MB of games and publishes th
 written are those of all system calls on files (`/proc/PID/io`), so they include the page cache and the index.
 The last rows publish the same file as the kind `files`, which the receiver also delivers as a copy.
 
-    python benchmarks/jsonl.py             files of 100 MB and 1 GB: 2 minutes
-    python benchmarks/jsonl.py --quick     10 MB: a self-check
+    python benchmarks/delta_append.py             files of 100 MB and 1 GB: 2 minutes
+    python benchmarks/delta_append.py --quick     10 MB: a self-check
 """
 
 import argparse

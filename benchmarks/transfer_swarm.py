@@ -9,8 +9,8 @@
 In C, about half of the CPU time goes to the receiving threads, mostly to the kernel's page cache, and a third
 to the event loops: each chunk costs a request, a reply and announcements.
 
-    python benchmarks/swarm.py            C, then D
-    python benchmarks/swarm.py --quick    D with 16 MiB and three peers: a self-check
+    python benchmarks/transfer_swarm.py            C, then D
+    python benchmarks/transfer_swarm.py --quick    D with 16 MiB and three peers: a self-check
 """
 
 import argparse
@@ -22,7 +22,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from _cluster import RunningPeer, cluster, cpu_seconds, random_file, scratch, table
-from one_file import children_cpu, rsync_daemon
+from transfer_one_file import children_cpu, rsync_daemon
 
 _TARGET, _RSYNC = 4.0, 1.35  # seconds for C: our target, and rsync on the same machine
 

@@ -6,9 +6,9 @@ files      3,000 files of 10 KB appear at once, one artifact each: seconds until
 games      two nodes commit 5 games a second each to databases of 244 MB: the age of the oldest game
            that a third node cannot read yet. All settings are the defaults.
 
-python benchmarks/shared_folders.py                  both: 3 minutes
-python benchmarks/shared_folders.py --only files --files 30000 --rounds 1
-python benchmarks/shared_folders.py --quick          small sizes: a self-check
+python benchmarks/latency_shared_folder.py                  both: 3 minutes
+python benchmarks/latency_shared_folder.py --only files --files 30000 --rounds 1
+python benchmarks/latency_shared_folder.py --quick          small sizes: a self-check
 """
 
 import argparse
