@@ -70,7 +70,7 @@ def test_messages_name_existing_topics_and_nothing_installs_ringgossip_from_a_re
 def test_every_command_that_is_named_exists() -> None:
     text = "\n".join(TEXTS.values())
     commands = "\n".join(re.findall(r"^```bash\n(.*?)^```", text, re.MULTILINE | re.DOTALL))
-    named = re.findall(r"\bringgossip ([a-z][a-z-]*)\b", commands)
+    named = re.findall(r"(?<!/)\bringgossip ([a-z][a-z-]*)\b", commands)
     assert len(named) > 20
     named += re.findall(r"`ringgossip ([a-z][a-z-]*)", text)
     assert sorted(set(named) - set(COMMANDS)) == []
@@ -181,7 +181,7 @@ def test_the_configuration_page_has_every_key_with_an_example_and_its_default(tm
         value_of = attrgetter(knob.key)
         changed = value_of(configured(tmp_path, example))
         if knob.required:
-            assert default == "required" or knob.key == "credentials"  # defaults to the folder of node.yaml
+            assert default == "required" or knob.key in REQUIRED  # These follow from the data folder.
             continue
         assert changed != knob.default, f"{knob.name}: the example is the default"
         if default.startswith("`"):

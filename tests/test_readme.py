@@ -1,12 +1,12 @@
 """Run every command and example of the README and the manual, with folders standing in for machines.
 
-The README runs unchanged between two network namespaces. The page on enrolling creates a cluster of two nodes
-on loopback; each other page then runs on that, independently of other pages.
+The README runs unchanged between two network namespaces. It also creates its two machines on loopback;
+each page of the manual then runs on those, independently of other pages.
 
 HTML comments above a block say how to run it:
 
-    <!-- on: gpu-1 -->                      which machine runs it
-    <!-- on: gpu-1, in the background -->   the command keeps running until the tests end
+    <!-- on: A -->                          which machine runs it
+    <!-- on: A, in the background -->       the command keeps running until the tests end
     <!-- file: PATH -->                     write the block to this file
     <!-- needs: selfplay.db -->             create this file first; a reader would already have it
     <!-- output -->                         lines that the previous block printed, in this order
@@ -36,10 +36,14 @@ from manual import REPOSITORY, TEXTS, table_rows
 from netns import Lan, missing, run
 from waiting import until
 
+import ringgossip
+from ringgossip.config import load_config
 from ringgossip.simulation.stories.schema import read_story
 
-ROOTS = ("/etc/ringgossip", "/data/ringgossip", "/srv/")
-SIMULATING = ("design.md", "simulation.md", "stories.md")  # pages whose examples run whole stories
+DATA = "/var/lib/ringgossip"
+PLAYER = "node-k3v7oxq2mdya"  # what the manual calls the node on B
+ROOTS = ("/etc/ringgossip", "/data/ringgossip", "/srv/", DATA)
+SIMULATING = ("simulation.md", "stories.md")  # pages whose examples run whole stories
 MARKS = {"on", "file", "needs", "output", "checked by"}
 
 
@@ -140,7 +144,7 @@ def test_one_line_of_the_readme_installs_and_runs(command: str) -> None:
 
 
 def test_the_page_on_starting_has_the_commands_that_the_readme_runs() -> None:
-    assert [block.text for block in PAGES["starting.md"]] == [
+    assert [block.text for block in PAGES["starting.md"][:2]] == [
         block.text for block in PAGES["README.md"] if "in the background" in block.marks.get("on", "")
     ]
 
@@ -157,10 +161,6 @@ import shutil, sys
 for source in sources:
     shutil.copy2(source, target.partition(":")[2])
 """
-CURL = """#!/usr/bin/env python3
-import sys, urllib.request
-print(urllib.request.urlopen(sys.argv[-1], timeout=10).read().decode(), end="")
-"""
 
 
 class Machines:
@@ -168,25 +168,14 @@ class Machines:
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
-        one, two, three, status, spot = (free_port("127.0.0.1") for _ in range(5))
-        self.addresses = {
-            "10.0.0.1:7946": f"127.0.0.1:{one}",
-            "10.0.0.2:7946": f"127.0.0.1:{two}",
-            "0.0.0.0:7948": f"127.0.0.1:{three}",
-            "127.0.0.1:8790": f"127.0.0.1:{status}",
-        }
         # Override the default listen address, to keep test traffic on loopback.
-        self.listen = {
-            "gpu-1": f"127.0.0.1:{one}",
-            "gpu-2": f"127.0.0.1:{two}",
-            "spot": f"127.0.0.1:{spot}",
-        }
-        self.exported: dict[str, list[str]] = {}
+        self.listen = {"A": f"127.0.0.1:{free_port('127.0.0.1')}"}
+        self.addresses = {"10.0.0.1:7946": self.listen["A"]}
         self.running: list[subprocess.Popen[bytes]] = []
         tools = folder / "bin"
         tools.mkdir()
         ringgossip = f'#!/bin/sh\nexec "{sys.executable}" -m ringgossip "$@"\n'
-        for name, text in (("ssh", SSH), ("scp", SCP), ("curl", CURL), ("ringgossip", ringgossip)):
+        for name, text in (("ssh", SSH), ("scp", SCP), ("ringgossip", ringgossip)):
             (tools / name).write_text(text)
             (tools / name).chmod(0o755)
 
@@ -207,7 +196,18 @@ class Machines:
             for start in ROOTS:
                 line = line.replace(start, f"{root}{start}")
             lines.append(line)
-        return "".join(lines)
+        return self.with_homes("".join(lines))
+
+    def with_homes(self, text: str) -> str:
+        """Make `scp FILE HOST:` copy to that machine's folder."""
+        return re.sub(r"(?m)^(scp .* (\w+):)$", lambda found: f"{found[1]}{self.here(found[2])}", text)
+
+    def settings(self, machine: str) -> dict[str, str]:
+        """Return the variables that stand in for this machine's own port, disk and host name."""
+        return {
+            "RINGGOSSIP_LISTEN": self.listen.get(machine, "127.0.0.1:0"),
+            "RINGGOSSIP_DATA": self.translate(machine, DATA),
+        } | ({"RINGGOSSIP_NODE": "A"} if machine == "A" else {})
 
     def environment(self, machine: str) -> dict[str, str]:
         kept = {name: value for name, value in os.environ.items() if not name.startswith("RING")}
@@ -216,9 +216,7 @@ class Machines:
             "PYTHONPATH": str(REPOSITORY),
             "TMPDIR": str(self.folder),
         }
-        if machine in self.listen:
-            kept["RINGGOSSIP_LISTEN"] = self.listen[machine]
-        return kept
+        return kept | self.settings(machine)
 
     def within(self, machine: str) -> Sequence[str]:
         """Return the command prefix that runs a program on this machine."""
@@ -242,11 +240,7 @@ class Machines:
         return done.stdout
 
     def script(self, machine: str, text: str) -> list[str]:
-        translated = self.translate(machine, text)
-        before = "".join(self.exported.get(machine, []))
-        exports = [f"{line}\n" for line in translated.splitlines() if line.startswith("export ")]
-        self.exported.setdefault(machine, []).extend(exports)
-        return ["bash", "-euo", "pipefail", "-c", before + translated]
+        return ["bash", "-euo", "pipefail", "-c", self.translate(machine, text)]
 
     def begin(self, machine: str, text: str, place: str) -> None:
         """Start a background command and wait until it reports that it is ready."""
@@ -290,7 +284,10 @@ class Namespaces(Machines):
         return (*self._lan.within(machine), "sh", "-c", script, str(self.folder / machine / "lib"))
 
     def translate(self, machine: str, text: str) -> str:
-        return re.sub(r"(?m)^(scp .* (\w+):)$", lambda found: f"{found[1]}{self.here(found[2])}", text)
+        return self.with_homes(text)
+
+    def settings(self, machine: str) -> dict[str, str]:
+        return {}
 
 
 def make_games(path: Path) -> None:
@@ -314,11 +311,6 @@ def follow(machines: Machines, page: str) -> None:
             machines.write(machine, block.marks["file"], block.text)
             if block.text.startswith("story:"):
                 read_story(machines.here(machine) / block.marks["file"])
-            if block.text.startswith("cluster:"):
-                check = f"ringgossip config check --json --config {block.marks['file']}"
-                assert json.loads(machines.run(machine, machines.script(machine, check), block.place))[
-                    "valid"
-                ]
         elif how:
             assert how == "in the background", block.place
             machines.begin(machine, block.text, block.place)
@@ -331,10 +323,12 @@ def follow(machines: Machines, page: str) -> None:
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machines]:
-    """The machines after following the page on enrolling."""
+    """The machines after following the README."""
     made = Machines(tmp_path_factory.mktemp("machines"))
     try:
-        follow(made, "enrolling.md")
+        follow(made, "README.md")
+        with ringgossip.connect(made.translate("B", DATA)) as client:
+            made.addresses[PLAYER] = client.name
         yield made
     finally:
         made.end()
@@ -359,10 +353,18 @@ def test_the_readme_can_be_followed_between_two_network_namespaces(tmp_path: Pat
 
 
 def test_enrolling_can_be_followed_from_its_first_command_to_its_last(cluster: Machines) -> None:
-    # Check more than exit codes: the published file reached the other machine.
-    path = "data/ringgossip/replicas/models/gpu-1/model.pth"
-    published = cluster.here("gpu-1") / "model.pth"
-    assert (cluster.folder / "gpu-2" / path).read_bytes() == published.read_bytes()
+    follow(cluster, "enrolling.md")
+    written, delivered = (cluster.here(name) / "checkpoints/model.pth" for name in ("A", "gpu-1"))
+    assert delivered.read_bytes() == written.read_bytes()
+
+
+def test_every_node_yaml_is_valid_on_the_first_machine(cluster: Machines, tmp_path: Path) -> None:
+    examples = [block for block in BLOCKS if block.marks.get("file") == "node.yaml"]
+    assert len(examples) > 10
+    for block in examples:
+        assert not re.search(r"(?m)^(cluster|node|data|credentials):", block.text), block.place
+        (tmp_path / block.place).write_text(block.text)
+        assert load_config(tmp_path / block.place, cluster.settings("A")).node == "A"
 
 
 @pytest.mark.parametrize(
@@ -374,9 +376,7 @@ def test_enrolling_can_be_followed_from_its_first_command_to_its_last(cluster: M
     ],
 )
 def test_a_page_of_the_manual_can_be_followed(cluster: Machines, page: str) -> None:
-    before = {machine: list(exports) for machine, exports in cluster.exported.items()}
     follow(cluster, page)
-    cluster.exported = before
 
 
 def test_the_commands_page_names_every_key_of_json(cluster: Machines) -> None:
@@ -384,14 +384,14 @@ def test_the_commands_page_names_every_key_of_json(cluster: Machines) -> None:
 
     def keys(command: str) -> dict[str, Any]:
         # Exit code 1 is valid: `drain` finds fewer nodes here than the wanted copies.
-        script = cluster.script("gpu-1", f"ringgossip {command} --json || test $? = 1")
-        return json.loads(cluster.run("gpu-1", script, command))
+        script = cluster.script("A", f"ringgossip {command} --json || test $? = 1")
+        return json.loads(cluster.run("A", script, command))
 
     members, artifacts = keys("members"), keys("artifacts")
     assert set(members["members"][0]) == told["each member"]
     assert set(artifacts["artifacts"][0]) == told["each artifact"]
     assert set(keys("top")["nodes"][0]) == told["each of its nodes"]
-    for command in ("top", "status", "drain", "sync models", "explain models/gpu-1/model.pth gpu-2"):
+    for command in ("top", "status", "drain", "sync models", f"explain models/A/model.pth {PLAYER}"):
         assert set(keys(command)) == told[command.split()[0]], command
 
 

@@ -14,6 +14,7 @@ from unittest.mock import MagicMock
 
 import pytest
 import trio
+from manual import TEXTS, blocks
 from peers import PeerProcess, make_cluster, write_config
 from releases import VARIABLES, each_release, python_of
 from waiting import TIMEOUT, until
@@ -318,3 +319,18 @@ def test_mypy_sees_the_real_signatures(tmp_path: Path, monkeypatch: pytest.Monke
     report, errors, _ = mypy.run(["--strict", str(tmp_path / "sample.py")])
     assert [line for line in report.splitlines() if "sample.py" in line] == [] and not errors
     assert "1 source file" in report
+
+
+@pytest.mark.slow
+def test_examples_of_the_manual_pass_mypy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    mypy = pytest.importorskip("mypy.api")
+    monkeypatch.chdir(Path(ringgossip.__file__).parent.parent)
+    # Examples need no annotations, but the bodies of their functions are checked.
+    header = "# mypy: allow-untyped-defs, allow-untyped-calls, allow-subclassing-any\n"
+    for page in TEXTS:
+        for at, text in enumerate(blocks(page, "python")):
+            name = "game" if text.startswith("# game.py") else f"{Path(page).stem}_{at}"  # Others import it.
+            (tmp_path / f"{name}.py").write_text(header + text)
+    report, errors, _ = mypy.run(["--strict", str(tmp_path)])
+    assert [line for line in report.splitlines() if tmp_path.name in line] == [] and not errors
+    assert f"{len(list(tmp_path.iterdir()))} source files" in report

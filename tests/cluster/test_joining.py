@@ -118,9 +118,7 @@ def test_the_manual_revokes_a_token_and_keeps_the_honest_games(
         command("revoke", cluster.authority, token["name"], "--data", hub.data)
         assert hub.client.gc(force=True)["removed"]
     script = blocks("members.md", "bash")[-1].replace("spot-k3v7oxq2mdya", stolen.name)
-    script = script.replace(" authority ", f" {cluster.authority} ").replace(
-        "/data/ringgossip", str(hub.data)
-    )
+    script = script.replace("/var/lib/ringgossip", f"{cluster.authority} --data {hub.data}")
     program = f'ringgossip() {{ "$0" -m ringgossip "$@"; }}\n{script}'
     subprocess.run(["bash", "-ec", program, sys.executable], cwd=tmp_path, check=True, timeout=120)
     kept = hub.client.artifacts("games")
