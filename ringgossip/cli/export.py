@@ -228,7 +228,7 @@ TARGETS = {
     "--config",
     "config",
     metavar="FILE",
-    help=f"The peer's configuration, for systemd. [default: that of its last run, else {_USUAL_CONFIG}]",
+    help=f"The peer's configuration, for systemd. [default: {_USUAL_CONFIG}, or as in its last run]",
 )
 @click.option("--data", metavar="DIR", help="The peer whose last run to repeat, for systemd.")
 @click.option("--user", metavar="NAME", help="The user to run as, for systemd. [default: you]")
@@ -305,6 +305,8 @@ def _peer_arguments(config: str | None, data: str | None) -> list[str]:
     from ringgossip.config.environment import existing_config, local_data
 
     file = Path(config).expanduser().absolute() if config else None
+    if not (config or data) and os.path.exists(_USUAL_CONFIG):  # noqa: PTH110 (never raises)
+        file = _USUAL_CONFIG
     folder: Path | str | None = data
     with suppress(RinggossipError):  # The file may exist only on another machine.
         folder = data or local_data(file)

@@ -1,16 +1,13 @@
 """The `members` command."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
 from ringgossip.cli.options import data_option, json_option, local_client
 from ringgossip.cli.output import emit, table
-
-if TYPE_CHECKING:
-    pass
 
 
 @click.command("members")
@@ -24,16 +21,22 @@ def members_command(data: Path | None, as_json: bool) -> None:
 
 
 def _table(members: Sequence[dict[str, Any]]) -> str:
+    role = role_column(members)
     return table(
-        ("name", "state", "role", "addresses"),
+        ("name", "state", *role, "addresses"),
         [
-            (_name(entry), _state(entry), entry["role"], ", ".join(map(str, entry["addresses"])))
+            (name_and_host(entry), _state(entry), *map(entry.get, role), ", ".join(entry["addresses"]))
             for entry in sorted(members, key=lambda entry: str(entry["name"]))
         ],
     )
 
 
-def _name(member: dict[str, Any]) -> str:
+def role_column(members: Sequence[Mapping[str, Any]]) -> list[str]:
+    """Return no column if no member sets a role: the default would label a trainer `selfplay`."""
+    return ["role"] if any(member["role"] != "selfplay" for member in members) else []
+
+
+def name_and_host(member: Mapping[str, Any]) -> str:
     """Return the member's name, plus its host name if it reports one because its name contains a hash."""
     return f"{member['name']} ({member['host']})" if member.get("host") else str(member["name"])
 
@@ -41,4 +44,6 @@ def _name(member: dict[str, Any]) -> str:
 def _state(member: dict[str, Any]) -> str:
     """Return the member's state, plus the routes to it whose circuit breaker is open."""
     closed = [route for route, state in member["breakers"].items() if state == "open"]
-    return f"{member['state']}, no {' or '.join(closed)}" if closed else str(member["state"])
+    is_leaving = member["state"] == "alive" and "leaving" in member.get("abilities", ())  # after a drain
+    state = "alive, leaving" if is_leaving else str(member["state"])
+    return f"{state}, no {' or '.join(closed)}" if closed else state

@@ -111,7 +111,7 @@ def _summary(status: Mapping[str, Any]) -> Iterator[tuple[str, list[str]]]:
 
     yield "node", [
         phrase("{}", "node"),
-        phrase("role {}", "role"),
+        phrase("role {}", "role") if status.get("role") != "selfplay" else "",  # The default says nothing.
         phrase("zone {}", "zone"),
         phrase("cluster {}", "cluster"),
         phrase("at {}", "address"),

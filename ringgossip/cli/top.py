@@ -15,6 +15,7 @@ from ringgossip._base.text import (
     printable,
     rate_text,
 )
+from ringgossip.cli.members import name_and_host, role_column
 from ringgossip.cli.options import data_option, json_option, local_client
 from ringgossip.cli.output import cut, emit, table
 from ringgossip.cli.transfers import time_left
@@ -188,15 +189,14 @@ _FIGURES: Mapping[str, Callable[[Mapping[str, int]], str]] = {
 def _nodes(nodes: Sequence[Mapping[str, Any]]) -> str:
     # These columns appear only if a node has something to show in them.
     used = [name for name, cell in _FIGURES.items() if any(cell(node.get("figures", {})) for node in nodes)]
-    zone = ["zone"] if any(node.get("zone") for node in nodes) else []
+    labels = role_column(nodes) + (["zone"] if any(node.get("zone") for node in nodes) else [])
     return table(
-        ("node", "state", "role", *zone, "lacks", "left", "holds", *used, "in", "out", "disk", "version"),
+        ("node", "state", *labels, "lacks", "left", "holds", *used, "in", "out", "disk", "version"),
         [
             (
-                node["name"],
+                name_and_host(node),
                 node["state"],
-                node["role"],
-                *(node[name] for name in zone),
+                *(node[name] for name in labels),
                 _lacks(node),
                 time_left(node["seconds_left"]),
                 bytes_text(_sum(node["held"])) if node["reported"] else "",

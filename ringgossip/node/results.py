@@ -228,6 +228,7 @@ def _node_to_json(node: NodeView) -> dict[str, Any]:
     return {
         "name": node.name,
         "state": node.state,
+        "host": facts.host,
         "role": facts.role,
         "zone": facts.zone,
         "status": facts.state,

@@ -20,7 +20,7 @@ from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import LINK, NEVER, Out, Send
 from ringgossip.protocol.download.pull import Pull
 from ringgossip.protocol.membership.membership import Member
-from ringgossip.protocol.membership.node_metadata import LIFECYCLE, PROBLEMS, REPORTS
+from ringgossip.protocol.membership.node_metadata import JOINED, LIFECYCLE, PROBLEMS, REPORTS
 from ringgossip.wire.messages import MAX_PROBLEMS, PROBLEM_BYTES, Arriving, Message, Report, ReportWanted
 
 # --- reports ----------------------------------------------------------------------------------
@@ -78,6 +78,7 @@ class Reports:
         """`traffic` returns the total chunk bytes received and sent since the start."""
         self._me = context.me
         self._catalog = context.catalog
+        self._fallbacks = context.placement.fallbacks
         self._membership = context.membership
         self._dialing = context.dialing
         self._transfer = context.transfer
@@ -168,6 +169,10 @@ class Reports:
         """Return whether any artifact of this node is listed."""
         catalog = self._catalog
         return any(record.origin == origin and not catalog.unlisted(record) for record in catalog.records())
+
+    def has_lost(self, origin: str) -> bool:
+        """Return whether this node published a listed artifact that no living member holds."""
+        return any(key.origin == origin and older is None for key, older in self._fallbacks.items())
 
     def known(self, now: float) -> dict[PeerId, Report]:
         """Return the recent reports of all members, including our own."""
@@ -518,6 +523,8 @@ def _node(member: Member, report: Report | None, reports: Reports) -> NodeView:
         # Losing an ephemeral node is expected.
         is_lost = member.state == "dead" and not member.facts.ephemeral
         found = (node_lost(reports.has_listed(member.name)),) if is_lost else ()
+        if is_lost and JOINED in member.facts.abilities and not reports.has_lost(member.name):
+            found = (Problem("node_lost", NOTE, "vanished", "no artifact was lost with it"),)
         return NodeView(member.name, member.state, member.facts, silence=silence, problems=found)
     arriving = tuple(
         Arrival(text, member.name, givers, done, total, rate, (total - done) / rate if rate else None)

@@ -136,6 +136,18 @@ def test_lost_node_is_a_problem_unless_it_is_ephemeral() -> None:
     ]
 
 
+@pytest.mark.parametrize(("copies", "severity"), [(2, "note"), (1, "fatal")])
+def test_vanished_token_node_is_a_note_unless_data_was_lost(copies: int, severity: str) -> None:
+    rules = RuleSettings(copies=copies)
+    role = "training" if copies > 1 else "coordinator"
+    world = world_of(PeerSpec("a", role, rules=rules), PeerSpec("b", joined=True, rules=rules))
+    world.publish(1, "npz", "a.npz", size=1000)
+    world.run(10.0)
+    world.crash(1)
+    world.run(300.0)
+    assert [one[:2] for one in poll(world, 0).nodes[1].problems] == [("node_lost", severity)]
+
+
 def test_target_that_the_cluster_is_too_small_for_is_a_note() -> None:
     for copies, expected in ((1, []), (3, [("cluster_too_small", "note")])):
         world = world_of(*(PeerSpec(name, rules=RuleSettings(copies=copies)) for name in "ab"))

@@ -215,12 +215,15 @@ class Quotas:
             return []
         account, used, limit, origins, waiting = full[0]
         who = f"{account.name} ({names_text(origins)})" if account.is_token else account.name
+        needed = sum(map(self._growth, self._waiting[account].records.values()))
         others = f", as did {names_text([one.account.name for one in full[1:]])}" if full[1:] else ""
         text = (
             f"{who} reached its quota{others}: {bytes_text(used)} of {bytes_text(limit)} are stored, and "
-            f"{count_text(waiting, 'artifact is', 'artifacts are')} waiting"
+            f"{count_text(waiting, 'artifact is', 'artifacts are')} waiting for {bytes_text(needed)} more"
         )
-        remedy = f"raise `quota: {{{account.setting}: ...}}`, or remove some of its data"
+        remedy = f"raise `quota: {{{account.setting}: ...}}` in node.yaml, or remove some of its data"
+        if getattr(self._rules.settings.quota, account.setting) is None:
+            remedy = f"a token node may fill half of this disk by default: {remedy}"
         return [problem("quota_reached", text, remedy)]
 
     def full(self) -> list[FullAccount]:
