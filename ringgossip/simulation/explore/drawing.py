@@ -38,13 +38,14 @@ class _Drawing:
         self._is_pipeline = seed % 3 == 0
         self._is_failover = seed % 7 == 6
         self._is_forking = seed % 13 == 7
+        self._is_mirror = seed % 11 == 1
         self._is_returning = seed % 4 == 1 and not self._is_failover
         self._zoning = Random(derive(seed, "zones")) if seed % 5 == 4 else None
         self._limiting = Random(derive(seed, "keep")) if seed % 6 == 3 else None
         self._names = list("abcde"[: self._one((3, 3, 4, 4, 5))])
         self._present = list(self._names)  # nodes that have joined and are not permanently removed
         self._subjects = self._some((MODEL, SERIES, DATABASE), 0.25) or [self._one((MODEL, SERIES, DATABASE))]
-        if self._is_failover:
+        if self._is_failover or self._is_mirror:
             self._subjects = list(dict.fromkeys([SERIES, *self._subjects]))
         if self._is_pipeline:
             self._subjects = [one for one in self._subjects if one != DATABASE or self._chance(0.3)]
@@ -52,11 +53,12 @@ class _Drawing:
         self._kinds = sorted({_kind(subject) for subject in self._subjects})
         self._authors = self._names[: self._one((1, 2, 2) if self._is_pipeline else (1, 1, 2))]
         self._authors = self._names[:2] if self._is_failover else self._authors
-        self._sharing = self._chance(0.5)
+        self._sharing = self._chance(0.5) or self._is_mirror
         self._pointer = self._pointer_entry() if self._is_pipeline else {}
         self._is_slow = self._chance(0.2)
         self._across = self._chance(0.4) or self._is_failover
         self._rules = self._retention() if self._chance(0.75) or self._is_failover else []
+        self._rules = self._some(self._rules, 0.3) if self._is_mirror else self._rules
         self._peers = [self._peer(name) for name in self._names]
         self._written: list[Data] = []  # `by`, `kind` and `name` of each file so far
         self._step = 0
@@ -126,6 +128,8 @@ class _Drawing:
         if name in self._authors:
             peer |= {"retention": self._rules} if self._rules else {}
             shares = [*filter(None, [self._pointer]), *({"kind": kind} for kind in self._kinds)]
+            if self._is_mirror:
+                shares = [one | {"mirror": one["kind"] != "games"} for one in shares]
             peer |= {"share": shares} if self._sharing else {}
         else:
             peer |= self._maybe(0.3, deliver=[{"kind": "models"}]) if "models" in self._kinds else {}
@@ -244,6 +248,15 @@ class _Drawing:
 
     def _delete(self) -> None:
         self._task("delete", self._file())
+
+    def _rotate(self) -> None:
+        """Save checkpoints, and delete each one's predecessor unless it is the best so far."""
+        for _ in range(self._one((1, 3, 9))):
+            before = [one for one in self._written if one["name"].startswith("step-")]
+            self._write(subjects=[SERIES])
+            for file in self._some(before[-1:], 0.85):
+                self._task("delete", file)
+            self._now += self._one(_GAPS[3:6])
 
     def _rename(self) -> None:
         file = self._file()
@@ -408,6 +421,7 @@ class _Drawing:
         steps += self._some((*games, *commands, self._replace), 0.4)
         steps += [self._take] * self._one((1, 3)) if self._is_pipeline else []
         steps += [self._reuse, self._restore] * 2 if self._is_forking else []
+        steps += [self._rotate] * 3 if self._is_mirror else []
         self._write()
         for _ in range(self._one((10, 16, 24))):
             self._now += self._one(_GAPS)

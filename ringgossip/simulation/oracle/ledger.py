@@ -112,6 +112,7 @@ class Ledger:
         self.version_of: dict[Record, Version] = {}
         self.versions: list[Version] = []
         self.offloaded: set[Record] = set()  # the records whose file `offload` deleted, and their amendments
+        self.rotated: set[Record] = set()  # the records that a mirror has given up
         self.wiped_at: dict[str, float] = {}  # when each machine last lost its disk
 
     @property
@@ -204,7 +205,9 @@ class Ledger:
         return any(end <= self.now + self.slack for end in ends)
 
     def may_be_outnumbered(self, record: Record) -> bool:
-        """Return whether a rule's `newest: N` may have expired it, because N newer names were safe."""
+        """Return whether a mirror may have expired it, or `newest: N` because N newer names were safe."""
+        if self.rotated and not self.rotated.isdisjoint(self.since(record)):
+            return True
         rules = [one for one in matching(self.rules.get(record.origin, ()), record.key) if one.newest]
         later = {self.version_of[one] for one in self.since(record) if not one.withdrawn} if rules else ()
         return any(

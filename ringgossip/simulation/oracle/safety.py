@@ -1,10 +1,11 @@
 """The guarantees that hold at every moment: each deletion, answer and delivery is judged when it happens."""
 
+import re
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.kinds import KINDS
-from ringgossip.simulation.oracle.ledger import Cause, Ledger, Machine, Version, matching
+from ringgossip.simulation.oracle.ledger import Cause, Ledger, Machine, Version, is_safe, matching
 
 BUCKET = "the bucket"
 UNCOVERED = "an expiry uncovered an earlier version"
@@ -25,6 +26,10 @@ class Violation(Exception):
 def label(record: Record) -> str:
     """Return a version as `kind/origin/name@sequence`."""
     return f"{record.key.text}@{record.sequence}"
+
+
+def _step(name: str) -> list[int]:
+    return [int(digits) for digits in re.findall(r"\d+", name)]
 
 
 class Oracle:
@@ -106,6 +111,23 @@ class Oracle:
         elif record.withdrawn:
             self.shown_as_expired(record)
 
+    def rotates(self, record: Record) -> None:
+        """Judge a mirror's decision to end a name. Only the files of models are known here."""
+        ledger, files = self.ledger, self.machines[record.origin].files
+        ledger.rotated.add(record)
+        if record in ledger.offloaded or (record.origin, record.key) in self.pins:
+            raise Violation("nothing_lost", "a mirror ended a pinned or offloaded name", label(record))
+        later = [
+            one
+            for one in ledger.versions
+            if one.key != record.key and (one.root == record.root or _step(one.key.name) > _step(record.name))
+        ]
+        is_rotated = record.name not in files and any(files.get(one.key.name) == one.root for one in later)
+        is_replaced = any(is_safe(one.receivers, record.origin) for one in later)
+        was_safe = self.is_calm and is_safe(ledger.version_of[record].receivers, record.origin)
+        if record.kind == "models" and not (is_rotated and (is_replaced or not was_safe)):
+            raise Violation("nothing_lost", "a mirror ended a name without a successor", label(record))
+
     def shown_as_expired(self, record: Record) -> None:
         """Judge an artifact that is listed as expired; `record` is its newest one."""
         versions = (
@@ -137,7 +159,7 @@ class Oracle:
         elif ledger.may_be_aged(record) and not is_exempt:
             return
         if ledger.may_be_outnumbered(record) and not is_exempt:
-            if not any(gcs):
+            if not any(gcs) and not newest.life.renamed:
                 self._expired_by_count(here, record, what)
             return
         others = self._elsewhere(name, _PLEDGE_SECONDS)

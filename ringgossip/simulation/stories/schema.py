@@ -118,11 +118,14 @@ class ShareBlock(FolderBlock):
     """An entry of `share:`."""
 
     after: Text = ""
+    mirror: Switch = False
 
     @model_validator(mode="after")
-    def _pointers_are_no_games(self) -> "ShareBlock":
+    def _suits_its_kind(self) -> "ShareBlock":
         if self.after and KINDS[self.kind].has_games:
             raise ValueError(f"{self.kind} cannot be pointers: leave out `after`, or write `kind: files`")
+        if self.mirror and KINDS[self.kind].has_games:
+            raise ValueError(f"{self.kind} cannot be mirrored: leave out `mirror`")
         return self
 
 

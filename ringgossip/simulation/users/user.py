@@ -8,6 +8,7 @@ from dataclasses import replace
 from functools import partial, update_wrapper
 from typing import Any, NamedTuple
 
+from ringgossip.content.order import mirror_series
 from ringgossip.content.pointers import KEPT_VERSIONS, Target
 from ringgossip.content.record import NO_LIFE, ArtifactKey, Life, Record
 from ringgossip.errors import OperationFailed
@@ -157,6 +158,10 @@ class User:
             self._witness.asks(node, ticket, cause, versions)
         life = Life(modified_ns=file.modified_ns, versions=versions or 1, lifetime=lifetime)
         life = life._replace(preexisting=preexisting, one_version=versions == 1, offloaded=offloaded)
+        if not offloaded and any(
+            one.mirror and one.kind == name[0] for one in self._world.specs[node.index].share
+        ):
+            life = life._replace(series=mirror_series(*name))
         manifest, facts = file.manifest, {"games_total": len(file.games)} if file.games else {}
         metadata = {**file.metadata, **facts, **({} if target is None else target.metadata)}
         content = (manifest.size, manifest.chunk_size, manifest.root, metadata)
@@ -188,6 +193,13 @@ class User:
             if self._witness is not None:
                 self._witness.asks(self._node, ticket, Cause.RENAMED if renamed else Cause.USER)
             self._node.give(VERB, ticket, _with(core.withdraw, renamed=renamed), ticket, key)
+
+    def expire(self, record: Record, end: Life) -> None:
+        """End a name that a mirror has given up."""
+        if (core := self.core) is not None:
+            if self._witness is not None:
+                self._witness.updated_oracle().rotates(record)
+            self._node.give(VERB, 0, core.expire, record, end)
 
     def pin(self, name: Name, origin: str | None, pinned: bool) -> None:
         """Set or clear a pin. On its author, a pin brings back an expired artifact from its file."""
