@@ -169,6 +169,12 @@ def test_files_of_one_checkpoint_count_and_end_together(trainer):
     assert [name[4:] for name in listed(world)] == ["c2/a", "c2/b"]
 
 
+def test_rule_without_a_pattern_groups_only_the_usual_checkpoint_folders():
+    world = cluster(replace(TAKES, retention=(RetentionRule(kind="models", newest=2),)), TAKES)
+    save(world, OLD, "1/a", "1/b", "1/checkpoint-5/a", "1/checkpoint-5/b")
+    assert listed(world) == ["old/c1/b", "old/c1/checkpoint-5/a", "old/c1/checkpoint-5/b"]
+
+
 def test_retiring_the_signer_cancels_its_cutoff():
     world = taken_over(rule(), rule(), 3, 4)
     world.retire("new", READER)

@@ -13,6 +13,7 @@ from dataclasses import replace
 from typing import Final
 
 from ringgossip.config.settings import RetentionRule
+from ringgossip.content.checkpoints import checkpoint_of
 from ringgossip.content.order import Position, mirror_series, position
 from ringgossip.content.pointers import target_of
 from ringgossip.content.record import FROM_PUBLISHER, FROM_RULE, ArtifactKey, Life, Record, series_id
@@ -284,11 +285,13 @@ def _series_of(rule: RetentionRule) -> int:
 
 
 def _checkpoint_of(rule: RetentionRule, name: str) -> str:
-    """Return the folder above a name that a pattern such as `checkpoint-*` stands for, or else the name."""
+    """Return a name's checkpoint folder, by a pattern such as `epoch-*` or its usual name; else the name."""
     globs = (glob.removesuffix("/*") for glob in globs_of(rule.match))
     patterns = tuple(glob for glob in globs if "*" in (last := glob.rpartition("/")[2]) and last != "*")
     folders = (name[:end] for end, letter in enumerate(name) if letter == "/")
-    return next((folder for folder in folders if fits(folder, patterns)), name.removesuffix("/"))
+    return next(
+        (folder for folder in folders if fits(folder, patterns)), checkpoint_of(name).removesuffix("/")
+    )
 
 
 def _checkpoints(rule: RetentionRule, records: list[Record]) -> list[_Files]:
