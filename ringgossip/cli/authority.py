@@ -255,7 +255,10 @@ def token_command(
     if not as_json:
         rights = rights_phrase(token.grant.may, token.grant.reads)
         note(f"{name} admits {token.names} until {ends}; they may {rights}.")
-        note(f"To extend it: ringgossip extend {folder} {name} --expires 30d")
+        if output and output.match("join.*token") and output.resolve().parent / AUTHORITY == folder.resolve():
+            note("The peer on that folder extends it for as long as the file stays there.")
+        else:
+            note(f"To extend it: ringgossip extend {folder} {name} --expires 30d")
         note(f"To revoke it: ringgossip revoke {folder} {name}")
     if output is None or as_json:
         emit(result, as_json, token.text)

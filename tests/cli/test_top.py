@@ -42,7 +42,7 @@ def test_dead_and_lagging_nodes_come_first() -> None:
     assert trouble.splitlines()[1].split(maxsplit=2) == ["b", "error", "is lost: start it again"]
     rows = [line.split() for line in nodes.splitlines()]
     assert [row[0] for row in rows] == ["node", "b", "c", "a", "d"]
-    assert rows[2][1:7] == ["alive", "selfplay", "1.0", "MiB", "of", "games"]
+    assert rows[2][1:6] == ["alive", "1.0", "MiB", "of", "games"]
     assert rows[3][3:] == ["nothing", "-", "3.0", "MiB", "-", "2.5", "MB/s", "50%", "0.2.0"]
 
 
@@ -65,7 +65,7 @@ def test_zones_are_shown_if_a_node_has_one() -> None:
     rows = [
         line.split() for line in sections(seen(node("a", zone="eu"), node("b", zone="")))[-1].splitlines()
     ]
-    assert [row[3] for row in rows] == ["zone", "eu", "-"]
+    assert [row[2] for row in rows] == ["zone", "eu", "-"]
 
 
 def test_bucket_without_a_writer_does_not_seem_complete() -> None:
