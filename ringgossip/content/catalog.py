@@ -38,7 +38,7 @@ those with another suffix than `.jsonl` (`NDJSON_GAMES`).
 import heapq
 from collections.abc import Iterable, Iterator, Set
 from dataclasses import dataclass
-from enum import Enum, auto
+from enum import Enum, StrEnum, auto
 from itertools import groupby
 from typing import TYPE_CHECKING, Final
 
@@ -87,6 +87,16 @@ def has_folders(set_: str) -> bool:
 def kind_of(set_: str) -> str:
     """Return the kind of the records in a set of the catalog."""
     return set_.rpartition("/")[2]
+
+
+class Unlisted(StrEnum):
+    """Why a record is not listed; `NO` is falsy. The values appear in JSON, and as refusal codes."""
+
+    NO = ""
+    WITHDRAWN = "withdrawn"
+    EXPIRED = "expired"
+    RETIRED = "retired"
+    NOT_PERMITTED = "not_permitted"
 
 
 class Outcome(Enum):
@@ -280,21 +290,25 @@ class Catalog:
             return order
         return None if certificate.grant is None else self._orders.get(certificate.grant.token)
 
-    def unlisted(self, record: Record) -> str:
-        """Return the reason code if an artifact's newest record is unlisted, else an empty string."""
+    def unlisted(self, record: Record) -> Unlisted:
+        """Return why an artifact's newest record is not listed."""
         # Fast path: this runs for every record, and most clusters have no orders or restricted rights.
         if (self._orders or self._limited) and (signer := self._certificates.get(record.signer)):
             if signer.may is not None and not allows(signer.may, record.kind, record.name):
-                return "not_permitted"
-            if self._order_against(signer) and self._own_end(record) != "expired":
-                return "retired"
-        return self._own_end(record) if record.withdrawn or record.expires_at or record.series else ""
+                return Unlisted.NOT_PERMITTED
+            if self._order_against(signer) and self._own_end(record) is not Unlisted.EXPIRED:
+                return Unlisted.RETIRED
+        return (
+            self._own_end(record) if record.withdrawn or record.expires_at or record.series else Unlisted.NO
+        )
 
-    def _own_end(self, record: Record) -> str:
-        """Return `expired`, `withdrawn` or an empty string, ignoring the signer's status."""
+    def _own_end(self, record: Record) -> Unlisted:
+        """Return whether a record has expired or is withdrawn, ignoring the signer's status."""
         if 0 < record.expires_at <= self.expired_until or (record.withdrawn and record.life.expired):
-            return "expired"
-        return "withdrawn" if record.withdrawn else "expired" if self.cutoffs.ends(record) else ""
+            return Unlisted.EXPIRED
+        if record.withdrawn:
+            return Unlisted.WITHDRAWN
+        return Unlisted.EXPIRED if self.cutoffs.ends(record) else Unlisted.NO
 
     def _may_end(self, carrier: Record, name: str) -> bool:
         signer = self._certificates[carrier.signer]
@@ -302,7 +316,7 @@ class Catalog:
 
     def is_counted_out(self, record: Record) -> bool:
         """Return whether a record has expired by count. Those of 0.3.0 do not say so."""
-        if not record.series or self.unlisted(record) != "expired":
+        if not record.series or self.unlisted(record) is not Unlisted.EXPIRED:
             return False
         return record.life.expired if record.withdrawn else self.cutoffs.ends(record)
 
@@ -318,7 +332,7 @@ class Catalog:
 
     def is_renamed(self, record: Record) -> bool:
         """Return whether a name is withdrawn only because its file was renamed."""
-        return self.unlisted(record) == "withdrawn" and record.life.renamed
+        return self.unlisted(record) is Unlisted.WITHDRAWN and record.life.renamed
 
     def retired_certificates(self, name: str) -> int:
         """Return how many certificates of a node are retired, by its name or by their token."""
@@ -412,7 +426,8 @@ class Catalog:
         stamps = (
             one.stamp
             for one in self._named(kind, name)
-            if self.unlisted(one) in ("", "withdrawn", "expired") and not self._is_retired(one.signer)
+            if self.unlisted(one) in (Unlisted.NO, Unlisted.WITHDRAWN, Unlisted.EXPIRED)
+            and not self._is_retired(one.signer)
         )
         archived = (
             one.stamp for one in self.archive.named(kind, name) if not self._is_retired(one.group.signer)
@@ -429,7 +444,9 @@ class Catalog:
         highest = 0 if held is None else held.sequence
         if not KINDS[key.kind].live:
             permitted = (
-                one for one in self._named(key.kind, key.name) if self.unlisted(one) != "not_permitted"
+                one
+                for one in self._named(key.kind, key.name)
+                if self.unlisted(one) is not Unlisted.NOT_PERMITTED
             )
             others = [one.sequence for one in permitted]
             others += [one.sequence for one in self.archive.named(key.kind, key.name)]
@@ -456,7 +473,10 @@ class Catalog:
         because its carrier's next version or retirement lists them again.
         """
         key_hash, code = record.key.hash, self.unlisted(record)
-        if code in ("", "not_permitted") or self._records[record.kind].get(key_hash) != record:
+        if (
+            code in (Unlisted.NO, Unlisted.NOT_PERMITTED)
+            or self._records[record.kind].get(key_hash) != record
+        ):
             return None
         life = record.life
         if life.cutoff or key_hash in self._proofs or record.sequence == MAX_SEQUENCE:
@@ -465,7 +485,7 @@ class Catalog:
             end = End.COUNTED_OUT if life.expired else End.WITHDRAWN
         elif 0 < record.expires_at <= self.expired_until:
             end = End.AGED
-        elif code == "retired":
+        elif code is Unlisted.RETIRED:
             end = End.RETIRED
         else:
             return None

@@ -1,6 +1,7 @@
 """A member of the cluster as the protocol sees it. Programs get `results.Member`, with the same fields."""
 
 from dataclasses import dataclass
+from enum import StrEnum
 
 from ringgossip.identity import Address, PeerId
 
@@ -28,13 +29,27 @@ class MemberFacts:
     zone: str = ""  # where it is; empty if its node.yaml does not say, or its release has no zones
 
 
+class MemberState(StrEnum):
+    """What we believe of a member, in the order of the numbers on the wire."""
+
+    ALIVE = "alive"
+    SUSPECT = "suspect"
+    DEAD = "dead"
+    LEFT = "left"
+
+
 @dataclass(frozen=True, slots=True)
 class Member:
     """A snapshot of one member's state."""
 
     peer: PeerId
     name: str
-    state: str  # alive, suspect, dead, left
+    state: MemberState
     boot: int
     incarnation: int
     facts: MemberFacts
+
+    @property
+    def is_live(self) -> bool:
+        """Whether it is alive, or only suspected."""
+        return self.state in (MemberState.ALIVE, MemberState.SUSPECT)

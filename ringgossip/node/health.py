@@ -9,6 +9,7 @@ import trio
 from ringgossip._base.clock import wall_time
 from ringgossip._base.text import count_text
 from ringgossip.content.record import ArtifactKey
+from ringgossip.identity.member import MemberState
 from ringgossip.node.engine import Engine
 from ringgossip.node.tally import Tally
 from ringgossip.problems import HEALTHY, UNHEALTHY, Problem, problem, urgency, verdict
@@ -187,8 +188,8 @@ class Watch:
             now=trio.current_time(),
             started=engine.started_at,
             interval=engine.config.interval_seconds,
-            members_alive=sum(member.state == "alive" for member in members),
-            members_lost=tuple(member.name for member in members if member.state == "dead"),
+            members_alive=sum(member.state is MemberState.ALIVE for member in members),
+            members_lost=tuple(member.name for member in members if member.state is MemberState.DEAD),
             seeds=query.seeds(),
             seeds_from_bucket=engine.config.bucket is not None and not engine.config.seeds,
             missing=query.missing(),

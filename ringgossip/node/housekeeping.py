@@ -21,6 +21,7 @@ from pathlib import Path
 import trio
 
 from ringgossip.config import PeerConfig
+from ringgossip.content.catalog import Unlisted
 from ringgossip.errors import OperationFailed, StoreError
 from ringgossip.events import CertificateExpires, StorageTrouble
 from ringgossip.identity.certificate import NodeCertificate
@@ -154,7 +155,7 @@ async def watch_sources(engine: Engine) -> None:
             for record in engine.store.awaiting_repair():
                 ended = query.unlisted(query.record(record.key) or record)
                 if ended:
-                    keep = ended != "expired" or engine.core.query.is_pinned(record.key)
+                    keep = ended is not Unlisted.EXPIRED or engine.core.query.is_pinned(record.key)
                     await workers.call(partial(engine.store.give_up_repair, record, keep))
 
 

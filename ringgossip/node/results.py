@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from ringgossip.collecting.faults import printable
 from ringgossip.content.record import Record
-from ringgossip.identity.member import Member
+from ringgossip.identity.member import Member, MemberState
 from ringgossip.kinds import KINDS
 from ringgossip.net.tcp import congestion_control
 from ringgossip.problems import NOTE, Problem, verdict
@@ -113,7 +113,7 @@ def kinds_to_json(members: Iterable[Member], uses_files: bool) -> dict[str, dict
     unknown_here: dict[str, list[str]] = {}
     unknown_at: dict[str, list[str]] = {}
     for member in members:
-        if member.state in ("dead", "left"):
+        if not member.is_live:
             continue
         for kind in kinds_of(member.facts.abilities):
             if kind not in KINDS:
@@ -188,7 +188,7 @@ def overview_to_json(core: "PeerCore", now: float) -> dict[str, Any]:
     seen = core.query.overview(now)
     arriving = [arrival for node in seen.nodes for arrival in node.arriving]
     arriving.sort(key=lambda arrival: (arrival.seconds_left is None, arrival.seconds_left, arrival.artifact))
-    nodes = sorted(seen.nodes, key=lambda node: node.state == "left")
+    nodes = sorted(seen.nodes, key=lambda node: node.state is MemberState.LEFT)
     problems, listed = problems_of(seen.nodes), core.query.listed_amounts(now)
     return {
         "verdict": seen.verdict,
@@ -227,7 +227,7 @@ def _node_to_json(node: NodeView) -> dict[str, Any]:
     facts = node.facts
     return {
         "name": node.name,
-        "state": node.state,
+        "state": node.state.value,
         "host": facts.host,
         "role": facts.role,
         "zone": facts.zone,

@@ -22,6 +22,7 @@ from ringgossip.events import (
     TransferStalled,
 )
 from ringgossip.identity.member import Member as MemberState
+from ringgossip.identity.member import MemberState
 from ringgossip.kinds import KINDS
 from ringgossip.node.collecting import Collector
 from ringgossip.node.delivery.deliveries import Deliveries
@@ -172,8 +173,7 @@ class Monitor:
                 "missing_seconds": outcomes.missing_seconds(self.missing, now),
             },
             "members": {
-                state: sum(member.state == state for member in members)
-                for state in ("alive", "suspect", "dead", "left")
+                state.value: sum(member.state is state for member in members) for state in MemberState
             },
             "kinds": kinds_to_json(members, any(core.query.records("files"))),
             "links": [link_to_json(link) for link in engine.links.all()],

@@ -13,6 +13,7 @@ import trio
 from ringgossip._base.log import log
 from ringgossip._base.text import names_text
 from ringgossip.errors import PeerGone
+from ringgossip.identity.member import MemberState
 from ringgossip.node.engine import Engine
 from ringgossip.node.status import Monitor
 from ringgossip.node.verbs.syncing import SyncVerbs
@@ -70,7 +71,10 @@ class Stopping:
         left = set(self._monitor.unsent.names())
         left.difference_update(result.unpublished if result else ())  # The drain has logged these.
         bare = {short["artifact"] for short in below if not short["copies"]}
-        has_failures = any(member.state in ("suspect", "dead") for member in self._monitor.recent_members())
+        has_failures = any(
+            member.state in (MemberState.SUSPECT, MemberState.DEAD)
+            for member in self._monitor.recent_members()
+        )
         if config.drains_on_stop or has_failures:
             left |= bare
         if left:

@@ -9,9 +9,11 @@ from enum import Enum, auto
 from itertools import islice
 
 from ringgossip._base.text import names_text, rate_text
+from ringgossip.content.catalog import Unlisted
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import OperationFailed
 from ringgossip.identity import PeerId
+from ringgossip.identity.member import MemberState
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.bucket.contents import BUCKET_NAME
 from ringgossip.protocol.context import Context
@@ -27,7 +29,7 @@ from ringgossip.results import WaitingView as WaitingView
 
 # --- one artifact at one node -----------------------------------------------------------------
 
-_GONE = {"left": "left", "dead": "lost"}
+_GONE = {MemberState.LEFT: "left", MemberState.DEAD: "lost"}
 
 
 class Stall(Enum):
@@ -89,7 +91,7 @@ class Explainer:
             said.append(
                 "Its replicas and unmodified delivered files are removed, except where it is pinned, or is "
                 "the newest checkpoint of its series. The author's own file stays."
-                if ended == "expired"
+                if ended is Unlisted.EXPIRED
                 else "Its files stay where they are, unless a `keep:` rule removes them."
             )
         else:
@@ -392,7 +394,7 @@ class Waiting:
 
     def _is_live(self, peer: PeerId) -> bool:
         member = self._membership.member(peer)
-        return member is not None and member.state not in ("left", "dead")
+        return member is not None and member.is_live
 
 
 def _waits(pull: Pull) -> bool:

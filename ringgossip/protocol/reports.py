@@ -10,10 +10,11 @@ from typing import Generic, TypeVar
 from ringgossip import problems
 from ringgossip._base.text import bytes_text, estimate_text, names_text, printable
 from ringgossip.content.archive import End, Summary
+from ringgossip.content.catalog import Unlisted
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.sidecars import is_bundle
 from ringgossip.identity import PeerId
-from ringgossip.identity.member import MemberFacts
+from ringgossip.identity.member import MemberFacts, MemberState
 from ringgossip.kinds import KINDS
 from ringgossip.problems import ERROR, NOTE, Problem, problem, urgency
 from ringgossip.protocol.context import Context
@@ -258,7 +259,7 @@ class Reports:
         for record in self._catalog.records():
             if (
                 not record.withdrawn
-                and self._catalog.unlisted(record) == "expired"
+                and self._catalog.unlisted(record) is Unlisted.EXPIRED
                 and not self._replica_map.has_copy(peer, record)
                 and self._rules.census_of(record).wanting(peer, record.key.hash, record.origin, False)
             ):
@@ -455,7 +456,7 @@ class NodeView:
     """One member's state, and its status report if it sent one (`reported`)."""
 
     name: str
-    state: str  # alive, suspect, dead, left
+    state: MemberState
     facts: MemberFacts = field(default=MemberFacts(()), repr=False)
     reported: bool = False
     # Why there is no report: `old` (release too old), `far` (not polled), or empty (no reply).
@@ -472,7 +473,7 @@ class NodeView:
     @property
     def here(self) -> bool:
         """Whether the member is alive or suspect; a suspect may only be slow."""
-        return self.state in ("alive", "suspect")
+        return self.state in (MemberState.ALIVE, MemberState.SUSPECT)
 
     @property
     def receiving(self) -> int:
@@ -517,11 +518,11 @@ def overview(members: Iterable[Member], reports: Reports, now: float) -> Overvie
 
 
 def _node(member: Member, report: Report | None, reports: Reports) -> NodeView:
-    if report is None or member.state in ("dead", "left"):
+    if report is None or not member.is_live:
         able, asked = reports.answers(member.peer), reports.was_asked(member.peer)
         silence = "old" if not able else "" if asked else "far"
         # Losing an ephemeral node is expected.
-        is_lost = member.state == "dead" and not member.facts.ephemeral
+        is_lost = member.state is MemberState.DEAD and not member.facts.ephemeral
         found = (node_lost(reports.has_listed(member.name)),) if is_lost else ()
         if is_lost and JOINED in member.facts.abilities and not reports.has_lost(member.name):
             found = (Problem("node_lost", NOTE, "vanished", "no artifact was lost with it"),)
@@ -582,7 +583,7 @@ def verdict(nodes: Sequence[NodeView]) -> str:
     parts = [_count(len(here), whole), *_lacking(lacking)]
     mute = [node for node in here if not node.reported]
     silent, old, far = ([node.name for node in mute if node.silence == why] for why in ("", "old", "far"))
-    lost = [node.name for node in nodes if node.state == "dead"]
+    lost = [node.name for node in nodes if node.state is MemberState.DEAD]
     if silent:
         parts.append(f"{names_text(silent, 3)} {_verb(silent, 'does', 'do')} not answer")
     if old:

@@ -90,7 +90,7 @@ class Views:
             record,
             complete,
             tuple(sorted(holders)),
-            self._catalog.unlisted(record),
+            self._catalog.unlisted(record).value,
             newer_by=self._catalog.newer_author(record),
             lost=current is None,
             fallback=current.sequence if current is not None and current.sequence < record.sequence else 0,

@@ -11,7 +11,7 @@ from cores import context_of
 
 from ringgossip.content.record import Record
 from ringgossip.identity import PeerId
-from ringgossip.identity.member import Member
+from ringgossip.identity.member import Member, MemberState
 from ringgossip.protocol.core import Effect, LimitHit, Notice, Send
 from ringgossip.protocol.membership.node_metadata import MemberFacts
 from ringgossip.protocol.replicas import relaying
@@ -44,7 +44,9 @@ class Someone:
             inventory=SimpleNamespace(versions=lambda: self.holds),
             dialing=SimpleNamespace(peers=lambda: self.links, linked=lambda peer: peer in self.links),
             membership=SimpleNamespace(
-                member=lambda peer: Member(peer, NAMES[peer], "alive", self.boots[peer], 0, MemberFacts(())),
+                member=lambda peer: Member(
+                    peer, NAMES[peer], MemberState.ALIVE, self.boots[peer], 0, MemberFacts(())
+                ),
                 peer_named=lambda known: next((peer for peer, its in NAMES.items() if its == known), None),
             ),
         )

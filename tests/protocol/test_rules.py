@@ -9,7 +9,7 @@ from cores import ask, rules_of, wanting_of
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.record import ArtifactKey
 from ringgossip.events import ReceivingChanged
-from ringgossip.identity.member import Member
+from ringgossip.identity.member import Member, MemberState
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.core import NEVER, WantChanged
 from ringgossip.protocol.membership.node_metadata import MemberFacts
@@ -233,7 +233,7 @@ def test_kind_outranks_priority() -> None:
 
 def test_partners_are_drawn_by_weight() -> None:
     members = {
-        bytes([i]) * 16: Member(bytes([i]) * 16, f"p{i}", "alive", 1, 0, MemberFacts((), role=role))  # type: ignore[arg-type]
+        bytes([i]) * 16: Member(bytes([i]) * 16, f"p{i}", MemberState.ALIVE, 1, 0, MemberFacts((), role=role))  # type: ignore[arg-type]
         for i, role in enumerate(["selfplay", "training", "selfplay", "selfplay"])
     }
     me = next(iter(members))
@@ -251,7 +251,7 @@ def test_membership_churn_does_not_starve_the_catalog_scan() -> None:
     for number in range(30):
         catalog.admit(origin.record(manifest_of(1), f"{number}"))
     me = peer(0)
-    members = {me: Member(me, "p0", "alive", 1, 0, MemberFacts(()))}
+    members = {me: Member(me, "p0", MemberState.ALIVE, 1, 0, MemberFacts(()))}
     rules = rules_of(me, Random(1), members, catalog, timing=ReplicaSettings(scan_batch=4))
     looked: dict[str, None] = {}
     now = 0.0

@@ -46,4 +46,4 @@ async def collect_garbage(engine: Engine, *, dry_run: bool, force: bool) -> dict
 def _to_json(row: GcRow) -> dict[str, Any]:
     record = row.record
     what = record.key.text if row.is_newest else f"{record.key.text.removesuffix('/')}@{record.sequence}"
-    return {"what": what, "bytes": record.size, "reason": row.obstacle or row.ended}
+    return {"what": what, "bytes": record.size, "reason": row.obstacle or str(row.ended)}

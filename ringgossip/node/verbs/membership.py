@@ -36,7 +36,7 @@ class MembershipVerbs:
         for breaker in self._monitor.breakers():
             breakers.setdefault(breaker.peer, {})[breaker.route] = breaker.state
         members = [
-            Member(each.peer, each.name, each.state, each.boot, each.incarnation, each.facts)
+            Member(each.peer, each.name, each.state.value, each.boot, each.incarnation, each.facts)
             for each in self._engine.core.query.members()
         ]
         for member in members:

@@ -180,7 +180,7 @@ class PublishingVerbs:
         core = self._engine.core
         record = answer.record
         holders = core.query.receipt(record.key, record).holders
-        others = {member.name for member in core.query.members() if member.state in ("alive", "suspect")}
+        others = {member.name for member in core.query.members() if member.is_live}
         missing = sorted(others - set(holders) - {core.name})
         return Receipt(
             *(local_artifact(self._engine, record), len(holders), copies, holders, tuple(missing)),

@@ -75,7 +75,7 @@ class KeyHolders:
     def update(self, peer: PeerId) -> bool:
         """Read a member's metadata again; return whether its access has changed."""
         member = self._membership.member(peer)
-        is_live = member is not None and member.state in ("alive", "suspect")
+        is_live = member is not None and member.is_live
         access = _access_of(member.facts.abilities) if member is not None and is_live else None
         if access == self._all.get(peer):
             return False

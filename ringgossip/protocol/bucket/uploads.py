@@ -18,6 +18,7 @@ from typing import Final
 from ringgossip._base.backoff import Backoff
 from ringgossip.config.bucket import Bucket
 from ringgossip.content.archive import Summary
+from ringgossip.content.catalog import Unlisted
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS, kinds_by_rank
@@ -239,7 +240,7 @@ class Uploads:
         return self._me in self._holders.writers()
 
     def _is_expired(self, record: Record) -> bool:
-        return goes_at_expiry(record.kind) and self._catalog.unlisted(record) == "expired"
+        return goes_at_expiry(record.kind) and self._catalog.unlisted(record) is Unlisted.EXPIRED
 
     def _forget(self, key: ArtifactKey) -> None:
         self._pending.pop(key.hash, None)

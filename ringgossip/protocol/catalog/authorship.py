@@ -22,6 +22,7 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 
+from ringgossip.content.catalog import Unlisted
 from ringgossip.content.order import is_older, mirror_series
 from ringgossip.content.record import NO_LIFE, ArtifactKey, Life, Record, make_record
 from ringgossip.content.sidecars import bundle_key, bundle_life, is_bundle
@@ -309,10 +310,10 @@ class Authorship:
             return False
         if KINDS[known.kind].appends and draft.life.modified_ns >= known.life.modified_ns:
             return False  # A log may have grown while that version was being published.
-        if known.root == draft.root or self._catalog.unlisted(known) == "not_permitted":
+        if known.root == draft.root or self._catalog.unlisted(known) is Unlisted.NOT_PERMITTED:
             return False
         is_from_elsewhere = self._is_detached(known) or is_rollback(known)
-        is_valid = known.life.published_at > 0 and self._catalog.unlisted(known) != "retired"
+        is_valid = known.life.published_at > 0 and self._catalog.unlisted(known) is not Unlisted.RETIRED
         return is_from_elsewhere and is_valid and is_leftover(draft.life, known)
 
     def _same(self, known: Record, draft: Draft) -> bool:
@@ -323,7 +324,7 @@ class Authorship:
         if not draft.revive and was_rolled_back(known, draft.root):
             return True
         equal = known.root == draft.root and known.metadata == dict(draft.metadata)
-        if known.withdrawn or self._catalog.unlisted(known) == "expired":
+        if known.withdrawn or self._catalog.unlisted(known) is Unlisted.EXPIRED:
             # A file that returns to a mirror is listed again, unless it came with a new machine's image.
             is_back = known.life.expired and draft.life.series == mirror_series(draft.kind, draft.name)
             is_image = draft.life.preexisting and self._is_detached(known)
@@ -398,7 +399,7 @@ class Authorship:
     def _had_ended(self, ours: Record, earlier: Record) -> bool:
         """Return whether the first scan would not have published `ours`, had it known `earlier`."""
         is_only_found = ours.life.preexisting and not ours.life.pinned and not ours.withdrawn
-        has_ended = self._catalog.unlisted(earlier) in ("withdrawn", "expired")
+        has_ended = self._catalog.unlisted(earlier) in (Unlisted.WITHDRAWN, Unlisted.EXPIRED)
         return is_only_found and has_ended and ours.root == earlier.root and not KINDS[ours.kind].live
 
     def has_passed(self, lost: Record) -> bool:
@@ -413,7 +414,7 @@ class Authorship:
             return []
         if rival.signer == ours.signer and self._had_ended(ours, rival):
             series = rival.series if self._catalog.is_counted_out(rival) else 0
-            end = Life(expired=self._catalog.unlisted(rival) == "expired", renamed=rival.life.renamed)
+            end = Life(expired=self._catalog.unlisted(rival) is Unlisted.EXPIRED, renamed=rival.life.renamed)
             return self.withdraw(REPUBLICATION, ours.key, now, end._replace(series=series))
         if rival.withdrawn or ours.withdrawn or rival.root == ours.root:
             return []

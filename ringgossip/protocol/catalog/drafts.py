@@ -6,6 +6,7 @@ starts a new one, so that holders keep the last version of the earlier epoch (`i
 
 from dataclasses import replace
 
+from ringgossip.content.catalog import Unlisted
 from ringgossip.content.order import position
 from ringgossip.content.record import EPOCH, Life, Record, is_forked, is_jsonl_name, without_epoch
 from ringgossip.kinds import KINDS
@@ -21,10 +22,10 @@ def draft_of(ticket: int, record: Record) -> Draft:
     )  # fmt: skip
 
 
-def following(known: Record, draft: Draft, unlisted: str) -> Draft:
+def following(known: Record, draft: Draft, unlisted: Unlisted) -> Draft:
     """Complete a draft with what it inherits from our newest record, which may be newer than the draft."""
     before = known.life
-    has_ended = unlisted in ("withdrawn", "expired") and not before.renamed
+    has_ended = unlisted in (Unlisted.WITHDRAWN, Unlisted.EXPIRED) and not before.renamed
     life = draft.life._replace(since=known.sequence if has_ended else before.since)
     life = life._replace(resumed_from=before.resumed_from, resumed_at=before.resumed_at)
     if before.cutoff > life.cutoff and life.series in (0, before.series):

@@ -21,7 +21,7 @@ from typing import Final
 from ringgossip.content.catalog import Catalog
 from ringgossip.identity import PeerId
 from ringgossip.identity.certificate import NodeCertificate, expired
-from ringgossip.identity.member import Member
+from ringgossip.identity.member import Member, MemberState
 from ringgossip.protocol import flag_rows
 from ringgossip.protocol.core import Draw, Out
 from ringgossip.protocol.membership.node_metadata import NodeMetadata
@@ -32,7 +32,7 @@ ALIVE: Final = 0
 SUSPECT: Final = 1
 DEAD: Final = 2
 LEFT: Final = 3
-STATE_NAMES: Final = ("alive", "suspect", "dead", "left")
+STATE_NAMES: Final = tuple(MemberState)
 
 MAX_INCARNATION: Final = 2**32 - 1
 

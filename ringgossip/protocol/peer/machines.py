@@ -18,6 +18,7 @@ from ringgossip.content.catalog import (
 from ringgossip.errors import PeerMisbehaved
 from ringgossip.identity import Address, PeerId
 from ringgossip.identity.certificate import NodeCertificate
+from ringgossip.identity.member import MemberState
 from ringgossip.identity.readers import Reader
 from ringgossip.kinds import FIRST_KINDS
 from ringgossip.protocol import flag_rows
@@ -491,7 +492,7 @@ class Machines:
     def is_alive(self, peer: PeerId) -> bool:
         """Return whether a peer is a member that is neither suspected nor gone."""
         member = self.membership.member(peer)
-        return member is not None and member.state == "alive"
+        return member is not None and member.state is MemberState.ALIVE
 
     def _not_dialled_until(self, peer: PeerId, now: float) -> float:
         """Return when a peer may next be dialled. Its breaker does not apply if it is suspect or dead."""

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable
 
+from ringgossip.content.catalog import Unlisted
 from ringgossip.errors import PeerMisbehaved
 from ringgossip.events import (
     CertificateExpires,
@@ -85,7 +86,7 @@ def arrived(m: Machines, certificate: NodeCertificate, now: float) -> Out:
         # A token's name is not an origin, so revoking a token requires checking every record.
         named = [one for one in catalog.records() if one.origin == name or name.startswith(TOKEN_NAMES)]
         for record in named:
-            if catalog.unlisted(record) == "retired":
+            if catalog.unlisted(record) is Unlisted.RETIRED:
                 out += on_records.ended(m, record, now)
         out += _credentials_ended(m, now)
     elif holder is not None and catalog.ended(holder) and _is_known(m, holder.peer_id):

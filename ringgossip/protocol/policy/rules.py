@@ -22,7 +22,7 @@ from ringgossip.events import PushRefused, ReceivingChanged
 from ringgossip.filters import filters_of, with_filters
 from ringgossip.identity import PeerId
 from ringgossip.identity.certificate import NodeCertificate
-from ringgossip.identity.member import Member
+from ringgossip.identity.member import Member, MemberState
 from ringgossip.identity.readers import Reader
 from ringgossip.kinds import KINDS
 from ringgossip.protocol import flag_rows
@@ -471,12 +471,14 @@ class Rules:
     def wanting_of(self, peer: PeerId, record: Record, asked: bool = False) -> Wanted | Verdict:
         """Return why a member wants a version, or why not, using only what all peers know."""
         if code := self.catalog.unlisted(record):
-            return No(code, f"{record.key.text}: {CODES[code]}")
+            return No(code.value, f"{record.key.text}: {CODES[code]}")
         member = self._member(peer)
-        if member is None or (peer not in self._gone and member.state in ("dead", "left")):
+        if member is None or (peer not in self._gone and not member.is_live):
             if member is None:
                 return No("status", "it is not a known member")
-            return No("status", f"{member.name} {'has left' if member.state == 'left' else 'is lost'}")
+            return No(
+                "status", f"{member.name} {'has left' if member.state is MemberState.LEFT else 'is lost'}"
+            )
         census = self.census_of(record)
         verdict = census.wanting(peer, record.key.hash, record.origin, asked)
         if isinstance(verdict, Wanted) and verdict.why == "holder" and self._is_spared(peer, record):

@@ -10,6 +10,7 @@ history that `versions` keeps, which stays history.
 from dataclasses import dataclass, field
 from typing import Final
 
+from ringgossip.content.catalog import Unlisted
 from ringgossip.content.record import ArtifactKey, Record, is_offloaded
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
@@ -271,7 +272,8 @@ class EarlierVersions:
         if record not in self._unverified:
             return []
         del self._unverified[record]
-        return self.fetch(record, now) if self._catalog.unlisted(record) in ("", "expired") else []
+        may_fetch = self._catalog.unlisted(record) in (Unlisted.NO, Unlisted.EXPIRED)
+        return self.fetch(record, now) if may_fetch else []
 
     def fetch(self, record: Record, now: float) -> Out:
         """Download an earlier version, after those that wait already, and keep it as a predecessor."""

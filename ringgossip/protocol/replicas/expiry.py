@@ -13,6 +13,7 @@ calls expired is downloaded only on request (`Rules.is_overdue`).
 from collections.abc import Callable
 from typing import Final
 
+from ringgossip.content.catalog import Unlisted
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol import flag_rows
@@ -120,7 +121,7 @@ class Expiry:
 
     def _is_expired(self, key: ArtifactKey) -> bool:
         newest = self._catalog.get(key)
-        return newest is not None and self._catalog.unlisted(newest) == "expired"
+        return newest is not None and self._catalog.unlisted(newest) is Unlisted.EXPIRED
 
     def problems(self, now: float) -> list[Problem]:
         """Return why artifacts that have passed their lifetime do not expire."""

@@ -28,6 +28,7 @@ superseded version stays.
 from collections.abc import Callable, Collection, Iterable
 from typing import Final
 
+from ringgossip.content.catalog import Unlisted
 from ringgossip.content.order import position
 from ringgossip.content.record import ArtifactKey, Record, outlasts_expiry
 from ringgossip.content.sidecars import is_bundle, subject_of
@@ -116,7 +117,9 @@ class Guard:
             return RENAMED
         if cause is Cause.EXPIRED:
             # A newer version may have been published while this peer was down.
-            return self._expiry_obstacle(record) if ended == "expired" and self._caught_up() else LISTED
+            return (
+                self._expiry_obstacle(record) if ended is Unlisted.EXPIRED and self._caught_up() else LISTED
+            )
         if cause is Cause.OUTLIVED:
             return "" if self.is_outlived(record) else LISTED
         if self._pledges.get(entry_of(record), now) > now or self._is_pulled(record.root):
@@ -158,7 +161,7 @@ class Guard:
             return ""
         if not KINDS[record.kind].live and not record.life.offloaded:
             return "superseded"
-        return "withdrawn" if record.sequence <= newest.life.since else ""
+        return Unlisted.WITHDRAWN if record.sequence <= newest.life.since else ""
 
     def is_last_of_series(self, record: Record) -> bool:
         """Return whether a checkpoint that expired by count is the newest that we have of a wanted series."""
@@ -187,7 +190,7 @@ class Guard:
         newest = self._catalog.get(record.key)
         if newest is None or not outlasts_expiry(record, newest):
             return False
-        return self._catalog.is_renamed(newest) or self._catalog.unlisted(newest) == "expired"
+        return self._catalog.is_renamed(newest) or self._catalog.unlisted(newest) is Unlisted.EXPIRED
 
     def _is_history_of_renamed(self, record: Record) -> bool:
         newest = self._catalog.get(record.key)

@@ -14,6 +14,7 @@ message, verified like any other. An older record never enters the catalog or a 
 from dataclasses import dataclass, field
 
 from ringgossip.config.settings import PRIORITIES
+from ringgossip.content.catalog import Unlisted
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.identity import PeerId
 from ringgossip.protocol.bucket.contents import BUCKET, Contents
@@ -115,7 +116,7 @@ class History:
             record
             for record in (*self._cache.get(key, ()), *self._versions.held(key), *self._bucket.records(key))
             # An older version's own lifetime does not count: the newest record decides on expiry.
-            if not record.withdrawn and self._catalog.unlisted(record) in ("", "expired")
+            if not record.withdrawn and self._catalog.unlisted(record) in (Unlisted.NO, Unlisted.EXPIRED)
             if record.sequence < newest.sequence
         ]
         return {

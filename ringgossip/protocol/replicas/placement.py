@@ -242,7 +242,7 @@ class Placement:
         me, places = self._rules.myself(), dict[object, None]()
         for member in self._membership.members():
             candidate = None if member.peer == self._me else self._rules.candidate(member.peer)
-            gone = member.state in ("dead", "left")
+            gone = not member.is_live
             if candidate is None or (gone and (candidate.ephemeral or self._catalog.retired(member.name))):
                 continue
             if candidate.reader is not None and not candidate.reader.may_read_kind(kind):

@@ -123,7 +123,7 @@ class Relaying:
         if peer == self._me or self._linked(peer):
             return False
         member = self._member(peer)
-        return member is not None and member.state in ("alive", "suspect")
+        return member is not None and member.is_live
 
     def wake(self, now: float) -> Out:
         """Send the updates, digests and list requests that are due."""

@@ -97,7 +97,7 @@ class Survivors:
         return [
             member
             for member in self._membership.members()
-            if member.state in ("alive", "suspect")
+            if member.is_live
             or not member.facts.ephemeral
             or now < self._gone_at.get(member.peer, -NEVER) + FORGET_EPHEMERAL
         ]

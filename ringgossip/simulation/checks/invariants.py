@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Protocol
 
-from ringgossip.content.catalog import JOINED, folders_of
+from ringgossip.content.catalog import JOINED, Unlisted, folders_of
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.events import (
     ArtifactAnnounced,
@@ -22,6 +22,7 @@ from ringgossip.events import (
     PeerSuspected,
 )
 from ringgossip.identity import Address, PeerId
+from ringgossip.identity.member import MemberState
 from ringgossip.kinds import FIRST_KINDS, KINDS
 from ringgossip.protocol.bucket.contents import BUCKET_NAME
 from ringgossip.protocol.core import (
@@ -261,7 +262,7 @@ class Checks:
         if self.removals_are_judged:
             return
         query = None if node.core is None else node.core.query
-        if query is not None and query.unlisted(query.record(record.key) or record) == "expired":
+        if query is not None and query.unlisted(query.record(record.key) or record) is Unlisted.EXPIRED:
             return  # Any peer may evict an expired version. The origin only stops serving the user's file.
         if holding.of_user:
             self.fail("S2", node, f"evicts {holding.path}, which its user owns")
@@ -511,7 +512,9 @@ def view_problems(world: Cluster) -> list[str]:
         if judged.get(digest):
             continue
         names = everybody if node.signer.knows_tokens else enrolled
-        seen = sorted(member.name for member in node.core.query.members() if member.state == "alive")
+        seen = sorted(
+            member.name for member in node.core.query.members() if member.state is MemberState.ALIVE
+        )
         judged[digest] = seen == names
         if seen != names:
             more = sorted(set(seen) - set(names))
