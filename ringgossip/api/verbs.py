@@ -97,6 +97,14 @@ class Verbs:
         `path` is then the path there. Raises `UsageError` at once if no rule matches.
         """
 
+    @waiting()
+    def wait_for_all(self, kind: str, *, timeout: Seconds = 60.0) -> list[Artifact]:
+        """Wait until all that `deliver:` gets of a kind is in its folder; return it, the newest last.
+
+        What a program took from an inbox, or deleted from a mirrored folder, is left out. Raises `TimedOut`,
+        `UsageError` without a rule, and `OperationFailed` if no living node holds something that is missing.
+        """
+
     @immediate()
     def artifacts(self, kind: str | None = None, *, unlisted: bool = False, **filters: Any) -> list[Artifact]:
         """Return the listed artifacts, including those with no local copy.

@@ -11,6 +11,7 @@ import click
 from ringgossip._base.text import bytes_text, nodes_text, printable, rate_text, seconds_text
 from ringgossip.cli.options import KINDS_HELP, Seconds, data_option, duration, json_option, local_client
 from ringgossip.cli.output import count_only, emit, note, table
+from ringgossip.errors import UsageError
 
 if TYPE_CHECKING:
     from ringgossip.client import Artifact, Receipt
@@ -261,7 +262,8 @@ def withdraw_command(
 
 @click.command("wait", epilog=KINDS_HELP)
 @click.argument("kind")
-@click.argument("name")
+@click.argument("name", required=False)
+@click.option("--all", "everything", is_flag=True, help="With --delivered: all names that `deliver:` gets.")
 @click.option("--origin", metavar="NODE", help="Only versions published by NODE. [default: any node]")
 @click.option("--newer-than", metavar="N", type=int, help="Wait for a version later than N.")
 @click.option("--version", metavar="N", type=int, help="Exactly version N; see `ringgossip versions`.")
@@ -278,7 +280,8 @@ def withdraw_command(
 @json_option
 def wait_command(
     kind: str,
-    name: str,
+    name: str | None,
+    everything: bool,
     origin: str | None,
     newer_than: int | None,
     version: int | None,
@@ -293,6 +296,18 @@ def wait_command(
     timeout, that path is printed with a warning. Exit code 1 if no version is here; the error says what is
     known about the artifact.
     """
+    if everything or name is None:
+        if not (everything and delivered) or (name, origin, newer_than, version) != (None,) * 4:
+            raise UsageError("give a NAME, or --all --delivered without a name, origin or version")
+        with local_client(data) as client:
+            found = client.wait_for_all(kind, timeout=timeout)
+        for warning in dict.fromkeys(one.warning for one in found if one.warning):
+            note(f"warning: {warning}")
+        if not found:
+            note(f"warning: this node knows of no {kind} to deliver")
+        paths = "\n".join(str(one.path) for one in found)
+        emit({"artifacts": [one.as_dict() for one in found]}, as_json, lambda: paths, is_file=True)
+        return
     with local_client(data) as client:
         artifact = client.wait_for(
             kind,

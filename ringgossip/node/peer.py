@@ -69,6 +69,7 @@ class Peer:
 
         versions = VersionVerbs(engine, publisher, deliveries)
         self.wait_for = versions.wait_for
+        self.wait_for_all = versions.wait_for_all
         self.versions = versions.versions
 
         publishing = PublishingVerbs(engine, publisher, versions)

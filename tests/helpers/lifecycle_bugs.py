@@ -27,7 +27,7 @@ from ringgossip.protocol.replicas.retention import Retention
 from ringgossip.protocol.replicas.stragglers import Stragglers
 from ringgossip.simulation.explore.search import drawn, fault_of
 from ringgossip.simulation.sweep import run_seed
-from ringgossip.simulation.users import deliveries
+from ringgossip.simulation.users import delivery_folder
 
 
 class Bug(NamedTuple):
@@ -175,14 +175,14 @@ BUGS = {
         ),
     ),
     "inbox_forgets": Bug(
-        51, "folders_right: an inbox got the same content twice", Choice, "_was_taken", returns(False)
+        51, "folders_right: an inbox got the same content twice", delivered.Entry, "was_taken", returns(False)
     ),
     "inbox_remembers_only_the_name": Bug(
         168,
         "latest_counts: an inbox lacks new content",
-        Choice,
-        "_was_taken",
-        lambda original: lambda self, record, entry: bool(entry.taken),
+        delivered.Entry,
+        "was_taken",
+        lambda original: lambda entry, record: bool(entry.taken),
     ),
     "pointer_does_not_wait": Bug(
         9, "folders_right: a pointer came before its target", Pointing, "is_there", returns(True)
@@ -213,7 +213,7 @@ BUGS = {
     "rewritten_log_is_appended_to": Bug(
         180,
         "folders_right: a log is not what its author wrote",
-        deliveries,
+        delivery_folder,
         "may_append",
         lambda original: (
             lambda entry, record, once: original(

@@ -35,13 +35,6 @@ def half_rewritten_file_is_published(story: Data, found: Finding) -> bool:
     return (found.fault, found.name) == ("unfinished file", REPORT) and is_slow
 
 
-def renamed_file_stays_under_both_names(story: Data, found: Finding) -> bool:
-    """A rename withdraws the old name, and withdrawn deliveries stay."""
-    return found.fault == "delivered twice" and _has_step(
-        story, "rename", name=found.name.removeprefix("old-")
-    )
-
-
 def rotated_checkpoints_pile_up(story: Data, found: Finding) -> bool:
     """What a trainer deletes stays on other nodes, and `status` does not say so."""
     return found.fault == "deleted checkpoints pile up" and _has_step(story, "save publish", rotate=2)
@@ -51,7 +44,6 @@ EXPECTED: list[Callable[[Data, Finding], bool]] = [
     folder_arrives_file_by_file,
     killed_save_is_published,
     half_rewritten_file_is_published,
-    renamed_file_stays_under_both_names,
     rotated_checkpoints_pile_up,
 ]
 

@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 import yaml
 
-from ringgossip.node.delivery.destination import Destination
 from ringgossip.node.verbs.syncing import SyncVerbs
+from ringgossip.protocol.delivering import Planner
 from ringgossip.results import DrainResult
 from ringgossip.simulation.explore.drawing import Data
 from tests.search.__main__ import LONG_RUN, SITUATIONS, main, play, summarize
@@ -59,7 +59,7 @@ def test_drain_that_always_succeeds_is_found_and_shrunk(
 
 
 def test_delivery_that_silently_stops_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Destination, "_mark", lambda *_: None)
+    monkeypatch.setattr(Planner, "mark", lambda *_: None)
     findings, _ = play(stored("offloaded_name_is_reused"), 0)
     assert [finding[:3] for finding in findings] == [("not delivered", "b", "best.pth")]
 

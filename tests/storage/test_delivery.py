@@ -203,7 +203,7 @@ def test_file_that_another_program_writes_during_a_delivery_survives(site: Site,
 @pytest.mark.parametrize("old", [None, b"one", {"a": b"one"}])
 @pytest.mark.parametrize("has_exchange", [True, False])
 def test_file_written_after_the_last_check_survives(site: Site, monkeypatch, old, has_exchange: bool):
-    name = "m.pth/notes" if isinstance(old, dict) else "m.pth"
+    name = "m.pth/a" if isinstance(old, dict) else "m.pth"
     if old is not None:
         site.deliver(old)
     before = site.tree()
@@ -300,14 +300,87 @@ def test_full_disk_and_damaged_source_leave_the_old_version(site: Site, monkeypa
     assert site.tree() == {"m.pth": b"one", "m.pth.sha": b"1"}
 
 
-def test_folder_is_replaced_without_renameat2_unless_a_file_was_added(site: Site, monkeypatch) -> None:
-    monkeypatch.setattr(delivery, "exchange", lambda *_: False)
-    site.deliver({"a": b"1", "b": b"1"})
-    site.deliver({"a": b"2"})
-    assert site.tree() == {"m.pth/a": b"2"}
+@pytest.mark.parametrize("has_exchange", [True, False])
+def test_additions_to_a_folder_outlive_its_update_and_its_removal(
+    site: Site, monkeypatch, has_exchange
+) -> None:
+    if not has_exchange:
+        monkeypatch.setattr(delivery, "exchange", lambda *_: False)
+    site.deliver({"a": b"1", "sub/b": b"1"})
+    (site.folder / "m.pth/sub/notes").write_bytes(b"mine")
+    mine = {"m.pth/sub/notes": b"mine"}
+    assert site.deliver({"a": b"2"}) and site.tree() == mine | {"m.pth/a": b"2"}
+    assert site.files.remove("m.pth") and not site.files.remove("m.pth") and site.tree() == mine
+    assert site.files.owns("m.pth"), "or a share would publish the notes as a checkpoint"
+    assert site.deliver({"a": b"3"}) and site.tree() == mine | {"m.pth/a": b"3"}
+
+
+def test_addition_whose_name_the_next_version_needs_becomes_a_backup(site: Site) -> None:
+    site.deliver({"a": b"1"})
     (site.folder / "m.pth/notes").write_bytes(b"mine")
-    with pytest.raises(Blocked, match="modified"):
-        site.deliver({"a": b"3"})
+    site.deliver({"notes": b"theirs"})
+    assert site.tree()["m.pth/notes"] == b"theirs"
+    assert [one.read_bytes() for one in site.folder.glob(".ringgossip-backup.m.pth.notes.*")] == [b"mine"]
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+@pytest.mark.parametrize("removes", [False, True])
+def test_addition_survives_a_kill_at_any_step(tmp_path: Path, removes: bool) -> None:
+    for step in count():
+        site = Site(tmp_path / str(step))
+        site.deliver({"a": b"1"})
+        (site.folder / "m.pth/notes").write_bytes(b"mine")
+        site.files.ledger.close()
+
+        def work(site: Site = site, order: Order = site.order({"a": b"2"})) -> bool:  # noqa: B008
+            site.start()
+            return site.files.remove("m.pth") if removes else site.fulfil(order)
+
+        died = killed_at(step, work)
+        site.start()
+        assert site.deliver({"a": b"3"}) and site.tree() == {"m.pth/a": b"3", "m.pth/notes": b"mine"}
+        site.files.ledger.close()
+        if not died:
+            break
+
+
+@pytest.mark.parametrize("is_modified", [False, True])
+def test_partly_deleted_folder_is_ours_unless_it_was_modified_too(site: Site, is_modified: bool) -> None:
+    order = site.order({"a": b"1", "b": b"1"})
+    for file in order.source.path.iterdir():
+        os.utime(file, (1, 1))
+    site.fulfil(order)
+    (site.folder / "m.pth/a").unlink()
+    if is_modified:
+        (site.folder / "m.pth/b").write_bytes(b"2")
+    assert not site.files.is_whole("m.pth")
+    site.files.remove("m.pth")
+    assert site.tree() == ({"m.pth/b": b"2"} if is_modified else {})
+
+
+def test_folder_of_an_old_ledger_is_owned_file_by_file_after_its_next_check(site: Site) -> None:
+    site.fulfil(order := site.order({"a": b"1"}))
+    entry = site.files.ledger.entries["m.pth"]
+    site.files.ledger.put("m.pth", entry._replace(contents=(entry.contents[0]._replace(files=None),)))
+    (site.folder / "m.pth/notes").write_bytes(b"mine")
+    assert not site.fulfil(order) and site.files.remove("m.pth") and site.tree() == {"m.pth/notes": b"mine"}
+
+
+@pytest.mark.parametrize("moved", ["folder", pytest.param("data", marks=pytest.mark.linux)])
+def test_deliveries_stay_ours_with_another_path_or_data_folder(site: Site, moved: str) -> None:
+    site.deliver(b"one")
+    site.files.ledger.close()
+    if moved == "folder":
+        site.folder = site.folder.rename(site.top / "larger")
+    elif os.listxattr(site.folder):
+        site.top /= "new"
+        (site.top / "data").mkdir(parents=True)
+    else:
+        pytest.skip("no extended attributes here")
+    site.start()
+    site.files.adopt(())
+    assert site.files.ledger.entries["m.pth"].sequence == (1 if moved == "folder" else 0)
+    assert site.deliver(b"two") and site.tree() == {"m.pth": b"two"}
 
 
 def test_copy_of_a_database_survives_readers_but_not_writers(site: Site) -> None:
@@ -371,7 +444,7 @@ def test_bytecode_does_not_make_a_folder_the_users(site: Site, published: dict[s
     assert site.deliver({"net.py": b"2"}) and site.tree() == {"m.pth/net.py": b"2"}
     (site.folder / "m.pth/__pycache__").mkdir()
     (site.folder / "m.pth/__pycache__/notes.txt").write_bytes(b"mine")
-    assert not site.files.owns("m.pth")
+    assert site.files.remove("m.pth") and site.tree() == {"m.pth/__pycache__/notes.txt": b"mine"}
 
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")

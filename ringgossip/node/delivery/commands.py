@@ -6,7 +6,9 @@ import os
 import shlex
 import signal
 import subprocess
-from collections.abc import Callable
+from collections.abc import Callable, Container
+from functools import partial
+from itertools import chain
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -14,10 +16,19 @@ import trio
 
 from ringgossip._base.log import log
 from ringgossip.config import DeliverRule
+from ringgossip.content.order import Position, position_at
 from ringgossip.content.record import ArtifactKey
+from ringgossip.kinds import KINDS
+from ringgossip.net.thread_pools import Workers
+from ringgossip.protocol.catalog.choice import Slot
+from ringgossip.protocol.catalog.delivered import Entry
+from ringgossip.protocol.delivering import Planner
+from ringgossip.storage.delivery.folder import DeliveryFolder
 
 _KILL_SECONDS: Final = 2.0  # from SIGTERM to SIGKILL
 _EARLY_POLL: Final = 0.1
+# The newest match's command waits at most this long for older matches. After later ones it runs again.
+_LAST_SECONDS: Final = 30.0
 _STDERR: Final = 2
 _NOT_INHERITED: Final = ("NOTIFY_SOCKET", "WATCHDOG_PID", "WATCHDOG_USEC")  # systemd's, for the peer alone
 
@@ -30,7 +41,7 @@ class Run(NamedTuple):
     key: ArtifactKey
     sequence: int
     ended: Callable[[], None]
-    age: tuple[int, int, str] = (0, 0, "")  # Smaller ones run first.
+    age: Position = (0, (), "")  # Smaller ones run first.
     is_early: Callable[[], bool] = lambda: False  # It stays in the queue while this returns True.
 
 
@@ -77,6 +88,84 @@ class Commands:
         if problem:
             self._failures[rule] = f"`{shlex.join(rule.run)}` for {path} {problem}"
             log.warning("%s", self._failures[rule])
+
+
+class Announcer:
+    """Queues the commands of one folder, so that the one for a rule's newest match comes last."""
+
+    def __init__(
+        self, planner: Planner, commands: Commands, thread: Workers, problems: Container[str]
+    ) -> None:
+        self._planner = planner
+        self._commands = commands
+        self._thread = thread
+        self._problems = problems
+        self.in_progress: list[Slot] = []  # the slots of the current batch
+        self.announced: dict[str, object] = {}  # path -> a token for its last queued command
+        self.newest: dict[DeliverRule, str] = {}  # the path of each rule's newest match
+        # The slots that await their first version: its time, and until when to wait.
+        self._coming: dict[Slot, tuple[int, float]] = {}
+
+    async def queue(self, files: DeliveryFolder, rule: DeliverRule, slot: Slot) -> None:
+        """Queue the slot's command if it is due, and after it that of a newer match, which must come last."""
+        entries, path, entry = files.ledger.entries, slot.path, self._planner.entry(slot)
+        coming = self._coming.pop(slot, (0, trio.current_time() + _LAST_SECONDS))
+        listed = self._planner.query.rivals(slot) if entry is None and rule.run else []
+        if listed and path not in self._planner.users:
+            self._coming[slot] = Entry.of(listed[0]).saved_ns, coming[1]
+        if entry is None or not (rule.run and entry.run_due and entry.signature) or path in self.announced:
+            return
+        self._queue(files, rule, path, entry)
+        if KINDS[slot.kind].has_games or not entry.saved_ns:
+            return
+        known = self.newest.get(rule, "")
+        if known == path or known not in entries or not entries[known].contents:
+            present = [(one, its) for one, its in list(entries.items()) if its.contents and not its.subject]
+            matches = [(one, its) for one, its in present if self._planner.rule_for(its.key) == rule]
+        else:
+            matches = [(known, entries[known])]
+        ages = (position_at(its.saved_ns, one) for one, its in [(path, entry), *matches])
+        newest = self.newest[rule] = max(ages)[-1]
+        if newest != path:
+            await self._thread.call(partial(files.command_due, newest))
+            self._queue(files, rule, newest, entries[newest])
+
+    def _expects_older(self, rule: DeliverRule, entry: Entry) -> bool:
+        """Return whether a match that may be older than `entry` is on its way here for the first time."""
+        now = trio.current_time()
+        older = (
+            one
+            for one, (saved_ns, until) in self._coming.items()
+            if saved_ns <= entry.saved_ns and now < until
+        )
+        slots = chain(older, self._planner.dirty, self.in_progress)
+        return any(self._is_unannounced(slot) and self._planner.rule_for(slot) == rule for slot in slots)
+
+    def _is_unannounced(self, slot: Slot) -> bool:
+        # The folder's thread writes an entry some time before its command is queued.
+        entry = self._planner.entry(slot)
+        is_due = entry is None or (entry.run_due and slot.path not in self.announced)
+        return is_due and slot.path not in self._problems
+
+    def _queue(self, files: DeliveryFolder, rule: DeliverRule, path: str, entry: Entry) -> None:
+        deadline = trio.current_time() + _LAST_SECONDS
+        turn = self.announced[path] = object()
+
+        def ended() -> None:
+            if self.announced.get(path) is turn:
+                # Do not wait for the folder's thread, which may be busy with a large copy.
+                self._thread.submit(partial(files.command_ran, path, entry), forget, forget)
+
+        def forget(_: object) -> None:
+            if self.announced.get(path) is turn:
+                del self.announced[path]
+
+        def is_early() -> bool:
+            is_newest = self.newest.get(rule) == path
+            return is_newest and trio.current_time() < deadline and self._expects_older(rule, entry)
+
+        current, age = partial(self._planner.rule_for, entry.key), position_at(entry.saved_ns, path)
+        self._commands.add(Run(current, files.folder / path, entry.key, entry.sequence, ended, age, is_early))
 
 
 async def _execute(rule: DeliverRule, run: Run) -> str:

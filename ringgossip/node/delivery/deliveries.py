@@ -10,9 +10,9 @@ import trio
 
 from ringgossip._base.log import log
 from ringgossip.content.pointers import Target
-from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.content.record import ArtifactKey
 from ringgossip.content.sidecars import subject_of
-from ringgossip.errors import TimedOut, UsageError
+from ringgossip.errors import UsageError
 from ringgossip.events import (
     ArtifactAnnounced,
     ArtifactCompleted,
@@ -27,16 +27,13 @@ from ringgossip.events import (
     VersionLost,
 )
 from ringgossip.identity.certificate import allows_kind, rights_text
-from ringgossip.kinds import KINDS
 from ringgossip.node.delivery.commands import Commands
 from ringgossip.node.delivery.destination import MAX_LISTED, Destination
 from ringgossip.node.engine import Engine
 from ringgossip.node.membership_problems import rights_remedy
 from ringgossip.problems import Problem, problem
-from ringgossip.protocol.catalog.choice import Slot
 
 _MAX_WARNINGS: Final = 5
-_MIN_WAIT_SECONDS: Final = 1.0  # Even with no time left, a caller learns that the file is already there.
 # The events after which another version may count, or be readable here.
 _CHANGES = (
     ArtifactAnnounced,
@@ -65,6 +62,15 @@ class Deliveries:
     def _all(self) -> Iterable[Destination]:
         return self._destinations.values()
 
+    def getting(self, kind: str, name: str | None = None) -> list[Destination]:
+        """Return the folders that get a name, or any of a kind. Raises `UsageError` if there is none."""
+        rules = (rule for rule in self._engine.config.deliver if rule.kind == kind)
+        folders = dict.fromkeys(rule.folder for rule in rules if name is None or rule.matches(kind, name))
+        if not folders:
+            what = f"{kind} {name}" if name else kind
+            raise UsageError(f"no rule of `deliver:` matches {what}: add one, or wait without it")
+        return [self._destinations[folder] for folder in folders]
+
     # --- inputs -----------------------------------------------------------------------------------
 
     def _hear(self, event: Event) -> None:
@@ -84,6 +90,8 @@ class Deliveries:
                 destination = Destination(rule.folder, self._engine, self._commands, self._all)
                 # Replace the table, because the threads of shared folders iterate over it.
                 self._destinations = {**self._destinations, rule.folder: destination}
+        for folder, destination in self._destinations.items():
+            destination.planner.rules = [one for one in self._engine.config.deliver if one.folder == folder]
         for found in self._not_permitted():
             log.warning("%s", found.message)
         self._stale.set()
@@ -106,36 +114,6 @@ class Deliveries:
         finally:
             for destination in self._destinations.values():
                 destination.close()
-
-    # --- for `wait` -------------------------------------------------------------------------------
-
-    def require_rule(self, kind: str, name: str) -> None:
-        """Raise `UsageError` unless a rule delivers this name."""
-        if not any(rule.matches(kind, name) for rule in self._engine.config.deliver):
-            raise UsageError(f"no rule of `deliver:` matches {kind} {name}: add one, or wait without it")
-
-    async def delivered(self, record: Record, exactly: bool, deadline: float) -> Path:
-        """Wait until a version, or a later one, is in all its folders; return the first rule's path."""
-        self.require_rule(record.kind, record.name)
-        rules = (rule for rule in self._engine.config.deliver if rule.matches(record.kind, record.name))
-        paths = []
-        for destination in [
-            self._destinations[folder] for folder in dict.fromkeys(one.folder for one in rules)
-        ]:
-            slot = destination.slot_of(record.key) or Slot.of(record.key)
-            paths.append(destination.folder / slot.path)
-            with trio.move_on_at(max(deadline, trio.current_time() + _MIN_WAIT_SECONDS)) as timeout:
-                await destination.delivered(slot, record, exactly)
-            if timeout.cancelled_caught:
-                note = destination.notes.get(slot.path)
-                why = destination.problems.get(slot.path) or (note and f"it {note}")
-                if record.origin == self._engine.core.name and KINDS[record.kind].has_games:
-                    why = "a node's own games are never delivered to it; open your own file"
-                raise TimedOut(
-                    f"version {record.sequence} of {record.key.text} is here, but not delivered to "
-                    f"{paths[-1]}: {why or 'it is still being copied, or another version counts'}"
-                )
-        return paths[0]
 
     # --- for shared folders -----------------------------------------------------------------------
 
@@ -206,7 +184,9 @@ class Deliveries:
             found.append(problem("not_delivered", text, remedy))
         remedy = "correct `run:` or its program; it runs again with the next delivery"
         found += [problem("command_failed", text, remedy) for text in state["commands_failed"]]
-        notes = (f"{one.folder / path} {note}" for one in self._all() for path, note in one.notes.items())
-        rest = sum(len(one.notes) for one in self._all()) - _MAX_WARNINGS
+        notes = (
+            f"{one.folder / path} {note}" for one in self._all() for path, note in one.planner.notes.items()
+        )
+        rest = sum(len(one.planner.notes) for one in self._all()) - _MAX_WARNINGS
         texts = [*islice(notes, _MAX_WARNINGS), *[f"{rest} more delivered paths have a warning"] * (rest > 0)]
         return found + [problem("delivery_incomplete", text, "see `ringgossip help rules`") for text in texts]

@@ -9,6 +9,7 @@ from ringgossip.errors import OperationFailed, UsageError
 from ringgossip.identity import PeerId
 from ringgossip.kinds import normalise_kind
 from ringgossip.node.delivery.deliveries import Deliveries
+from ringgossip.node.delivery.waiting import Found, WaitForAll, wait_for_one
 from ringgossip.node.engine import Engine
 from ringgossip.node.publisher import Publisher
 from ringgossip.node.results import artifact_of
@@ -71,14 +72,13 @@ class VersionVerbs:
                 raise UsageError(
                     f"version {version} is not newer than {newer_than}: give only one of the two"
                 )
-        if delivered:
-            self._deliveries.require_rule(request.kind, request.name)
+        folders = self._deliveries.getting(kind, name) if delivered else []
         deadline = trio.current_time() + request.timeout
         arrived: Arrived = await self._engine.request(request)
         if delivered:
-            there = await self._deliveries.delivered(arrived.record, version is not None, deadline)
-            artifact = artifact_of(self._query.artifact(arrived.record), None)._replace(path=str(there))
-            return artifact.noted(warning=self._warning(arrived))
+            wanted = arrived.record, version is not None, deadline
+            found = [await wait_for_one(self._engine, folder, *wanted) for folder in folders]
+            return self._delivered(found[0], self._warning(arrived))
         record, shared = arrived.record, self._query.shared_copy(arrived.record.key)
         path, view = self._engine.store.path_of(record), self._query.artifact(record)
         if version is None or (shared is not None and shared.record == record):
@@ -90,6 +90,17 @@ class VersionVerbs:
                 f"version {version} of {record.key.text} has no file of its own on this node"
             )
         return artifact_of(view, None)._replace(path=None if path is None else str(path), via="")
+
+    async def wait_for_all(self, kind: str, *, timeout: float = 60.0) -> list[Artifact]:
+        """Return all that `deliver:` gets of a kind, once it is there."""
+        self._engine.require_open()
+        kind = normalise_kind(kind)
+        found = await WaitForAll(self._engine, self._deliveries.getting(kind), kind).run(timeout)
+        return [self._delivered(one, self._query.first_read_warning(trio.current_time())) for one in found]
+
+    def _delivered(self, found: Found, warning: str) -> Artifact:
+        artifact = artifact_of(self._query.artifact(found.record), None)._replace(path=str(found.path))
+        return artifact.noted(warning=found.warning or warning)
 
     def _warning(self, arrived: Arrived) -> str:
         """Return the warning for an older copy, and log it unless a polling caller has just had it."""

@@ -9,12 +9,11 @@ from enum import Enum, auto
 from typing import Final, NamedTuple
 
 from ringgossip.content.order import is_older, latest, precedence
-from ringgossip.content.pointers import taken_mark
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.sidecars import belongs_to, bundle_key, is_bundle
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
-from ringgossip.protocol.catalog.delivered import Delivered
+from ringgossip.protocol.catalog.delivered import Entry
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.replicas.guard import Guard
 from ringgossip.protocol.replicas.history import History
@@ -27,6 +26,10 @@ _MEETING_SECONDS: Final = 30.0
 def outranks(kind: str, other: str) -> bool:
     """Return whether `kind` takes a path from `other`. Between any other two kinds the first keeps it."""
     return kind == "models" != other
+
+
+def _is_prefix(record: Record, delivered: Entry | None) -> bool:
+    return delivered is not None and record.key != delivered.key and record.root.hex() in delivered.prefixes
 
 
 class Slot(NamedTuple):
@@ -54,6 +57,7 @@ class Otherwise(Enum):
     LEAVE = auto()
     REMOVE = auto()
     HELD = auto()  # It would be replaced or removed, but a delivered pointer names it.
+    RENAMED = auto()  # Remove it once its content is there under the new name.
     LATER = auto()  # The first read of the bucket may still find a later version.
 
 
@@ -122,38 +126,38 @@ class Choice:
         return sorted(found, key=lambda version: precedence(version[0]))
 
     def delivery(
-        self, slot: Slot, delivered: Delivered | None, now: float = 0.0, *, once: bool = False
+        self, slot: Slot, delivered: Entry | None, now: float = 0.0, *, once: bool = False
     ) -> Record | Otherwise:
         """Return the version that belongs at a slot's path. With `once`, never a content that was taken."""
         chosen = self._chosen(slot, delivered, now)
         if not isinstance(chosen, Record):
             return chosen
-        if once and delivered is not None and self._was_taken(chosen, delivered):
+        if delivered is not None and (once or delivered.is_away) and delivered.was_taken(chosen):
             return Otherwise.LEAVE
         is_new = delivered is None or precedence(delivered) != precedence(chosen)
         return Otherwise.LATER if is_new and self._is_reading(slot.kind, slot.name, now) else chosen
 
-    def awaited(self, slot: Slot, delivered: Delivered | None, now: float) -> Record | None:
+    def candidates(self, slot: Slot, delivered: Entry | None, now: float, all_here: bool) -> list[Record]:
+        """Return the `rivals` that may get the path. With `all_here`, as if this node had every replica."""
+        listed = [one for one in self.rivals(slot) if not _is_prefix(one, delivered)]
+        is_contested = len(listed) > 1 and KINDS[slot.kind].live
+        return self._first_living(listed, delivered, now, all_here) if is_contested else listed
+
+    def awaited(self, slot: Slot, delivered: Entry | None, now: float) -> Record | None:
         """Return another node's version that `delivery` would choose if this node had every replica."""
-        listed = self.rivals(slot)
-        if len(listed) > 1 and KINDS[slot.kind].live:
-            listed = self._first_living(listed, delivered, now, all_here=True)
+        listed = self.candidates(slot, delivered, now, all_here=True)
         record = self.counting(listed)
         if record is None or record.origin == self._name:
             return None
-        if delivered and (self._was_taken(record, delivered) or self._is_ahead(delivered, record, listed)):
+        if delivered and (delivered.was_taken(record) or self._is_ahead(delivered, record, listed)):
             return None
         return record
 
-    def _is_ahead(self, delivered: Delivered, record: Record, listed: list[Record]) -> bool:
+    def _is_ahead(self, delivered: Entry, record: Record, listed: list[Record]) -> bool:
         """Return whether a delivered copy still counts, and is newer than `record`: it outlives replicas."""
         newest = self._catalog.get(delivered.key)
         is_valid = newest and newest in listed and delivered.sequence > self._history.ended_at(newest)
         return bool(is_valid) and is_older(record, delivered)
-
-    def _was_taken(self, record: Record, delivered: Delivered) -> bool:
-        has_ended = record.key == delivered.key and delivered.sequence <= record.life.since
-        return taken_mark(record) in delivered.taken and not has_ended
 
     def is_living(self, author: str, now: float) -> bool:
         """Return whether a node is a member that has neither died nor left."""
@@ -179,7 +183,7 @@ class Choice:
         return sorted(author for author in others if self.is_living(author, now))
 
     def _first_living(
-        self, listed: list[Record], delivered: Delivered | None, now: float, all_here: bool = False
+        self, listed: list[Record], delivered: Entry | None, now: float, all_here: bool
     ) -> list[Record]:
         """Pick one author of a growing file. Following the latest would swap the path with every append."""
 
@@ -191,17 +195,15 @@ class Choice:
 
         return [max(listed, key=rank)]
 
-    def _chosen(self, slot: Slot, delivered: Delivered | None, now: float) -> Record | Otherwise:
-        listed = self.rivals(slot)
-        if len(listed) > 1 and KINDS[slot.kind].live:
-            listed = self._first_living(listed, delivered, now)
+    def _chosen(self, slot: Slot, delivered: Entry | None, now: float) -> Record | Otherwise:
+        listed = self.candidates(slot, delivered, now, all_here=False)
         counting = self.counting(listed)
         # An older version by the same author will do, or an author that publishes faster than we download
         # would never be delivered. Another author's will not: it may be a leftover.
         local = latest(self.readable(one) for one in listed if counting is None or one.key == counting.key)
         if local is not None and not slot.origin:
             hiding = (one for one in self._in_play(slot) if one.key != local.key and is_older(local, one))
-            if any(map(self._catalog.hides_older, hiding)):
+            if _is_prefix(local, delivered) or any(map(self._catalog.hides_older, hiding)):
                 local = None  # Its author has published again, but that version is still on its way.
         if not listed and slot.origin != self._name and (last := self._last_of_series(slot)) is not None:
             return last if delivered is None or is_older(delivered, last) else Otherwise.LEAVE
@@ -215,6 +217,8 @@ class Choice:
         # A delivery ends with its replica, so the guard decides about both.
         expired = self._catalog.unlisted(newest) == "expired" and not self._flags.is_pinned(newest.key)
         is_over = dangles or (expired and copy is None and counting is None)
+        if not (is_over or listed or self._flags.is_pinned(newest.key)) and self._catalog.is_renamed(newest):
+            return Otherwise.RENAMED
         return Otherwise.REMOVE if is_over else Otherwise.LEAVE
 
     def _last_of_series(self, slot: Slot) -> Record | None:

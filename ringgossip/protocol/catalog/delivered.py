@@ -1,38 +1,153 @@
 """What a delivery folder remembers of a path, and the rules that depend on nothing else."""
 
-from typing import Final, Protocol
+from io import BytesIO
+from typing import Final, NamedTuple
 
-from ringgossip.content.order import Stamped
-from ringgossip.content.pointers import target_of
-from ringgossip.content.record import FILE_EPOCH, Record
+from ringgossip._base.signature import Signature
+from ringgossip.content import folders
+from ringgossip.content.chunks import hash_stream
+from ringgossip.content.manifest import Manifest
+from ringgossip.content.order import position
+from ringgossip.content.pointers import taken_mark, target_of
+from ringgossip.content.record import FILE_EPOCH, ArtifactKey, Record
 from ringgossip.kinds import KINDS
 
+Files = tuple[folders.Entry, ...]
+
+_CHUNK_BYTES: Final = 1 << 20  # for contents that have no record
 _MAX_TAKEN: Final = 100  # contents that are remembered for one path of an inbox
 
 
-class Delivered(Stamped, Protocol):
-    """The version that was last delivered to a path."""
+class Content(NamedTuple):
+    """What is at a path: a symlink to `target`, or else a file or folder with this root (in hex)."""
+
+    root: str = ""
+    size: int = 0
+    chunk_size: int = _CHUNK_BYTES
+    is_folder: bool = False
+    target: str = ""
+    # A database's published header, in hex. With it, a reader's switch to WAL mode is no modification.
+    header: str = ""
+    files: Files | None = None  # of a folder, in which only these are ours. None, as until 0.4.0: all are.
+
+    @classmethod
+    def of(cls, record: Record, header: bytes = b"") -> "Content":
+        """Return the content of a version."""
+        return cls(record.root.hex(), record.size, record.chunk_size, record.is_folder, "", header.hex())
+
+    @classmethod
+    def of_bytes(cls, data: bytes, chunk_size: int = _CHUNK_BYTES) -> "Content":
+        """Return the content of a file that holds `data`."""
+        hashes = hash_stream(BytesIO(data), len(data), chunk_size)
+        return cls(Manifest(len(data), chunk_size, hashes).root.hex(), len(data), chunk_size)
+
+
+class Entry(NamedTuple):
+    """One delivered path."""
+
+    key: ArtifactKey
+    sequence: int = 0  # 0 until the first delivery is complete
+    stamp: int = -1
+    # What the path holds. During a replacement both the old and the new content are listed. Empty for a
+    # user's file that happens to be this version: it is watched, but not ours.
+    contents: tuple[Content, ...] = ()
+    signature: Signature | None = None  # Saves hashing an untouched file; None during a replacement.
+    subject: str = ""  # for a sidecar: the path of its file
+    run_due: bool = False  # The rule's command has not run to its end since this delivery.
+    saved_ns: int = 0  # the time of its `position`
+    taken: tuple[str, ...] = ()  # With `once`: each root (and `target`) that a program took from here.
+    placing: int = 0  # With `once`, during a replacement: the inode of the staged content.
+    target: str = ""  # for a pointer: `Target.text`
+    epoch: str = ""  # of a file that may be appended to
+    appending: int = 0  # During an append, from the first to the last of `contents`: the file's inode.
+    # Since 0.5.0:
+    root: str = ""  # of this version, in hex
+    is_away: bool = False  # A program deleted it from a mirrored folder. What is left of it is still ours.
+    prefixes: tuple[str, ...] = ()  # the roots of other authors' logs with which this one begins
+    displaced: int = 0  # While the first of `contents`, a folder, is replaced or removed: its inode.
+    additions: Signature | None = None  # of a removed folder, in which programs' own files have stayed
+
+    @classmethod
+    def of(cls, record: Record) -> "Entry":
+        """Return the entry of a version, without any content."""
+        target = "" if (named := target_of(record)) is None else named.text
+        entry = cls(record.key, record.sequence, record.stamp, target=target, root=record.root.hex())
+        return entry._replace(saved_ns=position(record)[0] * 10**6, epoch=epoch_of(record))
+
+    def after_delivery(self, record: Record, content: Content, signature: Signature | None) -> "Entry":
+        """Return the path's entry once `record` is there."""
+        after = Entry.of(record)._replace(contents=(content,), signature=signature, run_due=self.run_due)
+        taken = tuple(one for one in self.taken if one != taken_mark(record))
+        return after._replace(taken=taken, prefixes=self.prefixes if after.root == self.root else ())
+
+    def after_taking(self, root: str) -> "Entry":
+        """Return the entry of an inbox's path once a program has taken this content."""
+        mark = root + self.target  # A marker has one content for all targets.
+        taken = (*(one for one in self.taken if one != mark), mark)[-_MAX_TAKEN:]
+        return self._replace(contents=(), signature=None, taken=taken, placing=0, target="")
+
+    def was_taken(self, record: Record) -> bool:
+        """Return whether a program took or deleted a version's content, and its name has not ended since."""
+        has_ended = record.key == self.key and self.sequence <= record.life.since
+        marks = [self.root + self.target] if self.is_away else self.taken
+        return taken_mark(record) in marks and not has_ended
+
+    def holds(self, record: Record) -> bool:
+        """Return whether a version's content was, or is being, put there."""
+        return any(content.root == record.root.hex() for content in self.contents)
+
+    def is_of(self, kind: str, name: str) -> bool:
+        """Return whether this is the entry of a file or folder with this name, by any author."""
+        ours = (self.key.kind, self.key.name.removesuffix("/"))
+        return not self.subject and ours == (kind, name.removesuffix("/"))
 
     @property
-    def is_link(self) -> bool: ...
-
-    @property
-    def taken(self) -> tuple[str, ...]:
-        """The `taken_mark` of each version that a program moved, changed or deleted there."""
-
-    @property
-    def epoch(self) -> str:
-        """Its `epoch_of`."""
+    def is_link(self) -> bool:
+        """Whether the path is, or is about to be, a symlink."""
+        return any(content.target for content in self.contents)
 
 
-def with_taken(taken: tuple[str, ...], mark: str) -> tuple[str, ...]:
-    """Return an inbox's memory after a program took the version with this `taken_mark`."""
-    return (*without_taken(taken, mark), mark)[-_MAX_TAKEN:]
+class Entries(dict[str, Entry]):
+    """The entries of one folder, by relative path. One thread calls `put` and `forget`; any may read."""
+
+    def __init__(self) -> None:
+        self._index: dict[tuple[str, str], set[str]] = {}  # the paths that have each of the `_labels`
+
+    def put(self, path: str, entry: Entry) -> None:
+        self._relabel(path, entry)
+        self[path] = entry
+
+    def forget(self, path: str) -> None:
+        self._relabel(path, None)
+        del self[path]
+
+    def _relabel(self, path: str, entry: Entry | None) -> None:
+        before, after = _labels(self.get(path)), _labels(entry)
+        for label in after - before:
+            self._index.setdefault(label, set()).add(path)
+        for label in before - after:
+            self._index[label].remove(path)
+            if not self._index[label]:
+                del self._index[label]
+
+    def sidecars(self, path: str) -> list[str]:
+        """Return the paths of the sidecars that were delivered with `path`."""
+        return sorted(self._index.get(("subject", path), ()))
+
+    def pointers(self, kind: str, name: str) -> list[Entry]:
+        """Return the pointers to any content of a name."""
+        return list(filter(None, map(self.get, sorted(self._index.get(("target", f"{kind}/{name}"), ())))))
+
+    def with_root(self, root: str) -> list[Entry]:
+        """Return the entries of the versions with this content."""
+        return list(filter(None, map(self.get, list(self._index.get(("root", root), ())))))
 
 
-def without_taken(taken: tuple[str, ...], mark: str) -> tuple[str, ...]:
-    """Return an inbox's memory after the version with this `taken_mark` was delivered."""
-    return tuple(one for one in taken if one != mark)
+def _labels(entry: Entry | None) -> set[tuple[str, str]]:
+    if entry is None or entry.is_away:
+        return set()
+    labels = {"subject": entry.subject, "target": entry.target.rpartition("@")[0], "root": entry.root}
+    return {label for label in labels.items() if label[1]}
 
 
 def epoch_of(record: Record) -> str:
@@ -41,7 +156,7 @@ def epoch_of(record: Record) -> str:
     return str(record.metadata.get(FILE_EPOCH, "")) if may_grow else ""
 
 
-def may_append(delivered: Delivered, record: Record, once: bool) -> bool:
+def may_append(delivered: Entry, record: Record, once: bool) -> bool:
     """Return whether `record` may extend the delivered file in place, instead of replacing it."""
     epoch = epoch_of(record)
     return bool(epoch) and not once and (delivered.key, delivered.epoch) == (record.key, epoch)

@@ -11,7 +11,7 @@ from ringgossip.content.order import Stamped, is_older, latest, precedence
 from ringgossip.content.pointers import Target, taken_mark, target_of
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.protocol.catalog.choice import Choice, Otherwise, Slot
-from ringgossip.protocol.catalog.delivered import Delivered
+from ringgossip.protocol.catalog.delivered import Entry
 from ringgossip.protocol.catalog.rollback import is_rollback
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.replicas.history import History
@@ -55,7 +55,7 @@ class Pointing:
     def delivery(
         self,
         slot: Slot,
-        delivered: Delivered | None,
+        delivered: Entry | None,
         now: float = 0.0,
         *,
         once: bool = False,
@@ -91,7 +91,7 @@ class Pointing:
         found = (*self._versions.held(newest.key), self._choice.readable(newest))
         return [one for one in found if one is not None and one.sequence > since]
 
-    def _is_held(self, chosen: Record | Otherwise, delivered: Delivered, pointers: Sequence[Stamped]) -> bool:
+    def _is_held(self, chosen: Record | Otherwise, delivered: Entry, pointers: Sequence[Stamped]) -> bool:
         if not isinstance(chosen, Record):
             return chosen is Otherwise.REMOVE and not delivered.is_link
         # No pointer follows a rollback, a withdrawal or another author's version, so those do not wait.

@@ -22,7 +22,7 @@ from ringgossip.identity.extension import Extension
 from ringgossip.problems import Problem
 from ringgossip.protocol.bucket.jobs import Result
 from ringgossip.protocol.catalog.choice import Slot
-from ringgossip.protocol.catalog.delivered import Delivered
+from ringgossip.protocol.catalog.delivered import Entry
 from ringgossip.protocol.catalog.pointing import Folder, IsThere
 from ringgossip.protocol.core import (
     BY_BULK,
@@ -172,7 +172,7 @@ class PeerCore:
         return finish(m, out + on_members.facts_changed(m, before, now), now)
 
     def delivery_checked(
-        self, folder: Folder, slot: Slot, has: Delivered | None, links: bool, is_there: IsThere, now: float
+        self, folder: Folder, slot: Slot, has: Entry | None, links: bool, is_there: IsThere, now: float
     ) -> list[Effect]:
         """Note what a path of `deliver:` holds after each attempt to update it. Needed only with `keep:`."""
         m = self.machines

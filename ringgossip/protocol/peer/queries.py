@@ -96,6 +96,8 @@ class Queries(MemberQueries):
         self.is_target_there = pointing.is_there
         self.sidecars = m.choice.sidecars
         self.rivals = m.choice.rivals
+        self.candidates = m.choice.candidates
+        self.counting_of = m.choice.counting
         self.left_out = m.choice.left_out
         self.is_living = m.choice.is_living
 
@@ -131,6 +133,7 @@ class Queries(MemberQueries):
 
         # The bucket.
         self.bucket = m.bucket.view
+        self.is_bucket_loading = m.bucket.is_loading
         self.first_read_warning = m.bucket.first_read_warning
 
         # Policy.

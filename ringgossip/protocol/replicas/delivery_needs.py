@@ -24,7 +24,7 @@ from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.kinds import KINDS
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.catalog.choice import Choice, Slot
-from ringgossip.protocol.catalog.delivered import Delivered
+from ringgossip.protocol.catalog.delivered import Entry
 from ringgossip.protocol.catalog.pointing import Folder, IsThere
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import Out
@@ -81,7 +81,7 @@ class DeliveryNeeds:
         self._needed.clear()
 
     def checked(
-        self, folder: Folder, slot: Slot, has: Delivered | None, links: bool, is_there: IsThere, now: float
+        self, folder: Folder, slot: Slot, has: Entry | None, links: bool, is_there: IsThere, now: float
     ) -> Out:
         """Note what a path holds after a driver has tried to bring it up to date; pull what it needs."""
         before = self._lacking.pop((folder, slot), (None, ()))[1]
@@ -103,7 +103,7 @@ class DeliveryNeeds:
                 del self._needed[need]
         return [effect for need in needs if need not in before for effect in self._pull(need, now)]
 
-    def _is_due(self, record: Record, has: Delivered | None, links: bool, since: float) -> bool:
+    def _is_due(self, record: Record, has: Entry | None, links: bool, since: float) -> bool:
         """Return whether a version that a folder lacks is delivered whatever `keep:` says."""
         if target_of(record) is None:
             if links:

@@ -8,7 +8,7 @@ from ringgossip.simulation.checks.witness import Witness
 from ringgossip.simulation.kernel import VERB
 from ringgossip.simulation.node import Node
 from ringgossip.simulation.oracle.outcome import Shown
-from ringgossip.simulation.users.deliveries import Deliveries
+from ringgossip.simulation.users.delivery_folder import DeliveryFolder
 from ringgossip.simulation.users.files import Name
 from ringgossip.simulation.users.shared_folder import SharedFolder
 from ringgossip.simulation.users.user import User
@@ -26,7 +26,7 @@ class Chores:
         self._world = world
         self._node = node
         self._user = user
-        self._deliveries = None if witness is None else Deliveries(world, node, user, witness)
+        self._deliveries = None if witness is None else DeliveryFolder(world, node, user, witness)
         self.collected: set[int] = set()
         self._core: PeerCore | None = None
         self._folder: SharedFolder | None = None
@@ -80,6 +80,8 @@ class Chores:
         """Publish what has changed in the shared folder, and withdraw the old names of renamed files."""
         for found in folder.scan():
             self._user.publish_found(found)
+        for record, end in folder.ends:
+            self._user.expire(record, end)
         for key in folder.old_names():
             self._user.withdraw((key.kind, key.name), renamed=True)
 

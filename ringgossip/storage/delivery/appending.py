@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from ringgossip.content.chunks import HASH_BYTES, hash_bytes
 from ringgossip.content.manifest import Manifest
 from ringgossip.errors import StoreError
-from ringgossip.storage.delivery.contents import Content
+from ringgossip.protocol.catalog.delivered import Content
 
 
 @dataclass(frozen=True, slots=True)

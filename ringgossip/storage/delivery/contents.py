@@ -6,16 +6,15 @@ import os
 import stat
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
-from io import BytesIO
+from itertools import filterfalse
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final
 
 from ringgossip.content.chunks import hash_stream
 from ringgossip.content.folders import Entry, Listing
 from ringgossip.content.manifest import Manifest
-from ringgossip.content.record import Record
 from ringgossip.errors import ArtifactRefused
-from ringgossip.kinds import KINDS
+from ringgossip.protocol.catalog.delivered import Content, Files
 from ringgossip.storage.files import folders, sqlite_files
 from ringgossip.storage.files.disk import (
     AnyFile,
@@ -30,80 +29,98 @@ from ringgossip.storage.files.disk import (
     write_at,
 )
 
-_CHUNK_BYTES: Final = 1 << 20  # for contents that have no record, and for listings that are not hashed
+_CHUNK_BYTES: Final = 1 << 20  # for listings that are not hashed
 _WRITE_BEHIND_BYTES: Final = 8 << 20  # A copy starts its writeback after each piece of this size.
 _BYTECODE: Final = "__pycache__"
 _READ: Final = os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC
 
 
-class Content(NamedTuple):
-    """What is at a path: a symlink to `target`, or else a file or folder with this root (in hex)."""
+def signature_at(path: Path, files: Files | None = None) -> Signature | None:
+    """Return a signature that changes with any write at or below `path`; None if nothing is there.
 
-    root: str = ""
-    size: int = 0
-    chunk_size: int = _CHUNK_BYTES
-    is_folder: bool = False
-    target: str = ""
-    # A database's published header, in hex. With it, a reader's switch to WAL mode is no modification.
-    header: str = ""
-
-    @classmethod
-    def of(cls, record: Record, header: bytes = b"") -> "Content":
-        """Return the content of a version."""
-        header = header if KINDS[record.kind].has_games else b""
-        return cls(record.root.hex(), record.size, record.chunk_size, record.is_folder, "", header.hex())
-
-    @classmethod
-    def of_bytes(cls, data: bytes, chunk_size: int = _CHUNK_BYTES) -> "Content":
-        """Return the content of a file that holds `data`."""
-        hashes = hash_stream(BytesIO(data), len(data), chunk_size)
-        return cls(Manifest(len(data), chunk_size, hashes).root.hex(), len(data), chunk_size)
-
-
-def signature_at(path: Path) -> Signature | None:
-    """Return a signature that changes with any write at or below `path`; None if nothing is there."""
+    While a folder has all of `files`, nothing else in it counts. Bytecode never does.
+    """
     found = None
     try:
         found = path.lstat()
         if stat.S_ISDIR(found.st_mode):
-            return folders.combine_signatures(path, *_without_bytecode(path, _CHUNK_BYTES))
+            listing = Listing(filterfalse(_is_bytecode, files), _CHUNK_BYTES) if files else None
+            if listing is None or (signatures := folders.file_signatures(path, listing)) is None:
+                listing, signatures = _without_bytecode(path, _CHUNK_BYTES)
+            return folders.combine_signatures(path, listing, signatures)
     except FileNotFoundError:
         # If `path` was there, something below it vanished during the scan.
-        return None if found is None else signature_at(path)
+        return None if found is None else signature_at(path, files)
     except ArtifactRefused:
         pass  # No artifact looks like this folder, so its own signature is enough.
     return None if found is None else Signature.of(found)
 
 
+def _is_bytecode(entry: Entry) -> bool:
+    """Return whether Python writes this when it imports a module from the folder."""
+    parent, _, name = entry.path.rpartition("/")
+    return name == _BYTECODE if entry.is_folder else parent.endswith(_BYTECODE) and ".pyc" in name
+
+
 def _without_bytecode(top: Path, chunk_size: int) -> tuple[Listing, list[Signature]]:
-    """Like `list_folder`, without what Python writes when it imports a module from the folder."""
-
-    def is_bytecode(entry: Entry) -> bool:
-        parent, _, name = entry.path.rpartition("/")
-        if entry.is_folder:
-            return name == _BYTECODE
-        return parent.rpartition("/")[2] == _BYTECODE and ".pyc" in name
-
-    found = {entry: state for entry, state in folders.scan(top) if not is_bytecode(entry)}
+    found = {entry: state for entry, state in folders.scan(top) if not _is_bytecode(entry)}
     listing = Listing(found, chunk_size)
     return listing, [Signature.of(found[entry]) for entry in listing.entries if entry.is_file]
 
 
+def additions(top: Path, files: Files) -> Iterator[str]:
+    """Yield the topmost paths that programs have added to a folder of these files, except bytecode."""
+    ours = {one.path for one in files if not one.is_folder}
+    inner = {str(parent) for one in files for parent in Path(one.path).parents}
+    inner.update(one.path for one in files if one.is_folder)
+    pending = [""]
+    while pending:
+        below = pending.pop()
+        for found in list(os.scandir(top / below)):
+            path = below + found.name
+            if found.is_dir(follow_symlinks=False) and (path in inner or found.name == _BYTECODE):
+                pending.append(f"{path}/")
+            elif path not in ours and not _is_bytecode(Entry(path)):
+                yield path
+
+
+def is_partly_deleted(top: Path, files: Files, whole: Signature) -> bool:
+    """Return whether a folder that had the signature `whole` has lost files, and is otherwise unchanged."""
+    try:
+        before = Listing(filterfalse(_is_bytecode, files), _CHUNK_BYTES)
+        found = {one: state for one, state in folders.scan(top) if not (one.is_folder or _is_bytecode(one))}
+    except (NotADirectoryError, FileNotFoundError, ArtifactRefused):
+        return False
+    # A delivery gives all its files one mtime, so each that is left can stand in for all.
+    left = {state.st_mtime_ns: Signature.of(state) for one, state in found.items() if one.is_file}
+    count = sum(one.is_file for one in before.entries)
+    restored = (folders.combine_signatures(top, before, [one] * count) for one in left.values())
+    is_less = found.keys() < {one for one in before.entries if not one.is_folder}
+    return is_less and not top.is_symlink() and all(map(whole.same_file, restored))
+
+
 def has_content(path: Path, content: Content) -> bool:
-    """Return whether `path` has exactly this content; hashes it if type and size agree."""
+    """Return whether `path` has this content, and maybe additions; hashes it if type and size agree."""
     found = path.lstat()
     if content.target or stat.S_ISLNK(found.st_mode):
         return stat.S_ISLNK(found.st_mode) and str(path.readlink()) == content.target
     try:
         if content.is_folder and stat.S_ISDIR(found.st_mode):
+            if content.files is not None:
+                listing = Listing(content.files, content.chunk_size)
+                return folders.survey(path, listing) is not None and _has_files(path, listing, content)
             ways = (_without_bytecode, folders.list_folder)
             return any(_has_files(path, way(path, content.chunk_size)[0], content) for way in ways)
-        if content.is_folder or not stat.S_ISREG(found.st_mode) or found.st_size != content.size:
-            return False
-        with os.fdopen(os.open(path, _READ), "rb", buffering=0) as file:
-            return _hashes_to(file.fileno(), content)
+        is_sized = not content.is_folder and stat.S_ISREG(found.st_mode) and found.st_size == content.size
+        return is_sized and begins_with(path, content)
     except ArtifactRefused:  # It shrank meanwhile, or is a folder that no artifact can be.
         return False
+
+
+def begins_with(path: Path, content: Content) -> bool:
+    """Return whether a file begins with this content. Raises `ArtifactRefused` if it is shorter."""
+    with os.fdopen(os.open(path, _READ), "rb", buffering=0) as file:
+        return _hashes_to(file.fileno(), content)
 
 
 def _has_files(top: Path, listing: Listing, content: Content) -> bool:

@@ -7,56 +7,22 @@ thread writes it; any thread may read `entries`.
 import json
 import sqlite3
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import closing
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, Final
 
 from ringgossip._base.durable import SQLITE_FULL_SYNC
 from ringgossip._base.log import log
-from ringgossip.content.pointers import Target, target_of
-from ringgossip.content.record import ArtifactKey, Record
+from ringgossip._base.signature import Signature
+from ringgossip.content import folders
+from ringgossip.content.record import ArtifactKey
 from ringgossip.errors import StoreError
-from ringgossip.protocol.catalog.delivered import epoch_of
-from ringgossip.storage.delivery.contents import Content
-from ringgossip.storage.files.disk import Signature, remove
+from ringgossip.protocol.catalog.delivered import Content, Entries, Entry
+from ringgossip.storage.files.disk import remove
 
-
-class Entry(NamedTuple):
-    """One delivered path."""
-
-    key: ArtifactKey
-    sequence: int = 0  # 0 until the first delivery is complete
-    stamp: int = -1
-    # What the path holds. During a replacement both the old and the new content are listed. Empty for a
-    # user's file that happens to be this version: it is watched, but not ours.
-    contents: tuple[Content, ...] = ()
-    signature: Signature | None = None  # Saves hashing an untouched file; None during a replacement.
-    subject: str = ""  # for a sidecar: the path of its file
-    run_due: bool = False  # The rule's command has not run to its end since this delivery.
-    saved_ns: int = 0  # when the source was modified, but no later than its publication
-    taken: tuple[str, ...] = ()  # With `once`: each root (and `target`) that a program took from here.
-    placing: int = 0  # With `once`, during a replacement: the inode of the staged content.
-    target: str = ""  # for a pointer: `Target.text`
-    epoch: str = ""  # of a file that may be appended to
-    appending: int = 0  # During an append, from the first to the last of `contents`: the file's inode.
-
-    @classmethod
-    def of(cls, record: Record) -> "Entry":
-        """Return the entry of a version, without any content."""
-        life = record.life
-        saved_ns = min(life.modified_ns, (life.published_at + 1) * 10**6) if life.published_at else 0
-        target = "" if (named := target_of(record)) is None else named.text
-        epoch = epoch_of(record)
-        return cls(record.key, record.sequence, record.stamp, saved_ns=saved_ns, target=target, epoch=epoch)
-
-    def is_of(self, kind: str, name: str) -> bool:
-        """Return whether this is the entry of a file or folder with this name, by any author."""
-        ours = (self.key.kind, self.key.name.removesuffix("/"))
-        return not self.subject and ours == (kind, name.removesuffix("/"))
-
-    @property
-    def is_link(self) -> bool:
-        """Whether the path is, or is about to be, a symlink."""
-        return any(content.target for content in self.contents)
+# With exclusive locking, WAL mode needs no shared memory and so works on file servers.
+_EXCLUSIVE: Final = "PRAGMA locking_mode=EXCLUSIVE"
+_ALL: Final = "SELECT path, entry FROM delivered"
 
 
 class Ledger:
@@ -65,9 +31,6 @@ class Ledger:
     def __init__(self, file: Path) -> None:
         """Open or create the ledger. A damaged one is started afresh, so its files count as the user's."""
         self._file = file
-        self.entries: dict[str, Entry] = {}
-        self._sidecars: dict[str, set[str]] = {}
-        self._pointers: dict[str, tuple[str, ...]] = {}  # target -> the paths of the pointers that name it
         try:
             file.parent.mkdir(mode=0o700, exist_ok=True)
             try:
@@ -76,7 +39,6 @@ class Ledger:
                 raise  # a full or failing disk
             except (sqlite3.DatabaseError, TypeError, ValueError) as error:
                 log.warning("%s is damaged (%s): earlier deliveries now count as your own files", file, error)
-                self.entries, self._sidecars, self._pointers = {}, {}, {}
                 file.replace(file.with_suffix(".damaged"))
                 remove(Path(f"{file}-wal"))
                 self._open()
@@ -84,36 +46,19 @@ class Ledger:
             raise StoreError(f"{file} cannot be opened: {error}") from None
 
     def _open(self) -> None:
+        self.entries = Entries()
         self._database = sqlite3.connect(self._file, isolation_level=None, check_same_thread=False)
         try:
             self._database.execute(SQLITE_FULL_SYNC)
-            # With exclusive locking, WAL mode needs no shared memory and so works on file servers.
             self._database.executescript(
-                "PRAGMA locking_mode=EXCLUSIVE; PRAGMA journal_mode=WAL;"
+                f"{_EXCLUSIVE}; PRAGMA journal_mode=WAL;"
                 "CREATE TABLE IF NOT EXISTS delivered (path TEXT PRIMARY KEY, entry TEXT) WITHOUT ROWID"
             )
-            for path, text in self._database.execute("SELECT path, entry FROM delivered"):
-                self._remember(path, _parse(text))
+            for path, text in self._database.execute(_ALL):
+                self.entries.put(path, _parse(text))
         except BaseException:
             self._database.close()
             raise
-
-    def sidecars(self, path: str) -> list[str]:
-        """Return the paths of the sidecars that were delivered with `path`."""
-        return sorted(self._sidecars.get(path, ()))
-
-    def pointers(self, target: Target) -> list[Entry]:
-        """Return the entries of the pointers that name `target`. Thread-safe."""
-        return [entry for path in self._pointers.get(target.text, ()) if (entry := self.entries.get(path))]
-
-    def _retarget(self, path: str, target: str) -> None:
-        before = self.entries[path].target if path in self.entries else ""
-        if before and before != target:
-            self._pointers[before] = tuple(one for one in self._pointers[before] if one != path)
-            if not self._pointers[before]:
-                del self._pointers[before]
-        if target and target != before:
-            self._pointers[target] = (*self._pointers.get(target, ()), path)
 
     def put(self, path: str, entry: Entry, *, durable: bool = False) -> None:
         """Store an entry. Unless `durable`, it survives a killed process but maybe not a power failure."""
@@ -126,17 +71,13 @@ class Ledger:
             rows = [(path, json.dumps(entry)) for path, entry in changed.items()]
             self._write("REPLACE INTO delivered VALUES (?, ?)", rows, durable)
         for path, entry in changed.items():
-            self._remember(path, entry)
+            self.entries.put(path, entry)
 
     def forget(self, path: str) -> None:
         """Remove an entry, if there is one."""
         if path in self.entries:
             self._write("DELETE FROM delivered WHERE path = ?", [(path,)], False)
-            self._retarget(path, "")
-            subject = self.entries.pop(path).subject
-            self._sidecars.get(subject, set()).discard(path)
-            if not self._sidecars.get(subject, True):
-                del self._sidecars[subject]
+            self.entries.forget(path)
 
     def apply_rules(self, rules: Iterable[str], now: float) -> dict[str, float]:
         """Store the rules in effect; return the Unix time since which each has applied without a break."""
@@ -151,12 +92,6 @@ class Ledger:
             self._write("REPLACE INTO rules VALUES (?, ?)", list(since.items()), True)
         return since
 
-    def _remember(self, path: str, entry: Entry) -> None:
-        self._retarget(path, entry.target)
-        self.entries[path] = entry
-        if entry.subject:
-            self._sidecars.setdefault(entry.subject, set()).add(path)
-
     def _write(self, statement: str, rows: Sequence[tuple[object, ...]], durable: bool) -> None:
         try:
             self._database.execute(f"PRAGMA synchronous={'FULL' if durable else 'NORMAL'}")
@@ -170,19 +105,29 @@ class Ledger:
         self._database.close()
 
 
+def read_entries(file: Path) -> dict[str, Entry]:
+    """Return the entries of another ledger; none if it is in use, missing or damaged."""
+    try:
+        with closing(sqlite3.connect(f"{file.absolute().as_uri()}?mode=rw", timeout=0, uri=True)) as database:
+            return {path: _parse(text) for path, text in database.execute(_EXCLUSIVE).execute(_ALL)}
+    except (sqlite3.Error, TypeError, ValueError):
+        return {}
+
+
 def _parse(text: str) -> Entry:
-    key, sequence, stamp, contents, signature, subject, run_due, *more = json.loads(text)
-    contents = tuple(Content(*content[: len(Content._fields)]) for content in contents)
-    signature = signature and Signature(*signature)
-    more = [tuple(value) if isinstance(value, list) else value for value in more]
-    fields: tuple[Any, ...] = (
-        ArtifactKey(*key),
-        sequence,
-        stamp,
-        contents,
-        signature,
-        subject,
-        run_due,
-        *more,
+    """Read an entry of any release: earlier ones have fewer fields, and later ones may have more."""
+    entry = Entry(*json.loads(text)[: len(Entry._fields)])
+    rows: Sequence[Any] = entry.contents
+    contents = [Content(*row[: len(Content._fields)]) for row in rows]
+    return entry._replace(
+        key=ArtifactKey(*entry.key),
+        contents=tuple(
+            one if one.files is None else one._replace(files=tuple(map(folders.Entry._make, one.files)))
+            for one in contents
+        ),
+        signature=entry.signature and Signature(*entry.signature),
+        additions=entry.additions and Signature(*entry.additions),
+        taken=tuple(entry.taken),
+        prefixes=tuple(entry.prefixes),
+        root=entry.root or (contents[0].root if contents and entry.signature else ""),
     )
-    return Entry(*fields[: len(Entry._fields)])

@@ -12,7 +12,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from ringgossip.errors import StoreError
-from ringgossip.storage.delivery.ledger import Entry, Ledger
+from ringgossip.protocol.catalog.delivered import Entry
+from ringgossip.storage.delivery.ledger import Ledger
 from ringgossip.storage.files.disk import Steps
 from ringgossip.storage.files.group_sync import GroupSync
 

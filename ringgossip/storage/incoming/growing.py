@@ -24,8 +24,8 @@ from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record
 from ringgossip.errors import StoreError
 from ringgossip.kinds import KINDS
+from ringgossip.protocol.catalog.delivered import Content
 from ringgossip.storage.delivery.appending import Chunks, append
-from ringgossip.storage.delivery.contents import Content
 from ringgossip.storage.files.disk import Signature, remove, set_mtime, store_error
 from ringgossip.storage.files.places import Place, PlaceKind
 from ringgossip.storage.holdings import Holdings

@@ -1,0 +1,122 @@
+"""Turn a decision into an `Order`: find the version's bytes, and what the node shares at its path."""
+
+import os
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+
+from ringgossip.config import DeliverRule, ShareFolder
+from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.filters import fits
+from ringgossip.kinds import KINDS
+from ringgossip.node.engine import Engine
+from ringgossip.protocol.catalog.choice import Slot
+from ringgossip.protocol.catalog.rollback import is_rollback
+from ringgossip.protocol.delivering import Place
+from ringgossip.storage.delivery.appending import Chunks
+from ringgossip.storage.delivery.folder import DeliveryFolder, Order, Source, Unsettled
+
+# How long a user's file must be unchanged before `replace:` renames it, so that its writer is done and the
+# record of the new version's sidecars has arrived.
+_REPLACE_SECONDS = 2.0
+# In a shared folder the file gets this long, beyond `settle_seconds`, to be published first.
+_PUBLISH_SECONDS = 120.0
+
+Job = Callable[[], Order | None]  # Blocks. None: the user's own file is that version.
+
+
+class Orders:
+    """Makes the orders for one folder."""
+
+    def __init__(self, folder: Path, engine: Engine) -> None:
+        self._folder = folder
+        self._engine = engine
+        self.real = folder  # with symlinks resolved
+        self._shares: list[tuple[Path, ShareFolder]] | None = None  # each with its resolved folder
+
+    def locate(self) -> None:
+        """Resolve the folder, which may have moved and left a symlink behind. Blocks."""
+        if (real := _resolved(self._folder)) != self.real or self._shares is None:
+            self._shares = [(_resolved(share.folder), share) for share in self._engine.config.share]
+            self.real = real
+
+    def _shares_of(self, slot: Slot) -> list[ShareFolder]:
+        target = self.real / slot.path
+        above = ((top, share) for top, share in self._shares or () if target.is_relative_to(top))
+        return [share for top, share in above if fits(str(target.relative_to(top)), share.match)]
+
+    def is_mirrored(self, slot: Slot) -> bool:
+        """Return whether a slot's path is in a folder that this node mirrors."""
+        return any(share.mirror for share in self._shares_of(slot))
+
+    def original(self, slot: Slot, record: Record) -> Path | None:
+        """Return the source of our own version, if a delivery would put a duplicate into its tree. Blocks."""
+        is_ours = record.origin == self._engine.core.name and not is_rollback(record)
+        if not (source := is_ours and self._engine.store.source_of(record.kind, record.name)):
+            return None
+        origin, target = _resolved(Path(source).parent) / Path(source).name, self.real / slot.path
+        # Programs open a model, or a name that the user chose, by its path. Other files they search for.
+        if (slot.kind == "models" and not slot.origin) or not str(origin).endswith(f"/{slot.name}"):
+            return origin if origin == target else None
+        trees = (self.real, *(top for top, _ in self._shares or () if target.is_relative_to(top)))
+        return origin if any(map(origin.is_relative_to, trees)) else None
+
+    def job(
+        self, files: DeliveryFolder, rule: DeliverRule, slot: Slot, place: Place, awaited: bool
+    ) -> Job | None:
+        """Return the work that makes an order; None if the version has no file of its own.
+
+        A file that the user published from this path, and then deleted, returns only if it is `awaited`.
+        """
+        core, store, path, (record, bundle, *_) = self._engine.core, self._engine.store, slot.path, place
+        source, bundle_path = self._path_of(record), bundle and self._path_of(bundle)
+        appends = KINDS[record.kind].appends
+        if source is None and not appends:
+            return None
+        shares, mirrored = self._shares_of(slot), self.is_mirrored(slot)
+        settle = [share.settle_seconds + _PUBLISH_SECONDS for share in shares]
+        own = core.query.record(ArtifactKey(record.kind, core.name, record.name)) if settle else None
+        # Renaming a live file of ours would take it away from its writer, and end its replication.
+        replaces = rule.replace and not (KINDS[record.kind].live and own and not core.query.unlisted(own))
+
+        def work() -> Order | None:
+            origin = self.original(slot, record)
+            is_in_place = origin == self.real / path
+            if origin and (
+                not files.owns(path) and (origin.exists() or not awaited) if is_in_place else origin.exists()
+            ):
+                if rule.once or (is_in_place and mirrored):
+                    files.leave(path, record, rule.once)
+                else:
+                    files.remove(path)  # An original is not ours, and is only forgotten.
+                return None
+            # Our own snapshot of a large file may be a delta, which has no path.
+            manifest = store.manifest_of(record) if appends else None
+            chunks = None if manifest is None else Chunks(manifest, partial(store.read_chunk, record.root))
+            if source is None and chunks is None:
+                raise Unsettled
+            return Order(
+                path,
+                Source(record, source or store.data, store.listing(record), store.header_of(record), chunks),
+                Source(bundle, bundle_path) if bundle and bundle_path else None,
+                link=place.link and source is not None,
+                run=bool(rule.run),
+                replace=replaces,
+                settle=_REPLACE_SECONDS if rule.replace else 0.0,
+                grace=max(settle, default=0.0),
+                published=own,
+                suffixes=tuple(suffix for share in shares for suffix in share.sidecars),
+                once=rule.once,
+                mirrored=mirrored,
+            )
+
+        return work
+
+    def _path_of(self, record: Record) -> Path | None:
+        shown = self._engine.core.query.shared_copy(record.key)
+        on_shared_disk = Path(shown.path) if shown is not None and shown.record == record else None
+        return self._engine.store.path_of(record) or on_shared_disk
+
+
+def _resolved(path: Path) -> Path:
+    return Path(os.path.realpath(path))  # Unlike `resolve`, it leaves a symlink loop to the first delivery.

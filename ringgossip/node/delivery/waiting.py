@@ -1,0 +1,125 @@
+"""`wait --delivered`, for one name or for all. Only a check of the path that began after the call counts."""
+
+import contextlib
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import trio
+
+from ringgossip.content.order import is_older, position
+from ringgossip.content.record import Record
+from ringgossip.errors import OperationFailed, RinggossipError, TimedOut
+from ringgossip.kinds import KINDS
+from ringgossip.node.delivery.destination import Destination
+from ringgossip.node.engine import Engine
+from ringgossip.protocol.catalog.choice import Slot
+from ringgossip.protocol.requests.answers import VersionsRequest, WaitRequest
+
+_MIN_SECONDS: Final = 1.0  # Even with no time left, a caller learns that the file is already there.
+_BUCKET_POLL: Final = 0.2
+
+
+class Found(NamedTuple):
+    """A version, and where programs find it."""
+
+    record: Record
+    path: Path
+    warning: str = ""
+
+
+def _obstacle(folder: Destination, slot: Slot) -> str | None:
+    note = folder.planner.notes.get(slot.path)
+    return folder.problems.get(slot.path) or (note and f"it {note}")
+
+
+async def wait_for_one(
+    engine: Engine, folder: Destination, record: Record, exactly: bool, deadline: float
+) -> Found:
+    """Wait until a version that is on this node or, unless `exactly`, a later one is in a folder."""
+    planner, deadline = folder.planner, max(deadline, trio.current_time() + _MIN_SECONDS)
+    slot = planner.slot_of(record.key) or Slot.of(record.key)
+    path = folder.folder / slot.path
+    with trio.move_on_at(deadline), folder.watch(slot, recalls=True) as checks:
+        async for there in checks:
+            if planner.satisfies(slot, record, exactly):
+                if there is not None:
+                    return Found(record, there)
+                if planner.stays_away(slot, record):
+                    return Found(record, path, f"a program has already taken {path} from this inbox")
+    why = _obstacle(folder, slot) or "it is still being copied, or another version counts"
+    if record.origin == engine.core.name and KINDS[record.kind].has_games:
+        why = "a node's own games are never delivered to it; open your own file"
+    raise TimedOut(
+        f"version {record.sequence} of {record.key.text} is here, but not delivered to {path}: {why}"
+    )
+
+
+class WaitForAll:
+    """One wait for the names that are listed when it begins, and for the successors of those that end."""
+
+    def __init__(self, engine: Engine, folders: list[Destination], kind: str) -> None:
+        self._engine, self._query = engine, engine.core.query
+        self._folders = folders
+        self._kind = kind
+        self._found: list[Found] = []
+        self._missing: dict[Path, str] = {}  # with the reason
+        self._is_stale = True  # whether the names have to be listed (again)
+
+    async def run(self, timeout: float) -> list[Found]:
+        """Return what is there, the newest last. Raises `TimedOut`, or `OperationFailed` for what is lost."""
+        with trio.move_on_after(max(timeout, _MIN_SECONDS)) as scope:
+            # Any such request waits for the first comparison of catalogs.
+            await self._engine.request(VersionsRequest(self._kind, "*", None))
+            while self._query.is_bucket_loading():
+                await trio.sleep(_BUCKET_POLL)
+            while self._is_stale:
+                self._found, self._missing, self._is_stale = [], {}, False
+                keys = [record.key for record in self._query.listed(self._kind)]
+                async with trio.open_nursery() as nursery:
+                    for folder in self._folders:
+                        for slot in filter(None, dict.fromkeys(map(folder.planner.slot_of, keys))):
+                            if self._due(folder, slot):
+                                nursery.start_soon(self._wait, folder, slot)
+        for path, why in self._missing.items():
+            more = f" (and {len(self._missing) - 1} more)" if len(self._missing) > 1 else ""
+            raise (TimedOut if scope.cancelled_caught else OperationFailed)(f"{path}{more} is missing: {why}")
+        if scope.cancelled_caught:
+            raise TimedOut(f"after {timeout:g} s, this node is still learning which {self._kind} there are")
+        return sorted(self._found, key=lambda one: position(one.record))
+
+    def _due(self, folder: Destination, slot: Slot) -> list[Record]:
+        return self._query.candidates(slot, folder.planner.entry(slot), trio.current_time(), all_here=True)
+
+    async def _wait(self, folder: Destination, slot: Slot) -> None:
+        planner, path, target = folder.planner, folder.folder / slot.path, None
+        self._missing[path] = "it is still being copied"
+        with folder.watch(slot, recalls=False) as checks:
+            async for there in checks:
+                if not (listed := self._due(folder, slot)):
+                    self._is_stale = True
+                    break
+                counting = self._query.counting_of(listed)
+                best = counting or listed[0]
+                # An author that publishes faster than we download must not make the caller wait forever.
+                if target is None or target.key != best.key or is_older(best, target):
+                    target = best
+                if planner.stays_away(slot, best):
+                    break
+                if there is not None and planner.satisfies(slot, target, exactly=False):
+                    is_old = best != listed[0] and not planner.satisfies(slot, listed[0], exactly=False)
+                    warning = f"no living node holds the newest version of {path}" if is_old else ""
+                    self._found.append(Found(target, there, warning))
+                    break
+                if counting is None:
+                    self._missing[path] = (
+                        f"no living node holds it; bring {best.origin} back, or go on without it"
+                    )
+                    return
+                self._missing[path] = (
+                    _obstacle(folder, slot) or "it has not arrived; see `ringgossip explain`"
+                )
+                with contextlib.suppress(RinggossipError):  # This starts the download, whatever `keep:` says.
+                    await self._engine.request(
+                        WaitRequest(slot.kind, best.name, best.origin, None, None, 0.0)
+                    )
+        del self._missing[path]

@@ -1,0 +1,273 @@
+"""Decide what each path of a delivery folder should hold, and which paths to check next.
+
+Events mark slots as dirty. A driver takes one, calls `decide`, carries that out, and calls `checked`.
+`node/delivery/` does so with real files, and the simulated users without any. Only the driver changes the
+entries; nothing else here outlives a restart.
+"""
+
+import json
+import math
+from collections import OrderedDict
+from collections.abc import Callable, Iterable, Sequence
+from typing import Final, NamedTuple
+
+from ringgossip._base.text import names_text
+from ringgossip.config.settings import DeliverRule
+from ringgossip.content.order import is_older
+from ringgossip.content.pointers import Target, target_of
+from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.content.sidecars import belongs_to
+from ringgossip.kinds import KINDS
+from ringgossip.protocol.catalog.choice import Otherwise, Slot
+from ringgossip.protocol.catalog.delivered import Entries, Entry
+from ringgossip.protocol.catalog.pointing import first_usable
+from ringgossip.protocol.peer.queries import Queries
+from ringgossip.protocol.requests.answers import VersionsRequest, WaitRequest
+
+# How long a new version waits for sidecars: if their record has arrived, and if the last version had some.
+_BUNDLE_SECONDS, _SIDECAR_SECONDS = 30.0, 3.0
+_FETCH_SECONDS: Final = 10.0
+
+
+class Place(NamedTuple):
+    """The decision to put a version at a slot's path, unless it is there."""
+
+    record: Record
+    bundle: Record | None  # its sidecars
+    link: bool
+    not_before: float  # Until then, its sidecars may still arrive.
+
+
+def identity(rule: DeliverRule) -> str:
+    """Return what decides which names a rule needs. If that changes, the rule counts as a new one."""
+    return json.dumps([rule.kind, rule.match, rule.links])
+
+
+def may_link(rule: DeliverRule, mirrored: bool = False) -> bool:
+    """Return whether a rule gets links. A moved link follows later versions, and `rmtree` refuses one."""
+    return rule.links and not (rule.once or mirrored)
+
+
+class Planner:
+    """The decisions for one folder, for all rules that name it."""
+
+    def __init__(
+        self, query: Queries, all_: Callable[[], Iterable["Planner"]], wake: Callable[[], None] = lambda: None
+    ) -> None:
+        """`all_` returns the planners of this peer: a pointer and its target may be in different folders."""
+        self.query = query
+        self._all = all_
+        self._wake = wake
+        self.rules: Sequence[DeliverRule] = ()
+        self.began: dict[str, float] = {}  # the Unix time at which each rule first applied, by `identity`
+        self.entries = Entries()
+        self.dirty: OrderedDict[Slot, None] = OrderedDict()
+        self.notes: dict[str, str] = {}  # path -> a warning about what it holds
+        self.users: dict[str, Record] = {}  # paths for which the user's own file is the version that counts
+        self.may_have_older: dict[Slot, None] = {}  # waiting pointers for which other nodes are to be asked
+        self._awaiting: dict[Slot, list[Target]] = {}  # pointers, with the targets that are missing
+        self._bare_since: dict[Slot, float] = {}  # when a new version began to wait for its sidecars
+        self._old_names: dict[str, dict[Slot, None]] = {}  # by root: renamed files that await their new name
+        self._contested: dict[Slot, list[str]] = {}  # the authors of slots that have several
+        self._living: dict[str, bool] = {}  # of those authors, at the last check
+
+    # --- queries ----------------------------------------------------------------------------------
+
+    def rule_for(self, name: Slot | ArtifactKey) -> DeliverRule | None:
+        """Return the first rule that matches."""
+        return next((rule for rule in self.rules if rule.matches(name.kind, name.name)), None)
+
+    def slot_of(self, key: ArtifactKey) -> Slot | None:
+        """Return the slot in which an artifact is delivered here; None if no rule matches."""
+        rule = self.rule_for(key)
+        return None if rule is None else Slot.of(key, rule.by_node)
+
+    def entry(self, slot: Slot) -> Entry | None:
+        """Return the entry of a slot's path, unless that belongs to something else."""
+        entry = self.entries.get(slot.path)
+        return entry if entry is not None and entry.is_of(slot.kind, slot.name) else None
+
+    def has(self, slot: Slot, root: str) -> bool:
+        """Return whether a content whose root begins like this, in hex, was put into a slot."""
+        entry, own = self.entry(slot), self.users.get(slot.path)
+        roots = [own.root.hex()] if own is not None and own.kind == slot.kind else []
+        if entry is not None and not entry.is_away:
+            roots += [*entry.taken, *entry.prefixes, *(one.root for one in entry.contents if entry.signature)]
+        return any(one.startswith(root) for one in roots)
+
+    def since(self, slot: Slot) -> float:
+        """Return the Unix time at which a slot's rule first applied, also in an earlier run; else inf."""
+        rule = self.rule_for(slot)
+        return math.inf if rule is None else self.began.get(identity(rule), math.inf)
+
+    def satisfies(self, slot: Slot, record: Record, exactly: bool) -> bool:
+        """Return whether a slot got this version or, unless `exactly`, a later one."""
+        if (shown := self.users.get(slot.path) or self.entry(slot)) is None:
+            return False
+        if target_of(record) and is_older(shown, record) and slot in self._awaiting:
+            return False  # An earlier version of a marker has the same content.
+        is_comparable = shown.key == record.key or not KINDS[slot.kind].live
+        return (not exactly and is_comparable and is_older(record, shown)) or self.has(
+            slot, record.root.hex()
+        )
+
+    def stays_away(self, slot: Slot, record: Record) -> bool:
+        """Return whether a program took a version from an inbox, or deleted it from a mirrored folder."""
+        entry, rule = self.entry(slot), self.rule_for(slot)
+        return bool(entry and rule and (rule.once or entry.is_away) and entry.was_taken(record))
+
+    def is_there(self, target: Target) -> bool:
+        """Return whether a pointer to this target may be delivered here."""
+        return self.query.is_target_there(self, self._all(), target)
+
+    # --- inputs -----------------------------------------------------------------------------------
+
+    def mark(self, slot: Slot | None) -> None:
+        """Schedule a check of a slot, if there is one."""
+        if slot is not None:
+            self.dirty[slot] = None
+            self._wake()
+
+    def all_keys(self) -> list[ArtifactKey]:
+        """Return what may need a check. An ended record may be archived before its delivery is removed."""
+        entries = (one for one in list(self.entries.values()) if one.contents or one.signature)
+        return [one.key for one in self.query.records()] + [one.key for one in entries if not one.subject]
+
+    def check_authors(self, now: float) -> None:
+        """Mark the contested slots of which an author has left or returned."""
+        authors = {author for authors in self._contested.values() for author in authors}
+        living = {one: self.query.is_living(one, now) for one in authors}
+        changed = {author for author, _ in living.items() - self._living.items()}
+        self._living = living
+        for slot, rivals in self._contested.items():
+            if not changed.isdisjoint(rivals):
+                self.mark(slot)
+
+    # --- one slot ---------------------------------------------------------------------------------
+
+    def begin(self, slot: Slot) -> DeliverRule | None:
+        """Take a dirty slot; return its rule, or None if a reload has left it without one."""
+        del self.dirty[slot]
+        self._contested.pop(slot, None)
+        self.notes.pop(slot.path, None)
+        if (rule := self.rule_for(slot)) is not None and bool(slot.origin) == rule.is_by_node:
+            return rule
+        self._awaiting.pop(slot, None)
+        return None
+
+    def decide(self, slot: Slot, rule: DeliverRule, now: float, mirrored: bool = False) -> Place | Otherwise:
+        """Return what to do at a slot's path. Of `Otherwise`, only `REMOVE` and `LATER` need any action."""
+        entry, since = self.entry(slot), self._bare_since.pop(slot, now)
+        record = self._choose(slot, rule, entry, now)
+        if record is Otherwise.REMOVE or isinstance(record, Record) or (entry and entry.is_away):
+            self.users.pop(slot.path, None)
+        if not isinstance(record, Record):
+            return record
+        (newest, bundle), due = self.query.sidecars(record), now
+        if newest is not None and bundle is None and not (entry and entry.holds(record)):
+            self._bare_since[slot] = since
+            due = since + (_BUNDLE_SECONDS if belongs_to(newest, record) else _SIDECAR_SECONDS)
+        # A replica changes under its link before we could remove the old sidecars, and heeds no pointer.
+        is_bound = bundle or target_of(record) or self._pointers_to(slot)
+        return Place(record, bundle, may_link(rule, mirrored) and not is_bound, due)
+
+    def _choose(self, slot: Slot, rule: DeliverRule, entry: Entry | None, now: float) -> Record | Otherwise:
+        missing, awaited = list[Target](), self._awaiting.pop(slot, None)
+
+        def is_there(target: Target) -> bool:
+            if not (found := self.is_there(target)):
+                missing.append(target)
+            return found
+
+        here = [Target.of(slot.kind, slot.name, one.root).text for one in (entry.contents if entry else ())]
+        named = self._pointers_to(slot) if entry and not entry.is_away else []
+        pointers = [one for one in named if one.target in here]
+        chosen = self.query.delivery(slot, entry, now, once=rule.once, is_there=is_there, pointers=pointers)
+        if missing:
+            self._awaiting[slot] = missing
+            self.notes[slot.path] = f"waits until its target {missing[0].name} is delivered"
+            if missing != awaited:
+                self.may_have_older[slot] = None
+        if entry is None:
+            return chosen
+        if chosen is Otherwise.HELD and not self.query.is_unlisted(entry.key):
+            self.notes[slot.path] = (
+                f"keeps version {entry.sequence} until {pointers[0].key.name} names another"
+            )
+        if chosen is Otherwise.RENAMED and self._has_new_name(slot, entry):
+            chosen = Otherwise.REMOVE
+        # A program follows a pointer by name, also to the content of another author.
+        is_named = (pointers if slot.origin else named) and not entry.is_link
+        return Otherwise.HELD if chosen is Otherwise.REMOVE and is_named else chosen
+
+    def _has_new_name(self, slot: Slot, entry: Entry) -> bool:
+        """Return whether a renamed file is here under a listed name; if not, mark its slot once it is."""
+        root = end.root.hex() if (end := self.query.record(entry.key)) else ""
+        if any(not self.query.is_unlisted(one.key) for one in self.entries.with_root(root)):
+            return True
+        self._old_names.setdefault(root, {})[slot] = None
+        return False
+
+    def placed(self, slot: Slot, record: Record) -> None:
+        """Note that a `Place` was carried out, or that the user's own file made it unnecessary."""
+        self._bare_since.pop(slot, None)
+        if not ((entry := self.entry(slot)) and entry.holds(record)):
+            self.users[slot.path] = record
+        for old in self._old_names.pop(record.root.hex(), ()):
+            self.mark(old)
+
+    def checked(self, slot: Slot, before: Entry | None, now: float) -> None:
+        """Mark what depends on a slot that had the entry `before`, and warn of rivals that it leaves out."""
+        self._follow_pointers(slot, before)
+        if len(rivals := self.query.rivals(slot)) < 2:
+            return
+        self._contested[slot] = [record.origin for record in rivals]
+        shown = self.users.get(slot.path) or self.entry(slot)
+        lacking = {one.origin for one in rivals if not self.has(slot, one.root.hex())}
+        if shown and (others := [one for one in self.query.left_out(slot, shown.key, now) if one in lacking]):
+            self.notes[slot.path] = (
+                f"is from {shown.key.origin}, and leaves out the file of {names_text(others)}: "
+                "set `by_node: true` to get all"
+            )
+
+    # --- pointers ---------------------------------------------------------------------------------
+
+    def _pointers_to(self, slot: Slot) -> list[Entry]:
+        return [entry for one in self._all() for entry in one.entries.pointers(slot.kind, slot.name)]
+
+    def _follow_pointers(self, slot: Slot, before: Entry | None) -> None:
+        """Schedule the pointers that wait for this slot and, if it is a pointer, its old and new target."""
+        after = self.entry(slot)
+        has_changed = after != before
+        named = [Target.parse(entry.target) for entry in (before, after) if entry is not None]
+        for one in self._all():
+            for pointer, missing in one._awaiting.items():
+                if any(
+                    it[:2] == (slot.kind, slot.name) and self.has(slot, it.root) and one.is_there(it)
+                    for it in missing
+                ):
+                    one.mark(pointer)
+                elif has_changed and missing[0].kind == slot.kind:
+                    one.may_have_older[pointer] = None
+            for target in filter(None, named):
+                for its in sorted(self.query.target_slots(one, target) - {slot}):
+                    # Two pointers that name each other must not wake each other for ever.
+                    if has_changed or not ((entry := one.entry(its)) and entry.target):
+                        one.mark(its)
+
+    def searches(self) -> dict[Slot, VersionsRequest]:
+        """Take the due searches for versions of waiting pointers that this node has missed."""
+        due, self.may_have_older = self.may_have_older, {}
+        return {
+            slot: VersionsRequest(slot.kind, slot.name, slot.origin or None)
+            for slot in due
+            if slot in self._awaiting and [one.sequence for one in self.query.rivals(slot)] != [1]
+        }
+
+    def older_pointer(self, slot: Slot, found: Iterable[tuple[Record, object]]) -> WaitRequest | None:
+        """Return the request for the newest version that a search found, of those whose target is here."""
+        entry = self.entry(slot)
+        record = first_usable((version for version, _ in found), entry, self.is_there)
+        if record is None or not (entry is None or is_older(entry, record)):
+            return None
+        return WaitRequest(slot.kind, slot.name, record.origin, None, record.sequence, _FETCH_SECONDS)

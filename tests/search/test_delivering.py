@@ -1,0 +1,179 @@
+"""Nodes that deliver into the folder that they share, as real peers in virtual time."""
+
+import shutil
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from random import Random
+
+import pytest
+import trio
+
+from ringgossip.errors import OperationFailed, TimedOut
+from ringgossip.identity.authority import create_cluster
+from tests.search import virtual_time
+from tests.search.history import History
+from tests.search.machine import Machine
+
+MODELS, FILES = {"kind": "models"}, {"kind": "files"}
+TRAINER = {"share": [MODELS | {"mirror": True, "folders": True}], "deliver": [MODELS]}
+Start = Callable[[Machine], Awaitable[None]]
+
+
+def on(**nodes: dict) -> Callable[[Callable[..., Awaitable[None]]], Callable[[Path], None]]:
+    """Make a test of a story, which gets a function that starts a machine, and the running machines."""
+
+    def decorate(story: Callable[..., Awaitable[None]]) -> Callable[[Path], None]:
+        async def play(machines: list[Machine]) -> None:
+            async with trio.open_nursery() as peers:
+                for one in machines:
+                    one.inbox, one.settings["seeds"] = one.work, [str(its.ports.address) for its in machines]
+                    await peers.start(one.run)
+                await story(lambda machine: peers.start(machine.run), *machines)
+                for one in machines:
+                    await one.stop()
+
+        def test(tmp_path: Path) -> None:
+            create_cluster(tmp_path / "authority", "search")
+            machines = [
+                Machine(tmp_path, keys | {"name": name}, History(), Random(0)) for name, keys in nodes.items()
+            ]
+            try:
+                virtual_time.run(lambda: play(machines), 3600.0)
+            finally:
+                for one in machines:
+                    one.ports.close()
+
+        return test
+
+    return decorate
+
+
+async def rest() -> None:
+    await trio.sleep(20)
+
+
+async def save(machine: Machine, *paths: str, text: str = "") -> None:
+    for path in paths:
+        (machine.work / path).parent.mkdir(exist_ok=True)
+        (machine.work / path).write_text(text or f"{machine.name} {path}")
+    await rest()
+
+
+def tree(machine: Machine) -> list[str]:
+    return sorted(str(one.relative_to(machine.work)) for one in machine.work.rglob("*") if one.is_file())
+
+
+def authors(machine: Machine) -> set[str]:
+    return {one.origin for one in machine.peer.artifacts(unlisted=True)}
+
+
+async def everything(machine: Machine) -> list[str]:
+    return [Path(one.path).name for one in await machine.peer.wait_for_all("models")]
+
+
+@on(a=TRAINER, b=TRAINER)
+async def test_checkpoint_deleted_file_by_file_stays_away_until_it_is_asked_for(start: Start, a, b) -> None:
+    await save(a, "models/c-1/x", "models/c-1/y", "models/c-2/x")
+    (b.work / "models/c-1/x").unlink()
+    await rest()
+    shutil.rmtree(b.work / "models/c-1")
+    await rest()
+    await b.stop()
+    await start(b)
+    assert await everything(b) == ["c-2"] and tree(b) == ["models/c-2/x"]
+    assert await everything(a) == ["c-1", "c-2"] and authors(a) == {"a"}
+    await b.peer.wait_for("models", "c-1", delivered=True)
+    assert tree(b) == tree(a)
+
+
+@on(a=TRAINER, b=TRAINER)
+async def test_deletion_that_was_not_seen_is_undone(start: Start, a, b) -> None:
+    await save(a, "models/c-1/x", "models/c-1/y", "models/c-2/x")
+    await b.stop()
+    (b.work / "models/c-1/x").unlink()
+    shutil.rmtree(b.work / "models/c-2")
+    await start(b)
+    await rest()
+    assert tree(b) == tree(a)
+
+
+@on(a=TRAINER, b=TRAINER)
+async def test_wait_for_all_refills_an_emptied_folder_except_for_what_the_program_deleted(
+    start: Start, a, b
+) -> None:
+    await save(a, "models/c-1/x", "models/c-2/x", "models/c-3/x")
+    shutil.rmtree(a.work / "models/c-3")
+    await rest()
+    await a.stop()
+    shutil.rmtree(a.work)
+    await start(a)
+    assert await everything(a) == ["c-1", "c-2"] and tree(a) == ["models/c-1/x", "models/c-2/x"]
+
+
+@on(a={"share": [MODELS]}, b={"deliver": [MODELS], "bandwidth": {"receive_bytes_per_second": 20_000}})
+async def test_wait_for_all_fails_on_what_is_lost(start: Start, a, b) -> None:
+    (a.work / "models/large").write_bytes(Random(0).randbytes(5_000_000))
+    await rest()
+    with pytest.raises(TimedOut, match="large is missing: it has not arrived"):
+        await b.peer.wait_for_all("models", timeout=2)
+    await a.stop()
+    with pytest.raises(OperationFailed, match="large is missing: no living node holds it"):
+        await b.peer.wait_for_all("models", timeout=300)
+
+
+@on(a={"share": [MODELS]}, b={"deliver": [MODELS | {"once": True, "link": True}]})
+async def test_inbox_gets_copies_instead_of_links(start: Start, a, b) -> None:
+    await save(a, "models/candidate", text="judged")
+    accepted = (b.work / "models/candidate").rename(b.work / "accepted")
+    await save(a, "models/candidate", text="never judged")
+    assert accepted.read_text() == "judged"
+
+
+@on(a={"share": [FILES], "deliver": [FILES | {"by_node": True}]}, b={"share": [FILES]})
+async def test_own_file_is_not_delivered_beside_its_original(start: Start, a, b) -> None:
+    await save(a, "files/ours")
+    await save(b, "files/theirs")
+    assert tree(a) == ["files/b/theirs", "files/ours"]
+    assert (await a.peer.wait_for("files", "ours", delivered=True)).path == str(a.work / "files/ours")
+
+
+@on(a={"deliver": [FILES]}, b={"share": [FILES]}, c={"share": [FILES]})
+async def test_log_does_not_fall_back_to_its_beginning(start: Start, a, b, c) -> None:
+    await save(b, "files/log", text="1\n")
+    await b.stop(cleanly=True)
+    await save(c, "files/log", text="1\n2\n")
+    await start(b)
+    await c.stop(cleanly=True)
+    await rest()
+    assert (a.work / "files/log").read_text() == "1\n2\n"
+    with (b.work / "files/log").open("a") as log:
+        log.write("other\n")
+    await rest()
+    assert (a.work / "files/log").read_text() == "1\nother\n"
+
+
+@on(a={"share": [MODELS]}, b={"share": [MODELS], "deliver": [MODELS]})
+async def test_deliveries_are_not_published_after_their_folder_has_moved(start: Start, a, b) -> None:
+    await save(a, "models/best", text="one")
+    (b.work / "models").symlink_to((b.work / "models").rename(b.disk / "larger"))
+    await save(a, "models/best", text="two")
+    await rest()
+    assert (b.disk / "larger/best").read_text() == "two" and authors(a) == {"a"}
+
+
+@on(
+    a={},
+    b={"share": [MODELS | {"match": "step-*"}, MODELS | {"match": "latest", "after": "step-*"}]},
+    c={"deliver": [MODELS]},
+)
+async def test_pointer_holds_another_authors_content_under_the_name_of_its_target(
+    start: Start, a, b, c
+) -> None:
+    await save(b, "models/step-1", "models/latest")
+    await save(a, "models/step-1")
+    await a.peer.publish("models", a.work / "models/step-1", expires=60)
+    await rest()
+    await b.peer.withdraw("models/b/step-1")
+    await trio.sleep(200)
+    assert c.peer.artifact("models", "a", "step-1").unlisted == "expired"
+    assert tree(c) == ["models/latest", "models/step-1"]
