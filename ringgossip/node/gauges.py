@@ -6,12 +6,11 @@ from collections.abc import Mapping
 
 import trio
 
+from ringgossip.identity.member import MemberState
 from ringgossip.node.engine import Engine
 from ringgossip.problems import HEALTHY
 from ringgossip.protocol.policy.eligibility import DiskUse
 from ringgossip.results import Health
-
-_STATES = ("alive", "suspect", "dead", "left")
 
 
 def gauges_of(engine: Engine, healthy: Health, skipped: int, lag: float) -> Mapping[str, tuple[str, float]]:
@@ -27,7 +26,7 @@ def gauges_of(engine: Engine, healthy: Health, skipped: int, lag: float) -> Mapp
         "artifacts_below_copies": ("Artifacts with too few copies on other nodes", float(below)),
         "oldest_below_copies_seconds": ("Longest time that an artifact has had too few copies", oldest),
         "lag_seconds": ("Age of the oldest change here that no other node has", lag),
-        **{f"members_{state}": (f"Members that are {state}", float(states[state])) for state in _STATES},
+        **{f"members_{state}": (f"Members that are {state}", float(states[state])) for state in MemberState},
         "breakers_open": ("Routes to peers whose circuit breaker is open", float(breakers["open"])),
         "breakers_half_open": ("Routes whose breaker is half open", float(breakers["half_open"])),
         **_disk_gauges(query.disk()),

@@ -21,8 +21,7 @@ from ringgossip.events import (
     StorageTrouble,
     TransferStalled,
 )
-from ringgossip.identity.member import Member as MemberState
-from ringgossip.identity.member import MemberState
+from ringgossip.identity.member import Member, MemberState
 from ringgossip.kinds import KINDS
 from ringgossip.node.collecting import Collector
 from ringgossip.node.delivery.deliveries import Deliveries
@@ -318,7 +317,7 @@ class Monitor:
         """The number of wanted artifacts with no complete local copy."""
         return self._engine.core.query.missing()
 
-    def recent_members(self) -> list[MemberState]:
+    def recent_members(self) -> list[Member]:
         """Return `members`, without ephemeral ones that have been gone for an hour."""
         return self._engine.core.query.recent_members(trio.current_time())
 

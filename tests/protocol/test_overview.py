@@ -3,6 +3,7 @@
 import pytest
 from cores import core, world_of
 
+from ringgossip.identity.member import MemberState
 from ringgossip.kinds import KINDS
 from ringgossip.problems import problem
 from ringgossip.protocol.reports import (
@@ -24,14 +25,18 @@ MB = 2**20
 
 
 def whole(name: str) -> NodeView:
-    return NodeView(name, "alive", reported=True)
+    return NodeView(name, MemberState.ALIVE, reported=True)
 
 
 def lacking(name: str, size: int, *givers: str, rate: int = MB, kind: str = "games") -> NodeView:
     left = size / rate if rate else None
     arrival = Arrival(f"{kind}/a/b", name, givers, 0, size, rate, left)
     return NodeView(
-        name, "alive", reported=True, lacked=(Amount(kind, 1, size),), arriving=(arrival,) if givers else ()
+        name,
+        MemberState.ALIVE,
+        reported=True,
+        lacked=(Amount(kind, 1, size),),
+        arriving=(arrival,) if givers else (),
     )
 
 
@@ -41,7 +46,7 @@ MANY = [whole(f"gpu-{number}") for number in range(37)]
 @pytest.mark.parametrize(
     ("nodes", "facts", "felt"),
     [
-        ([NodeView("a", "left")], ["no node"], "trouble"),
+        ([NodeView("a", MemberState.LEFT)], ["no node"], "trouble"),
         ([whole("a")], ["1 node", "everything"], "good"),
         (MANY, ["37 nodes", "all"], "good"),
         (
@@ -75,12 +80,16 @@ MANY = [whole(f"gpu-{number}") for number in range(37)]
             "moving",
         ),
         (
-            [whole("a"), NodeView("b", "dead", problems=(node_lost(False),)), NodeView("c", "left")],
+            [
+                whole("a"),
+                NodeView("b", MemberState.DEAD, problems=(node_lost(False),)),
+                NodeView("c", MemberState.LEFT),
+            ],
             ["1 node", "b is lost"],
             "trouble",
         ),
         (
-            [whole("a"), NodeView("b", "suspect"), NodeView("c", "alive", silence="old")],
+            [whole("a"), NodeView("b", MemberState.SUSPECT), NodeView("c", MemberState.ALIVE, silence="old")],
             ["3 nodes", "b does not", "c cannot", "older"],
             "good",
         ),
@@ -106,9 +115,9 @@ def test_the_verdict_names_its_facts(nodes: list[NodeView], facts: list[str], fe
 
 def test_equal_problems_are_listed_once_and_only_errors_are_trouble() -> None:
     stray, full = problem("not_published", "notes.txt", "move it"), problem("disk_error", "full", "free it")
-    nodes = [NodeView(name, "alive", reported=True, problems=(stray,)) for name in "ab"]
+    nodes = [NodeView(name, MemberState.ALIVE, reported=True, problems=(stray,)) for name in "ab"]
     assert mood(nodes) == "good"
-    nodes.append(NodeView("c", "alive", reported=True, problems=(full,)))
+    nodes.append(NodeView("c", MemberState.ALIVE, reported=True, problems=(full,)))
     assert (mood(nodes), list(problems_of(nodes).items())) == (
         "trouble",
         [(full, ["c"]), (stray, ["a", "b"])],
@@ -117,12 +126,12 @@ def test_equal_problems_are_listed_once_and_only_errors_are_trouble() -> None:
 
 def test_verdict_leads_with_the_worst_error() -> None:
     stray, blocked = problem("not_published", "stray", ""), problem("not_delivered", "blocked", "")
-    assert verdict([whole("a"), NodeView("b", "alive", reported=True, problems=(stray,))]).startswith(
-        "2 nodes"
-    )
-    nodes = [whole("a"), NodeView("b", "alive", reported=True, problems=(stray, blocked))]
+    assert verdict(
+        [whole("a"), NodeView("b", MemberState.ALIVE, reported=True, problems=(stray,))]
+    ).startswith("2 nodes")
+    nodes = [whole("a"), NodeView("b", MemberState.ALIVE, reported=True, problems=(stray, blocked))]
     assert verdict(nodes).startswith("degraded on b: blocked; 2 nodes")
-    said = verdict([*nodes, NodeView("c", "dead", problems=(node_lost(False),))])
+    said = verdict([*nodes, NodeView("c", MemberState.DEAD, problems=(node_lost(False),))])
     assert said.startswith("unhealthy: c") and said.count("lost") == 1
 
 
