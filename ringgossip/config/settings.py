@@ -27,6 +27,7 @@ from ringgossip.config.values import (
     RATE,
     REMOTE_PATH,
     SWITCH,
+    SWITCH_OR_GLOBS,
     TEXT,
     address,
     duration,
@@ -123,8 +124,8 @@ class ShareFolder:
         TEXT, "HOST:FOLDER of a machine without a peer, from where rsync brings the files", default=""
     )
 
-    folders: bool = key(
-        SWITCH, "publish each folder whose path matches as one version, and no single files", default=False
+    folders: bool | Globs | None = key(
+        SWITCH_OR_GLOBS, "globs of subfolders that are one version each; true: all that match", default=None
     )
     as_: str = key(TEXT, "publish each match as the next version of this one name", default="")
     exclude: tuple[str, ...] = key(
@@ -140,21 +141,34 @@ class ShareFolder:
         SWITCH, "keep a connection to each live database, so that no WAL is missed", default=False
     )
     mirror: bool = key(SWITCH, "a name that is deleted here expires once it has a successor", default=False)
+    complete: str = key(TEXT, "the file without which a folder is unfinished", default="")
+
+    @property
+    def has_folders(self) -> bool:
+        """Whether any subfolders are one version each. In a mirror of models, checkpoints are by default."""
+        by_default = self.mirror and self.kind == "models" and not (self.as_ or self.after)
+        return by_default if self.folders is None else bool(self.folders)
 
     def name_of(self, path: str) -> str:
         """Return the artifact name for a matching file or folder. `path` is relative to the shared folder."""
-        return self.as_.removesuffix("/") + "/" * self.folders if self.as_ else path
+        return self.as_.removesuffix("/") + "/" * self.has_folders if self.as_ else path
 
     def __post_init__(self) -> None:
         if self.folders and KINDS[self.kind].live:
             raise UsageError(f"folders: {self.kind} are published one by one, not as a folder")
+        if self.as_ and self.folders and self.folders is not True:
+            raise UsageError("as: one name cannot be both files and folders: use `match` and `folders: true`")
+        if self.complete and not self.has_folders:
+            raise UsageError("complete: it applies only to whole folders: add `folders`")
+        if self.complete and {"", ".", ".."} & set(self.complete.split("/")):
+            raise UsageError(f"complete: {self.complete!r} is not the path of a file inside a folder")
         if self.hold and not KINDS[self.kind].has_games:
             raise UsageError(f"hold: it is for databases of games, not for {self.kind}")
         if self.mirror and KINDS[self.kind].has_games:
             raise UsageError(f"mirror: newer {self.kind} do not replace deleted ones: share them instead")
         if self.as_ and KINDS[self.kind].live:
             raise UsageError(f"as: each file of {self.kind} needs a name of its own")
-        if self.sidecars and (self.folders or KINDS[self.kind].live):
+        if self.sidecars and (self.folders is True or KINDS[self.kind].live):
             why = "put these files into the folder" if self.folders else f"{self.kind} change all the time"
             raise UsageError(f"sidecars: only finished single files have sidecars; {why}")
         if self.after and (self.folders or KINDS[self.kind].has_games):

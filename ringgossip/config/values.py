@@ -96,6 +96,7 @@ def _switch(value: Any) -> bool:
 
 
 SWITCH = plain(_switch)
+SWITCH_OR_GLOBS = plain(lambda value: (SWITCH if isinstance(unquoted(value), bool) else GLOBS).parse(value))
 
 
 def _within(value: float, low: float, high: float, above: bool = False) -> None:

@@ -53,9 +53,9 @@ class Publication:
     preexisting: bool = False
     restores: bool = False  # bring back the expired version of this file, pinned
     offloaded: bool = False  # see `Life.offloaded`
-    modified_ns: int | None = (
-        None  # Refuse a source with another mtime: `metadata` is about this state of it.
-    )
+    # Refuse a source with another mtime or size: only this state is finished, or described by `metadata`.
+    modified_ns: int | None = None
+    size: int | None = None
     # Files are read concurrently, but must be signed in order. A publication waits for the event `after`, and
     # then sets the event `signed` to let the next one proceed.
     after: trio.Event | None = None
@@ -239,7 +239,7 @@ class Publisher:
                 f"{kind} {name} was published from {before}: use another name, or pass --replace"
             )
         prepared = store.prepare(kind, what.source, name, what.metadata, what.progress, what.inside, recycle)
-        if what.modified_ns not in (None, prepared.modified_ns):
+        if what.modified_ns not in (None, prepared.modified_ns) or what.size not in (None, prepared.size):
             store.discard(prepared)
             raise OperationFailed(f"{what.source} changed while it was read")
         return prepared

@@ -5,9 +5,9 @@ from pathlib import Path
 import pytest
 
 from ringgossip.config import ShareFolder
+from ringgossip.node.sharing.scanner import Scanner
 from ringgossip.node.sharing.scanning import scan_folder
 from ringgossip.node.sharing.unmatched import by_folder
-from ringgossip.node.sharing.whole_folders import FoundFolders
 
 FINISHED = ["a.pth", "a_opt.pth", "old/b.pth", "run/old/c.pth", "run/department.pth"]
 TEMPORARY = ["a.pth.tmp", "a.tmp.pth", "b.part", "7.orbax-checkpoint-tmp-1/d.pth", ".ringgossip-x/old/e.pth"]
@@ -47,7 +47,7 @@ def test_match_can_name_a_temporary_file(folder: Path, match: str, name: str) ->
 def test_excluded_and_temporary_folders_are_not_found(folder: Path) -> None:
     def found(match: str, *exclude: str) -> set[str]:
         share = ShareFolder(kind="models", folder=folder, match=match, folders=True, exclude=exclude)
-        return set(FoundFolders(share).scan_folder({}))
+        return set(Scanner(share).scan({})[0])
 
     assert found("*") == {"old/", "run/"}
     assert found("*old", "run") == {"old/"}

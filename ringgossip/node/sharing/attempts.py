@@ -87,6 +87,9 @@ class Attempts:
                 for name, signature in files.items()
                 if find_target(name, signature, self.settling, self.entries, self.records, started)
             }
+        for name in files.keys() & self.settling.unfinished.keys():  # It has changed in the queue.
+            self.settling.seen[name].busy = False
+            del files[name]
         if not files:
             return
         batch = [self._publication(name, signature, after, signed) for name, signature in files.items()]
@@ -100,7 +103,7 @@ class Attempts:
     def _publication(
         self, name: str, signature: Signature, after: trio.Event | None, signed: trio.Event | None
     ) -> Publication:
-        share, seen = self.share, self.settling.seen[name]
+        share, seen, is_folder = self.share, self.settling.seen[name], name.endswith("/")
         return Publication(
             share.kind,
             share.folder / name,
@@ -111,7 +114,8 @@ class Attempts:
             inside=share.folder,
             preexisting=seen.preexisting,
             versions=KEPT_VERSIONS if share.after else 0,
-            modified_ns=max(0, signature.mtime) if share.after else None,
+            modified_ns=max(0, self.scanner.modified(name, signature)) if share.after or is_folder else None,
+            size=signature.size if is_folder else None,
             after=after,
             signed=signed,
         )
@@ -133,7 +137,7 @@ class Attempts:
         """Skip a file that `deliver:` put there: publishing it would send it around in circles."""
         seen = self.settling.seen[name]
         try:
-            paths = dict.fromkeys((self.scanner.top / name, real))
+            paths = dict.fromkeys((self.share.folder / name, self.scanner.top / name, real))
             if self.deliveries is None or not any([await self.deliveries.owns(one) for one in paths]):
                 return False
         except OperationFailed as error:

@@ -26,7 +26,9 @@ _Publish = Callable[[Mapping[str, Signature], trio.Event | None, trio.Event], Aw
 
 def is_tiny(share: ShareFolder, signature: Signature) -> bool:
     """Return whether a file may be published in a batch with others."""
-    return not (KINDS[share.kind].has_games or share.as_ or share.folders) and signature.size <= TINY_BYTES
+    return (
+        not (KINDS[share.kind].has_games or share.as_ or share.has_folders) and signature.size <= TINY_BYTES
+    )
 
 
 class Backlog:

@@ -12,6 +12,8 @@ import stat
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from functools import partial
+from operator import contains
 from pathlib import Path
 from typing import Final
 
@@ -21,6 +23,7 @@ from ringgossip._base.backoff import Backoff
 from ringgossip._base.durable import sync_file
 from ringgossip.config import ShareFolder
 from ringgossip.config.settings import SshHost
+from ringgossip.content.checkpoints import ORBAX_FILE
 from ringgossip.content.chunks import hash_bytes
 from ringgossip.content.metadata import check_artifact_name
 from ringgossip.errors import OperationFailed
@@ -29,6 +32,7 @@ from ringgossip.node.sharing.rsync import Remote, Rsync, Tree, parse_listing
 from ringgossip.node.sharing.scanning import selection_of
 from ringgossip.node.sharing.selection import RESERVED
 from ringgossip.node.sharing.skipped import MAX_SKIPPED, Skipped
+from ringgossip.protocol.sharing.folders import is_one_version
 from ringgossip.storage.files.disk import exchange
 from ringgossip.storage.files.folders import remove_all
 
@@ -50,29 +54,31 @@ def select(share: ShareFolder, tree: Tree, errors: Sequence[str]) -> tuple[Items
 
     def item_of(path: str) -> str | None:
         steps = path.split("/")
-        for count in range(1, len(steps)) if share.folders else (len(steps),):
+        for count in range(1, len(steps)) if share.has_folders else ():
             if steps[count - 1].startswith("."):
-                break
-            if selection.matches(item := "/".join(steps[:count])):
+                return None
+            item = "/".join(steps[:count])
+            if is_one_version(share, item, partial(contains, tree.files, f"{item}/{ORBAX_FILE}")):
                 return None if selection.ignores_any(item) else item
-        return None
+        is_single = share.folders is not True and not steps[-1].startswith(".") and selection.matches(path)
+        return path if is_single and not selection.ignores_any(path) else None
 
     for path in (*tree.files, *tree.links):
         main = _main_file(share, path)
         if (item := item_of(main)) is None or (main not in tree.files and main not in tree.links):
             continue
-        item = item if main == path else path
+        item = path if item == main else item
         target = _resolve(tree, path)
         if target in tree.files:
             items.setdefault(item, {})[path] = tree.files[target]
-        elif share.folders or target not in tree.folders:
+        elif item != path or target not in tree.folders:
             refused[item] = f"{path} is a link that leads to no file in the fetched folder"
     for item, files in items.items():
         if why := check_artifact_name(item):
             refused[item] = why
         elif any(step in ("", ".", "..") for path in files for step in path.split("/")):
             refused[item] = "rsync lists a path that leaves it"
-        elif share.folders and (error := next((one for one in errors if _names(one, item)), None)):
+        elif item not in files and (error := next((one for one in errors if _names(one, item)), None)):
             refused[item] = error  # The listing may lack some of its files.
     return {item: files for item, files in items.items() if item not in refused}, refused
 
@@ -124,7 +130,7 @@ class Staging:
     def __init__(self, share: ShareFolder) -> None:
         self._share = share
         self.folder = share.folder.absolute()
-        entry = repr((share.kind, share.fetch, share.match, share.exclude, share.folders))
+        entry = repr((share.kind, share.fetch, share.match, share.exclude, share.folders or False))
         self.path = self.folder / FETCHING / hash_bytes(os.fsencode(entry)).hex()[:16]
         self._before: Items = {}
 
@@ -209,7 +215,7 @@ class FetchedFolder:
     async def poll(self) -> dict[str, str]:
         """List, move in what is finished and download the rest; return source -> reason for each problem."""
         share, staging = self._share, self._staging
-        output, errors = await self._rsync.list(hidden=share.folders)
+        output, errors = await self._rsync.list(hidden=share.has_folders)
         items, refused = await self._workers.call(lambda: select(share, parse_listing(output), errors))
         wanted = await self._workers.call(lambda: staging.advance(items, refused))
         if wanted:

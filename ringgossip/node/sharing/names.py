@@ -16,6 +16,7 @@ from ringgossip.net.thread_pools import Workers
 from ringgossip.node.engine import Engine
 from ringgossip.node.publisher import Publisher
 from ringgossip.node.sharing.scanning import selection_of
+from ringgossip.protocol.sharing.folders import is_one_version
 from ringgossip.protocol.sharing.mirror import Mirror
 from ringgossip.protocol.sharing.records import ShareRecords
 from ringgossip.protocol.sharing.settling import Settling, Source
@@ -61,7 +62,10 @@ class SharedNames:
         selection = selection_of(share)
         paths = ((name, name.removesuffix("/")) for name in sources if name not in found)
         self.mirror.restore(
-            name for name, at in paths if selection.matches(at) and not selection.ignores_any(at)
+            name
+            for name, at in paths
+            if (selection.matches(at) or (name != at and is_one_version(share, at, lambda: True)))
+            and not selection.ignores_any(at)
         )
         return done
 

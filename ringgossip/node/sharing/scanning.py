@@ -18,7 +18,7 @@ from ringgossip.content.metadata import check_artifact_name
 from ringgossip.content.record import is_jsonl_name
 from ringgossip.kinds import KINDS
 from ringgossip.node.sharing.selection import Selection
-from ringgossip.node.sharing.skipped import MAX_SKIPPED
+from ringgossip.node.sharing.skipped import EMPTY_FOLDER, LINKED_FOLDER, MAX_SKIPPED
 from ringgossip.storage.files.disk import Signature
 from ringgossip.storage.files.openers import has_leases, refuses_lease
 
@@ -40,7 +40,7 @@ def selection_of(share: ShareFolder) -> Selection:
 
 def shared_as(shares: Iterable[ShareFolder], kind: str, path: Path) -> dict[str, Any]:
     """Return the `path`, `name` and `metadata` that the first matching entry gives a file. Blocks."""
-    for share in (one for one in shares if one.kind == kind and not one.folders):
+    for share in (one for one in shares if one.kind == kind and one.folders is not True):
         top, selection = Path(os.path.realpath(share.folder)), selection_of(share)
         for real in (Path(os.path.realpath(path.parent), path.name), Path(os.path.realpath(path))):
             name = str(real.relative_to(top)) if real.is_relative_to(top) else ""
@@ -54,12 +54,16 @@ def scan_folder(
     renamed: dict[str, int] | None = None,
     skipped: dict[str, str] | None = None,
     is_delivered: Callable[[Path], bool] | None = None,
+    take_whole: Callable[[Path, str, int], bool] | None = None,
+    left_out: dict[str, str] | None = None,
 ) -> Iterator[tuple[str, Signature]]:
     """Yield (name, stat signature) for every matching file. Blocks.
 
     Adds name -> inode to `renamed` for files that were just renamed into place, and name -> reason to
     `skipped` for files and folders that should be published but cannot be. Raises `OSError` if the shared
-    folder itself is unreadable. Symlinks that `deliver:` made are ignored.
+    folder itself is unreadable. Symlinks that `deliver:` made are ignored. The scan does not enter a folder
+    for which `take_whole(top, name, mtime of its parent)` is true. Matching folders that are empty or
+    symlinks go to `left_out`.
     """
     top = share.folder.resolve(strict=True)
     live = KINDS[share.kind].has_games
@@ -67,8 +71,9 @@ def scan_folder(
     pending = [""]
 
     def skip(name: str, why: str) -> None:
-        if skipped is not None and len(skipped) < MAX_SKIPPED:
-            skipped[name] = why
+        names = left_out if why in (EMPTY_FOLDER, LINKED_FOLDER) else skipped
+        if names is not None and len(names) < MAX_SKIPPED:
+            names[name] = why
 
     while pending:
         below = pending.pop()
@@ -82,15 +87,20 @@ def scan_folder(
             if not isinstance(error, FileNotFoundError | NotADirectoryError):
                 skip(below, f"it cannot be read: {error.strerror}")
             continue
+        if below and not entries and selection.matches(below):
+            skip(below, EMPTY_FOLDER)
         for entry in entries:
             name = f"{below}/{entry.name}" if below else entry.name
             if selection.ignores(name):
                 continue
             with suppress(OSError):  # `_examine` reports the error below.
                 if entry.is_dir(follow_symlinks=False):
-                    pending.append(name)
+                    if take_whole is None or not take_whole(top, name, changed):
+                        pending.append(name)
                     continue
             matches = not entry.name.endswith(_JOURNAL_SUFFIXES) and selection.matches(name)
+            if share.folders is True and not (matches and os.path.isdir(entry)):  # noqa: PTH112
+                continue
             if not matches and not entry.is_symlink():
                 continue
             if is_delivered is not None and entry.is_symlink() and is_delivered(top / name):
@@ -116,10 +126,7 @@ def scan_folder(
 def _examine(
     entry: "os.DirEntry[str]", name: str, top: Path, matches: bool
 ) -> tuple[os.stat_result | None, str | None]:
-    """Return (stat, None) for a publishable file, (None, reason) to skip it, or (None, None) to ignore it.
-
-    A symlink to a folder under `top` is ignored, because its files are published under their real paths.
-    """
+    """Return (stat, None) for a publishable file, (None, reason) to skip it, or (None, None) to ignore it."""
     try:
         found = entry.stat()
         is_folder = stat.S_ISDIR(found.st_mode)
@@ -131,8 +138,10 @@ def _examine(
         return None, "it is a broken symlink" if matches and entry.is_symlink() else None
     except (OSError, RuntimeError) as error:  # a symlink loop raises RuntimeError
         return None, f"it cannot be read: {reason(error)}" if matches else None
-    why = None if is_folder else check_artifact_name(name)
-    return (None, why) if is_folder or why else (found, None)
+    if is_folder:
+        return None, LINKED_FOLDER if matches else None
+    why = check_artifact_name(name)
+    return (None, why) if why else (found, None)
 
 
 def selected_among(share: ShareFolder, skipped: Iterable[str]) -> list[str]:
@@ -149,7 +158,7 @@ def selected_among(share: ShareFolder, skipped: Iterable[str]) -> list[str]:
     return [
         name
         for name in skipped
-        if share.folders or not name or not os.path.isdir(share.folder / name) or hides_files(name)  # noqa: PTH112
+        if name[-1:] in ("", "/") or not os.path.isdir(share.folder / name) or hides_files(name)  # noqa: PTH112
     ]
 
 

@@ -9,6 +9,9 @@ from ringgossip.problems import Problem, problem
 
 MAX_SKIPPED = 1000  # Most skipped files that are tracked for one `share:` entry.
 MAX_LISTED = 100  # Most skipped files that are listed in `status` and in the log.
+# These hold no data and are common, so `status` lists them without a warning.
+EMPTY_FOLDER = "it is an empty folder, and travels only inside one that `folders:` selects"
+LINKED_FOLDER = "it is a link to a folder that `folders:` of the same entry does not select"
 
 
 class Skipped:
@@ -19,6 +22,7 @@ class Skipped:
 
     def __init__(self) -> None:
         self._found: dict[Hashable, Mapping[str, str]] = {}  # by `share:`; path -> reason
+        self.left_out: dict[Hashable, Mapping[str, str]] = {}  # the same, for what needs no warning
         self._logged: dict[str, str] = {}
         self._more = False  # whether the "more than N files" warning was logged
 
@@ -61,5 +65,6 @@ class Skipped:
     def shape(self) -> dict[str, Any]:
         """Return the `shared` section of `status`: the number of skipped files, and the first few."""
         files = self.files()
-        listed = [{"path": path, "reason": why} for path, why in islice(files.items(), MAX_LISTED)]
+        everything = files | {path: why for found in self.left_out.values() for path, why in found.items()}
+        listed = [{"path": path, "reason": why} for path, why in islice(everything.items(), MAX_LISTED)]
         return {"skipped": len(files), "files": listed}

@@ -7,6 +7,7 @@ Matching files that cannot be published are logged (`skipped.py`).
 
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
+from itertools import islice
 from pathlib import Path
 
 import trio
@@ -23,7 +24,8 @@ from ringgossip.node.sharing.names import SharedNames
 from ringgossip.node.sharing.scanner import Scanner
 from ringgossip.node.sharing.scanning import reason, selected_among
 from ringgossip.node.sharing.sidecars import Sidecars
-from ringgossip.node.sharing.skipped import MAX_SKIPPED, Skipped
+from ringgossip.node.sharing.skipped import MAX_LISTED, MAX_SKIPPED, Skipped
+from ringgossip.protocol.sharing.folders import Completion
 from ringgossip.protocol.sharing.settling import Settling
 
 POLL_INTERVAL = 0.5
@@ -82,6 +84,8 @@ class SharedFolder:
         self._workers = workers
         self._emit = tell
         self._names = names
+        self._completion = Completion(share, (lambda _: None) if names is None else names.records.listed)
+        self.scanner.folders.in_pieces = () if names is None else names.records.in_pieces()
         self._skipped = skipped or Skipped()
         self._complained = False
         self._unreadable: list[str] = []  # what the last scan found, but had to skip
@@ -110,6 +114,7 @@ class SharedFolder:
                     first = False
                     await self._first_scan(found, now)
                 absent = [] if self._names is None else self._names.mirror.absent(settling, found)
+                settling.unfinished = self._completion.unfinished(self.scanner.folders.found, settling.seen)
                 backlog.add({name: settling.seen[name] for name in settling.finished(found, now)})
                 settling.scanned_at = started
                 if self._names is not None:
@@ -117,6 +122,8 @@ class SharedFolder:
                 skipped.update(settling.skipped(MAX_SKIPPED))
                 folder = self.share.folder
                 self._skipped.update(self, {str(folder / name): why for name, why in skipped.items()})
+                left_out = islice({**settling.unfinished, **self.scanner.left_out}.items(), MAX_LISTED)
+                self._skipped.left_out[self] = {str(folder / name): why for name, why in left_out}
                 if self._names is not None and not self._complained:
                     await self._names.follow_deletions(settling, absent, self._workers)
                 # Rescan as soon as a database's next snapshot is allowed.

@@ -1,112 +1,97 @@
-"""Find the finished subfolders of a shared folder, so that each can be published as one version.
+"""Scan the subfolders of a shared folder that are published as one version each.
 
-Every matching folder is scanned with all its files. It is finished when it was renamed into place, when its
-newest file is the top-level `.metadata` of torch.distributed.checkpoint, or after the settle time. A
-complete Hugging Face index or a `.metadata` in a subfolder is not enough: the Trainer writes the optimizer
-state after them. Files that a writer adds later become the next version.
+Each is scanned with all its files. It need not settle if it was renamed into place, or if its newest file is
+the top-level `.metadata` of torch.distributed.checkpoint. A complete Hugging Face index or a `.metadata` in a
+subfolder is not enough: the Trainer writes the optimizer state after them. In a mirror, a checkpoint need not
+settle once it has the files of another one, and its last file is the newest.
 """
 
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Collection
 from contextlib import suppress
-from os import scandir
 from pathlib import Path
 
+from ringgossip._base.signature import Signature
 from ringgossip.config import ShareFolder
-from ringgossip.content.folders import Entry
+from ringgossip.content.checkpoints import ORBAX_FILE, last_file
 from ringgossip.content.kinds.distcp import METADATA
 from ringgossip.content.metadata import check_artifact_name
-from ringgossip.errors import (
-    ArtifactRefused,
-)
+from ringgossip.errors import ArtifactRefused
 from ringgossip.kinds import KINDS
-from ringgossip.node.sharing.scanning import CLOCK_TICK_NS, selection_of
-from ringgossip.storage.files.disk import Signature
+from ringgossip.node.sharing.scanning import CLOCK_TICK_NS
+from ringgossip.node.sharing.skipped import EMPTY_FOLDER, LINKED_FOLDER
+from ringgossip.protocol.sharing.folders import Folder, is_one_version
 from ringgossip.storage.files.folders import combine_signatures, list_folder, scan
 
 
 class FoundFolders:
-    """The matching subfolders of one `share:`, as of the last scan. Not thread-safe."""
+    """The whole subfolders of one `share:`. A scan offers each folder to `take`, and then calls `finish`."""
 
-    def __init__(self, share: ShareFolder) -> None:
-        self.whole: dict[str, Signature] = {}  # signatures of folders that need not wait for the settle time
-        self.modified: dict[str, int] = {}  # the mtime of each folder's newest file
+    def __init__(self, share: ShareFolder, is_delivered: Callable[[Path], bool]) -> None:
+        self.found: dict[str, Folder] = {}  # as of the last scan
+        self.in_pieces: Collection[str] = ()  # Folders with files that are listed singly stay that way.
         self._share = share
-        self._selection = selection_of(share)
-        self._chunk_size = KINDS[share.kind].chunk_size
-        self._known: dict[str, tuple[int, Signature]] = {}  # name -> (hash of its files' stats, signature)
+        self._is_delivered = is_delivered
+        self._taken: dict[str, int] = {}  # name -> mtime of its parent
+        self._digests: dict[str, int] = {}  # name -> hash of its files' stats
 
-    def scan_folder(self, skipped: dict[str, str]) -> dict[str, Signature]:
-        """Return name -> stat signature for every matching folder. Blocks.
+    def take(self, top: Path, path: str, changed: int) -> bool:
+        """Return whether a folder is one version, so that its files are not listed singly. Blocks."""
+        name, real = f"{path}/", top / path
+        with suppress(OSError):  # The caller reports an unreadable folder.
+            if name in self._digests or (
+                is_one_version(self._share, path, (real / ORBAX_FILE).exists)
+                and (self._share.folders is True or not self._is_in_pieces(name, real))
+            ):
+                self._taken[name] = changed
+        return name in self._taken
 
-        Adds name -> reason to `skipped` for folders that cannot be published. Raises `OSError` if the shared
-        folder itself is unreadable.
-        """
-        found: dict[str, Signature] = {}
-        for name, top, changed in self._matching(skipped):
-            with suppress(OSError):  # It is being written or renamed; the next scan retries.
-                try:
-                    combined = self._signature_of(name, top, changed)
-                except ArtifactRefused as problem:
-                    skipped[name] = str(problem)
-                else:
-                    if combined is not None:
-                        found[name] = combined
-        for name in self._known.keys() - found.keys():
-            del self._known[name]
-            del self.modified[name]
-            self.whole.pop(name, None)
-        return found
+    def _is_in_pieces(self, name: str, real: Path) -> bool:
+        is_delivered = self._is_delivered
+        return name in self.in_pieces or (not is_delivered(real) and any(map(is_delivered, real.rglob("*"))))
 
-    def _matching(self, skipped: dict[str, str]) -> Iterator[tuple[str, Path, int]]:
-        """Yield (name, path, mtime of its parent) for every matching folder."""
-        top = self._share.folder.resolve(strict=True)
-        pending = [""]
-        while pending:
-            below = pending.pop()
+    def finish(self, top: Path, skipped: dict[str, str], left_out: dict[str, str]) -> dict[str, Signature]:
+        """Return the signatures of the taken folders, and of the symlinks to them in `left_out`. Blocks."""
+        found, taken, self._taken = dict[str, Folder](), self._taken, {}
+        for name, changed in taken.items():
             try:
-                changed = (top / below).stat().st_mtime_ns
-                with scandir(top / below) as entries:
-                    folders = [entry.name for entry in entries if entry.is_dir(follow_symlinks=False)]
-            except OSError:
-                if not below:
-                    raise
-                continue  # It was removed meanwhile.
-            for folder in folders:
-                name = f"{below}{folder}/"
-                if self._selection.ignores(name[:-1]):
-                    continue
-                if not self._selection.matches(name[:-1]):
-                    pending.append(name)
-                elif (why := check_artifact_name(name)) is not None:
+                if why := check_artifact_name(name):
                     skipped[name] = why
+                elif folder := self._read(name, top / name, changed):
+                    found[name] = folder
                 else:
-                    yield name, top / name, changed
+                    left_out[name] = EMPTY_FOLDER
+            except (ArtifactRefused, PermissionError) as problem:
+                skipped[name] = str(problem)
+            except OSError:
+                continue  # It is being written or renamed; the next scan retries.
+        for link in [name for name, why in left_out.items() if why == LINKED_FOLDER]:
+            if folder := found.get(f"{os.path.relpath(os.path.realpath(top / link), top)}/"):
+                del left_out[link]
+                if not self._share.as_:
+                    found[f"{link}/"] = folder
+        self.found, self._digests = found, {one.name: self._digests[one.name] for one in found.values()}
+        self.in_pieces = {name for name in self.in_pieces if os.path.lexists(top / name)}
+        return {name: folder.signature for name, folder in found.items()}
 
-    def _signature_of(self, name: str, top: Path, changed: int) -> Signature | None:
-        """Return a folder's stat signature, or None if it contains no file yet."""
-        found = dict(scan(top))
-        if not any(entry.is_file for entry in found):
+    def _read(self, name: str, top: Path, changed: int) -> Folder | None:
+        """Return a folder's state, or None if it contains no file."""
+        state, entries = top.stat(), frozenset((entry, Signature.of(one)) for entry, one in scan(top))
+        if not any(entry.is_file for entry, _ in entries):
             return None
-        state = top.stat()
-        files = frozenset((entry, Signature.of(state)) for entry, state in found.items())
-        digest = hash((state.st_ino, files))
-        before = self._known.get(name)
-        if before is not None and before[0] == digest:
-            return before[1]  # unchanged, the common case: skip rebuilding the listing
-        listing, signatures = list_folder(top, self._chunk_size)
-        combined = combine_signatures(top, listing, signatures)
-        self._known[name] = digest, combined
-        self.modified[name] = max((file.mtime for file in signatures), default=0)
-        last_written = max(max(file.mtime, file.ctime) for file in signatures)
+        digest = hash((state.st_ino, entries))
+        if self._digests.get(name) == digest:
+            return self.found[name]  # unchanged, the common case: skip rebuilding the listing
+        listing, signatures = list_folder(top, KINDS[self._share.kind].chunk_size)
+        files = dict(zip((entry.path for entry in listing.entries if entry.is_file), signatures, strict=True))
+        self._digests[name], modified = digest, max(file.mtime for file in signatures)
         # It was renamed into place if its ctime follows all writes and matches its parent's mtime.
-        renamed = state.st_ctime_ns > max(state.st_mtime_ns, last_written)
-        if (renamed and abs(state.st_ctime_ns - changed) < CLOCK_TICK_NS) or _is_marked(found):
-            self.whole[name] = combined
-        return combined
-
-
-def _is_marked(files: Mapping[Entry, os.stat_result]) -> bool:
-    """Return whether this is a torch.distributed.checkpoint folder whose `.metadata` was written last."""
-    times = {entry.path: state.st_mtime_ns for entry, state in files.items() if entry.is_file}
-    return times.get(METADATA) == max(times.values()) and any(name.endswith(".distcp") for name in times)
+        renamed = state.st_ctime_ns > max(state.st_mtime_ns, modified, *(file.ctime for file in signatures))
+        last = METADATA if any(path.endswith(".distcp") for path in files) else None
+        others = (one.files.keys() for one in self.found.values() if one.name != name)
+        if self._share.mirror and files.keys() in others:
+            last = last_file(name) or last
+        is_marked = (renamed and abs(state.st_ctime_ns - changed) < CLOCK_TICK_NS) or (
+            last in files and files[last].mtime == modified
+        )
+        return Folder(combine_signatures(top, listing, signatures), files, modified, is_marked, name)

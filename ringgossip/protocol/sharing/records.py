@@ -5,6 +5,7 @@ the old name of a renamed file can be withdrawn, and which files are leftovers: 
 startup and are older than the current version of their name.
 """
 
+import re
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Final
 
@@ -35,15 +36,21 @@ class ShareRecords:
     def _record(self, name: str) -> Record | None:
         return self._query.record(ArtifactKey(self._share.kind, self._core.name, name))
 
-    def _listed(self, name: str) -> Record | None:
+    def listed(self, name: str) -> Record | None:
+        """Return our record of a name, unless it has ended."""
         key = ArtifactKey(self._share.kind, self._core.name, name)
         return None if self._query.is_unlisted(key) else self._query.record(key)
+
+    def in_pieces(self) -> set[str]:
+        """Return the folders that cannot become one version, because names inside them are listed."""
+        records = self._query.listed(self._share.kind) if self._share.has_folders else ()
+        return {one.name[: slash.end()] for one in records for slash in re.finditer("/", one.name[:-1])}
 
     def is_published(
         self, name: str, source: Source, modified_ns: int, serves: Callable[[Record], bool]
     ) -> bool:
         """At startup, return whether a file that still has the signature of `source` needs no publication."""
-        if (record := self._listed(name)) is None:
+        if (record := self.listed(name)) is None:
             return False
         if source.root != record.root:
             # A version that is newer than the file came from a rollback on this node: keep it.
@@ -69,7 +76,7 @@ class ShareRecords:
             # If a scanned file still has this ctime, only a symlink to it was deleted. A rename would have
             # changed the ctime.
             may_be_renamed = name.endswith("/") or source.signature.ctime not in ctimes
-            if name not in found and may_be_renamed and self._listed(name):
+            if name not in found and may_be_renamed and self.listed(name):
                 settling.renames.disappeared(name, source.signature)
         if self._share.as_:
             # All files are versions of one name. If several have the same mtime, only the last in sort order

@@ -73,6 +73,7 @@ class Settling:
     def __init__(self, share: ShareFolder, scanner: Marks) -> None:
         self.seen: dict[str, Seen] = {}
         self.refused: dict[str, str] = {}  # name -> reason, until it is published or gone
+        self.unfinished: Mapping[str, str] = {}  # name -> reason, for folders that no settle time finishes
         self.pacers: dict[str, SnapshotPacer] = {}  # of live databases
         self.renames = Renames()
         self.scanned_at = -math.inf  # when the last completed scan began
@@ -94,17 +95,19 @@ class Settling:
 
     def changes(self) -> Iterator[tuple[str, float]]:
         """Yield each file that waits for publication, with the time of its oldest unpublished change."""
-        return ((name, seen.changed_at) for name, seen in self.seen.items() if seen.done != seen.signature)
+        waiting = (name for name, seen in self.seen.items() if seen.done != seen.signature)
+        return ((name, self.seen[name].changed_at) for name in waiting if name not in self.unfinished)
 
     def can_finish(self, names: Iterable[str], deadline: float) -> bool:
         """Return whether any of these files may still be published before `deadline`."""
         settle = 0.0 if self._live else self.share.settle_seconds
-        files = map(self.seen.__getitem__, names)
+        files = (self.seen[name] for name in names if not self._is_abandoned(name))
         return any(seen.busy or seen.scans < 2 or seen.since + settle < deadline for seen in files)
 
     def skipped(self, limit: int) -> dict[str, str]:
         """Return name -> reason for the files that were refused or never settle."""
         unsettled = dict.fromkeys(self._unsettled[:limit], self._why_unsettled())
+        unsettled |= {name: why for name, why in self.unfinished.items() if self._is_abandoned(name)}
         return dict(islice(self.refused.items(), limit)) | unsettled
 
     def finished(self, found: Mapping[str, Signature], now: float) -> list[str]:
@@ -131,6 +134,8 @@ class Settling:
             else:
                 seen.scans += 1
             seen.last_found = now
+            if name in self.unfinished:
+                continue
             # A flush grants each file one attempt without pacing.
             is_urgent = self.flushed_at > seen.tried_at
             if seen.busy or seen.done == signature or (now < seen.not_before and not is_urgent):
@@ -163,6 +168,10 @@ class Settling:
         """
         seen = self.seen[name]
         return seen.waited or (name in self.renames.targets and not seen.preexisting)
+
+    def _is_abandoned(self, name: str) -> bool:
+        seen = self.seen.get(name) if name in self.unfinished else None
+        return seen is not None and seen.last_found > seen.since + _UNSETTLED_SECONDS
 
     def _why_unsettled(self) -> str:
         remedy = "rename it into place" if self._appends else "share a growing file with `kind: files`"

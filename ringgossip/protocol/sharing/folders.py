@@ -1,0 +1,99 @@
+"""Decide which subfolders of a shared folder are one version each, and which of those are unfinished.
+
+A quiet folder need not be whole: its writer may have died while it saved, saved again, or deleted it.
+"""
+
+from collections.abc import Callable, Mapping
+from typing import NamedTuple
+
+from ringgossip._base.signature import Signature
+from ringgossip.config import ShareFolder
+from ringgossip.content.checkpoints import last_file
+from ringgossip.content.order import numbers
+from ringgossip.content.record import Record
+from ringgossip.filters import fits
+from ringgossip.protocol.sharing.settling import Seen
+
+
+class Folder(NamedTuple):
+    """What a scan found in a folder."""
+
+    signature: Signature
+    files: Mapping[str, Signature]
+    modified: int  # the mtime of its newest file
+    is_marked: bool  # its writer has shown that it is final
+    name: str  # for a symlink, that of its target
+
+
+def is_one_version(share: ShareFolder, path: str, is_of_orbax: Callable[[], bool]) -> bool:
+    """Return whether a subfolder is published as a whole, unless it is excluded."""
+    if share.folders is True:
+        return fits(path, share.match)
+    if share.folders:
+        return fits(path, share.folders) or fits(path.rpartition("/")[2], share.folders)
+    # A `match:` that picks some files of a checkpoint asks for single files.
+    is_selected = share.has_folders and (fits(path, share.match) or fits(f"{path}/*", share.match))
+    return is_selected and (last_file(path) is not None or is_of_orbax())
+
+
+class Completion:
+    """Follows the folders of one `share:` entry. `listed` returns our version of a name."""
+
+    def __init__(self, share: ShareFolder, listed: Callable[[str], Record | None]) -> None:
+        self._share = share
+        self._listed = listed
+        self._first: dict[str, tuple[int, ...]] = {}  # by series: the lowest step that had its last file
+        self._offered: dict[str, Folder] = {}  # the state in which each folder was last seen or queued
+        self._published: dict[str, Folder] = {}
+
+    def unfinished(self, found: Mapping[str, Folder], seen: Mapping[str, Seen]) -> dict[str, str]:
+        """Process one scan; return name -> reason for the folders that must not be published as they are."""
+        for name in self._offered.keys() - found.keys():
+            del self._offered[name]
+            self._published.pop(name, None)
+        for name, folder in found.items():
+            offered, state = self._offered.setdefault(name, folder), seen.get(name)
+            if state is not None and not state.busy:
+                self._offered[name] = folder
+                if state.done == offered.signature:
+                    self._published[name] = offered
+            if last_file(name) in folder.files:
+                series, step = _series(name), numbers(name)
+                self._first[series] = min(step, self._first.get(series, step))
+        changed = (name for name in found if name not in seen or seen[name].done != found[name].signature)
+        return {name: why for name in changed if (why := self._why(found[name]))}
+
+    def _why(self, folder: Folder) -> str:
+        share, name, files = self._share, folder.name, folder.files
+        if share.complete and share.complete not in files:
+            return f"it has no {share.complete}"
+        last = last_file(name)
+        if share.kind != "models" or (last is None and not share.mirror):
+            return ""
+        if self._has_only_lost_files(folder):
+            return "it is partly deleted; to publish the rest, touch one of its files"
+        if not last or share.complete not in ("", last) or (share.folders is True and not share.mirror):
+            return ""
+        if last not in files or not files[last].size:
+            is_due = _series(name) in self._first and self._first[_series(name)] <= numbers(name)
+            return f"it has no {last}, unlike earlier checkpoints" if is_due else ""
+        # A run that resumes from an earlier step saves over this folder, in which the last file still exists.
+        before = self._published.get(name, folder).files
+        if share.mirror and last in before and before[last].mtime == files[last].mtime:
+            saved = (path for path in files if path in before and before[path].mtime <= before[last].mtime)
+            # A file that has grown may be that of a slower rank.
+            if any(
+                files[one].mtime > files[last].mtime and files[one].size <= before[one].size for one in saved
+            ):
+                return f"it is partly saved again; if it is whole, touch its {last}"
+        return ""
+
+    def _has_only_lost_files(self, folder: Folder) -> bool:
+        if before := self._published.get(folder.name):
+            return set(folder.files) < set(before.files) and folder.modified <= before.modified
+        ours = self._listed(folder.name)  # After a restart, only the record knows the earlier state.
+        return bool(ours and folder.signature.size < ours.size and folder.modified <= ours.life.modified_ns)
+
+
+def _series(checkpoint: str) -> str:
+    return checkpoint.rstrip("0123456789/")
