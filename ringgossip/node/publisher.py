@@ -27,6 +27,7 @@ from ringgossip.net.thread_pools import Workers, one_by_one
 from ringgossip.node.engine import Engine
 from ringgossip.protocol.core import Draft, Effect, Published, PublishRefused
 from ringgossip.protocol.requests.answers import RollbackRequest, RolledBack
+from ringgossip.protocol.sharing.reading import AS_IT_IS, Reading
 from ringgossip.storage.files.disk import only
 from ringgossip.storage.published.publishing import Prepared, Progress
 
@@ -56,6 +57,7 @@ class Publication:
     # Refuse a source with another mtime or size: only this state is finished, or described by `metadata`.
     modified_ns: int | None = None
     size: int | None = None
+    reading: Reading = AS_IT_IS
     # Files are read concurrently, but must be signed in order. A publication waits for the event `after`, and
     # then sets the event `signed` to let the next one proceed.
     after: trio.Event | None = None
@@ -103,10 +105,9 @@ class Publisher:
             return list(found.values())
 
     async def _wait_for_predecessors(self, batch: Sequence[Publication], read: Sequence[object]) -> None:
-        within = {each.signed for each in batch}
         try:
             for each in batch:
-                if each.after is not None and each.after not in within:
+                if each.after is not None:
                     await each.after.wait()
         except BaseException:
             self._discard(read)
@@ -238,7 +239,8 @@ class Publisher:
             raise OperationFailed(
                 f"{kind} {name} was published from {before}: use another name, or pass --replace"
             )
-        prepared = store.prepare(kind, what.source, name, what.metadata, what.progress, what.inside, recycle)
+        how = what.progress, what.inside, recycle, what.reading
+        prepared = store.prepare(kind, what.source, name, what.metadata, *how)
         if what.modified_ns not in (None, prepared.modified_ns) or what.size not in (None, prepared.size):
             store.discard(prepared)
             raise OperationFailed(f"{what.source} changed while it was read")

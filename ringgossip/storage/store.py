@@ -25,6 +25,7 @@ from ringgossip.errors import StoreError
 from ringgossip.protocol.catalog.authorship import UNHEARD
 from ringgossip.protocol.core import Restored, Spent
 from ringgossip.protocol.policy.eligibility import DiskUse
+from ringgossip.protocol.sharing.reading import AS_IT_IS, Reading
 from ringgossip.protocol.sharing.settling import Source
 from ringgossip.storage.files.disk import (
     ChunkChanged,
@@ -251,6 +252,7 @@ class Store:
         progress: Progress | None = None,
         inside: Path | None = None,
         recycle: bool = False,
+        reading: Reading = AS_IT_IS,
     ) -> Prepared:
         """Validate and hash a user's file, or snapshot a live database, and retain its bytes.
 
@@ -259,7 +261,7 @@ class Store:
 
         Raises `UsageError`, `ArtifactRefused`, `SnapshotPostponed` or `StoreError`.
         """
-        return self._publishing.prepare(kind, path, name, metadata or {}, progress, inside, recycle)
+        return self._publishing.prepare(kind, path, name, metadata or {}, progress, inside, recycle, reading)
 
     def keep_copies(self) -> None:
         """After `persist`: copy sources that their writer overwrites, and expand our kept predecessors."""

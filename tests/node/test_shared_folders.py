@@ -134,7 +134,7 @@ def test_a_commit_to_a_database_behind_a_link_is_seen(tmp_path: Path) -> None:
 @pytest.mark.trio
 async def test_waiting_for_a_database_does_not_count_as_snapshot_time(autojump_clock) -> None:
     results = [
-        (None, SimpleNamespace(warnings=(), snapshot_seconds=0.25, root=b"")),
+        (None, SimpleNamespace(warnings=(), evidence=None, snapshot_seconds=0.25, root=b"")),
         SnapshotPostponed("locked"),
         StoreError("slow"),
     ]

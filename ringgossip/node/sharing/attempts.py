@@ -3,6 +3,7 @@
 A file that failed for a passing reason is retried after a pause. A refused file is retried when it changes.
 """
 
+import math
 import os
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -32,6 +33,7 @@ from ringgossip.node.sharing.backlog import is_tiny
 from ringgossip.node.sharing.scanner import Scanner
 from ringgossip.node.sharing.sidecars import Sidecars
 from ringgossip.protocol.sharing.pacing import SnapshotPacer
+from ringgossip.protocol.sharing.reading import Evidence, Unfinished
 from ringgossip.protocol.sharing.records import ShareRecords
 from ringgossip.protocol.sharing.settling import Settling
 from ringgossip.protocol.sharing.targets import find_target
@@ -69,7 +71,7 @@ class Attempts:
     ) -> None:
         """Publish finished files together. `after` and `signed` are those of `Publication`."""
         started = trio.current_time()
-        is_batch = all(is_tiny(self.share, signature) for signature in files.values())
+        is_batch = all(is_tiny(self.settling, *file) for file in files.items())
         publish = self.publish_tiny if is_batch else self.publish_usual
         files = {
             name: signature for name, signature in files.items() if not self._skip_superseded(name, signature)
@@ -116,6 +118,7 @@ class Attempts:
             versions=KEPT_VERSIONS if share.after else 0,
             modified_ns=max(0, self.scanner.modified(name, signature)) if share.after or is_folder else None,
             size=signature.size if is_folder else None,
+            reading=seen.reading,
             after=after,
             signed=signed,
         )
@@ -129,7 +132,7 @@ class Attempts:
             return False
         if not seen.preexisting:
             log.info("%s is not published: it is older than the current %s", share.folder / name, share.as_)
-        seen.done, seen.content = signature, None
+        seen.done, seen.content, seen.evidence = signature, None, Evidence.HASHES
         seen.busy = False
         return True
 
@@ -144,7 +147,7 @@ class Attempts:
             self._note(name, signature, error, trio.current_time())
         else:
             seen.done, seen.content = signature, self.deliveries.content_at(real)
-            seen.busy = False
+            seen.busy, seen.evidence = False, Evidence.HASHES
             self.settling.refused.pop(name, None)
         return True
 
@@ -166,7 +169,9 @@ class Attempts:
             seen.done, seen.done_at, seen.waited = signature, started, False
             seen.changed_at = started  # of whatever was written meanwhile
             seen.content = Target.of(self.share.kind, self.share.name_of(name), prepared.root.hex())
-            appends = kind.appends and not self.share.after
+            seen.evidence, seen.rewritten_at = prepared.evidence, math.inf
+            seen.rehashed_at = started if seen.reading.thorough else seen.rehashed_at
+            appends = kind.appends and not self.share.after and not self.settling.is_database(name)
             pause = prepared.snapshot_seconds / _MAX_SNAPSHOT_DUTY if appends else 0.0
             seen.not_before = started + max(self.min_interval, pause)
             self.settling.refused.pop(name, None)
@@ -177,6 +182,8 @@ class Attempts:
                 log.warning("%s is published. Note: %s", self.share.folder / name, notes)
         except PeerGone:
             return
+        except Unfinished:
+            seen.rewritten_at, seen.evidence = min(seen.rewritten_at, started), Evidence.HASHES
         except SnapshotPostponed as error:
             self.emit(SnapshotDeferred(str(self.share.folder / name), str(error)))
             now = trio.current_time()
@@ -196,15 +203,15 @@ class Attempts:
             path = f"{self.share.folder / name} "
             text = str(error)
             self.settling.refused[name] = f"it {text.removeprefix(path)}" if text.startswith(path) else text
-            seen.done, seen.done_at = signature, started
+            seen.done, seen.done_at, seen.evidence = signature, started, Evidence.HASHES
         except Exception as error:
             if self.contain is None:
                 raise
             self.contain(f"the publication of {self.share.folder / name}", error)
-            seen.done, seen.done_at = signature, started
+            seen.done, seen.done_at, seen.evidence = signature, started, Evidence.HASHES
         finally:
             seen.busy = False
-            if kind.has_games:
+            if self.settling.is_database(name):
                 now = trio.current_time()
                 seconds = now - started if reading is None else reading
                 self.settling.pacers.setdefault(name, SnapshotPacer()).finished(now, seconds, reading is None)

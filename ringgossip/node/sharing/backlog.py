@@ -11,10 +11,8 @@ from collections.abc import Awaitable, Callable, Mapping
 import trio
 
 from ringgossip._base.signature import Signature
-from ringgossip.config import ShareFolder
 from ringgossip.content.chunks import TINY_BYTES
-from ringgossip.kinds import KINDS
-from ringgossip.protocol.sharing.settling import Seen
+from ringgossip.protocol.sharing.settling import Settling
 
 _MAX_PUBLICATIONS = 8  # Most publications in progress at once; more than the store has threads.
 _TINY_BATCH = 64  # Most tiny files that are published in one batch.
@@ -24,29 +22,33 @@ _TINY_BATCHES = 2  # Concurrent batches of tiny files: one is read while the oth
 _Publish = Callable[[Mapping[str, Signature], trio.Event | None, trio.Event], Awaitable[None]]
 
 
-def is_tiny(share: ShareFolder, signature: Signature) -> bool:
+def is_tiny(settling: Settling, name: str, signature: Signature) -> bool:
     """Return whether a file may be published in a batch with others."""
-    return (
-        not (KINDS[share.kind].has_games or share.as_ or share.has_folders) and signature.size <= TINY_BYTES
-    )
+    share = settling.share
+    return not (settling.is_database(name) or share.as_ or share.has_folders) and signature.size <= TINY_BYTES
 
 
 class Backlog:
     """The files of one `share:` entry that wait for publication."""
 
-    def __init__(self, share: ShareFolder, nursery: trio.Nursery, publish: _Publish) -> None:
-        self._share = share
-        self._usual = _Queue(nursery, publish, 1 if share.as_ else _MAX_PUBLICATIONS, 1)
+    def __init__(self, settling: Settling, nursery: trio.Nursery, publish: _Publish) -> None:
+        self._settling = settling
+        self._usual = _Queue(nursery, publish, 1 if settling.share.as_ else _MAX_PUBLICATIONS, 1)
+        self._databases = _Queue(nursery, publish, _MAX_PUBLICATIONS, 1)
         self._tiny = _Queue(nursery, publish, _TINY_BATCHES, _TINY_BATCH)
 
-    def add(self, files: Mapping[str, Seen]) -> None:
+    def add(self, names: list[str]) -> None:
         """Queue the finished files of one scan. Each is signed after the one before it in its queue."""
         begun: set[_Queue] = set()
-        for name, seen in files.items():
+        for name in names:
+            seen = self._settling.seen[name]
             seen.busy = True
-            queue = self._tiny if is_tiny(self._share, seen.signature) else self._usual
-            queue.add(name, seen.signature, queue in begun and not KINDS[self._share.kind].has_games)
-            begun.add(queue)
+            queue = self._tiny if is_tiny(self._settling, name, seen.signature) else self._usual
+            if self._settling.is_database(name):
+                self._databases.add(name, seen.signature, False)
+            else:
+                queue.add(name, seen.signature, queue in begun)
+                begun.add(queue)
 
 
 class _Queue:

@@ -1,30 +1,26 @@
 """Scan the folder of one `share:` entry, and note the signs that a writer has finished a file.
 
 A file is marked as finished when it was renamed into place after its last write, or when its writer has gone
-on to its sidecars. File times cannot show a rename within the clock tick of that write, so a file that has
-replaced another and has no writer counts as renamed too.
+on to its sidecars. File times cannot show a rename within the clock tick of that write, so a file without a
+writer also counts as renamed if inotify says so, or if it has replaced another.
 """
 
 from collections.abc import Mapping
-from typing import Protocol
 
 from ringgossip.config import ShareFolder
 from ringgossip.kinds import KINDS
 from ringgossip.node.delivery.deliveries import Deliveries
-from ringgossip.node.sharing.scanning import has_no_writer, scan_folder
+from ringgossip.node.sharing.scanning import scan_folder
 from ringgossip.node.sharing.sidecars import Sidecars
 from ringgossip.node.sharing.whole_folders import FoundFolders
+from ringgossip.protocol.sharing.settling import Marks, Seen
 from ringgossip.storage.files.disk import Signature
+from ringgossip.storage.files.openers import has_writer
+from ringgossip.storage.files.sqlite_files import is_database_file
+from ringgossip.storage.snapshots.file_events import file_events
 
 
-class Known(Protocol):
-    """What earlier scans and publications have established about a file."""
-
-    signature: Signature
-    done: Signature | None
-
-
-class Scanner:
+class Scanner(Marks):
     """Lists the files and folders that one `share:` entry selects."""
 
     def __init__(
@@ -38,31 +34,37 @@ class Scanner:
         self.folders = FoundFolders(share, self._is_delivered)
         self.left_out: dict[str, str] = {}  # empty folders and symlinks to folders, each with the reason
         self._renamed: dict[str, int] = {}  # inodes of the files that were renamed into place, by name
-        self._replaced: dict[str, Signature] = {}  # files that replaced another one, and had no writer
+        self._replaced: dict[str, Signature] = {}  # renamed files whose times do not show it
         self._described: set[str] = set()  # unpublished files whose writer has gone on to their sidecars
 
-    def scan(self, known: Mapping[str, Known]) -> tuple[dict[str, Signature], dict[str, str]]:
+    def scan(self, known: Mapping[str, Seen]) -> tuple[dict[str, Signature], dict[str, str]]:
         """Scan the folder; return (name -> stat signature, skipped name -> reason). Blocks."""
         skipped: dict[str, str] = {}
         self.top = self._share.folder.resolve()
         self.left_out, take = {}, self.folders.take if self._share.has_folders else None
         scan = scan_folder(self._share, self._renamed, skipped, self._is_delivered, take, self.left_out)
         found = {name: signature for name, signature in scan if not name.endswith(self._share.sidecars)}
-        for name, signature in found.items() if not self._live else ():
-            seen = known.get(name)
-            if (
-                seen is not None
-                and seen.signature.inode != signature.inode
-                and has_no_writer(self.top / name)
-            ):
-                self._replaced[name] = signature
+        if not self._live:
+            self._note_renames(found, known)
+        at_rest = (name for name, seen in known.items() if seen.is_in_doubt and seen.done == found.get(name))
+        self.closed = {name for name in at_rest if has_writer(self.top / name) is False}
         if self._sidecars is not None:
             waiting = (name for name in found if name in known and known[name].done != found[name])
             self._described = {name for name in waiting if self._sidecars.follow(name, found[name])}
         return found | self.folders.finish(self.top, skipped, self.left_out), skipped
 
+    def _note_renames(self, found: Mapping[str, Signature], known: Mapping[str, Seen]) -> None:
+        file_events().take_rename(self.top)
+        for name, signature in found.items():
+            if name not in known or known[name].signature.inode != signature.inode:
+                path = self.top / name
+                is_renamed = file_events().take_rename(path.parent, path.name)
+                # A commit to a WAL also alters the inode of a signature.
+                is_renamed = is_renamed or (name in known and not is_database_file(path))
+                if is_renamed and not path.is_symlink() and has_writer(path) is False:
+                    self._replaced[name] = signature
+
     def is_marked(self, name: str, signature: Signature) -> bool:
-        """Return whether the writer has shown that this state of the file is final."""
         if folder := self.folders.found.get(name):
             return folder.is_marked and folder.signature == signature
         # A rename leaves ctime later than mtime. If they are equal, the file was written after the rename.
@@ -70,12 +72,10 @@ class Scanner:
         return renamed or self._replaced.get(name) == signature or name in self._described
 
     def modified(self, name: str, signature: Signature) -> int:
-        """Return the mtime of a file, or of a folder's newest file."""
         if folder := self.folders.found.get(name):
             return folder.modified
         return 0 if name.endswith("/") else signature.mtime
 
     def forget(self, name: str) -> None:
-        """Drop the marks of a file that is gone."""
         self._renamed.pop(name, None)
         self._replaced.pop(name, None)

@@ -4,7 +4,6 @@ Symlinks are followed only within the folder, and the store checks this again wh
 (`storage.inside`).
 """
 
-import fcntl
 import os
 import stat
 from collections.abc import Callable, Iterable, Iterator
@@ -16,13 +15,11 @@ from typing import Any, Final
 from ringgossip.config import ShareFolder
 from ringgossip.content.metadata import check_artifact_name
 from ringgossip.content.record import is_jsonl_name
-from ringgossip.kinds import KINDS
 from ringgossip.node.sharing.selection import Selection
 from ringgossip.node.sharing.skipped import EMPTY_FOLDER, LINKED_FOLDER, MAX_SKIPPED
 from ringgossip.storage.files.disk import Signature
-from ringgossip.storage.files.openers import has_leases, refuses_lease
+from ringgossip.storage.files.sqlite_files import JOURNAL_SUFFIXES
 
-_JOURNAL_SUFFIXES = ("-wal", "-shm", "-journal")
 _MAX_LINKED_FOLDERS: Final = 100  # A link may lead to a whole data set.
 # A rename sets the entry's ctime and its parent's mtime one after the other, from a clock that ticks every 1
 # to 10 ms. Timestamps this close together are taken to come from the same rename.
@@ -66,7 +63,6 @@ def scan_folder(
     symlinks go to `left_out`.
     """
     top = share.folder.resolve(strict=True)
-    live = KINDS[share.kind].has_games
     selection = selection_of(share)
     pending = [""]
 
@@ -89,6 +85,7 @@ def scan_folder(
             continue
         if below and not entries and selection.matches(below):
             skip(below, EMPTY_FOLDER)
+        have_wal = {entry.name.removesuffix("-wal") for entry in entries if entry.name.endswith("-wal")}
         for entry in entries:
             name = f"{below}/{entry.name}" if below else entry.name
             if selection.ignores(name):
@@ -98,7 +95,7 @@ def scan_folder(
                     if take_whole is None or not take_whole(top, name, changed):
                         pending.append(name)
                     continue
-            matches = not entry.name.endswith(_JOURNAL_SUFFIXES) and selection.matches(name)
+            matches = not entry.name.endswith(JOURNAL_SUFFIXES) and selection.matches(name)
             if share.folders is True and not (matches and os.path.isdir(entry)):  # noqa: PTH112
                 continue
             if not matches and not entry.is_symlink():
@@ -118,9 +115,8 @@ def scan_folder(
                     renamed.pop(name, None)
                 elif abs(signature.ctime - changed) < CLOCK_TICK_NS:
                     renamed[name] = signature.inode
-                # The WAL is next to the real file, not next to a symlink to it.
-                real = os.path.realpath(entry.path) if live and entry.is_symlink() else entry.path
-                yield name, _with_wal(signature, real) if live else signature
+                may_have_wal = entry.name in have_wal or entry.is_symlink()
+                yield name, _with_wal(signature, entry.path) if may_have_wal else signature
 
 
 def _examine(
@@ -162,21 +158,9 @@ def selected_among(share: ShareFolder, skipped: Iterable[str]) -> list[str]:
     ]
 
 
-def has_no_writer(path: Path) -> bool:
-    """Return True only if the kernel confirms that no process has this file open for writing."""
-    try:
-        fd = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW | os.O_CLOEXEC)
-        try:
-            return has_leases(fd) and not refuses_lease(fd, fcntl.F_RDLCK)
-        finally:
-            os.close(fd)
-    except OSError:  # It is a symlink, or belongs to another user.
-        return False
-
-
 def _with_wal(database: Signature, path: str) -> Signature:
     try:
-        wal = os.stat(path + "-wal")  # noqa: PTH116  Called for every database in every scan.
+        # The WAL is next to the real file, not next to a symlink to it.
+        return database.with_wal(Signature.of(Path(f"{os.path.realpath(path)}-wal").stat()))
     except OSError:
         return database
-    return database.with_wal(Signature.of(wal))

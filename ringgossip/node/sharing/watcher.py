@@ -95,7 +95,7 @@ class SharedFolder:
         """Scan and publish until cancelled."""
         ended, first, settling = self._ended(), True, self.settling
         async with trio.open_nursery() as nursery:
-            backlog = Backlog(self.share, nursery, self.attempts.publish)
+            backlog = Backlog(settling, nursery, self.attempts.publish)
             while True:
                 started, self._scan_now = trio.current_time(), trio.Event()
                 try:
@@ -115,7 +115,7 @@ class SharedFolder:
                     await self._first_scan(found, now)
                 absent = [] if self._names is None else self._names.mirror.absent(settling, found)
                 settling.unfinished = self._completion.unfinished(self.scanner.folders.found, settling.seen)
-                backlog.add({name: settling.seen[name] for name in settling.finished(found, now)})
+                backlog.add(settling.finished(found, now))
                 settling.scanned_at = started
                 if self._names is not None:
                     self._names.scanned(settling, nursery)

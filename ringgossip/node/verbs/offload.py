@@ -12,7 +12,9 @@ from ringgossip.kinds import KINDS
 from ringgossip.node.engine import Engine
 from ringgossip.node.publisher import Publication, Publisher
 from ringgossip.protocol.requests.answers import OffloadRequest
+from ringgossip.protocol.sharing.reading import Evidence
 from ringgossip.storage.files.disk import only
+from ringgossip.storage.files.sqlite_files import is_database_file
 from ringgossip.storage.published.originals import Original
 
 
@@ -64,7 +66,7 @@ async def offload(
     if (listing := await workers.call(partial(store.listing, record))) is not None:
         original.require_covered({entry.path for entry in listing.entries})
     await workers.call(original.require_unused)
-    if record.is_jsonl or KINDS[kind].appends:
+    if record.is_jsonl or (KINDS[kind].appends and prepared.evidence is not Evidence.SNAPSHOT):
         await workers.call(partial(original.require_content, record))
     request = OffloadRequest(record, prepared.root, copies, force, deadline - trio.current_time())
     holders = await engine.request(request)
@@ -81,4 +83,4 @@ def _original(path: Path, kind: str, data: Path) -> Original:
         resolved.is_relative_to(data) and not resolved.is_relative_to(data / "saved")
     ):
         raise UsageError(f"{path} belongs to the data folder: offload your own files, and use `gc` for these")
-    return Original(path, KINDS[kind].has_games)
+    return Original(path, KINDS[kind].has_games or is_database_file(path))

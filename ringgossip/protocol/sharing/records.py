@@ -84,6 +84,11 @@ class ShareRecords:
             last = {
                 settling.scanner.modified(one, found[one]): one for one in settling.in_order(found, found)
             }
+            if last and (end := self._record(self._share.name_of(next(iter(found))))) and end.withdrawn:
+                # An end does not say which file it came from. Only the newest may be new, and not even that
+                # if it is older than a withdrawal. An expiry may have been signed just now.
+                is_new = end.life.expired or max(last) > end.life.published_at * 10**6
+                last = {max(last): last[max(last)]} if is_new else {}
             done = found.keys() - last.values()
         for name, signature in found.items():
             seen = Seen(signature, now, scans=0, done=signature if name in done else None, preexisting=True)

@@ -2,16 +2,18 @@
 
 A file is finished once it has been unchanged for the settle time, or at the second scan if its writer has
 marked it (`Marks`). The store checks the file again after hashing it, which catches a writer that was
-merely slow. A file of the kind `files` that only grows counts as unchanged, and so is published while it is
-written. A live database is never finished: it is published whenever it or its WAL has changed, as often as
-the snapshot pacer allows, and at once for a drain.
+merely slow. A live database is never finished: it is published whenever it or its WAL has changed, as often
+as the snapshot pacer allows, and at once for a drain. An unfinished file of the kind `files` is offered to
+the store, which takes it if it is a database or has only grown. A file whose version rests on samples or file
+times is in doubt: it is hashed again when it comes to rest, and when its writer closes it.
 """
 
 import math
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from itertools import islice
-from typing import NamedTuple, Protocol
+from operator import attrgetter
+from typing import NamedTuple
 
 from ringgossip._base.signature import Signature
 from ringgossip.config import ShareFolder
@@ -20,9 +22,14 @@ from ringgossip.content.pointers import Target
 from ringgossip.content.record import Scalar
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.sharing.pacing import SnapshotPacer
+from ringgossip.protocol.sharing.reading import AS_IT_IS, Evidence, Reading
 from ringgossip.protocol.sharing.renames import Renames
 
 _UNSETTLED_SECONDS = 30.0  # A file that is still changing this long after its settle time is reported.
+_REWRITE_SECONDS = 60.0  # After this long, a rewritten file of the kind `files` is published unfinished.
+_REST_SECONDS = 60.0  # Linux hides further writes to a mapped page until it is written back, within 35 s.
+_REHASH_RATE = 2e6  # bytes per second, on average, for a log that comes to rest after every line
+_DRAIN_REHASH_BYTES = 256 << 20  # A drain has no time to hash a larger log again.
 
 
 @dataclass(slots=True)
@@ -46,9 +53,19 @@ class Seen:
     target: Target | None = None  # what it points to, with `after:`
     changed_at: float = field(init=False)  # when its oldest unpublished change was first seen
     failure: str = ""  # why the last attempt to publish it failed
+    first_found: float = field(init=False)
+    rewritten_at: float = math.inf  # when the store first called it `Unfinished`, since it was last published
+    rehashed_at: float = -math.inf
+    evidence: Evidence = Evidence.HASHES  # of its last publication
+    reading: Reading = AS_IT_IS  # for its next publication
 
     def __post_init__(self) -> None:
-        self.changed_at = self.since
+        self.changed_at = self.first_found = self.since
+
+    @property
+    def is_in_doubt(self) -> bool:
+        """Whether it may differ from its version, even with the same signature."""
+        return self.evidence in (Evidence.SAMPLES, Evidence.TIMES)
 
 
 class Source(NamedTuple):
@@ -59,12 +76,21 @@ class Source(NamedTuple):
     facts: Mapping[str, Scalar]
 
 
-class Marks(Protocol):
-    """What the last scan has found out besides signatures."""
+class Marks:
+    """What the last scan has found out besides signatures; by default, nothing."""
 
-    def is_marked(self, name: str, signature: Signature) -> bool: ...
-    def modified(self, name: str, signature: Signature) -> int: ...
-    def forget(self, name: str) -> None: ...
+    closed: Collection[str] = ()  # the files in doubt that have no writer
+
+    def is_marked(self, name: str, signature: Signature) -> bool:
+        """Return whether the writer has shown that this state of the file is final."""
+        return False
+
+    def modified(self, name: str, signature: Signature) -> int:
+        """Return the mtime of a file, or of a folder's newest file."""
+        return signature.mtime
+
+    def forget(self, name: str) -> None:
+        """Drop the marks of a file that is gone."""
 
 
 class Settling:
@@ -91,7 +117,9 @@ class Settling:
     def unpublished(self, names: Iterable[str], since: float) -> list[str]:
         """Return the files that have changes from before `since` and are neither published nor refused."""
         files = ((name, self.seen[name]) for name in names if name in self.seen)
-        return [name for name, seen in files if seen.done != seen.signature and seen.done_at < since]
+        return [
+            name for name, one in files if (one.busy or one.done != one.signature) and one.done_at < since
+        ]
 
     def changes(self) -> Iterator[tuple[str, float]]:
         """Yield each file that waits for publication, with the time of its oldest unpublished change."""
@@ -102,11 +130,14 @@ class Settling:
         """Return whether any of these files may still be published before `deadline`."""
         settle = 0.0 if self._live else self.share.settle_seconds
         files = (self.seen[name] for name in names if not self._is_abandoned(name))
-        return any(seen.busy or seen.scans < 2 or seen.since + settle < deadline for seen in files)
+        start = attrgetter("first_found" if self._appends else "since")
+        return any(seen.busy or seen.scans < 2 or start(seen) + settle < deadline for seen in files)
 
     def skipped(self, limit: int) -> dict[str, str]:
         """Return name -> reason for the files that were refused or never settle."""
-        unsettled = dict.fromkeys(self._unsettled[:limit], self._why_unsettled())
+        remedy = "lower `settle_seconds`, or share a growing file with `kind: files`"
+        reason = f"it is never unchanged for {self.share.settle_seconds:g} s; {remedy}"
+        unsettled = dict.fromkeys(self._unsettled[:limit], reason)
         unsettled |= {name: why for name, why in self.unfinished.items() if self._is_abandoned(name)}
         return dict(islice(self.refused.items(), limit)) | unsettled
 
@@ -129,8 +160,7 @@ class Settling:
                 if seen.done == seen.signature:
                     seen.changed_at = now
                 seen.preexisting = seen.preexisting and signature.same_file(seen.signature)
-                has_grown = self._appends and signature.has_grown_from(seen.signature)
-                seen.signature, seen.since, seen.scans = signature, seen.since if has_grown else now, 1
+                seen.signature, seen.since, seen.scans = signature, now, 1
             else:
                 seen.scans += 1
             seen.last_found = now
@@ -138,14 +168,18 @@ class Settling:
                 continue
             # A flush grants each file one attempt without pacing.
             is_urgent = self.flushed_at > seen.tried_at
-            if seen.busy or seen.done == signature or (now < seen.not_before and not is_urgent):
+            is_done = seen.done == signature
+            if seen.busy or (is_done and not seen.is_in_doubt) or (now < seen.not_before and not is_urgent):
                 continue
-            if (self._live and is_urgent) or self._is_finished(name, seen, now):
+            if (reading := self._reading(name, seen, now, is_urgent)) is not None:
+                seen.reading = reading
                 ready.append(name)
                 seen.unsettled_since = math.inf
+            if is_done or reading is not None:
                 continue
             seen.unsettled_since = min(seen.unsettled_since, now)
-            if not self._live and now > seen.unsettled_since + self.share.settle_seconds + _UNSETTLED_SECONDS:
+            is_overdue = now > seen.unsettled_since + self.share.settle_seconds + _UNSETTLED_SECONDS
+            if is_overdue and not (self._live or self._appends):
                 self._unsettled.append(name)
             if seen.preexisting:
                 settling.append(self.scanner.modified(name, signature))
@@ -161,6 +195,10 @@ class Settling:
         """Sort names as they are to be signed: the oldest first."""
         return sorted(names, key=lambda name: position_at(self.scanner.modified(name, found[name]), name))
 
+    def is_database(self, name: str) -> bool:
+        """Return whether a file is published at the pace of its snapshots, and in no order."""
+        return self._live or (self._appends and self.seen[name].evidence is Evidence.SNAPSHOT)
+
     def revives(self, name: str) -> bool:
         """Return whether a file undoes the withdrawal or expiry of its name even with the same content.
 
@@ -172,12 +210,6 @@ class Settling:
     def _is_abandoned(self, name: str) -> bool:
         seen = self.seen.get(name) if name in self.unfinished else None
         return seen is not None and seen.last_found > seen.since + _UNSETTLED_SECONDS
-
-    def _why_unsettled(self) -> str:
-        remedy = "rename it into place" if self._appends else "share a growing file with `kind: files`"
-        return (
-            f"it is never unchanged for {self.share.settle_seconds:g} s; lower `settle_seconds`, or {remedy}"
-        )
 
     def _follow_renames(self, gone: list[str], found: Mapping[str, Signature]) -> None:
         names: dict[tuple[int, int, int], list[str]] = {}
@@ -191,9 +223,26 @@ class Settling:
                 self.renames.disappeared(name, old.done, links)
         self.renames.update(found)
 
-    def _is_finished(self, name: str, seen: Seen, now: float) -> bool:
-        if self._live:
-            return self.pacers.setdefault(name, SnapshotPacer()).allowed(now)
-        if seen.scans >= 2 and self.scanner.is_marked(name, seen.signature):
-            return True
-        return now - seen.since >= self.share.settle_seconds
+    def _reading(self, name: str, seen: Seen, now: float, is_urgent: bool) -> Reading | None:
+        """Return how to read a file that has changed or is in doubt; None if it has to wait."""
+        state, settle, is_done = seen.signature, self.share.settle_seconds, seen.done == seen.signature
+        is_marked = seen.scans >= 2 and self.scanner.is_marked(name, state)
+        is_finished = is_done or is_marked or now - seen.since >= settle
+        is_guarded = self._appends and now < seen.rewritten_at + _REWRITE_SECONDS
+        is_last_chance = is_urgent and (seen.evidence is Evidence.TIMES or state.size <= _DRAIN_REHASH_BYTES)
+        if is_done:
+            is_due = is_last_chance or self._has_rested(name, seen, now)
+        elif self.is_database(name):
+            is_due = is_urgent or self.pacers.setdefault(name, SnapshotPacer()).allowed(now)
+        else:
+            was_refused = seen.rewritten_at < math.inf and seen.since <= seen.tried_at and is_guarded
+            is_due = is_finished or (self._appends and now >= seen.first_found + settle and not was_refused)
+        finished = (state.size, state.mtime) if is_finished else None
+        return Reading(is_guarded, finished, is_done or is_last_chance) if is_due else None
+
+    def _has_rested(self, name: str, seen: Seen, now: float) -> bool:
+        if seen.evidence is Evidence.SAMPLES and now < seen.rehashed_at + seen.signature.size / _REHASH_RATE:
+            return False
+        if name in self.scanner.closed:
+            return now >= seen.since + self.share.settle_seconds
+        return now >= seen.since + _REST_SECONDS > seen.rehashed_at

@@ -17,7 +17,7 @@ from ringgossip.kinds import KINDS
 from ringgossip.protocol.peer import PeerCore
 from ringgossip.protocol.sharing.mirror import Mirror
 from ringgossip.protocol.sharing.records import ShareRecords
-from ringgossip.protocol.sharing.settling import Settling, Source
+from ringgossip.protocol.sharing.settling import Marks, Settling, Source
 from ringgossip.protocol.sharing.targets import find_target
 from ringgossip.simulation.users.files import File, Files, Name
 
@@ -29,17 +29,6 @@ class Found(NamedTuple):
     preexisting: bool  # The first scan found it, and it has not changed since.
     revive: bool  # It was renamed to this name.
     target: Target | None  # of a pointer
-
-
-class _NoMarks:
-    def is_marked(self, name: str, signature: Signature) -> bool:
-        return False
-
-    def modified(self, name: str, signature: Signature) -> int:
-        return signature.mtime
-
-    def forget(self, name: str) -> None:
-        """There is nothing to forget."""
 
 
 def _signature(name: str, file: File) -> Signature:
@@ -62,8 +51,7 @@ class SharedFolder:
         self._files = files
         self._clock = clock
         self._entries = {
-            Settling(replace(share, settle_seconds=0), _NoMarks()): ShareRecords(share, core)
-            for share in shares
+            Settling(replace(share, settle_seconds=0), Marks()): ShareRecords(share, core) for share in shares
         }
         self._mirrors = {one: Mirror(one.share, core) for one in self._entries}
         self.ends: list[tuple[Record, Life]] = []  # what the mirrors gave up in the last scan

@@ -44,6 +44,14 @@ def is_sole_opener(fd: int) -> bool:
     return is_in_use(fd) is False
 
 
+def has_writer(path: Path) -> bool | None:
+    """Return whether a process has this file open for writing; None if that is unknown."""
+    with contextlib.suppress(OSError), contextlib.ExitStack() as stack:  # It may belong to another user.
+        stack.callback(os.close, fd := os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC))
+        return refuses_lease(fd, fcntl.F_RDLCK) if has_leases(fd) else None
+    return None
+
+
 def why_readers_are_unknown(folder: Path) -> str:
     """Return why `is_in_use` has no answer for the files in `folder`, or "" if it has one."""
     fd = os.open(folder, os.O_RDONLY | os.O_CLOEXEC)

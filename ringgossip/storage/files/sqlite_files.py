@@ -29,6 +29,17 @@ def is_database(start: memoryview) -> bool:
     return len(start) >= HEADER_BYTES and bytes(start[: len(MAGIC)]) == MAGIC
 
 
+def is_database_file(path: Path) -> bool:
+    """Return whether `path` is a regular file that begins like a database, or has a database's journals."""
+    if os.path.lexists(f"{path}-wal") and os.path.lexists(f"{path}-shm"):
+        return True  # Closing a descriptor of it would drop the locks of a connection in this process.
+    with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
+        if path.is_file():
+            stack.callback(os.close, fd := os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC))
+            return is_database(memoryview(os.read(fd, HEADER_BYTES)))
+    return False
+
+
 def undo_mode_switch(start: memoryview, header: bytes) -> None:
     """Reset the fields that a change of the journal mode rewrites to their values in `header`."""
     for field in _MODE_FIELDS:

@@ -10,7 +10,7 @@ from typing import Final
 
 from ringgossip._base.clock import monotonic
 from ringgossip.content.chunks import TINY_BYTES
-from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.content.record import FILE_EPOCH, ArtifactKey, Record
 from ringgossip.kinds import KINDS
 from ringgossip.storage.files.places import Place, PlaceKind
 
@@ -20,7 +20,8 @@ _SERIES_LENGTH: Final = 4  # how many of the latest versions of a series are rem
 
 def is_database(record: Record) -> bool:
     """Return whether this is a version of an SQLite database."""
-    return record.kind in KINDS and KINDS[record.kind].has_games
+    kind = KINDS.get(record.kind)
+    return kind is not None and (kind.has_games or (kind.appends and record.metadata.get(FILE_EPOCH) == ""))
 
 
 def _series_of(record: Record) -> ArtifactKey | None:

@@ -6,7 +6,6 @@ it needs a local file system and our own file. Writers on other machines show on
 """
 
 import contextlib
-import fcntl
 import os
 import stat
 from collections.abc import Collection, Iterator
@@ -17,7 +16,7 @@ from ringgossip.content.manifest import root_hash
 from ringgossip.content.record import Record
 from ringgossip.errors import OperationFailed, UsageError
 from ringgossip.storage.files.disk import Signature
-from ringgossip.storage.files.openers import has_leases, refuses_lease
+from ringgossip.storage.files.openers import has_writer
 from ringgossip.storage.files.sqlite_files import JOURNAL_SUFFIXES
 
 _PROC = Path("/proc")
@@ -120,17 +119,9 @@ def _writer(paths: Collection[Path]) -> str:
                         name = (process / "comm").read_text(errors="replace").strip()
                         return f"process {process.name} ({name}) has {path} open for writing"
     # Leases come last: closing a descriptor would drop the POSIX locks of a writer in this process.
-    return next((f"a program has {path} open for writing" for path in paths if _refuses_lease(path)), "")
+    return next((f"a program has {path} open for writing" for path in paths if has_writer(path)), "")
 
 
 def _writes(fdinfo: Path) -> bool:
     flags = next(line.split()[1] for line in fdinfo.read_text().splitlines() if line.startswith("flags:"))
     return int(flags, 8) & os.O_ACCMODE != os.O_RDONLY
-
-
-def _refuses_lease(path: Path) -> bool:
-    with path.open("rb", buffering=0) as file:
-        try:
-            return has_leases(file.fileno()) and refuses_lease(file.fileno(), fcntl.F_RDLCK)
-        except OSError:  # The file belongs to another user.
-            return False

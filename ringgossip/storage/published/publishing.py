@@ -24,15 +24,16 @@ from weakref import WeakValueDictionary
 from ringgossip._base.durable import sync_file
 from ringgossip.content.chunks import HASH_BYTES, hash_stream
 from ringgossip.content.folders import Listing, read_listing
-from ringgossip.content.kinds import inspect_source
+from ringgossip.content.kinds import Inspection, inspect_source
 from ringgossip.content.kinds.folders import inspect_folder
 from ringgossip.content.kinds.games import size_with_wal
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.metadata import is_folder_name, require_artifact_name, with_facts
-from ringgossip.content.record import Record, Scalar, is_jsonl_name
+from ringgossip.content.record import FILE_EPOCH, Record, Scalar, is_jsonl_name
 from ringgossip.errors import ArtifactRefused, StoreError
 from ringgossip.kinds import KINDS, Kind
 from ringgossip.protocol.replicas.inventory import why_shrunk
+from ringgossip.protocol.sharing.reading import AS_IT_IS, Evidence, Reading
 from ringgossip.storage.files.disk import (
     PASSING,
     ChunkChanged,
@@ -55,10 +56,13 @@ from ringgossip.storage.files.folders import (
     list_folder,
     remove_all,
 )
+from ringgossip.storage.files.openers import has_writer
 from ringgossip.storage.files.places import Place, PlaceKind
+from ringgossip.storage.files.sqlite_files import is_database_file
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.index import tables
 from ringgossip.storage.index.connection import Pending
+from ringgossip.storage.index.tables import SourceRow
 from ringgossip.storage.snapshots.jsonl import GrowingSource, JsonlSource, Previous
 from ringgossip.storage.snapshots.keeping import LiveDatabases, Snapshot
 from ringgossip.storage.snapshots.samples import Sample
@@ -88,11 +92,17 @@ class Prepared:
     # An SQLite database that does not continue the one that this data folder last published under this name.
     begun_again: bool = False
     files: tuple[tuple[int, int], ...] = ()  # see `Draft.files`
+    evidence: Evidence = Evidence.HASHES
 
 
-class _Taken(NamedTuple):
-    """What taking a snapshot found; the fields are those of `SnapshotTaken`."""
+class _Read(NamedTuple):
+    """The result of reading a source. The fields from `writer_stall` on are those of `SnapshotTaken`."""
 
+    place: Place
+    row: SourceRow
+    evidence: Evidence = Evidence.HASHES
+    known: bool = False  # It was unchanged, and so was not read.
+    overwritten: bool = False  # It was saved in place.
     writer_stall: float = 0.0
     seconds: float = 0.0
     sample: bytes = b""
@@ -132,6 +142,7 @@ class Publishing:
         progress: Progress | None = None,
         inside: Path | None = None,
         recycle: bool = False,
+        reading: Reading = AS_IT_IS,
     ) -> Prepared:
         """Validate, hash and retain a source. Calls `progress("snapshot" or "hash", bytes done, total)`.
 
@@ -145,21 +156,21 @@ class Publishing:
         # Not resolved: a retargeted symlink counts as the same source with new content.
         path = path.absolute()
         _require_plain_path(path)
-        taken, overwritten = _Taken(), False
         try:
             if is_folder_name(name):
-                place, row, known, overwritten = self._folder(rules, path, progress, inside)
-            elif is_jsonl_name(kind, name) or rules.appends:
-                place, row, known, taken = self._jsonl(rules, path, progress, inside, recycle)
+                taken = self._folder(rules, path, progress, inside)
+            elif self._needs_snapshot(rules, path, name):
+                taken = self._snapshot(rules, path, name, progress, inside, recycle)
             elif rules.live:
-                place, row, known, taken = self._snapshot(rules, path, name, progress, inside, recycle)
+                taken = self._jsonl(rules, path, progress, inside, recycle, reading)
             else:
-                place, row, known, overwritten = self._immutable_file(rules, path, progress, inside)
+                taken = self._immutable_file(rules, path, progress, inside)
+            place, row = taken.place, taken.row
             key = (kind, name, place.root)
             with self._lock:
                 before = self._waiting.pop(key, None)
                 users = 1 + (0 if before is None else before.users)
-                overwritten = overwritten or (before is not None and before.overwritten)
+                overwritten = taken.overwritten or (before is not None and before.overwritten)
                 self._waiting[key] = _Waiting(place, str(path), users, overwritten, taken.sample)
                 stale = [self._waiting.popitem(last=False)[1] for _ in range(len(self._waiting) - _PENDING)]
         except OSError as problem:
@@ -169,7 +180,7 @@ class Publishing:
                 self._in_hand.pop(get_ident(), None)
         for waiting in stale if before is None else [before, *stale]:
             self._release(waiting.place)
-        files = tuple(_times_and_sizes(path, place, rules.has_games))
+        files = tuple(_times_and_sizes(path, place, taken.evidence is Evidence.SNAPSHOT))
         return Prepared(
             kind,
             name,
@@ -179,13 +190,22 @@ class Publishing:
             with_facts(metadata, row.facts),
             str(path),
             (*row.warnings, *_stall_note(taken.writer_stall)),
-            not known,
+            not taken.known,
             taken.writer_stall,
             taken.seconds,
             min(max([0, *(time for time, _ in files)]), 2**63 - 1),
             taken.begun_again,
             () if place.listing is None else files,
+            evidence=taken.evidence,
         )
+
+    def _needs_snapshot(self, rules: Kind, path: Path, name: str) -> bool:
+        """Return whether a file is read as an SQLite database, instead of byte by byte."""
+        if rules.has_games or not is_database_file(path):
+            return rules.has_games and not is_jsonl_name(rules.name, name)
+        # Without a WAL, the bytes of a finished file are whole, and may have been published or checksummed.
+        found = Signature.of(path.stat())
+        return size_with_wal(path) > found.size or (rules.live and not self._known(rules, path, found.pack()))
 
     def discard(self, prepared: Prepared) -> None:
         """Release a prepared source that will not be signed."""
@@ -305,8 +325,7 @@ class Publishing:
 
     def _immutable_file(
         self, rules: Kind, path: Path, progress: Progress | None, inside: Path | None
-    ) -> tuple[Place, tables.SourceRow, bool, bool]:
-        """Return the file's place and row, whether it was known, and whether it was saved in place."""
+    ) -> _Read:
         fd, before = _open_source(path, inside)
         handle = Handle(fd)
         try:
@@ -315,12 +334,15 @@ class Publishing:
                 place = self._held(last.root, path, before)
                 if place is not None:
                     handle.close()
-                    return place, last, True, False
-            place, row = self._read(rules, path, fd, handle, before, progress)
+                    return _Read(place, last, known=True)
+            evidence = Evidence.TIMES if has_writer(path) else Evidence.HASHES
+            place, inspection = self._read(rules, path, fd, handle, before, progress)
+            row = self._remember(rules, path, _to_store(before, evidence), place, inspection)
             # Detect an overwrite from the index row. The holdings may lack the old version already: it is
             # dropped when a peer's download notices the overwrite.
             same_inode = last is not None and Signature.unpack(last.signature).inode == before.inode
-            return place, row, False, same_inode and last is not None and last.root != row.root
+            overwritten = same_inode and last is not None and last.root != row.root
+            return _Read(place, row, evidence, overwritten=overwritten)
         except OSError as problem:
             handle.close()
             raise _unreadable(path, problem) from None
@@ -328,11 +350,11 @@ class Publishing:
             handle.close()
             raise
 
-    def _known(self, rules: Kind, path: Path, signature: bytes) -> tables.SourceRow | None:
+    def _known(self, rules: Kind, path: Path, signature: bytes) -> SourceRow | None:
         row = self._source(rules, path)
         return row if row is not None and row.signature == signature else None
 
-    def _source(self, rules: Kind, path: Path) -> tables.SourceRow | None:
+    def _source(self, rules: Kind, path: Path) -> SourceRow | None:
         # Wait only for this source's own queued row; other sources' rows can stay batched.
         written = self._unwritten.get(str(path))
         stale = written is None or written.done
@@ -364,7 +386,7 @@ class Publishing:
         handle: Handle[int],
         before: Signature,
         progress: Progress | None,
-    ) -> tuple[Place, tables.SourceRow]:
+    ) -> tuple[Place, Inspection]:
         cloned = self._clone(fd, before.size)
         try:
             inspection = inspect_source(rules.name, path)
@@ -405,9 +427,7 @@ class Publishing:
         else:
             handle.close()
             place = self._keep_clone(cloned, manifest)
-        row = tables.SourceRow(before.pack(), manifest.root, dict(inspection.facts), inspection.warnings)
-        self._remember(rules, path, row)
-        return place, row
+        return place, inspection
 
     def _refresh(self, place: Place) -> None:
         """Move versions to `place` if their file at the same path was replaced by an identical one."""
@@ -418,9 +438,11 @@ class Publishing:
                     row = self.holdings.copies.row(record, place)
                     self.holdings.index.call(partial(tables.put_holding, row=row))
 
-    def _remember(self, rules: Kind, path: Path, row: tables.SourceRow) -> None:
+    def _remember(self, rules: Kind, path: Path, state: bytes, place: Place, found: Inspection) -> SourceRow:
+        row = SourceRow(state, place.root, dict(found.facts), found.warnings)
         put = partial(tables.put_source, kind=rules.name, path=str(path), row=row)
         self._unwritten[str(path)] = self.holdings.index.call(put)
+        return row
 
     def _clone(self, fd: int, size: int) -> tuple[Path, int] | None:
         """Reflink the user's file; return (path, descriptor), or None if the file system cannot."""
@@ -461,9 +483,7 @@ class Publishing:
 
     # --- folders ---------------------------------------------------------------------------------
 
-    def _folder(
-        self, rules: Kind, top: Path, progress: Progress | None, inside: Path | None
-    ) -> tuple[Place, tables.SourceRow, bool, bool]:
+    def _folder(self, rules: Kind, top: Path, progress: Progress | None, inside: Path | None) -> _Read:
         """Like `_immutable_file`, for a folder."""
         if rules.live:
             raise ArtifactRefused(f"{top} is a folder: for {rules.name}, publish each file separately")
@@ -474,7 +494,7 @@ class Publishing:
             known = self._known(rules, top, before.pack())
             place = None if known is None else self._held(known.root, top, before)
             if known is not None and place is not None:
-                return place, known, True, False
+                return _Read(place, known, known=True)
             unchanged, overwritten = self._unchanged(rules, top, listing, signatures)
             inspection = inspect_folder(rules.name, top, listing, unchanged)
             files = FolderFiles(top, listing)
@@ -501,9 +521,8 @@ class Publishing:
             # Open the files now, so that this version survives their deletion.
             self.holdings.files.get(place)
         self._refresh(place)
-        row = tables.SourceRow(before.pack(), manifest.root, dict(inspection.facts), inspection.warnings)
-        self._remember(rules, top, row)
-        return place, row, False, overwritten
+        row = self._remember(rules, top, before.pack(), place, inspection)
+        return _Read(place, row, overwritten=overwritten)
 
     def _unchanged(
         self, rules: Kind, top: Path, listing: Listing, signatures: list[Signature]
@@ -541,18 +560,18 @@ class Publishing:
         progress: Progress | None,
         inside: Path | None,
         recycle: bool,
-    ) -> tuple[Place, tables.SourceRow, bool, _Taken]:
+    ) -> _Read:
         lies = _locate_inside(inside, path)
         fingerprint = self.live.helper.fingerprint(path)
         known = self._known(rules, path, fingerprint)
         last = self.holdings.index.read(partial(tables.last_published, kind=rules.name, name=name))
-        earlier = b"" if last is None else self._sample_of(last)
+        earlier = b"" if last is None or not rules.has_games else self._sample_of(last)
         # Other content than the last version's must be compared with it, which takes a snapshot.
         if known is not None and (last is None or last.root == known.root):
             place = self._held(known.root, path, None)
             if place is not None:
                 self.live.open_source(place)
-                return place, known, True, _Taken()
+                return _Read(place, known, Evidence.SNAPSHOT, known=True)
         if progress is not None:
             # The helper reports no intermediate progress, only start and end.
             progress("snapshot", 0, _whole_size(path))
@@ -561,18 +580,18 @@ class Publishing:
             if _locate_inside(inside, path) != lies:
                 raise ArtifactRefused(f"{path} was moved while it was read: it is not published")
 
-        before = self._source(rules, path)
+        # A database among `files` continues no earlier bytes. Kinds that are not live have no deltas on disk.
+        inspection = Inspection({FILE_EPOCH: ""}) if rules.live else inspect_source(rules.name, path)
+        before = self._source(rules, path) if rules.live else None
         root = None if before is None else before.root
         write = partial(self.live.helper.snapshot, path, earlier=earlier)
         snapshot = self.live.take(path, write, _whole_size(path), rules.chunk_size, root, still, recycle)
         place, taken = self._keep_snapshot(snapshot, path, root, progress), snapshot.taken
-        inspection = taken.inspection()
-        row = tables.SourceRow(
-            taken.source_signature, place.root, dict(inspection.facts), inspection.warnings
-        )
-        self._remember(rules, path, row)
+        inspection = taken.inspection() if rules.has_games else inspection
+        row = self._remember(rules, path, taken.source_signature, place, inspection)
         begun_again = taken.begun_again and last is not None and last.root != place.root
-        return place, row, False, _Taken(taken.writer_stall, taken.seconds, taken.sample, begun_again)
+        read = _Read(place, row, Evidence.SNAPSHOT, writer_stall=taken.writer_stall, seconds=taken.seconds)
+        return read._replace(sample=taken.sample, begun_again=begun_again) if rules.has_games else read
 
     def _sample_of(self, record: Record) -> bytes:
         """Return a sample of the games of our own version; empty if it had no games.
@@ -596,8 +615,14 @@ class Publishing:
         return Sample().pack()
 
     def _jsonl(
-        self, rules: Kind, path: Path, progress: Progress | None, inside: Path | None, recycle: bool
-    ) -> tuple[Place, tables.SourceRow, bool, _Taken]:
+        self,
+        rules: Kind,
+        path: Path,
+        progress: Progress | None,
+        inside: Path | None,
+        recycle: bool,
+        reading: Reading,
+    ) -> _Read:
         """Like `_snapshot`, for JSON Lines and the kind `files`."""
         before = self._source(rules, path)
         root = None if before is None else before.root
@@ -605,13 +630,15 @@ class Publishing:
         previous = None if before is None or manifest is None else Previous(before, manifest)
         fd, found = _open_source(path, inside)
         try:
-            source = (GrowingSource if rules.appends else JsonlSource)(
-                path, fd, found, rules.chunk_size, previous
-            )
-            if before is not None and source.has_no_new_line:
-                place = self._held(before.root, path, None)
-                if place is not None:
-                    return place, before, True, _Taken()
+            evidence = Evidence.TIMES if has_writer(path) else Evidence.HASHES
+            reader = GrowingSource if rules.appends else JsonlSource
+            source = reader(path, fd, found, rules.chunk_size, previous, reading)
+            evidence = Evidence.SAMPLES if source.is_sampled else evidence
+            state = _to_store(found, evidence)
+            if before and source.has_no_new_line and (place := self._held(before.root, path, None)):
+                if state != before.signature:
+                    self._remember(rules, path, state, place, Inspection(before.facts))
+                return _Read(place, before, evidence, known=True)
             if progress is not None:
                 progress("snapshot", 0, source.size)
             snapshot = self.live.take(
@@ -620,9 +647,8 @@ class Publishing:
         finally:
             os.close(fd)
         place = self._keep_snapshot(snapshot, path, root, progress)
-        row = tables.SourceRow(found.pack(), place.root, source.facts(place.root), ())
-        self._remember(rules, path, row)
-        return place, row, False, _Taken(seconds=snapshot.taken.seconds)
+        row = self._remember(rules, path, state, place, Inspection(source.facts(place.root)))
+        return _Read(place, row, evidence, seconds=snapshot.taken.seconds)
 
     def _keep_snapshot(
         self, snapshot: Snapshot, path: Path, before: bytes | None, progress: Progress | None
@@ -697,6 +723,11 @@ def _open_source(path: Path, inside: Path | None) -> tuple[int, Signature]:
             raise ArtifactRefused(f"{path} is not a regular file")
         opened.pop_all()
     return fd, Signature.of(found)
+
+
+def _to_store(signature: Signature, evidence: Evidence) -> bytes:
+    """Pack a source's signature. In doubt drop the ctime, so that it proves nothing, even after a restart."""
+    return (signature if evidence is Evidence.HASHES else signature.without_ctime()).pack()
 
 
 def _files(listing: Listing) -> list[str]:

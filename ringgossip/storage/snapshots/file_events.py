@@ -2,12 +2,15 @@
 
 The kernel queues an event before the system call that caused it returns, and merges only equal neighbours.
 It reports nothing that another machine does, so only local file systems are watched.
+Shared folders use the same events to recognise renames.
 """
 
 import ctypes
 import errno
 import os
 import struct
+from collections import deque
+from contextlib import suppress
 from dataclasses import dataclass, field
 from enum import StrEnum
 from functools import cache
@@ -19,6 +22,8 @@ from ringgossip.storage.files.openers import is_local
 
 _MODIFY, _MOVED, _CREATE, _DELETE, _MOVE_SELF = 0x2, 0x40 | 0x80, 0x100, 0x200, 0x800
 _CLOSE_WRITE, _OVERFLOW, _IGNORED = 0x8, 0x4000, 0x8000
+_MOVED_TO, _MASK_ADD = 0x80, 0x2000_0000
+_MAX_REMEMBERED: Final = 512  # renames, and folders watched for them: a user may have only 8,192 watches
 _EVENT: Final = struct.Struct("iIII")  # watch descriptor, mask, cookie, length of the name
 
 
@@ -73,6 +78,8 @@ class FileEvents:
         self.lock = RLock()
         self._libc = ctypes.CDLL(None, use_errno=True)
         self._watches: list[Watch] = []
+        self._folders: dict[int, None] = {}  # watch descriptors, the least recently used first
+        self._renamed: deque[tuple[int, bytes]] = deque(maxlen=_MAX_REMEMBERED)
         start = getattr(self._libc, "inotify_init1", None)
         self.fd: int = -1 if start is None else start(os.O_NONBLOCK | os.O_CLOEXEC)  # -1: unavailable
 
@@ -95,6 +102,20 @@ class FileEvents:
             self.unwatch(watch)
             raise
         return watch
+
+    def take_rename(self, folder: Path, name: str = "") -> bool:
+        """Return True, once, if a file was renamed to `name`. The first call starts to watch `folder`."""
+        with self.lock, suppress(OSError, ValueError):
+            if self.fd >= 0:
+                descriptor = self._add(folder, _MOVED_TO | _MASK_ADD)
+                self._folders[descriptor] = self._folders.pop(descriptor, None)
+                if len(self._folders) > _MAX_REMEMBERED:
+                    del self._folders[oldest := next(iter(self._folders))]
+                    self._libc.inotify_rm_watch(self.fd, oldest)
+                self.read()
+                self._renamed.remove((descriptor, os.fsencode(name)))
+                return True
+        return False
 
     def _add(self, path: Path, mask: int) -> int:
         descriptor: int = self._libc.inotify_add_watch(self.fd, os.fsencode(path), mask)
@@ -119,6 +140,8 @@ class FileEvents:
                 descriptor, mask, _, length = _EVENT.unpack_from(data, at)
                 at += _EVENT.size + length
                 name = data[at - length : at].rstrip(b"\0")
+                if mask == _MOVED_TO and (descriptor, name) not in self._renamed:
+                    self._renamed.append((descriptor, name))
                 for watch in self._watches:
                     event = watch.classify(descriptor, mask, name)
                     if event is not None and watch.events[-1:] != [event]:

@@ -19,12 +19,14 @@ from ringgossip.content.kinds.jsonl import count_games, is_whole_value, why_not_
 from ringgossip.content.manifest import Manifest, changed_chunks
 from ringgossip.content.record import FILE_EPOCH, JSONL_EPOCH, Scalar
 from ringgossip.errors import ArtifactRefused, SnapshotPostponed
+from ringgossip.protocol.sharing.reading import Reading, Unfinished
 from ringgossip.storage.files.disk import NoRoom, Signature, write_at
 from ringgossip.storage.index.tables import SourceRow
 from ringgossip.storage.snapshots.changes import MAX_SHARE
 from ringgossip.storage.snapshots.helper import SnapshotTaken
 
 _SAMPLE: Final = 8  # chunks, evenly spread
+_ARCHIVES: Final = (b"PK\3\4", b"PAR1")  # Zip and Parquet files cannot be read without their ends.
 _READ_ALL_NS: Final = 3600 * 10**9
 _MAX_PARSED: Final = 32 << 20  # A longer last line is complete only with its newline.
 
@@ -51,15 +53,20 @@ class GrowingSource:
     _EPOCH = FILE_EPOCH
 
     def __init__(
-        self, path: Path, fd: int, signature: Signature, chunk_size: int, previous: Previous | None
+        self, path: Path, fd: int, found: Signature, chunk_size: int, last: Previous | None, how: Reading
     ) -> None:
         self._started = time.monotonic()
         self._path, self._fd, self._chunk_size = path, fd, chunk_size
-        usable = previous and previous.manifest.chunk_size == chunk_size and self._EPOCH in previous.row.facts
-        self._previous = previous if usable else None
-        self._signature = signature
+        usable = last and last.manifest.chunk_size == chunk_size and last.row.facts.get(self._EPOCH)
+        self._previous = last if usable else None
+        self._signature = found
         self.size = self._end()
-        self._appended = self._looks_appended()
+        self._appended = self.is_sampled = False
+        self.has_no_new_line = False  # Nothing, or only an unfinished line, was written since `last`.
+        continues = last is None if self._previous is None else self._compare(self._previous, how.thorough)
+        may_be_torn = how.guarded and how.finished != (found.size, found.mtime)
+        if may_be_torn and (not continues or os.pread(fd, 4, 0) in _ARCHIVES):
+            raise Unfinished(f"{path} is being saved")
         self._extends = False  # whether the snapshot begins with all bytes of the previous one
 
     def _read(self, offset: int, length: int) -> bytes:
@@ -82,26 +89,21 @@ class GrowingSource:
     def _count(self, chunk: bytes) -> None:
         """Called with each chunk that is read, in order."""
 
-    def _looks_appended(self) -> bool:
-        if self._previous is None:
+    def _compare(self, previous: Previous, thorough: bool) -> bool:
+        """Decide how much has to be read. Return whether the file seems to begin with the last snapshot."""
+        old, then, now = previous.manifest, Signature.unpack(previous.row.signature), self._signature
+        is_same = then in (now, now.without_ctime())
+        if self.size < old.size or not (is_same or now.size > then.size):
             return False
-        old, then, now = (
-            self._previous.manifest,
-            Signature.unpack(self._previous.row.signature),
-            self._signature,
-        )
-        grown = now.has_grown_from(then) and self.size >= old.size
-        if not grown or not old.size or now.mtime // _READ_ALL_NS != then.mtime // _READ_ALL_NS:
+        count = old.chunk_count if thorough else 0 if then == now else min(old.chunk_count, _SAMPLE)
+        sample = ((old.chunk_count - 1) * step // max(1, count - 1) for step in range(count))
+        if any(hash_bytes(self._chunk(index, old.size)) != old.chunk_hash(index) for index in sample):
             return False
-        sample = {(old.chunk_count - 1) * step // (_SAMPLE - 1) for step in range(_SAMPLE)}
-        return all(hash_bytes(self._chunk(index, old.size)) == old.chunk_hash(index) for index in sample)
-
-    @property
-    def has_no_new_line(self) -> bool:
-        """Whether nothing, or only an unfinished line, was written since the previous snapshot."""
-        if self._previous is None or self.size != self._previous.manifest.size:
-            return False
-        return self._appended or self._signature.pack() == self._previous.row.signature
+        same_hour = now.mtime // _READ_ALL_NS == then.mtime // _READ_ALL_NS
+        self._appended = bool(old.size) and now.has_grown_from(then) and (same_hour or thorough)
+        self.has_no_new_line = self.size == old.size and (is_same or self._appended)
+        self.is_sampled = 0 < count < old.chunk_count and (is_same or self._appended)
+        return True
 
     def facts(self, root: bytes) -> dict[str, Scalar]:
         """Return the metadata of the snapshot, which has this root."""

@@ -15,6 +15,7 @@ from ringgossip.content.chunks import chunk_count, chunk_length
 from ringgossip.content.folders import Listing
 from ringgossip.content.record import Record
 from ringgossip.errors import StoreError
+from ringgossip.kinds import KINDS
 from ringgossip.protocol.core import Restored
 from ringgossip.protocol.policy.persisted_flags import ASKED, EVICTED
 from ringgossip.storage.files.disk import ChunkChanged, Signature, remove
@@ -96,7 +97,8 @@ def _finish_renames(holdings: Holdings) -> None:
                 kind = PlaceKind.REPLICA if kept is None or row.record.is_folder else PlaceKind.KEPT
                 # A late database may be an earlier epoch. If it is not, comparing its games removes it.
                 is_predecessor = kind is PlaceKind.KEPT and (
-                    is_database(row.record) or row.record.life.offloaded
+                    (is_database(row.record) and KINDS[row.record.kind].has_games)
+                    or row.record.life.offloaded
                 )
                 held = tables.HoldingRow(row.record, kind.value, layout.shown(path), found, is_predecessor)
 

@@ -1,0 +1,30 @@
+"""What a shared folder tells the store about a file that is to be read, and what the store reports back."""
+
+from enum import Enum, auto
+from typing import Final, NamedTuple
+
+from ringgossip.errors import ArtifactRefused
+
+
+class Reading(NamedTuple):
+    """How to read a file that may be growing."""
+
+    guarded: bool = False  # Raise `Unfinished` for a rewritten file, unless it is in the state `finished`.
+    finished: tuple[int, int] | None = None  # size and mtime
+    thorough: bool = False  # Trust neither samples nor file times.
+
+
+AS_IT_IS: Final = Reading()
+
+
+class Evidence(Enum):
+    """Why the store believes that a version equals its source."""
+
+    HASHES = auto()
+    SNAPSHOT = auto()  # of an SQLite database
+    SAMPLES = auto()  # Only the appended bytes and a few older chunks were hashed.
+    TIMES = auto()  # It had a writer, which can change it through a mapping without changing its times.
+
+
+class Unfinished(ArtifactRefused):
+    """A file that is not just being appended to may be in the middle of a save."""
