@@ -33,6 +33,7 @@ PARTS = {
         "renting": "add rented machines with a token, and survive the loss of a spot instance",
         "enrolling": "give a machine a name and credentials of its own",
         "members": "remove a node, lock out a stolen machine, or revoke a token",
+        "recovery": "back up the first machine, and replace it",
         "bucket": "keep a copy in S3 or on a NAS, and give all machines back",
         "networks": "connect nodes through NAT, firewalls, HTTPS or ssh",
         "upgrades": "upgrade a cluster, or go back",

@@ -43,7 +43,7 @@ def test_dead_and_lagging_nodes_come_first() -> None:
     rows = [line.split() for line in nodes.splitlines()]
     assert [row[0] for row in rows] == ["node", "b", "c", "a", "d"]
     assert rows[2][1:6] == ["alive", "1.0", "MiB", "of", "games"]
-    assert rows[3][3:] == ["nothing", "-", "3.0", "MiB", "-", "2.5", "MB/s", "50%", "0.2.0"]
+    assert rows[3][2:] == ["nothing", "-", "3.0", "MiB", "-", "2.5", "MB/s", "50%", "0.2.0"]
 
 
 def test_rows_that_do_not_fit_are_counted() -> None:
