@@ -15,7 +15,7 @@ from ringgossip.protocol.catalog.anti_entropy import AntiEntropy, Out
 from ringgossip.protocol.core import LimitHit, LinkId, NeedLink, Send
 from ringgossip.protocol.settings import AntiEntropySettings
 from ringgossip.simulation.signer import Authority
-from ringgossip.wire.messages import CatalogRoot, Certificates, DigestStep, Records, RecordsWanted
+from ringgossip.wire.messages import CatalogRoot, Certificates, DigestStep, Records, RecordsWanted, SetRoots
 
 A, B = peer(1), peer(2)
 ON = LinkId(1)
@@ -209,3 +209,12 @@ def test_walk_is_cancelled_when_roots_agree_again() -> None:
     assert side.machine.heard_root(A, root, 0.2) == []
     assert side.machine.next_wakeup() == before
     assert side.machine.agrees(A, root, 0.3) and not side.machine.agrees(A, b"not ours", 0.3)
+
+
+def test_equal_roots_do_not_vouch_for_an_optional_set() -> None:
+    catalog = Catalog(CLUSTER)
+    machine = AntiEntropy(AntiEntropySettings(), catalog, Random(0), 0.0, lambda peer: ["files"])
+    machine.receive(SetRoots((("files", b"another!"),)), B, ON, 0.0)
+    assert machine.agrees(B, catalog.root, 0.0) and machine.awaits_sets
+    machine.receive(SetRoots((("files", catalog.added_root("files")),)), B, ON, 0.1)
+    assert not machine.awaits_sets

@@ -94,6 +94,7 @@ class AntiEntropy:
         self._quota = PeerQuota(settings.units_each_second, settings.units_at_once)
         self.walks = 0
         self.exchanges = 0  # completed comparisons, including those where the roots matched
+        self.awaits_sets = False  # An optional set differs, and no walk has been counted since.
 
     # --- detecting differences --------------------------------------------------------------------
 
@@ -137,7 +138,9 @@ class AntiEntropy:
         shared = self._shared(peer)
         if all(set_ not in shared or root == self._catalog.added_root(set_) for set_, root in message.roots):
             self._apart.pop(peer, None)
+            self.awaits_sets = False
             return []
+        self.awaits_sets = True
         self._apart.setdefault(peer, now)
         return self.wake(now)
 
@@ -166,7 +169,7 @@ class AntiEntropy:
         if now >= self._credit_at and self.backlog.taken < self._credit_after:
             self._credit_at = now + 2.0
         elif now >= self._credit_at:
-            self._credit_at = NEVER
+            self._credit_at, self.awaits_sets = NEVER, False
             self.exchanges += 1
         if self._walking is not None:
             if now < self._walking.deadline:
