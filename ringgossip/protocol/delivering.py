@@ -64,6 +64,7 @@ class Planner:
         self.dirty: OrderedDict[Slot, None] = OrderedDict()
         self.notes: dict[str, str] = {}  # path -> a warning about what it holds
         self.users: dict[str, Record] = {}  # paths for which the user's own file is the version that counts
+        self.held: set[Slot] = set()  # those that keep an earlier version, because a pointer names it
         self.may_have_older: dict[Slot, None] = {}  # waiting pointers for which other nodes are to be asked
         self._awaiting: dict[Slot, list[Target]] = {}  # pointers, with the targets that are missing
         self._bare_since: dict[Slot, float] = {}  # when a new version began to wait for its sidecars
@@ -148,6 +149,7 @@ class Planner:
     def begin(self, slot: Slot) -> DeliverRule | None:
         """Take a dirty slot; return its rule, or None if a reload has left it without one."""
         del self.dirty[slot]
+        self.held.discard(slot)
         self._contested.pop(slot, None)
         self.notes.pop(slot.path, None)
         if (rule := self.rule_for(slot)) is not None and bool(slot.origin) == rule.is_by_node:
@@ -191,6 +193,7 @@ class Planner:
         if entry is None:
             return chosen
         if chosen is Otherwise.HELD and not self.query.is_unlisted(entry.key):
+            self.held.add(slot)
             self.notes[slot.path] = (
                 f"keeps version {entry.sequence} until {pointers[0].key.name} names another"
             )

@@ -152,10 +152,12 @@ async def test_log_does_not_fall_back_to_its_beginning(start: Start, a, b, c) ->
     assert (a.work / "files/log").read_text() == "1\nother\n"
 
 
-@on(a={"share": [MODELS]}, b={"share": [MODELS], "deliver": [MODELS]})
+@on(a={"share": [MODELS]}, b={"share": [MODELS | {"settle_seconds": 0}], "deliver": [MODELS]})
 async def test_deliveries_are_not_published_after_their_folder_has_moved(start: Start, a, b) -> None:
     await save(a, "models/best", text="one")
-    (b.work / "models").symlink_to((b.work / "models").rename(b.disk / "larger"))
+    shutil.copytree(b.work / "models", b.disk / "larger")
+    shutil.rmtree(b.work / "models")
+    (b.work / "models").symlink_to(b.disk / "larger")
     await save(a, "models/best", text="two")
     await rest()
     assert (b.disk / "larger/best").read_text() == "two" and authors(a) == {"a"}
@@ -177,3 +179,13 @@ async def test_pointer_holds_another_authors_content_under_the_name_of_its_targe
     await trio.sleep(200)
     assert c.peer.artifact("models", "a", "step-1").unlisted == "expired"
     assert tree(c) == ["models/latest", "models/step-1"]
+
+
+@on(
+    a={"share": [MODELS | {"match": "net"}, MODELS | {"match": "latest", "after": "net"}]},
+    b={"deliver": [MODELS]},
+)
+async def test_wait_for_all_accepts_the_version_that_a_pointer_holds(start: Start, a, b) -> None:
+    await save(a, "models/net", "models/latest")
+    await save(a, "models/net", text="without a pointer")
+    assert "keeps version 1" in "".join(one.warning for one in await b.peer.wait_for_all("models"))

@@ -146,9 +146,10 @@ class Destination:
             with trio.move_on_at(deadline):
                 await self.open()
         files, path = self._files, self.entry_above(real)
-        if files is None or path is None or path != self._relative(real):
-            return path is not None
-        return await self._thread.call(partial(files.owns, path))
+        if files is None or path is None or (entry := self.planner.entries.get(path)) is None:
+            return False
+        is_inside = path != self._relative(real) and bool(entry.contents) and not entry.is_away
+        return is_inside or await self._thread.call(partial(files.owns, path))
 
     async def open(self) -> DeliveryFolder:
         """Load the ledger, unless that is done. Raises `StoreError`."""

@@ -110,6 +110,9 @@ class WaitForAll:
                     warning = f"no living node holds the newest version of {path}" if is_old else ""
                     self._found.append(Found(target, there, warning))
                     break
+                if there is not None and slot in planner.held:  # Its author may have died before the pointer.
+                    self._found.append(Found(target, there, f"{path}: {_obstacle(folder, slot)}"))
+                    break
                 if counting is None:
                     self._missing[path] = (
                         f"no living node holds it; bring {best.origin} back, or go on without it"

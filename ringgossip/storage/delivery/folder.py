@@ -793,6 +793,7 @@ def _swap_in(
 
 def _displace(target: Path, expected: Signature | None, aside: Path, files: Files | None) -> bool:
     """Move `target` aside for deletion; if it is not as expected, put it back and return False."""
+    remove_all(aside)
     target.rename(aside)
     if _is_same(aside, expected, files):
         return True
