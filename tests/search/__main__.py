@@ -28,7 +28,7 @@ from ringgossip.simulation.explore.drawing import Data
 from ringgossip.simulation.explore.search import simplest, story_text
 from tests.search.drawing import draw
 from tests.search.expected import known_fault
-from tests.search.oracle import Finding
+from tests.search.history import Finding
 from tests.search.playing import Play
 
 _HANG = 600  # real seconds for one story. A job that waits for another job blocks the whole process.
@@ -36,9 +36,14 @@ LONG_RUN = 300  # stories, which must reach each of these situations
 SITUATIONS = (
     *(f"saved {how}" for how in ("slowly", "by rename", "and died")),
     *(f"read {what}" for what in (".db", ".jsonl", ".log", ".pth", ".sha256", "latest", "a folder")),
-    *(f"{command} vouched" for command in ("drain", "stop", "offload", "pin")),
+    *(f"{command} vouched" for command in ("drain", "stop", "offload", "pin", "clear")),
     "checkpoint rotated",
     "file added to an old checkpoint",
+    "file added to a delivery",
+    "rotation outran the link",
+    "run resumed from a delivery",
+    "run begun again",
+    "all was delivered",
     "run copied",
     "name reused after offload",
     "delivery taken",

@@ -1,8 +1,10 @@
 """Draw a story for real peers: one of the simulator's stories, with programs and departures added.
 
-An even seed has only what the README's `--share` and `--deliver` configure.
+An even seed has only what the README's flags configure. Three seeds in ten are training runs (`runs.py`).
 """
 
+import json
+import re
 from collections.abc import Iterator
 from fnmatch import fnmatch
 from itertools import count
@@ -10,7 +12,8 @@ from random import Random
 
 from ringgossip.simulation.explore import drawing as simulator
 from ringgossip.simulation.explore.drawing import LOG, MODEL, POINTER, SERIES, Data
-from tests.search.programs import REPORT, SIDECAR
+from tests.search.programs import CHECKPOINT, REPORT, SIDECAR, WAYS
+from tests.search.runs import draw_run
 from tests.search.steps import Steps
 
 _SETTINGS = ("name", "want", "retention", "keep", "ephemeral", "zone", "deliver", "collect", "bucket")
@@ -19,7 +22,6 @@ _SIMULATED = ("peer", "peers", "group", "size", "chunk_size", "age", "same_as", 
 _INSTEAD = {"partition": "restart", "pause": "restart", "enroll": "restart"}
 _MAX_MACHINES = 4
 _NEXT_CANDIDATE = 1_000_003  # added to a seed whose story has more machines
-_WAYS = ("at once", "slowly", "by rename")
 
 Step = tuple[str, Data]
 
@@ -34,7 +36,8 @@ class _Drawing:
             self._chance(0.4) for _ in range(4)
         )
         self._has_sidecars, self._has_report, self._dies = (self._chance(0.3) for _ in range(3))
-        self._ways = self._random.sample(_WAYS, self._random.choice((1, 2, 3)))
+        self._ways = self._random.sample(WAYS, self._random.choice((1, 2, 3)))
+        self._is_mirror = self._has_defaults or self._chance(0.5)
 
     def _chance(self, probability: float) -> bool:
         return self._random.random() < probability
@@ -47,6 +50,8 @@ class _Drawing:
             return  # Only `share:` ties a pointer to its target.
         if keys.get("name") == POINTER and "kind" in keys:
             keys["kind"] = "models"  # It is in the folder of its targets.
+        if word == "rename" and self._has_defaults and self._has_folders and fnmatch(keys["name"], SERIES):
+            return  # Under another name, only `folders:` keeps a checkpoint whole.
         if self._has_jsonl and keys.get("name") == "one.db":
             keys["name"] = "one.jsonl"
         if "backup" in keys:
@@ -69,6 +74,8 @@ class _Drawing:
         if name == POINTER or name.endswith(".db"):
             return keys | ({"wal": True} if self._has_wal and name != POINTER else {})
         dies = keys["kind"] == "models" and self._dies and self._chance(0.2)
+        if is_numbered and self._has_folders and self._has_defaults:
+            dies = False  # Without `complete:` that needs an earlier checkpoint, which a training run has.
         habits = {
             "how": "and died" if dies else self._random.choice(self._ways),
             "folder": is_numbered and self._has_folders,
@@ -84,15 +91,17 @@ class _Drawing:
         entries = [{"kind": kind} for kind in kinds]
         if self._has_defaults:
             delivers = self._chance(0.3 if is_author else 0.8)
-            return {"name": drawn["name"], "share": entries * is_author, "deliver": entries * delivers}
+            shares = [entry | ({"mirror": True} if entry["kind"] == "models" else {}) for entry in entries]
+            return {"name": drawn["name"], "share": shares * is_author, "deliver": entries * delivers}
         peer = {key: drawn[key] for key in _SETTINGS if key in drawn} | {"copies": self._base["copies"]}
         if "share" in drawn:
             peer["share"] = [entry for entry in entries if entry["kind"] != "models"]
             if "models" in kinds:
+                folders = {"folders": True, "complete": CHECKPOINT[-1]} if self._has_folders else {}
                 peer["share"] += [
                     {"kind": "models", "match": f"*{MODEL}"}
                     | ({"sidecars": [SIDECAR]} if self._has_sidecars else {}),
-                    {"kind": "models", "match": f"*{SERIES}", "folders": self._has_folders},
+                    {"kind": "models", "match": f"*{SERIES}", "mirror": self._is_mirror} | folders,
                     *(entry | {"kind": "models"} for entry in drawn["share"] if "after" in entry),
                 ]
         if not is_author and "deliver" not in peer and self._chance(0.5):
@@ -118,7 +127,7 @@ class _Drawing:
         if numbered := [keys for keys in saves if fnmatch(keys["name"], SERIES)]:
             last = numbered[-1]
             if self._has_folders and self._chance(0.5):
-                yield "evaluate", {"at": last["at"] + choice((1, 10)), "by": last["by"]}
+                yield "evaluate", {"at": last["at"] + choice((1, 10)), "by": choice((last["by"], "all"))}
             if (others := sorted({keys["by"] for keys in saves} - {last["by"]})) and self._chance(0.4):
                 yield "copy_run", {"at": last["at"] + 8, "by": choice(others), "origin": last["by"]}
         if self._chance(0.5):
@@ -144,4 +153,9 @@ class _Drawing:
 
 
 def draw(seed: int) -> Data:
-    return _Drawing(seed).story()
+    if seed % 10 in (0, 4, 5):
+        return draw_run(seed, has_defaults=seed % 2 == 0)
+    # Use the Trainer's names: the simulator's `step-3` and `step-3.1` become checkpoints 30 and 31.
+    text = json.dumps(_Drawing(seed).story())
+    text = re.sub(r"step-(\d+)\.?(\d?)", lambda step: f"step-{step[1]}{step[2] or 0}", text)
+    return json.loads(text.replace("step-", "checkpoint-"))

@@ -56,6 +56,11 @@ def labels_in_bucket(bucket: Path) -> set[str]:
     return found
 
 
+def number(name: str) -> int:
+    """Return the step in a checkpoint's name; 0 for any other name."""
+    return int(digits) if (digits := name.rpartition("-")[2]).isdecimal() else 0
+
+
 def generation(path: Path) -> int:
     """Return a number that is higher for content that was written later; 0 if there is none."""
     return max((int(label[:-1].rpartition(":")[2]) for label in labels_in(path)), default=0)

@@ -5,13 +5,23 @@ from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from fnmatch import fnmatch
+from pathlib import Path
+from typing import NamedTuple
 
 import trio
 
 from ringgossip.simulation.explore.drawing import Data
+from tests.search.files import number
 
 # A lifetime that is raised later than this many seconds before its end may have ended on other nodes.
 _NOTICE = 8.0
+
+
+class Finding(NamedTuple):
+    fault: str
+    machine: str
+    name: str  # of the file or checkpoint folder
+    detail: str = ""
 
 
 @dataclass
@@ -26,7 +36,7 @@ class Item:
     is_overwritten: bool = False
     is_ended: bool = False  # The user withdrew it, or deleted this game.
     is_for_good: bool = False  # It was offloaded without `--force` or a pin, so no rule may end it.
-    expires_at: float = math.inf  # by `publish --expires`
+    expires_at: float = math.inf  # by `publish --expires`, or by its deletion from a mirror
     rule_expires_at: float = math.inf  # by `retention:`
     series: list[Data] = field(default_factory=list)  # the `newest` rules that have applied to it
     vouchers: set[tuple[str, str]] = field(default_factory=set)  # (command, machine)
@@ -37,7 +47,8 @@ class History:
         self.items: dict[str, Item] = {}  # by label
         self.states: set[bytes] = set()  # each finished state of each file
         self.logs: set[bytes] = set()  # the states of files that grow byte by byte
-        self.rotated: set[str] = set()  # the labels of checkpoints that made room for newer ones
+        self.results: set[Path] = set()  # the files that readers have added, and not deleted
+        self.findings: list[Finding] = []
         self.reached: Counter[str] = Counter()
 
     def label(self, machine: str, kind: str, name: str) -> str:
@@ -73,6 +84,14 @@ class History:
                 end = item.saved_at + next((one["seconds"] for one in ours if "seconds" in one), math.inf)
                 is_in_time = len(item.names) == 1 and item.rule_expires_at > trio.current_time() + _NOTICE
                 item.rule_expires_at = end if may_extend and is_in_time else min(end, item.rule_expires_at)
+
+    def apply_mirror(self, machine: str, present: set[str]) -> None:
+        """Note that a checkpoint may end once its author's folder lacks it, and has a higher one."""
+        highest = max(map(number, present), default=0)
+        for item in self.items.values():
+            names = {name for where, name in item.names if where == machine}
+            if not names & present and any(0 < number(name) < highest for name in names):
+                item.expires_at = 0.0
 
     def vouch(self, command: str, machine: str, labels: Iterable[str]) -> None:
         self.reached[f"{command} vouched"] += bool(labels)

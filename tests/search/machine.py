@@ -11,7 +11,6 @@ import trio
 
 from ringgossip._base.log import log
 from ringgossip.config import PeerConfig, load_config
-from ringgossip.events import ArtifactExpired
 from ringgossip.identity import Address
 from ringgossip.identity.authority import enroll
 from ringgossip.net.ports import Ports, open_tcp
@@ -60,19 +59,22 @@ class Machine:
         self.name: str = self.settings.pop("name")
         self.disk = top / self.name
         self.data, self.work, self.inbox = (self.disk / name for name in ("data", "work", "in"))
+        if any(rule.get("folder") == "work" for rule in self.settings.get("deliver", ())):
+            self.inbox = self.work
+        self.is_mirror = any(entry.get("mirror") for entry in self.settings.get("share", ()))
         self.programs = Programs(self.name, self.work, history)
         self.peer: Peer | None = None
         self.jobs = Jobs(random)
         self.exists = False
         self.is_leaving = False
         self.taken: set[str] = set()  # the labels that a program took out of the inbox
-        self.expired: set[str] = set()  # the names whose expiry the peer has reported
+        self.rotated: set[str] = set()  # the labels of own checkpoints that made room for newer ones
         self.pinned: set[str] = set()  # the artifacts that were ever pinned here
         self.writing = trio.StrictFIFOLock()  # One program at a time changes `work`.
         self.operating = trio.StrictFIFOLock()  # One step at a time stops or starts the peer.
         self.ports = ReservedPorts()
         self._credentials = enroll(top / "authority", self.name)
-        self._random = random
+        self._history, self._random = history, random
 
     def config(self) -> PeerConfig:
         keys = self.settings | {
@@ -95,8 +97,17 @@ class Machine:
             path
             for entry in self.settings.get("share", ())
             for path in (self.work / entry["kind"]).glob(entry.get("match", "*"))
-            if path.suffix != ".tmp" and (path.is_dir() or not entry.get("folders"))
+            if path.suffix != ".tmp" and (path.is_dir() or entry.get("folders") is not True)
+            if self.is_own(path)
         ]
+
+    def is_own(self, path: Path) -> bool:
+        """Return whether a path in `work` is no delivery. A replaced machine gets its old files delivered."""
+        return self.inbox != self.work or bool(labels_in(path) & self.programs.labels)
+
+    def note_deletions(self) -> None:
+        if self.is_mirror and self.exists:
+            self._history.apply_mirror(self.name, {path.name for path in (self.work / "models").iterdir()})
 
     def listed_labels(self) -> set[str]:
         """Return what the peer holds of listed artifacts."""
@@ -118,8 +129,6 @@ class Machine:
                     async with peer.listen(opening=True) as events:
                         async for event in events:
                             log.info("%s: %s", self.name, event)
-                            if isinstance(event, ArtifactExpired):
-                                self.expired.add(event.artifact.split("/")[2])
             finally:
                 self.peer = None
                 await self.jobs.close()

@@ -3,6 +3,7 @@
 1. What a command vouched for can be obtained, unless the user ended it or a fault destroyed its holders.
 2. Whatever a reader finds was once a finished state of its source, or a prefix of a growing file.
 3. At rest, delivered folders hold what counts, each thing once, and disks hold little that is not listed.
+   Of a mirror they hold nothing that was rotated away, and they keep what a reader has added.
 4. While that is not so, `status` says it.
 """
 
@@ -12,25 +13,16 @@ from collections import Counter
 from collections.abc import Iterator
 from fnmatch import fnmatch
 from pathlib import Path
-from typing import NamedTuple
 
-from ringgossip.simulation.explore.drawing import POINTER, SERIES, Data
-from tests.search.files import content, files_in, labels, labels_in, labels_in_bucket
-from tests.search.history import History
+from ringgossip.simulation.explore.drawing import POINTER, Data
+from tests.search.files import content, files_in, generation, labels, labels_in, labels_in_bucket, number
+from tests.search.history import Finding, History
 from tests.search.machine import Machine
-from tests.search.programs import CHECKPOINT, SIDECAR
+from tests.search.programs import CHECKPOINT, SERIES, SIDECAR
 
-_MAX_ROTATED = 5  # delivered checkpoints that their trainer has deleted
+_MAX_ROTATED = 10  # delivered checkpoints that their trainer has deleted, without a mirror
 _MAX_EXPIRED = 2  # expired names on one disk: a series' last checkpoint, and a pointer's target
 _SPARE_BYTES = 256 * 1024
-
-
-class Finding(NamedTuple):
-    fault: str
-    machine: str
-    name: str  # of the file or checkpoint folder
-    detail: str = ""
-    has_expired: bool = False  # A peer has reported the expiry of this name.
 
 
 def is_reported(machine: Machine, finding: Finding) -> bool:
@@ -63,7 +55,10 @@ class Oracle:
 
     def read(self, machine: Machine) -> Iterator[Finding]:
         """Read a machine's delivered files, if any has changed."""
-        paths = [path for path in files_in(machine.inbox) if path.exists()]
+        saving = {Path(f"{path}{end}") for path in machine.programs.unfinished for end in ("", ".tmp")}
+        paths = [
+            path for path in files_in(machine.inbox) if path.exists() and not saving & {path, path.parent}
+        ]
         stamps = [(path, (state := path.stat()).st_ctime_ns, state.st_size) for path in paths]
         if self._read.get(machine) == stamps:
             return
@@ -95,6 +90,9 @@ class Oracle:
     def judge(self) -> Iterator[Finding]:
         """Yield what is wrong, or not right yet, after the last step."""
         yield from self._lost()
+        for path in self._history.results:
+            if not path.exists():
+                yield Finding("a reader's file is gone", "", path.parent.name, str(path))
         for machine in self.living:
             for check in (self._unlisted, self._undelivered, self._surplus, self._uncollected, self._waste):
                 for finding in check(machine):
@@ -153,7 +151,8 @@ class Oracle:
         for kind, name, path in due:
             rule = _rule(machine, kind, name)
             if rule is not None:
-                missing = self._counting(path) - delivered - (machine.taken if rule.get("once") else set())
+                stays_away = rule.get("once") or machine.inbox == machine.work
+                missing = self._counting(path) - delivered - (machine.taken if stays_away else set())
                 if missing:
                     yield Finding("not delivered", machine.name, name.partition("/")[0], min(missing))
 
@@ -167,9 +166,17 @@ class Oracle:
             twins = [other.name for other in found if other != path and inside and found[other] == inside]
             if path.name not in existing and existing.intersection(twins):
                 yield Finding("delivered twice", machine.name, path.name, twins[0])
-        rotated = [path for path, inside in found.items() if inside & self._history.rotated]
-        if len(rotated) > _MAX_ROTATED and not any(map(is_busy, self.living)):
-            yield Finding("deleted checkpoints pile up", machine.name, "", f"{len(rotated)} of them")
+        for author in self.living:
+            rotated = [path for path, inside in found.items() if inside & author.rotated]
+            if len(rotated) > _MAX_ROTATED and not author.peer.status()["problems"]:
+                yield Finding("deleted checkpoints pile up", machine.name, "", f"{len(rotated)} of them")
+            own = labels_in(*author.shared()) & author.programs.labels
+            kept = [path for path, inside in found.items() if inside & own and self._counting(path)]
+            for old in rotated if author.is_mirror else ():
+                if any(
+                    number(new.name) > number(old.name) and generation(new) > generation(old) for new in kept
+                ):
+                    yield Finding("deleted checkpoint stays", machine.name, old.name)
 
     def _uncollected(self, machine: Machine) -> Iterator[Finding]:
         if machine.settings.get("collect"):

@@ -14,9 +14,9 @@ from ringgossip._base.log import log
 from ringgossip.identity.authority import create_cluster
 from ringgossip.simulation.explore.drawing import Data
 from tests.search import virtual_time
-from tests.search.history import History
+from tests.search.history import Finding, History
 from tests.search.machine import Machine
-from tests.search.oracle import Finding, Oracle, is_busy
+from tests.search.oracle import Oracle, is_busy
 from tests.search.steps import Steps
 
 _READ_INTERVAL = 1.0
@@ -26,8 +26,6 @@ _MAX_SILENCE = 90  # seconds in which `status` must show that a delivery is miss
 _DEADLINE = 240
 _COLLECTOR_POLLS = 60  # The collector is a process, so it needs real time: half a second for each poll.
 _MEMORY = "/dev/shm"  # Syncs cost nothing there.
-# Waiting does not undo these, so the story ends without it.
-_FINAL = ("delivered twice", "deleted checkpoints pile up")
 
 
 class Play(logging.Handler):
@@ -38,7 +36,7 @@ class Play(logging.Handler):
         self.story, self.history = story, History()
         self.lines: list[str] = []  # what was logged
         self._random = Random(seed)
-        self._findings: list[Finding] = []
+        self._findings = self.history.findings
 
     def emit(self, record: logging.LogRecord) -> None:
         self.lines.append(f"{monotonic():7.2f} {record.getMessage()}")
@@ -111,6 +109,7 @@ class Play(logging.Handler):
         while True:
             await trio.sleep(_READ_INTERVAL)
             for machine in self._machines.values():
+                machine.note_deletions()
                 self._findings += self._oracle.read(machine)
 
     async def _await_rest(self) -> None:
@@ -127,9 +126,8 @@ class Play(logging.Handler):
             silent_since = {
                 one: silent_since.get(one, now) for one in wrong if is_silent and one.fault == "not delivered"
             }
-            if now >= end or all(one.fault in _FINAL for one in wrong):
-                expired = {name for machine in self._machines.values() for name in machine.expired}
-                self._findings += [one._replace(has_expired=one.name in expired) for one in wrong]
+            if now >= end or not wrong:
+                self._findings += wrong
                 return
             if (
                 any(one.fault == "not collected" for one in wrong)

@@ -8,15 +8,19 @@ import sqlite3
 import zipfile
 from contextlib import closing
 from pathlib import Path
+from random import Random
 
 import trio
 
-from ringgossip.simulation.explore.drawing import LOG, POINTER, SERIES, Data
+from ringgossip.simulation.explore.drawing import LOG, POINTER, Data
 from tests.search.files import content, files_in, generation, labels, labels_in
 from tests.search.history import History
 from tests.search.virtual_time import next_tick, touch
 
-CHECKPOINT = ("weights.pth", "optimizer.pth", "state.json")  # the files of a folder, in the order of writing
+SERIES = "checkpoint-*"
+CHECKPOINT = ("weights.pth", "optimizer.pth", "trainer_state.json")  # a folder's files, as they are written
+RESULT = "eval.json"  # what a reader adds to a folder
+WAYS = ("at once", "slowly", "by rename")
 REPORT = "report.zip"  # of the kind `files`, but rewritten as a whole
 SIDECAR = ".sha256"
 _PIECES, _REPORT_PIECES = 3, 12
@@ -34,11 +38,12 @@ def _modified(path: Path) -> float:
     return max((one.stat().st_mtime for one in files_in(path)), default=0.0)
 
 
-def _archive(label: str) -> bytes:
+def _archive(label: str, size: int = 0) -> bytes:
     """Return a zip archive, as `torch.save` writes."""
     buffer = io.BytesIO()
     with zipfile.ZipFile(buffer, "w") as archive:
         archive.writestr("model/data.pkl", label.rjust(4096))
+        archive.writestr("model/data/0", Random(label).randbytes(size))
     return buffer.getvalue()
 
 
@@ -47,6 +52,8 @@ class Programs:
 
     def __init__(self, machine: str, work: Path, history: History) -> None:
         self._machine, self._work, self._history = machine, work, history
+        self.labels: set[str] = set()  # all that were written on this disk
+        self.unfinished: set[Path] = set()  # what is being saved, or was when its program died
 
     def checkpoints(self) -> list[Path]:
         """Return the numbered checkpoints, oldest first."""
@@ -55,6 +62,7 @@ class Programs:
 
     async def save(self, path: Path, keys: Data) -> None:
         history, how = self._history, keys.get("how", "at once")
+        self.unfinished.add(path)
         history.overwrite(self._machine, path.name, labels_in(path) if keys.get("append") else ())
         if path.suffix == ".db":
             self._record_games(path, keys)
@@ -65,27 +73,30 @@ class Programs:
             await self._save_whole(path, keys, how)
             if how == "and died":
                 return
+        self.unfinished.remove(path)
         for label in labels_in(path):
             history.items[label].is_finished = True
             history.items[label].written_at = trio.current_time()
 
     def evaluate(self, checkpoint: Path) -> None:
         """Add a result to a checkpoint folder."""
-        self._history.states.add(result := b'{"elo": 1500}')
-        (checkpoint / "eval.json").write_bytes(result)
-        touch(checkpoint / "eval.json")
+        self._history.states.add(result := json.dumps({"judge": self._machine}).encode())
+        (checkpoint / RESULT).write_bytes(result)
+        touch(checkpoint / RESULT)
 
     def _label(self, path: Path) -> str:
-        return self._history.label(self._machine, path.parent.name, path.name)
+        self.labels.add(label := self._history.label(self._machine, path.parent.name, path.name))
+        return label
 
     async def _save_whole(self, path: Path, keys: Data, how: str) -> None:
         target = path.with_name(f"{path.name}.tmp") if how == "by rename" else path
+        size = keys.get("size", 0)
         if keys.get("folder"):
             label = self._label(path)
             remove(target)
             target.mkdir()
             for name in CHECKPOINT[: 1 if how == "and died" else None]:
-                data = _archive(label + name) if name.endswith(".pth") else json.dumps(label).encode()
+                data = _archive(label + name, size) if name.endswith(".pth") else json.dumps(label).encode()
                 await self._write(target / name, data, "at once")
                 await trio.sleep(0 if how == "at once" else keys.get("pause", _PAUSE))
         else:
@@ -93,7 +104,7 @@ class Programs:
                 newest = [one.name for one in sorted(self.checkpoints(), key=_modified)[-1:]]
                 data = " ".join([self._label(path), *newest]).encode()
             else:
-                data = _archive(self._label(path))
+                data = _archive(self._label(path), size)
             if target.is_dir():
                 remove(target)
             await self._write(target, data, how)

@@ -13,10 +13,10 @@ from ringgossip.errors import RinggossipError
 from ringgossip.node.peer import Peer
 from ringgossip.results import Artifact
 from ringgossip.simulation.explore.drawing import Data
-from tests.search.files import files_in, labels_in, labels_in_bucket
-from tests.search.history import History
+from tests.search.files import files_in, labels_in, labels_in_bucket, number
+from tests.search.history import Finding, History
 from tests.search.machine import Machine
-from tests.search.programs import SIDECAR, remove
+from tests.search.programs import RESULT, SERIES, SIDECAR, remove
 from tests.search.virtual_time import next_tick, touch
 
 _TIMEOUT = 20.0
@@ -76,9 +76,10 @@ class Steps:
         self._reached = history.reached
 
     def _note_names(self, machine: Machine) -> None:
-        for path in machine.work.glob("*/*"):
+        for path in filter(machine.is_own, machine.work.glob("*/*")):
             for label in labels_in(path):
                 self._history.items[label].names.add((machine.name, path.name))
+        machine.note_deletions()
         self._history.apply_retention(machine.name, machine.settings.get("retention", []))
 
     @contextmanager
@@ -92,25 +93,58 @@ class Steps:
 
     # --- programs ---------------------------------------------------------------------------------
 
-    def _delete(self, path: Path) -> None:
+    def _delete(self, machine: Machine, path: Path) -> None:
+        if machine.inbox == machine.work:
+            machine.taken |= labels_in(path)
+        self._history.results.discard(path / RESULT)
         with self._destroying(path):
             remove(path)
             remove(Path(f"{path}{SIDECAR}"))
 
+    def _others(self, machine: Machine) -> list[Path]:
+        return [one.data / "replicas" for one in self._machines.values() if one is not machine]
+
     @_program
     async def save(self, machine: Machine, keys: Data) -> None:
-        if keys.get("begin_again"):
-            self._delete(_path(machine, keys))
+        """Write a file. With `rotate`, keep that many checkpoints; with `best`, also the oldest."""
+        if keys.get("begin_again") or machine.inbox == machine.work:
+            self._delete(machine, _path(machine, keys))
         await machine.programs.save(_path(machine, keys), keys)
         if "rotate" in keys and keys.get("how") != "and died":
-            for old in machine.programs.checkpoints()[: -keys["rotate"]]:
+            for old in machine.programs.checkpoints()[1 if keys.get("best") else 0 : -keys["rotate"]]:
                 self._reached["checkpoint rotated"] += 1
-                self._history.rotated |= labels_in(old)
-                self._delete(old)
+                if "size" in keys and not labels_in(old) & labels_in(*self._others(machine)):
+                    self._reached["rotation outran the link"] += 1
+                machine.rotated |= labels_in(old) & machine.programs.labels
+                self._delete(machine, old)
+
+    async def train(self, machine: Machine, keys: Data) -> None:
+        """Save checkpoints from the step `first` on, or else after the highest in the folder."""
+        finished = filter(self._is_finished, machine.programs.checkpoints())
+        last = max(finished, key=lambda path: number(path.name), default=None)
+        if last is None and keys.get("how") == "and died":
+            return  # Only `complete:` could tell what a first checkpoint lacks.
+        if last is not None and "first" in keys:
+            self._reached["run begun again"] += 1
+        elif last is not None and not machine.is_own(last):
+            self._reached["run resumed from a delivery"] += 1
+        first = keys.get("first") or (number(last.name) + 1 if last else 8)
+        for step in range(first, first + keys.get("saves", 1)):
+            due = trio.current_time() + keys.get("every", 0)
+            await self.save(machine, keys | {"kind": "models", "name": SERIES.replace("*", str(step))})
+            await trio.sleep_until(due)
+
+    @_program
+    async def clear(self, machine: Machine, keys: Data) -> None:
+        """Delete every checkpoint. Those that other nodes have must stay there."""
+        for path in machine.programs.checkpoints():
+            self._history.vouch("clear", machine.name, labels_in(path) & labels_in(*self._others(machine)))
+            self._delete(machine, path)
+            await trio.sleep(0.3)
 
     @_program
     async def delete(self, machine: Machine, keys: Data) -> None:
-        self._delete(_path(machine, keys))
+        self._delete(machine, _path(machine, keys))
 
     @_program
     async def rename(self, machine: Machine, keys: Data) -> None:
@@ -124,10 +158,15 @@ class Steps:
 
     @_program
     async def evaluate(self, machine: Machine, keys: Data) -> None:
-        """Add a file to each old checkpoint folder."""
+        """Add a file to each old checkpoint folder, and to each delivered one."""
         for checkpoint in filter(Path.is_dir, machine.programs.checkpoints()[:-1]):
             self._reached["file added to an old checkpoint"] += 1
             machine.programs.evaluate(checkpoint)
+        for checkpoint in filter(Path.is_dir, machine.inbox.glob(f"models/{SERIES}")):
+            if not (checkpoint / RESULT).exists():
+                self._reached["file added to a delivery"] += 1
+                machine.programs.evaluate(checkpoint)
+                self._history.results.add(checkpoint / RESULT)
 
     @_program
     async def copy_run(self, machine: Machine, keys: Data) -> None:
@@ -148,6 +187,7 @@ class Steps:
         for path in list(machine.inbox.rglob(keys["name"])):
             self._reached["delivery taken"] += 1
             machine.taken |= labels_in(path)
+            self._history.results.discard(path / RESULT)
             remove(path)
 
     # --- commands ---------------------------------------------------------------------------------
@@ -234,6 +274,17 @@ class Steps:
         await peer.wait_for(keys["kind"], keys["name"], origin=keys.get("origin"), timeout=_TIMEOUT)
 
     @_command
+    async def wait_all(self, machine: Machine, keys: Data, peer: Peer) -> None:
+        """Wait for all deliveries. Each name that stayed listed must be there, unless it was deleted here."""
+        before = {one.text for one in peer.artifacts("models")}
+        await peer.wait_for_all("models", timeout=_TIMEOUT)
+        self._reached["all was delivered"] += 1
+        for name in (one.name.removesuffix("/") for one in peer.artifacts("models") if one.text in before):
+            is_deleted = machine.taken.intersection(self._history.named(name))
+            if not (is_deleted or labels_in(machine.inbox / "models" / name)):
+                self._history.findings.append(Finding("missing after wait", machine.name, name))
+
+    @_command
     async def change(self, machine: Machine, keys: Data, peer: Peer) -> None:
         machine.settings |= {key: keys[key] for key in ("retention", "keep", "want") if key in keys}
         peer.reload(machine.config())
@@ -279,7 +330,9 @@ class Steps:
         for folder in (machine.data, machine.inbox) if keep_files else (machine.disk,):
             remove(folder)
         machine.exists = False
-        machine.taken.clear()
+        for remembered in (machine.taken, machine.rotated, machine.programs.labels):
+            remembered.clear()
+        self._history.results = {one for one in self._history.results if machine.disk not in one.parents}
         for item in self._history.items.values():
             item.vouchers.discard(("pin", machine.name))
 

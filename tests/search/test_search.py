@@ -72,7 +72,7 @@ def test_every_step_is_drawn() -> None:
 def test_half_of_the_stories_have_only_the_flags_of_the_readme() -> None:
     for peer in (peer for seed in range(0, 40, 2) for peer in draw(seed)["peers"]):
         assert peer.keys() == {"name", "share", "deliver"}
-        assert all(entry.keys() == {"kind"} for entry in peer["share"] + peer["deliver"])
+        assert all(entry.keys() <= {"kind", "folder", "mirror"} for entry in peer["share"] + peer["deliver"])
 
 
 def test_only_a_long_run_must_reach_every_situation() -> None:

@@ -1,0 +1,55 @@
+"""Draw the story of one training run: two trainers take turns in mirrored folders, and a player reads."""
+
+from random import Random
+
+from ringgossip.simulation.explore.drawing import Data
+from tests.search.programs import CHECKPOINT, SERIES, WAYS
+
+
+def _peers(random: Random, has_defaults: bool) -> list[Data]:
+    share: Data = {"kind": "models", "mirror": True}
+    trainer: Data = {"share": [share], "deliver": [{"kind": "models", "folder": "work"}]}
+    player: Data = {"share": [], "deliver": [{"kind": "models"}]}
+    if not has_defaults:
+        share |= {"folders": [SERIES], "complete": CHECKPOINT[-1], "settle_seconds": 1}
+        slow, direction = random.choice(((trainer, "send"), (player, "receive")))
+        slow["bandwidth"] = {f"{direction}_bytes_per_second": 40_000}
+        if random.random() < 0.3:
+            player["bucket"] = {"interval_seconds": 5, "prune": True}
+    return [{"name": "a"} | trainer, {"name": "b"} | trainer, {"name": "c"} | player]
+
+
+def draw_run(seed: int, *, has_defaults: bool) -> Data:
+    random, workload, now = Random(seed), list[Data](), 4.0
+    choice, trainer, spare = random.choice, "a", "b"
+    habits = {"how": choice(WAYS), "rotate": choice((1, 2, 2)), "folder": choice((True, True, False))}
+    habits |= {"best": choice((True, False))} | ({} if has_defaults else {"size": 100_000})
+
+    def step(word: str, by: str, seconds: float, keys: Data | None = None) -> None:
+        nonlocal now
+        workload.append({word: {"at": round(now, 2), "by": by} | (keys or {})})
+        now += seconds
+
+    def train(**keys: object) -> None:
+        saves, every = choice((2, 3, 5)), choice((3, 7))
+        step("train", trainer, 0, habits | {"saves": saves, "every": every} | keys)
+        if random.random() < 0.3:
+            keys = {"at": round(now + random.random() * saves * every, 2), "seconds": choice((1, 8))}
+            step(choice(("crash", "restart")), choice("abc"), 0, keys)
+        step("wait_all", "c", saves * every + choice((0, 8)), {"at": round(now + saves * every, 2)})
+
+    train()
+    for episode in random.sample(("fail over", "fail over", "clear", "begin again", "evaluate", "die"), 3):
+        if episode == "fail over":
+            step(choice(("replace", "crash", "drain")), trainer, 1, {"seconds": choice((8, 20))})
+            trainer, spare = spare, trainer
+            step("wait_all", trainer, choice((1, 8)))
+        elif episode == "die":
+            step("train", trainer, 8, habits | {"saves": 1, "how": "and died"})
+        elif episode == "evaluate":
+            step("evaluate", choice((trainer, "all")), choice((1, 8)))
+        elif episode == "clear":
+            step("clear", trainer, choice((1, 12)))
+        if episode == "begin again" or random.random() < 0.7:
+            train(**{"first": 1} if episode == "begin again" else {})
+    return {"peers": _peers(random, has_defaults), "workload": workload, "faults": []}

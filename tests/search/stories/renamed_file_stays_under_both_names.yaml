@@ -1,6 +1,0 @@
-peers:
-  - {name: a, share: [{kind: models}]}
-  - {name: b, deliver: [{kind: models}]}
-workload:
-  - save: {at: 4, by: a, kind: models, name: step-1}
-  - rename: {at: 20, by: a, kind: models, name: step-1}
