@@ -70,8 +70,8 @@ BUGS = {
         104,
         "nothing_lost: a name expired too early",
         retention_rules,
-        "_source_order",
-        lambda original: lambda record: record.life.modified_ns,
+        "position",
+        lambda original: lambda record: (record.life.modified_ns // 10**6, *original(record)[1:]),
     ),
     "no_epoch_is_signed": Bug(
         5,

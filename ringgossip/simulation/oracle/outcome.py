@@ -4,6 +4,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
+from ringgossip.content.pointers import target_of
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.kinds import KINDS
 from ringgossip.simulation.oracle.folders import Folder
@@ -147,9 +148,16 @@ class Outcome:
         """Return whether a running author has N newer names that are safe, and a rule that expires this."""
         ledger, version, running = self._ledger, self._ledger.version_of[record], self._running()
         staying = [one for one in running if one.name not in self._oracle.leaving]
+        named = {to.name for one in here.known.values() if not here.unlisted(one) and (to := target_of(one))}
+        targets = [one for one in here.known.values() if one.name in named and not here.unlisted(one)]
         for author in running:
             rule = series_of(author.retention, record.key)
-            if rule is None or rule.newest is None:
+            if rule is None or rule.newest is None or record in targets:
+                continue
+            # A cutoff stops at the oldest target.
+            if author.name != record.origin and any(
+                0 < one.life.position <= record.life.position for one in targets
+            ):
                 continue
             if author.name != record.origin and not (rule.authors == "all" and version.series == rule):
                 continue
