@@ -91,7 +91,8 @@ class Oracle:
         """Yield what is wrong, or not right yet, after the last step."""
         yield from self._lost()
         for path in self._history.results:
-            if not path.exists():
+            # If the author adds a file of the same name, the reader's is moved beside the folder.
+            if not (path.exists() or any(path.parents[1].glob(f"*{path.parent.name}.{path.name}*"))):
                 yield Finding("a reader's file is gone", "", path.parent.name, str(path))
         for machine in self.living:
             for check in (self._unlisted, self._undelivered, self._surplus, self._uncollected, self._waste):

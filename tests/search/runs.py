@@ -13,7 +13,7 @@ def _peers(random: Random, has_defaults: bool) -> list[Data]:
     if not has_defaults:
         share |= {"folders": [SERIES], "complete": CHECKPOINT[-1], "settle_seconds": 1}
         slow, direction = random.choice(((trainer, "send"), (player, "receive")))
-        slow["bandwidth"] = {f"{direction}_bytes_per_second": 40_000}
+        slow["bandwidth"] = {f"{direction}_bytes_per_second": 20_000}
         if random.random() < 0.3:
             player["bucket"] = {"interval_seconds": 5, "prune": True}
     return [{"name": "a"} | trainer, {"name": "b"} | trainer, {"name": "c"} | player]

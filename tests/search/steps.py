@@ -113,7 +113,9 @@ class Steps:
         if "rotate" in keys and keys.get("how") != "and died":
             for old in machine.programs.checkpoints()[1 if keys.get("best") else 0 : -keys["rotate"]]:
                 self._reached["checkpoint rotated"] += 1
-                if "size" in keys and not labels_in(old) & labels_in(*self._others(machine)):
+                if "size" in keys and not all(
+                    labels_in(old) & labels_in(one) for one in self._others(machine)
+                ):
                     self._reached["rotation outran the link"] += 1
                 machine.rotated |= labels_in(old) & machine.programs.labels
                 self._delete(machine, old)
