@@ -60,8 +60,8 @@ def test_wait_on_the_author_refers_to_its_own_file(cluster: Cluster, tmp_path: P
     worker.client.publish("games", large_games(tmp_path / "games.db", 50))
     line = [sys.executable, "-m", "ringgossip", "wait", "games", "games.db", "--data", str(worker.data)]
     done = subprocess.run(line, capture_output=True, text=True, check=True, timeout=TIMEOUT)
-    assert done.stdout == ""
-    assert "open your own file" in done.stderr
+    assert done.stdout == f"{tmp_path}/games.db\n"
+    assert "your own file, which may have changed" in done.stderr
     with pytest.raises(TimedOut, match="own games are never delivered"):
         worker.client.wait_for("games", "games.db", delivered=True, timeout=1)
 

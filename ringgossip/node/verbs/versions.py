@@ -80,16 +80,24 @@ class VersionVerbs:
             found = [await wait_for_one(self._engine, folder, *wanted) for folder in folders]
             return self._delivered(found[0], self._warning(arrived))
         record, shared = arrived.record, self._query.shared_copy(arrived.record.key)
-        path, view = self._engine.store.path_of(record), self._query.artifact(record)
-        if version is None or (shared is not None and shared.record == record):
-            return artifact_of(view, None if path is None else str(path)).noted(
-                warning=self._warning(arrived)
-            )
-        if path is None and record != self._query.visible(record.key):
+        file, view = self._engine.store.path_of(record), self._query.artifact(record)
+        path = None if file is None else str(file)
+        artifact, warning = artifact_of(view, path), self._warning(arrived)
+        if version is not None and (shared is None or shared.record != record):
+            artifact = artifact._replace(path=path, via="")
+        if artifact.path is not None:
+            return artifact.noted(warning=warning)
+        is_ours = record.origin == self._engine.name and record == self._query.visible(record.key)
+        if is_ours and (source := self._engine.store.source_of(kind, record.name)):
+            own = f"{name} is stored here as a delta, so this is your own file, which may have changed since"
+            return artifact._replace(path=source).noted(warning=warning or own)
+        if version is not None:
             raise OperationFailed(
                 f"version {version} of {record.key.text} has no file of its own on this node"
             )
-        return artifact_of(view, None)._replace(path=None if path is None else str(path), via="")
+        # The store has just replaced this version by the next.
+        left = max(0.0, deadline - trio.current_time())
+        return await self.wait_for(kind, name, origin=origin, newer_than=record.sequence, timeout=left)
 
     async def wait_for_all(self, kind: str, *, timeout: float = 60.0) -> list[Artifact]:
         """Return all that `deliver:` gets of a kind, once it is there."""
