@@ -93,10 +93,6 @@ class _LinkState:
 class Dialing:
     """The state machine that dials peers and tracks the current link to each."""
 
-    __slots__ = (
-        "_addresses", "_held_until", "_lines", "_links", "_me", "_next", "_rng", "_settings", "_tried",
-    )  # fmt: skip
-
     def __init__(
         self,
         settings: LinkSettings,

@@ -61,10 +61,6 @@ def datagram_size(heard: Heard) -> int | None:
 class Reachability:
     """The state machine that requests dial-backs, and performs them for other members."""
 
-    __slots__ = (
-        "_dialing", "_knocks", "_me", "_membership", "_numbers", "_requests", "_rng", "_tokens", "heard",
-    )  # fmt: skip
-
     def __init__(self, me: PeerId, membership: Membership, dialing: Dialing, rng: Draw) -> None:
         self._me = me
         self._membership = membership

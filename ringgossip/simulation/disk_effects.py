@@ -58,18 +58,6 @@ Change = Finalise | Drop | Evict | Published  # A copy comes or goes, or one of 
 class DiskEffects:
     """Performs the disk effects of one peer's core."""
 
-    __slots__ = (
-        "_before",
-        "_check_shared_copy",
-        "_core",
-        "_give",
-        "_index",
-        "_kernel",
-        "_sync_due",
-        "disk",
-        "signer",
-    )
-
     def __init__(
         self,
         index: int,
@@ -347,8 +335,6 @@ _DELTA_RATIO = 0.02
 
 class Bodies:
     """The incoming and outgoing chunk bodies of one node."""
-
-    __slots__ = ("_accepted", "_core", "_ends", "_granted", "_links", "_store")
 
     def __init__(
         self,

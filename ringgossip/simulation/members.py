@@ -47,10 +47,6 @@ Out = list[Effect | Notice]
 class MembersCore:
     """A peer core that runs only membership and dialing."""
 
-    __slots__ = (
-        "_hello", "counters", "dialing", "membership", "query",
-    )  # fmt: skip
-
     def __init__(
         self,
         *,

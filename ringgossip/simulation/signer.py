@@ -33,8 +33,6 @@ def _keyed(key: bytes, data: bytes, size: int) -> bytes:
 class Authority:
     """Issues one cluster's certificates. Unlike a real authority, it knows every node's secret key."""
 
-    __slots__ = ("_certificates", "_key", "_secrets", "cluster")
-
     def __init__(self, cluster: str, seed: int = 0) -> None:
         self.cluster = cluster
         self._key = hashlib.blake2b(f"authority {cluster} {seed}".encode(), digest_size=32).digest()
@@ -137,8 +135,6 @@ def _signature(secret: bytes, data: bytes) -> bytes:
 
 class FakeSigner:
     """The `Signer` of one simulated peer."""
-
-    __slots__ = ("_authority", "_secret", "certificate", "knows_tokens")
 
     def __init__(self, authority: Authority, certificate: NodeCertificate, secret: bytes) -> None:
         self._authority = authority

@@ -124,23 +124,6 @@ class _Probe:
 class Prober:
     """Runs this node's probes, and indirect probes on behalf of other members."""
 
-    __slots__ = (
-        "_broadcaster",
-        "_deadlines",
-        "_health",
-        "_member_table",
-        "_number",
-        "_period_ends",
-        "_probe",
-        "_relays",
-        "_rng",
-        "_routes",
-        "_settings",
-        "_started",
-        "_urgent",
-        "due",
-    )  # fmt: skip
-
     def __init__(
         self,
         settings: MembershipSettings,

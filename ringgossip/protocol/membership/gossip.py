@@ -117,23 +117,6 @@ class BroadcastQueue(Generic[Item]):
 class Broadcaster:
     """Owns the broadcast queues, and builds pings, acks and gossip messages from them."""
 
-    __slots__ = (
-        "_factor",
-        "_heard_too",
-        "_joined_metas",
-        "_joined_updates",
-        "_limit_of",
-        "_member_table",
-        "_old_pulse",
-        "_pulse",
-        "_root",
-        "_updates",
-        "buddy",
-        "me",
-        "metas",
-        "tag",
-    )  # fmt: skip
-
     def __init__(
         self,
         member_table: MemberTable,
@@ -306,19 +289,6 @@ def _supports_tokens(to: Standing | None) -> bool:
 
 class Gossiper:
     """Runs gossip rounds while broadcasts are queued."""
-
-    __slots__ = (
-        "_broadcaster",
-        "_choose",
-        "_last",
-        "_member_table",
-        "_rng",
-        "_rounds",
-        "_routes",
-        "_settings",
-        "_started",
-        "due",
-    )  # fmt: skip
 
     def __init__(
         self,

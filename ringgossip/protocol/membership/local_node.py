@@ -41,19 +41,6 @@ _CHALLENGE_SECONDS = 1.0
 class LocalNode:
     """This node's own entry in the member table."""
 
-    __slots__ = (
-        "_broadcaster",
-        "_cluster",
-        "_deadlines",
-        "_health",
-        "_member_table",
-        "_next_number",
-        "_outbid",
-        "_rival",
-        "_signer",
-        "dirty",
-    )  # fmt: skip
-
     def __init__(
         self,
         cluster: str,

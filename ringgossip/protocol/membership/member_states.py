@@ -78,30 +78,6 @@ class Origin:
 class MemberStates:
     """Applies updates and metadata about other members to the member table."""
 
-    __slots__ = (
-        "_broadcaster",
-        "_certificates",
-        "_cluster",
-        "_complained_at",
-        "_deadlines",
-        "_extended",
-        "_learned",
-        "_member_table",
-        "_parked",
-        "_read",
-        "_rng",
-        "_routes",
-        "_settings",
-        "_signer",
-        "_superseded",
-        "_suspicions",
-        "back_at",
-        "changed_at",
-        "dirty",
-        "ended",
-        "wall",
-    )  # fmt: skip
-
     def __init__(
         self,
         cluster: str,
@@ -419,8 +395,6 @@ class Expiry:
     Correcting a wrong clock unmutes the members. Their records stay valid throughout. A revoked member is
     marked as left immediately, because every peer can verify the revoking certificate.
     """
-
-    __slots__ = ("_member_table", "_routes", "_states")
 
     def __init__(self, member_table: MemberTable, routes: Routes, states: MemberStates) -> None:
         self._member_table = member_table

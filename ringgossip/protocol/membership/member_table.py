@@ -106,21 +106,6 @@ def _shared_table(metas: tuple[NodeMetadata, ...]) -> tuple[dict[bytes, Standing
 class MemberTable:
     """All known members, including this node, and dead members until their tombstones expire."""
 
-    __slots__ = (
-        "_enrolled",
-        "_lent",
-        "_next",
-        "_ring",
-        "by_key",
-        "digest",
-        "fallen",
-        "live",
-        "me",
-        "most",
-        "muted",
-        "names",
-    )  # fmt: skip
-
     def __init__(self, me: NodeMetadata, most: int) -> None:
         self.me = me.key
         self.most = most

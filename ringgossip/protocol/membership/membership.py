@@ -83,32 +83,6 @@ _LEAVE_FANOUT = 64  # random members notified directly when this node leaves
 class Membership:
     """The membership state machine. Inputs return effects and notices; queries return snapshots."""
 
-    __slots__ = (
-        "_alive",
-        "_broadcaster",
-        "_certificates",
-        "_closed",
-        "_deadlines",
-        "_expiry",
-        "_gossiper",
-        "_health",
-        "_key",
-        "_local_node",
-        "_member_table",
-        "_members",
-        "_members_of",
-        "_prober",
-        "_push_pull",
-        "_reconnecting",
-        "_rng",
-        "_routes",
-        "_seeds",
-        "_settings",
-        "_states",
-        "_table",
-        "me",
-    )  # fmt: skip
-
     def __init__(
         self,
         cluster: str,

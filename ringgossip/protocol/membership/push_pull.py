@@ -149,24 +149,6 @@ def pack_metas(found: Iterable[tuple[Standing, bytes, bytes]], room: int) -> Ite
 class PushPull:
     """Handles received state updates, metadata and member lists."""
 
-    __slots__ = (
-        "_agreed",
-        "_agreed_on",
-        "_asked",
-        "_broadcaster",
-        "_differs_since",
-        "_exchanged_at",
-        "_greeted",
-        "_local_node",
-        "_member_table",
-        "_routes",
-        "_settings",
-        "_started_at",
-        "_states",
-        "_table",
-        "_waiting",
-    )  # fmt: skip
-
     def __init__(
         self,
         settings: MembershipSettings,
@@ -489,17 +471,6 @@ class Reconnecting:
 
     The ping carries the "dead" update, which a member that is still running refutes.
     """
-
-    __slots__ = (
-        "_broadcaster",
-        "_dead",
-        "_deadlines",
-        "_member_table",
-        "_prober",
-        "_rng",
-        "_routes",
-        "_settings",
-    )
 
     def __init__(
         self,

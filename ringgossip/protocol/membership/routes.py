@@ -36,8 +36,6 @@ class _Route:
 class Routes:
     """The routes to all members."""
 
-    __slots__ = ("_heard_at", "_links_alone_since", "_ways", "by_link_alone", "linked")
-
     def __init__(self, by_link_alone: bool = False) -> None:
         self.by_link_alone = by_link_alone
         self.linked: dict[bytes, PeerId] = {}

@@ -27,8 +27,6 @@ _BATCH_INTERVAL = 0.5
 class Seeds:
     """Decides when to dial each seed."""
 
-    __slots__ = ("_due", "_failures", "_own", "_peers", "_rng", "_self", "_settings", "_sources", "_tried")
-
     def __init__(self, own: tuple[Address, ...], settings: MembershipSettings, rng: Draw) -> None:
         """`own` holds the addresses that this node advertises."""
         self._own = own

@@ -26,16 +26,6 @@ MEMBERSHIP, TRANSFERS, ALL = Scope
 class Schedule:
     """Finds the earliest deadline of all state machines, and wakes those that are due."""
 
-    __slots__ = (
-        "_due",
-        "_machines",
-        "_membership",
-        "_other_deadlines",
-        "_others_due",
-        "_tasks",
-        "_transfer_deadlines",
-    )
-
     def __init__(
         self,
         membership: Machine,

@@ -95,8 +95,6 @@ class Carrier(Protocol):
 class Unlimited:
     """The cheapest carrier: models only latency, and congestion control under loss."""
 
-    __slots__ = ("_free_at", "_kernel", "_sent")
-
     def __init__(self, kernel: Kernel) -> None:
         self._kernel = kernel
         self._sent: list[int] = []
@@ -197,8 +195,6 @@ class Pieces:
     This is the hot path of transfer-heavy runs, with up to three events per piece (leaving the uplink,
     reaching the downlink, leaving the downlink), so the code is inlined more than usual.
     """
-
-    __slots__ = ("_down", "_kernel", "_landed", "_sent", "_served", "_up", "_waiting", "piece", "window")
 
     def __init__(self, kernel: Kernel, piece: int = PIECE, window: int = WINDOW) -> None:
         self._kernel = kernel
@@ -390,8 +386,6 @@ class _Flow:
 
 class Fluid:
     """Bodies flow at a local fair-share rate, one per stream at a time. Control traffic never queues."""
-
-    __slots__ = ("_down", "_in", "_kernel", "_out", "_queues", "_sent", "_up")
 
     def __init__(self, kernel: Kernel) -> None:
         self._kernel = kernel

@@ -90,8 +90,6 @@ class Wire:
     limits. The `sized` wire only takes their length, and carries the message itself.
     """
 
-    __slots__ = ("real",)
-
     def __init__(self, real: bool) -> None:
         self.real = real
 
@@ -345,11 +343,6 @@ class Direction:
 
 class Links:
     """All links of a world."""
-
-    __slots__ = (
-        "_next", "_sides", "break_after", "carrier", "dial_timeout", "ends", "kernel", "message_bytes",
-        "network", "senders", "stalled",
-    )  # fmt: skip
 
     def __init__(
         self,

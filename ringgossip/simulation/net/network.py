@@ -304,12 +304,6 @@ class Detour:
 class Network:
     """Peer addresses, network conditions and partitions."""
 
-    __slots__ = (
-        "_delay", "_fair", "_generators", "_held", "_in_burst", "_mappings", "_mean_delay", "_receivers",
-        "_weather", "accepts", "addresses", "bytes_sent", "carrier", "detours", "fate",
-        "kernel", "on_change", "owner_at", "packets_sent", "stream_loss", "udp_blocked", "walls",
-    )  # fmt: skip
-
     def __init__(self, kernel: Kernel, weather: Weather, carrier: Carrier) -> None:
         self.kernel = kernel
         self.weather = weather
