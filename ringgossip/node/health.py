@@ -36,7 +36,7 @@ class Facts:
     seeds: int  # Number of configured seeds other than this node.
     missing: int  # wanted artifacts with no complete local copy
     moving: bool  # chunks are arriving
-    last_completed: float | None
+    last_completed: float | None  # or when nothing was missing, if that is later
     succeeded: int  # How many of the most recent downloads succeeded.
     failed: int
     verified: int
@@ -175,7 +175,7 @@ class Watch:
         self._engine = engine
         self.tally = Tally(trio.current_time, self._stall_cause)
         self._received = 0
-        self._moved_at = engine.started_at
+        self._moved_at = self._complete_at = engine.started_at
 
     def facts(self) -> Facts:
         """Return the current facts, without scanning the catalog."""
@@ -183,6 +183,8 @@ class Watch:
         members = query.recent_members(trio.current_time())
         tally.flows(query.flowing())
         stalled = next(iter(tally.stalled.items()), None)
+        if not (missing := query.missing()):
+            self._complete_at = trio.current_time()
         return Facts(
             node=engine.core.name,
             now=trio.current_time(),
@@ -192,9 +194,9 @@ class Watch:
             members_lost=tuple(member.name for member in members if member.state is MemberState.DEAD),
             seeds=query.seeds(),
             seeds_from_bucket=engine.config.bucket is not None and not engine.config.seeds,
-            missing=query.missing(),
+            missing=missing,
             moving=self._moving(),
-            last_completed=tally.last_completed,
+            last_completed=max(tally.last_completed or self._complete_at, self._complete_at),
             succeeded=sum(tally.outcomes.values()),
             failed=len(tally.outcomes) - sum(tally.outcomes.values()),
             verified=sum(tally.verifications),

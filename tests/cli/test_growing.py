@@ -7,6 +7,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+import trio
 
 import ringgossip
 from ringgossip.cli import last_run, main, members
@@ -14,9 +15,11 @@ from ringgossip.config import load_config
 from ringgossip.errors import PeerGone
 from ringgossip.identity.authority import DAY, create_cluster, enroll
 from ringgossip.identity.tokens import join, make_token
+from ringgossip.node.health import Watch
 from ringgossip.node.joining import Joining
 from ringgossip.node.membership_problems import membership_problems
 from ringgossip.protocol.core import NEVER
+from ringgossip.service.host import open_peer
 
 AUTHORITY = Path("a/authority")
 SEEDS = ("127.0.0.1:1",)
@@ -92,3 +95,10 @@ def test_members_shows_a_drained_node_and_no_default_role() -> None:
     one = {"name": "a", "state": "alive", "role": "selfplay", "addresses": [], "breakers": {}}
     assert members._table([one | {"abilities": ["leaving"]}]).split()[3:6] == ["a", "alive,", "leaving"]
     assert "selfplay" in members._table([one, one | {"role": "training"}])
+
+
+@pytest.mark.trio
+async def test_idle_time_does_not_count_as_waiting_for_an_artifact() -> None:
+    async with open_peer(load_config(None, data="a", flags={"listen": "127.0.0.1:0"})) as peer:
+        idle_until = trio.current_time()
+        assert Watch(peer._engine).facts().last_completed >= idle_until
