@@ -40,8 +40,10 @@ TOKEN_FILE_INTERVAL = 2.0  # seconds between reads of an `@FILE`
 
 NO_CREDENTIALS = Path("/")  # stands for `credentials:` in a draft
 # What a data folder holds of one cluster. The credentials are last: they show that a move is unfinished.
+# Replicas of games stay, because their deliveries are symlinks to them.
 _OF_THE_CLUSTER = (
-    "replicas partial published snapshots sidecars delivered bucket https gossip.keys index.db* credentials"
+    "replicas/models replicas/npz partial published snapshots sidecars delivered bucket https gossip.keys "
+    "index.db* credentials"
 )
 
 
@@ -245,4 +247,4 @@ def _leave_cluster(data: Path, cluster: str) -> None:
         raise OperationFailed(f"a peer runs on {data}: stop it before you move this machine") from None
     except OSError as error:
         raise OperationFailed(f"cannot move {error.filename} to {former}: {error.strerror}") from None
-    log.warning("left %s; its replicas are in %s, until you delete that folder", cluster, former)
+    log.warning("left %s: its index, models and npz are now in %s", cluster, former)

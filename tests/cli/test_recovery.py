@@ -1,0 +1,92 @@
+"""The guide `recovery`: its commands, run in folders that stand for machines."""
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from manual import REPOSITORY
+from waiting import until
+
+from ringgossip.identity.authority import create_cluster, enroll
+from ringgossip.identity.tokens import make_token
+
+GUIDE = (REPOSITORY / "ringgossip/docs/recovery.md").read_text()
+BACK_UP, UNPACK, START, MOVE = "".join(re.findall(r"```bash\n(.*?)```", GUIDE, re.DOTALL)).splitlines()
+
+
+class Machine:
+    def __init__(self, folder: Path) -> None:
+        folder.mkdir()
+        self.folder, self.data, self.model = folder, folder / "data", folder / "checkpoints/model.pth"
+        self.process: subprocess.Popen[bytes] | None = None
+
+    def run(self, line: str) -> None:
+        subprocess.run(["sh", "-c", line.replace("/var/lib/ringgossip", "data")], cwd=self.folder, check=True)
+
+    def start(self, line: str) -> None:
+        log = self.folder / "log"
+        words = [sys.executable, "-m", *line.split(), "--data", "data", "--listen", "127.0.0.1:0"]
+        with log.open("w") as out:
+            process = self.process = subprocess.Popen(words, cwd=self.folder, stdout=out, stderr=out)
+        until(lambda: "ready: " in log.read_text() or process.poll() is not None)
+        assert process.poll() is None, log.read_text()
+
+    def kill(self) -> None:
+        if self.process is not None:
+            self.process.kill()
+            self.process.wait()
+
+
+@pytest.fixture
+def machines(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Machine]]:
+    monkeypatch.setenv("PYTHONPATH", str(REPOSITORY), prepend=os.pathsep)
+    made = [Machine(tmp_path / name) for name in ("first", "player", "second", "third")]
+    yield made
+    for machine in made:
+        machine.kill()
+
+
+def exchange(trainer: Machine, player: Machine) -> None:
+    """Wait until a new checkpoint has reached the player, and its games the trainer."""
+    content = os.urandom(1000)
+    trainer.model.with_suffix(".tmp").write_bytes(content)
+    trainer.model.with_suffix(".tmp").rename(trainer.model)
+    until(lambda: player.model.exists() and player.model.read_bytes() == content)
+    until(lambda: list(trainer.folder.glob("games/*/selfplay.jsonl")))
+
+
+@pytest.mark.slow
+def test_player_follows_a_restored_trainer_and_then_a_new_cluster(machines: list[Machine]) -> None:
+    first, player, second, third = machines
+    # The token's own end passes at once, as in a backup that is older than 30 days.
+    create_cluster(first.data / "authority", "ringrift")
+    enroll(first.data / "authority", "a", first.data / "credentials")
+    token = make_token(first.data / "authority", validity=0.1, seeds=("127.0.0.1:1",))
+    (first.data / "join.token").write_text(token.text())
+    first.start(START)
+    shutil.copy(first.data / "join.token", player.folder)
+    player.start(MOVE.replace("--move", ""))
+    (player.folder / "games/selfplay.jsonl").write_text('{"winner": 1}\n')
+    exchange(first, player)
+    first.run(BACK_UP)
+    first.kill()
+
+    shutil.copy(first.folder / "cluster.tgz", second.folder)
+    second.run(UNPACK)
+    second.start(START)
+    shutil.copy(second.data / "join.token", player.folder)
+    exchange(second, player)
+    second.kill()
+
+    third.start(START)
+    player.kill()
+    shutil.copy(third.data / "join.token", player.folder)
+    player.start(MOVE)
+    [replica] = player.data.glob("former.*/models/a/model.pth")
+    assert replica.read_bytes() == player.model.read_bytes() == second.model.read_bytes()
+    exchange(third, player)
