@@ -10,7 +10,6 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
-from itertools import count
 from typing import Any
 
 import trio
@@ -18,7 +17,7 @@ import trio
 from ringgossip._base.clock import wall_time
 from ringgossip.config import PeerConfig
 from ringgossip.content.record import Record
-from ringgossip.errors import PeerGone, RinggossipError
+from ringgossip.errors import PeerGone
 from ringgossip.events import StorageTrouble
 from ringgossip.identity import Address
 from ringgossip.identity.credentials import Credentials
@@ -37,6 +36,7 @@ from ringgossip.node.disk_effects import DiskEffects
 from ringgossip.node.event_listeners import EventBus
 from ringgossip.node.faults import Faults
 from ringgossip.node.gossip_keys import change_keys, keep_keys, restore_keys
+from ringgossip.node.pending import PendingRequests
 from ringgossip.node.randomness import BufferedRandom
 from ringgossip.node.routing import routes_of
 from ringgossip.node.seed_names import watch_seed_names
@@ -86,7 +86,7 @@ from ringgossip.protocol.core import (
 from ringgossip.protocol.membership.node_metadata import MemberFacts
 from ringgossip.protocol.membership.seeds import CONFIGURED, RESOLVED
 from ringgossip.protocol.peer import PeerCore
-from ringgossip.protocol.requests.answers import DrainReport, Request, SyncReport
+from ringgossip.protocol.requests.answers import Request
 from ringgossip.protocol.settings import ProtocolSettings, rules_of, settings_of
 from ringgossip.storage.store import Store
 from ringgossip.wire.seal import Opener, Sealer
@@ -123,10 +123,7 @@ class Engine:
         self.ports = ports
         self.stop_reason: str | None = None
         self.started_at = trio.current_time()
-        self.answers: dict[int, Callable[[Published | PublishRefused], None]] = {}
-        self.reports: dict[int, Callable[[SyncReport | DrainReport], None]] = {}
-        self._tickets = count(1)
-        self._requests: dict[int, Callable[[object], None]] = {}  # ticket -> what receives the answer
+        self.pending = PendingRequests()
         self._counters: dict[str, int] = {}
         self.faults = Faults()
         self._mailbox = mailbox
@@ -248,8 +245,7 @@ class Engine:
                 self.bucket.close()
                 self.copies.stop.set()
                 self._stopped.set()
-                for answer in list(self._requests.values()):
-                    answer(PeerGone("this peer was closed"))
+                self.pending.close()
             nursery.cancel_scope.cancel()
 
     async def _wake(self) -> None:
@@ -331,24 +327,12 @@ class Engine:
 
     async def request(self, request: Request) -> Any:
         """Return the core's answer to a request, or raise its error."""
-        if self._stopped.is_set():
-            raise PeerGone("this peer was closed")
-        ticket, results, answered = next(self._tickets), list[object](), trio.Event()
-
-        def answer(result: object) -> None:
-            results.append(result)
-            answered.set()
-
-        self._requests[ticket] = answer
-        try:
-            self.perform(self._core.request(ticket, request, trio.current_time()))
-            await answered.wait()
-        finally:
-            del self._requests[ticket]
-            self._core.cancel(ticket, trio.current_time())
-        if isinstance(results[0], RinggossipError):
-            raise results[0]
-        return results[0]
+        with self.pending.expect() as reply:
+            try:
+                self.perform(self._core.request(reply.ticket, request, trio.current_time()))
+                return await reply.wait()
+            finally:
+                self._core.cancel(reply.ticket, trio.current_time())
 
     def _start(self, work: Callable[[Any], Awaitable[None]], effect: Effect) -> None:
         """Perform an effect in a task of its own."""
@@ -390,7 +374,7 @@ class Engine:
         self._mailbox.post(lambda: self.perform([Tell(StorageTrouble(reason))]))
 
     def _table(self) -> dict[type, Callable[[Any], None]]:
-        disk = self._disk
+        disk, answer = self._disk, self.pending.answer
         return {
             Send: self._send,
             SendChunk: lambda effect: self.links.send_chunk(effect),
@@ -413,20 +397,20 @@ class Engine:
             VerifyCopy: disk.verify_copy,
             CheckCopy: lambda effect: self._start(self.copies.check, effect),
             CompareGames: lambda effect: self._start(self.copies.compare, effect),
-            Answered: self._answered,
+            Answered: lambda effect: answer(effect.ticket, effect.result),
             SendPledges: disk.send_pledges,
             SendLocation: disk.send_location,
             CheckLocation: disk.check_location,
             UseBucket: self.bucket.perform,
-            Published: self._answer,
-            PublishRefused: self._answer,
+            Published: lambda effect: answer(effect.ticket, effect),
+            PublishRefused: lambda effect: answer(effect.ticket, effect),
             SyncAnswered: self._synced,
-            DrainAnswered: self._report,
+            DrainAnswered: lambda effect: answer(effect.ticket, effect.report),
             Remember: disk.remember,
             PersistSpent: disk.persist_spent,
             ChangeKeys: self._change_keys,
-            Tell: self._tell,
-            Stop: self._stop,
+            Tell: lambda effect: self.events.tell(effect.event),
+            Stop: lambda effect: self.stop(effect.reason),
         }
 
     def _send(self, effect: Send) -> None:
@@ -449,18 +433,6 @@ class Engine:
             lambda error: self.report_storage_error(f"the new gossip key cannot be saved: {error}"),
         )
 
-    def _tell(self, effect: Tell) -> None:
-        self.events.tell(effect.event)
-
-    def _answer(self, effect: Published | PublishRefused) -> None:
-        answer = self.answers.pop(effect.ticket, None)
-        if answer is not None:
-            answer(effect)
-
-    def _answered(self, effect: Answered) -> None:
-        if (answer := self._requests.get(effect.ticket)) is not None:
-            answer(effect.result)
-
     def _synced(self, effect: SyncAnswered) -> None:
         """Report a sync's result after its pending requests have been written to disk.
 
@@ -468,17 +440,9 @@ class Engine:
         """
 
         def report(_: object) -> None:
-            self._report(effect)
+            self.pending.answer(effect.ticket, effect.report)
 
         self.pools.index.submit(lambda: None, report, report)
-
-    def _report(self, effect: SyncAnswered | DrainAnswered) -> None:
-        report = self.reports.pop(effect.ticket, None)
-        if report is not None:
-            report(effect.report)
-
-    def _stop(self, effect: Stop) -> None:
-        self.stop(effect.reason)
 
     def stop(self, reason: str | None) -> None:
         """Make `run` return. `reason` is the error that stops the peer, or None for a normal stop."""

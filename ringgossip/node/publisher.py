@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from functools import cached_property, partial
-from itertools import chain, count
+from itertools import chain
 from pathlib import Path
 
 import trio
@@ -84,7 +84,6 @@ class Publisher:
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
-        self._tickets = count(1)
         # The queue of publications for each (kind, name). Each sets its event when it finishes.
         self._turns: dict[tuple[str, str], list[trio.Event]] = {}
 
@@ -277,8 +276,7 @@ class Publisher:
 
         with engine.together():
             for place, (question, _) in enumerate(questions):
-                ticket = next(self._tickets)
-                engine.answers[ticket] = partial(on_answer, place)
+                ticket = engine.pending.add(partial(on_answer, place))
                 engine.perform(question(ticket, trio.current_time()))
         if questions:
             with trio.move_on_at(deadline):

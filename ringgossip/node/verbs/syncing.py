@@ -2,7 +2,6 @@
 
 from collections.abc import Iterable, Mapping
 from functools import partial
-from itertools import count
 from pathlib import Path
 from typing import Any
 
@@ -33,11 +32,7 @@ from ringgossip.node.sharing.shares import Shares
 from ringgossip.node.sharing.watcher import flush_all
 from ringgossip.node.verbs.arguments import require_positive
 from ringgossip.protocol.core import Tell
-from ringgossip.protocol.requests.answers import (
-    DrainReport,
-    SyncReport,
-    SyncRequest,
-)
+from ringgossip.protocol.requests.answers import SyncRequest
 from ringgossip.protocol.requests.requests import ORPHANS
 from ringgossip.results import (
     DrainResult,
@@ -45,7 +40,7 @@ from ringgossip.results import (
 )
 from ringgossip.storage.published.publishing import Progress
 
-_ANSWER_POLL = 0.25
+_PROGRESS_SECONDS = 0.25
 
 
 class SyncVerbs:
@@ -54,7 +49,6 @@ class SyncVerbs:
     def __init__(self, engine: Engine, shares: Shares) -> None:
         self._engine = engine
         self._shares = shares
-        self._tickets = count(1)
 
     async def sync(
         self,
@@ -96,7 +90,7 @@ class SyncVerbs:
             reason=reason,
             sync_type="priority" if source_node is not None else "manual",
         )
-        return sync_result(await self._sync(asked, progress), asked)
+        return await self._sync(asked, progress)
 
     async def trigger_priority_sync(
         self,
@@ -121,32 +115,20 @@ class SyncVerbs:
             reason=reason,
         )
 
-    async def _sync(self, asked: SyncRequest, progress: Progress | None) -> SyncReport:
+    async def _sync(self, asked: SyncRequest, progress: Progress | None) -> SyncResult:
         self._engine.require_open()
-        core, ticket = self._engine.core, next(self._tickets)
-        answers: list[SyncReport] = []
-        answered = trio.Event()
-
-        def answer(report: SyncReport | DrainReport) -> None:
-            assert isinstance(report, SyncReport)
-            answers.append(report)
-            answered.set()
-
-        self._engine.reports[ticket] = answer
-        try:
-            self._engine.perform(core.sync(ticket, asked, trio.current_time()))
-            while not answered.is_set():
-                with trio.move_on_after(_ANSWER_POLL):
-                    await answered.wait()
-                so_far = core.query.sync_progress(ticket)
-                if progress is not None and so_far is not None:
-                    progress("sync", so_far.bytes_done, so_far.bytes_total)
-                if not answered.is_set():
-                    self._engine.require_open()
-        finally:
-            self._engine.reports.pop(ticket, None)
-            core.cancel_sync(ticket)
-        return answers[0]
+        core = self._engine.core
+        with self._engine.pending.expect() as reply:
+            try:
+                self._engine.perform(core.sync(reply.ticket, asked, trio.current_time()))
+                while progress is not None and not reply.done.is_set():
+                    with trio.move_on_after(_PROGRESS_SECONDS):
+                        await reply.done.wait()
+                    if (so_far := core.query.sync_progress(reply.ticket)) is not None:
+                        progress("sync", so_far.bytes_done, so_far.bytes_total)
+                return sync_result(await reply.wait(), asked)
+            finally:
+                core.cancel_sync(reply.ticket)
 
     async def drain(self, deadline: float | None = None) -> DrainResult:
         """Publish what is pending in shared folders, and copy what only this node holds to others."""
@@ -162,40 +144,24 @@ class SyncVerbs:
         """Flush the shared folders during a `PeerCore.drain` with these arguments."""
         await self._shares.started.wait()
         self._engine.require_open()
-        core, ticket = self._engine.core, next(self._tickets)
-        answers: list[DrainReport] = []
-        answered = trio.Event()
-
-        def answer(report: SyncReport | DrainReport) -> None:
-            assert isinstance(report, DrainReport)
-            answers.append(report)
-            answered.set()
-
-        drain = partial(core.drain, ticket, is_stop=is_stop, own_only=own_only)
         folders, end = self._shares.folders(), trio.current_time() + seconds
-        self._engine.reports[ticket] = answer
-        try:
+        with self._engine.pending.expect() as reply:
+            drain = partial(self._engine.core.drain, reply.ticket, is_stop=is_stop, own_only=own_only)
             # What is published already moves at once, however long a snapshot takes.
             self._engine.perform(drain(seconds, trio.current_time(), awaits_more=bool(folders)))
             try:
                 unpublished = await flush_all(folders, end)
             finally:
-                if folders and not (answered.is_set() or self._engine.closed):
+                if folders and not (reply.done.is_set() or self._engine.closed):
                     now = trio.current_time()
                     self._engine.perform(drain(max(0.0, end - now), now))
-            while not answered.is_set():
-                with trio.move_on_after(_ANSWER_POLL):
-                    await answered.wait()
-                if not answered.is_set():
-                    self._engine.require_open()
-        finally:
-            self._engine.reports.pop(ticket, None)
+            report = await reply.wait()
         if unpublished:
             remedy = (
                 "unless it was refused, stop the writer first, raise drain_seconds or lower settle_seconds"
             )
             log.warning("the drain ended before %s could be published: %s", names_text(unpublished), remedy)
-        return drain_result(answers[0], unpublished, _unreplicated(self._engine.store.data))
+        return drain_result(report, unpublished, _unreplicated(self._engine.store.data))
 
     async def termination_noticed(self, where: str, deadline: float | None = None) -> None:
         """Handle a termination notice for this machine by draining now. SIGTERM later drains again."""
