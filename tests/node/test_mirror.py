@@ -168,6 +168,17 @@ async def test_rewritten_data_set_has_only_its_new_parts(run: Run) -> None:
         old = new
 
 
+@on_peers("files")
+async def test_old_parts_stay_while_a_new_one_is_written(run: Run) -> None:
+    await run.save("part-1")
+    await run.save("part-2", delete="part-1", rest=0)
+    for size in range(400, 4400, 400):
+        await run.save("part-3", size=size, rest=2)
+    assert run.listed() == {"part-1", "part-2", "part-3"}
+    await trio.sleep(REST)
+    assert run.listed() == {"part-2", "part-3"}
+
+
 @on_peers(share=[{"kind": "models"}])
 async def test_plain_share_keeps_deleted_checkpoints_and_says_so(run: Run) -> None:
     await run.save(*(names := [f"step-{step}" for step in range(12)]))

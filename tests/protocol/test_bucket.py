@@ -12,20 +12,22 @@ from lifecycle_stories import play
 from ringgossip.bucket import layout
 from ringgossip.config.bucket import Bucket
 from ringgossip.config.settings import Keep, RetentionRule
+from ringgossip.content.order import mirror_series
 from ringgossip.content.pointers import Target
-from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.content.record import ArtifactKey, Life, Record
 from ringgossip.events import ArtifactCompleted, ArtifactLost, BucketRecovered, BucketTrouble
 from ringgossip.filters import Filter
 from ringgossip.protocol.bucket.contents import BUCKET
 from ringgossip.protocol.bucket.jobs import Rebase, Uploaded
 from ringgossip.protocol.bucket.pruning import Chain, removable
 from ringgossip.protocol.catalog.choice import Otherwise, Slot
-from ringgossip.protocol.core import UseBucket
+from ringgossip.protocol.core import Draft, UseBucket
 from ringgossip.protocol.replicas.replica_map import entry_of
 from ringgossip.protocol.requests.answers import WaitRequest
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.bucket import BucketJobs, SimulatedBucket
 from ringgossip.simulation.faults.builtin import BucketOutage
+from ringgossip.simulation.kernel import VERB
 from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import EPOCH, World
 from ringgossip.wire.messages import BucketNews
@@ -697,6 +699,29 @@ def test_slow_bucket_always_has_a_checkpoint_and_is_still_pruned(is_author: bool
     assert not bucket.has(records[0])
     world.run(800.0)
     assert list(filter(bucket.has, records)) == records[-1:]
+
+
+def test_older_best_checkpoint_of_a_mirror_replaces_nothing_in_the_bucket() -> None:
+    world = started(spec("a", replace(KEYS, prune=True)), spec("b"))
+    bucket, node, series = bucket_of(world), world.nodes[0], mirror_series("models", "1.pt")
+
+    def save(step: int) -> Record:
+        one, ticket = world.next_content(0, "models", f"{step}.pt", MB), world.new_number()
+        life = Life(modified_ns=step * 10**9, series=series)
+        world.submit(
+            0, Draft(ticket, "models", f"{step}.pt", MB, one.chunk_size, one.root, {}, life=life), one
+        )
+        world.run(30.0)
+        return world.publications[ticket].record
+
+    best, rotated = save(1), save(2)
+    bucket.bytes_per_second = MB / 200
+    newest = save(3)
+    node.give(VERB, 0, node.core.expire, rotated, Life(expired=True, series=series))
+    world.run(100.0)
+    assert not bucket.has(newest) and not any(key.endswith(".withdrawn") for key in bucket.objects)
+    world.run(800.0)
+    assert list(filter(bucket.has, (best, rotated, newest))) == [best, newest]
 
 
 @pytest.mark.parametrize("author", [0, 1])

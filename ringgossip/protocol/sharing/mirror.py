@@ -28,7 +28,7 @@ from ringgossip.content.record import ArtifactKey, Life, Record
 from ringgossip.kinds import KINDS
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.peer import PeerCore
-from ringgossip.protocol.sharing.settling import Settling
+from ringgossip.protocol.sharing.settling import Seen, Settling
 
 _GRACE: Final = 5.0  # seconds in which `rm -r` reaches the successors too, or the file is written again
 _NAMES_PER_SECOND: Final = 1000  # paces the passes over a large folder
@@ -133,10 +133,15 @@ class Mirror:
                 records.append(record)
         return records
 
+    def _is_unfinished(self, seen: Seen) -> bool:
+        """Return whether a file may be incomplete. Those of `files` are published while they grow."""
+        is_recent = seen.last_found < seen.since + self._share.settle_seconds
+        return seen.done != seen.signature or (is_recent and KINDS[self._share.kind].appends)
+
     def _finished(self, settling: Settling, name: str) -> Record | None:
         """Return the listed record, ours or a delivered one, of a file as it is in the folder."""
         seen, kind = settling.seen.get(name), self._share.kind
-        if seen is None or not (seen.done == seen.signature or KINDS[kind].appends):
+        if seen is None or self._is_unfinished(seen):
             return None
         listed = (one for one in self._query.named(kind, name) if not self._query.unlisted(one))
         return next((one for one in listed if Target.of(kind, name, one.root.hex()) == seen.content), None)
@@ -146,21 +151,21 @@ class Mirror:
         series: dict[str, list[Record]] = {}
         for record in deleted:
             series.setdefault(template(checkpoint_of(record.name)), []).append(record)
-        unpublished = dict.fromkeys(series, math.inf)
+        unfinished = dict.fromkeys(series, math.inf)
         for name, seen in settling.seen.items():
             if (key := template(checkpoint_of(name))) not in series or name in self._deleted:
                 continue
             if (finished := self._finished(settling, name)) is not None:
                 series[key].append(finished)
-            elif seen.done is None and not name.endswith("/") and name not in settling.refused:
-                unpublished[key] = min(unpublished[key], seen.since)
+            elif self._is_unfinished(seen) and not name.endswith("/") and name not in settling.refused:
+                unfinished[key] = min(unfinished[key], seen.first_found)
         for key, records in series.items():
-            yield from self._sweep(settling, records, unpublished[key])
+            yield from self._sweep(settling, records, unfinished[key])
 
     def _sweep(
         self, settling: Settling, records: list[Record], unsafe_since: float
     ) -> Iterator[tuple[Record, str]]:
-        """Judge one series, the latest first. `unsafe_since`: when its oldest unpublished file was found."""
+        """Judge one series, the latest first. `unsafe_since`: when its oldest unfinished file was found."""
         present: list[_Step] = []  # Both lists omit the names that have a successor in them.
         safe: list[_Step] = []
         unsent = 0
@@ -179,7 +184,7 @@ class Mirror:
             if not has_present:
                 present.append(step)
             if not (is_safe or record.is_folder):
-                unsafe_since = min(unsafe_since, settling.seen[record.name].since)
+                unsafe_since = min(unsafe_since, settling.seen[record.name].first_found)
 
     def _is_only_here(self, record: Record) -> bool:
         others = any(peer != self._core.me for peer in self._query.confirmed_holders(record))
