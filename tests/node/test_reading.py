@@ -111,8 +111,8 @@ test_mapped_file_is_hashed_again_at_rest_for_a_drain_and_when_closed = on_peers(
 test_mapped_model_is_hashed_again_too = on_peers()(fill_a_mapping)
 
 
-@on_peers("files")
-async def test_edit_that_the_samples_missed_arrives_even_after_a_crash(run: Run) -> None:
+async def edit_between_the_samples(run: Run) -> bytes:
+    run.a.peer._engine.store._publishing.live.changes_from = 1  # as for a large file, which is not copied
     (path := run.folder / "log").write_bytes(Random(0).randbytes(1 << 20))
     await append(path, REST)
     with path.open("r+b") as file:
@@ -120,8 +120,22 @@ async def test_edit_that_the_samples_missed_arrives_even_after_a_crash(run: Run)
         file.write(b"edit")
         await append(path, 1)
         await trio.sleep(5)
+    return path.read_bytes()
+
+
+@on_peers("files")
+async def test_edit_that_the_samples_missed_arrives_even_after_a_crash(run: Run) -> None:
+    edited = await edit_between_the_samples(run)
     await restart(run)
-    assert delivered(run, "log").read_bytes() == path.read_bytes()
+    assert delivered(run, "log").read_bytes() == edited
+
+
+@on_peers("files")
+async def test_offload_trusts_no_samples(run: Run) -> None:
+    edited = await edit_between_the_samples(run)
+    await run.a.peer.offload("files", run.folder / "log", copies=1, force=True)
+    await trio.sleep(5)
+    assert delivered(run, "log").read_bytes() == edited
 
 
 @pytest.mark.parametrize(("evidence", "passes"), [(Evidence.SAMPLES, 8), (Evidence.SNAPSHOT, 0)])

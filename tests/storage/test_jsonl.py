@@ -173,8 +173,7 @@ def test_edit_that_the_sample_misses_is_found_later(author: Author, monkeypatch,
     if found_by == "the next hour":
         author.append(games(1))
         author.publish()
-        with pytest.raises(OperationFailed, match="was edited"):
-            Original(author.path, True).require_content(author.newest)
+        assert read_all(author.store, author.newest) != author.path.read_bytes()
         monkeypatch.setattr(jsonl, "_READ_ALL_NS", 1)
     author.append(games(1))
     os.utime(author.path, ns=(1, 1))

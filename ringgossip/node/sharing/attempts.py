@@ -16,14 +16,7 @@ from ringgossip._base.log import log
 from ringgossip._base.signature import Signature
 from ringgossip.config import ShareFolder
 from ringgossip.content.pointers import KEPT_VERSIONS, Target
-from ringgossip.errors import (
-    OperationFailed,
-    PeerGone,
-    SnapshotPostponed,
-    StoreError,
-    TimedOut,
-    UsageError,
-)
+from ringgossip.errors import OperationFailed, PeerGone, SnapshotPostponed, StoreError, TimedOut, UsageError
 from ringgossip.events import Event, SnapshotDeferred, StorageTrouble
 from ringgossip.kinds import KINDS
 from ringgossip.net.thread_pools import Workers
@@ -73,22 +66,15 @@ class Attempts:
         started = trio.current_time()
         is_batch = all(is_tiny(self.settling, *file) for file in files.items())
         publish = self.publish_tiny if is_batch else self.publish_usual
+        real = await self.workers.call(partial(_resolve, self.scanner.top, files)) if self.deliveries else {}
         files = {
-            name: signature for name, signature in files.items() if not self._skip_superseded(name, signature)
+            name: state
+            for name, state in files.items()
+            if not self._skip_superseded(name, state)
+            if not (real and await self._skip_delivered(name, state, real[name]))
+            if not self.share.after
+            or find_target(name, state, self.settling, self.entries, self.records, started)
         }
-        if self.deliveries and files:
-            real = await self.workers.call(partial(_resolve, self.scanner.top, files))
-            files = {
-                one: signature
-                for one, signature in files.items()
-                if not await self._skip_delivered(one, signature, real[one])
-            }
-        if self.share.after:
-            files = {
-                name: signature
-                for name, signature in files.items()
-                if find_target(name, signature, self.settling, self.entries, self.records, started)
-            }
         for name in files.keys() & self.settling.unfinished.keys():  # It has changed in the queue.
             self.settling.seen[name].busy = False
             del files[name]

@@ -125,8 +125,5 @@ class Shares:
     async def _publish(self, readers: Workers, batch: Sequence[Publication], hold: bool) -> list[Outcome]:
         self._engine.require_open()
         if hold:
-            sources = (one.source for one in batch)
-            self._engine.store.snapshots.held.update(
-                one.absolute() for one in sources if isinstance(one, Path)
-            )
+            self._engine.store.snapshots.held.update(one.source.absolute() for one in batch)
         return await self._publisher.publish(batch, readers, trio.current_time() + _SHARED_TIMEOUT)

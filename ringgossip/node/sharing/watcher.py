@@ -93,7 +93,7 @@ class SharedFolder:
 
     async def run(self) -> None:
         """Scan and publish until cancelled."""
-        ended, first, settling = self._ended(), True, self.settling
+        ended, first, settling, folder = self._ended(), True, self.settling, self.share.folder
         async with trio.open_nursery() as nursery:
             backlog = Backlog(settling, nursery, self.attempts.publish)
             while True:
@@ -101,7 +101,9 @@ class SharedFolder:
                 try:
                     found, skipped = await self._workers.call(partial(self.scanner.scan, settling.seen))
                 except (OSError, RuntimeError) as error:  # a symlink loop raises RuntimeError
-                    self._complain(error)
+                    if not self._complained:
+                        self._emit(StorageTrouble(f"shared folder {folder} cannot be read: {reason(error)}"))
+                    self._complained = True
                     found, skipped = {}, {"": f"the folder cannot be read: {reason(error)}"}
                     self._unreadable = [] if isinstance(error, FileNotFoundError) else [""]
                 else:
@@ -120,7 +122,6 @@ class SharedFolder:
                 if self._names is not None:
                     self._names.scanned(settling, nursery)
                 skipped.update(settling.skipped(MAX_SKIPPED))
-                folder = self.share.folder
                 self._skipped.update(self, {str(folder / name): why for name, why in skipped.items()})
                 left_out = islice({**settling.unfinished, **self.scanner.left_out}.items(), MAX_LISTED)
                 self._skipped.left_out[self] = {str(folder / name): why for name, why in left_out}
@@ -162,11 +163,6 @@ class SharedFolder:
             done = await self._names.first_scan(self.settling, found, now)
             if self._sidecars is not None:
                 self._sidecars.unchanged(done)
-
-    def _complain(self, error: OSError | RuntimeError) -> None:
-        if not self._complained:
-            self._complained = True
-            self._emit(StorageTrouble(f"shared folder {self.share.folder} cannot be read: {reason(error)}"))
 
 
 async def flush_all(folders: Iterable[SharedFolder], deadline: float) -> list[str]:

@@ -12,7 +12,7 @@ from ringgossip.kinds import KINDS
 from ringgossip.node.engine import Engine
 from ringgossip.node.publisher import Publication, Publisher
 from ringgossip.protocol.requests.answers import OffloadRequest
-from ringgossip.protocol.sharing.reading import Evidence
+from ringgossip.protocol.sharing.reading import Reading
 from ringgossip.storage.files.disk import only
 from ringgossip.storage.files.sqlite_files import is_database_file
 from ringgossip.storage.published.originals import Original
@@ -57,6 +57,7 @@ async def offload(
         key.name,
         metadata,
         revive=False,
+        reading=Reading(thorough=True),
         versions=versions,
         lifetime=life.given_lifetime,
         offloaded=not KINDS[kind].has_games,
@@ -66,8 +67,8 @@ async def offload(
     if (listing := await workers.call(partial(store.listing, record))) is not None:
         original.require_covered({entry.path for entry in listing.entries})
     await workers.call(original.require_unused)
-    if record.is_jsonl or (KINDS[kind].appends and prepared.evidence is not Evidence.SNAPSHOT):
-        await workers.call(partial(original.require_content, record))
+    if record.is_jsonl:
+        original.require_content(record)
     request = OffloadRequest(record, prepared.root, copies, force, deadline - trio.current_time())
     holders = await engine.request(request)
     await engine.pools.index.call(lambda: None)  # The core's note of the offload is on disk before this.

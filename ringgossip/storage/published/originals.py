@@ -11,8 +11,6 @@ import stat
 from collections.abc import Collection, Iterator
 from pathlib import Path
 
-from ringgossip.content.chunks import hash_stream
-from ringgossip.content.manifest import root_hash
 from ringgossip.content.record import Record
 from ringgossip.errors import OperationFailed, UsageError
 from ringgossip.storage.files.disk import Signature
@@ -72,19 +70,12 @@ class Original:
                 raise OperationFailed(f"{path} is not part of the published folder: move or delete it first")
 
     def require_content(self, record: Record) -> None:
-        """Raise `OperationFailed` unless a version of a JSON Lines file has all of its bytes."""
+        """Raise `OperationFailed` unless a version of a JSON Lines file reaches its end."""
         if self.size > record.size:
             raise OperationFailed(
                 f"{self.path} ends with an unfinished line of {self.size - record.size} bytes, which is not "
                 "published: complete or remove it, then offload it again"
             )
-        try:
-            with self.path.open("rb", buffering=0) as file:
-                hashes = hash_stream(file, self.size, record.chunk_size)
-        except OSError as error:
-            raise OperationFailed(f"{self.path} cannot be read: {error.strerror}") from None
-        if root_hash(self.size, record.chunk_size, hashes) != record.root:
-            raise OperationFailed(f"{self.path} was edited before its end: `touch` it, then offload it again")
 
     def delete(self) -> None:
         """Delete exactly the files that were checked, after checking them once more."""

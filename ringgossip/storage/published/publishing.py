@@ -497,9 +497,7 @@ class Publishing:
                 return _Read(place, known, known=True)
             unchanged, overwritten = self._unchanged(rules, top, listing, signatures)
             inspection = inspect_folder(rules.name, top, listing, unchanged)
-            files = FolderFiles(top, listing)
-            handle = Handle(files)
-            try:
+            with contextlib.closing(FolderFiles(top, listing)) as files:
                 manifest = Manifest(listing.size, rules.chunk_size, _hash(files, unchanged, progress))
                 if list_folder(top, rules.chunk_size) != (listing, signatures):
                     raise ArtifactRefused(
@@ -510,8 +508,6 @@ class Publishing:
                 self.holdings.index.call(
                     lambda database: tables.put_folder(database, manifest.root, listing.packed, packed)
                 )
-            finally:
-                handle.close()
         except NotADirectoryError:
             raise ArtifactRefused(f"{top} is not a folder, but the name given ends in /") from None
         except OSError as problem:

@@ -75,15 +75,15 @@ class SnapshotTaken:
 
     size: int
     hashes: bytes  # The concatenated 32-byte BLAKE3 hashes of the chunks.
-    games_total: int | None
-    games_completed: int | None
-    count_note: str  # Why games were not counted; empty if they were.
-    check_note: str  # "ok" after quick_check, or a warning for the user
-    journal_mode: str  # Of the source: "wal" or "rollback".
     seconds: float
-    writer_stall: float  # How long the source's writer was blocked from committing.
     source_signature: bytes  # The source's fingerprint just before the snapshot.
     only_changes: bool  # The file is a sparse delta with only the chunks that differ from `base`.
+    games_total: int | None = None
+    games_completed: int | None = None
+    count_note: str = ""  # Why games were not counted; empty if they were.
+    check_note: str = "ok"  # "ok" after quick_check, or a warning for the user
+    journal_mode: str = ""  # Of a database: "wal" or "rollback".
+    writer_stall: float = 0.0  # How long the source's writer was blocked from committing.
     configs: str = ""  # The games' boards and player counts.
     sample: bytes = b""  # A few of its games (`samples.py`).
     begun_again: bool = False  # It does not continue the version that the sample `earlier` is from.

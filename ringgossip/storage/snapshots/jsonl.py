@@ -152,13 +152,7 @@ class GrowingSource:
         return SnapshotTaken(
             size=self.size,
             hashes=hashes,
-            games_total=None,
-            games_completed=None,
-            count_note="",
-            check_note="ok",
-            journal_mode="",
             seconds=time.monotonic() - self._started,
-            writer_stall=0.0,
             source_signature=self._signature.pack(),
             only_changes=bool(base),
             overlay=() if overlay else None,
