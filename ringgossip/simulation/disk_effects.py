@@ -5,6 +5,7 @@ and no result arrives.
 """
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Any
 
 from ringgossip.content.manifest import Manifest
@@ -333,24 +334,20 @@ _Key = tuple[PeerId, int, int]  # Identifies one chunk body: (peer, request numb
 _DELTA_RATIO = 0.02
 
 
+@dataclass(eq=False, repr=False)
 class Bodies:
-    """The incoming and outgoing chunk bodies of one node."""
+    """The incoming and outgoing chunk bodies of one node.
 
-    def __init__(
-        self,
-        store: DiskEffects,
-        links: Links,
-        ends: dict[PeerId, list[End]],
-        core: Callable[[], PeerCore],
-    ) -> None:
-        """`ends` holds the links that the core knows; of several links to one peer, the last is used.
+    `_ends` holds the links that the core knows; of several links to one peer, the last is used. `_core`
+    returns the running core.
+    """
 
-        `core` returns the running core.
-        """
-        self._store = store
-        self._links = links
-        self._ends = ends
-        self._core = core
+    _store: DiskEffects
+    _links: Links
+    _ends: dict[PeerId, list[End]]
+    _core: Callable[[], PeerCore]
+
+    def __post_init__(self) -> None:
         # Incoming chunk bodies that the core has accepted, each with the link that carries it.
         self._accepted: dict[_Key, tuple[AcceptBody, End | None]] = {}
         # Outgoing chunk bodies that are not sent yet, each with its length in bytes and its link.

@@ -1,5 +1,7 @@
 """What holders say about a download: the chunks that they have, manifest pages, and refusals."""
 
+from dataclasses import dataclass
+
 from ringgossip._base.bit_set import full_set
 from ringgossip.content.manifest import changed_page
 from ringgossip.identity import Address, PeerId
@@ -28,26 +30,17 @@ from ringgossip.wire.messages import (
 _WITHHELD = 60.0  # seconds until a peer that excludes us from a kind is asked for it again
 
 
+@dataclass(eq=False, repr=False)
 class Replies:
     """Handles every message from a holder except chunks."""
 
-    def __init__(
-        self,
-        slots: Slots,
-        supply: Supply,
-        lifecycle: Lifecycle,
-        phases: Phases,
-        scheduler: RequestScheduler,
-        search: HolderSearch,
-        rng: Draw,
-    ) -> None:
-        self._slots = slots
-        self._supply = supply
-        self._lifecycle = lifecycle
-        self._phases = phases
-        self._scheduler = scheduler
-        self._search = search
-        self._rng = rng
+    _slots: Slots
+    _supply: Supply
+    _lifecycle: Lifecycle
+    _phases: Phases
+    _scheduler: RequestScheduler
+    _search: HolderSearch
+    _rng: Draw
 
     def receive(self, message: Message, sender: PeerId, source: Address | LinkId, now: float) -> Out:
         """Handle a message from a holder."""

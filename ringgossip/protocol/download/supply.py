@@ -1,6 +1,7 @@
 """Who could serve a version now, peers or the bucket, and why a download gets nothing."""
 
 from collections.abc import Callable, Collection, Iterable, Mapping
+from dataclasses import dataclass
 from typing import Protocol
 
 from ringgossip._base.text import names_text
@@ -35,31 +36,22 @@ class BucketSource(Protocol):
         """Decide soon whether to fetch this artifact."""
 
 
+@dataclass(eq=False, repr=False)
 class Supply:
-    """Answers questions about the sources of a version. It has no state of its own."""
+    """Answers questions about the sources of a version. It has no state of its own.
 
-    def __init__(
-        self,
-        inventory: Inventory,
-        rules: Rules,
-        breakers: Breakers,
-        sources: Mapping[PeerId, Source],
-        bucket: BucketSource | None,
-        holders: Callable[[Record], Iterable[PeerId]],
-        confirmed: Callable[[PeerId, Record], bool],
-        alive: Callable[[PeerId], bool],
-        name_of: Callable[[PeerId], str],
-    ) -> None:
-        """`sources` are the linked peers. `Transfer` describes the callbacks."""
-        self._inventory = inventory
-        self._rules = rules
-        self._breakers = breakers
-        self._sources = sources
-        self._bucket = bucket
-        self.holders = holders
-        self.confirmed = confirmed
-        self.alive = alive
-        self.name_of = name_of
+    `_sources` are the linked peers. `Transfer` describes the callbacks.
+    """
+
+    _inventory: Inventory
+    _rules: Rules
+    _breakers: Breakers
+    _sources: Mapping[PeerId, Source]
+    _bucket: BucketSource | None
+    holders: Callable[[Record], Iterable[PeerId]]
+    confirmed: Callable[[PeerId, Record], bool]
+    alive: Callable[[PeerId], bool]
+    name_of: Callable[[PeerId], str]
 
     def is_linked(self, peer: PeerId) -> bool:
         """Return whether we have a link to the peer."""

@@ -14,6 +14,7 @@ Source: SWIM (Das et al. 2002), sections 3.1, 4.2, 4.3; Lifeguard (Dadgar et al.
 2018), sections IV-A (local health aware probe) and IV-B (local health aware suspicion).
 """
 
+from dataclasses import dataclass
 from math import log, log10
 
 from ringgossip.identity import Address, PeerId
@@ -121,31 +122,24 @@ class _Probe:
         self.direct = True  # whether a failure counts against our local health
 
 
+@dataclass(eq=False, repr=False)
 class Prober:
     """Runs this node's probes, and indirect probes on behalf of other members."""
 
-    def __init__(
-        self,
-        settings: MembershipSettings,
-        member_table: MemberTable,
-        routes: Routes,
-        broadcaster: Broadcaster,
-        health: LocalHealth,
-        deadlines: Deadlines,
-        rng: Draw,
-    ) -> None:
-        self._settings = settings
-        self._member_table = member_table
-        self._routes = routes
-        self._broadcaster = broadcaster
-        self._health = health
-        self._deadlines = deadlines
-        self._rng = rng
+    _settings: MembershipSettings
+    _member_table: MemberTable
+    _routes: Routes
+    _broadcaster: Broadcaster
+    _health: LocalHealth
+    _deadlines: Deadlines
+    _rng: Draw
+
+    def __post_init__(self) -> None:
         self._probe: _Probe | None = None
         self._started = -NEVER
         self._period_ends = NEVER
         self._urgent: list[bytes] = []
-        self._number = rng.getrandbits(31)
+        self._number = self._rng.getrandbits(31)
         self._relays: dict[int, tuple[PeerId, Address | LinkId, int, bytes]] = {}
         self.due = NEVER  # next wakeup
 

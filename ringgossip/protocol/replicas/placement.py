@@ -9,6 +9,7 @@ Repair also counts leaving and recently lost ones, because it deletes nothing.
 """
 
 from collections.abc import Callable, Iterable
+from dataclasses import dataclass
 
 from ringgossip.config.settings import PRIORITIES
 from ringgossip.content.catalog import Catalog
@@ -30,35 +31,28 @@ from ringgossip.protocol.replicas.replica_map import ReplicaMap, entry_of, versi
 from ringgossip.wire.messages import News, Offer
 
 
+@dataclass(eq=False, repr=False)
 class Placement:
-    """This peer's view of all copies, its own and those of other peers."""
+    """This peer's view of all copies, its own and those of other peers.
 
-    def __init__(
-        self,
-        name: str,
-        catalog: Catalog,
-        membership: Membership,
-        dialing: Dialing,
-        unsent: Unsent,
-        rules: Rules,
-        versions: Versions,
-        replica_map: ReplicaMap,
-        rng: Draw,
-        older: Callable[[ArtifactKey], Iterable[Record]],
-    ) -> None:
-        """`older` returns the known records of an artifact's history."""
-        self._older = older
-        self._me = membership.me
-        self._name = name
-        self._catalog = catalog
-        self._membership = membership
-        self._dialing = dialing
-        self._unsent = unsent
-        self._rules = rules
-        self._versions = versions
-        self._replica_map = replica_map
-        self._rng = rng
-        self.bucket = Contents(catalog, KeyHolders(membership, rules))  # counts as one lasting copy
+    `_older` returns the known records of an artifact's history.
+    """
+
+    _name: str
+    _catalog: Catalog
+    _membership: Membership
+    _dialing: Dialing
+    _unsent: Unsent
+    _rules: Rules
+    _versions: Versions
+    _replica_map: ReplicaMap
+    _rng: Draw
+    _older: Callable[[ArtifactKey], Iterable[Record]]
+
+    def __post_init__(self) -> None:
+        self._me = self._membership.me
+        # The bucket counts as one lasting copy.
+        self.bucket = Contents(self._catalog, KeyHolders(self._membership, self._rules))
         self.draining = False  # In a drain, an ephemeral holder is better than none.
         # The versions for which the drain finds too few members -> whether no later version can stand in.
         self.unsecured: dict[Record, bool] = {}

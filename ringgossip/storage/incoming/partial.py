@@ -15,6 +15,7 @@ import os
 import sqlite3
 import stat
 from collections.abc import Callable
+from dataclasses import dataclass
 from pathlib import Path
 from threading import Condition, Lock, Thread
 from typing import Final, NamedTuple
@@ -457,24 +458,21 @@ class Partial:
             self.lender.file.close()
 
 
+@dataclass(eq=False, repr=False)
 class Keeper:
-    """A thread that syncs partial files to keep their final sync short, and runs periodic cleanup."""
+    """A thread that syncs partial files to keep their final sync short, and runs periodic cleanup.
 
-    def __init__(
-        self,
-        partials: Callable[[], list[Partial]],
-        index: Index,
-        tidy: Callable[[], object],
-        settle: Callable[[], None],
-        on_problem: Callable[[str], None],
-    ) -> None:
-        """Start the thread. `tidy` is called every `TIDY_SECONDS` and may raise `StoreError`."""
-        self._partials = partials
-        self._index = index
-        self._tidy = tidy
-        self._settle = settle
+    It starts at once. `_tidy` is called every `TIDY_SECONDS` and may raise `StoreError`.
+    """
+
+    _partials: Callable[[], list[Partial]]
+    _index: Index
+    _tidy: Callable[[], object]
+    _settle: Callable[[], None]
+    _on_problem: Callable[[str], None]
+
+    def __post_init__(self) -> None:
         self._settle_at = math.inf
-        self._on_problem = on_problem
         self._wake = Condition()
         self._closed = False
         self._thread = Thread(target=self._run, name="ringgossip keeper", daemon=True)
