@@ -8,7 +8,6 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-from ringgossip.content.manifest import Manifest
 from ringgossip.identity import PeerId
 from ringgossip.protocol.core import (
     LINK,
@@ -470,7 +469,8 @@ class Bodies:
         if end is None or self._link_to(effect.peer) is not end:
             return []
         manifest = self._store.disk.manifests.get(effect.root)
-        pages = [] if manifest is None else _pages(manifest, effect)
+        found = [] if manifest is None else [manifest.find_page(*place) for place in effect.pages]
+        pages = [page for page in found if page is not None]
         if len(pages) < len(effect.pages):
             refusal = NoChunks(effect.request, effect.root, (), "no such page here")
             return [Send(effect.peer, refusal, LINK)]
@@ -480,13 +480,3 @@ class Bodies:
                 if version.identity(*place) == base:
                     older[base] = version.page(*place)
         return [Send(effect.peer, page, LINK) for page in answers_to(effect, pages, older)]
-
-
-def _pages(manifest: Manifest, effect: SendPages) -> list[bytes]:
-    pages = []
-    for level, index in effect.pages:
-        try:
-            pages.append(manifest.page(level, index))
-        except IndexError:
-            return pages
-    return pages

@@ -20,7 +20,6 @@ from ringgossip.protocol.core import (
     AcceptBody,
     Answered,
     ChangeKeys,
-    CheckLocation,
     CloseLink,
     Dial,
     DiscardBody,
@@ -134,7 +133,7 @@ class Node:
             core=self._running,
             give=self.give,
             before=self._before,
-            check_copy=self._check_shared_copy,
+            check_copy=lambda effect: shared.check_copy(self, effect.record, effect.place),
         )
         self.bodies = Bodies(self.disk_effects, shared.links, self._current, self._running)
 
@@ -441,9 +440,6 @@ class Node:
 
     # --- effects on the network ------------------------------------------------------------------
 
-    def _dial(self, effect: Dial) -> None:
-        self.shared.links.dial(self, effect.address, effect.peer)
-
     def _knock(self, effect: Knock) -> None:
         """Perform a dial-back. It succeeds if the node at the address is reachable and accepts links."""
         network, kernel = self.shared.network, self.kernel
@@ -522,22 +518,15 @@ class Node:
         if self.shared.checks is not None:
             self.shared.checks.before(self, effect)
 
-    def _check_shared_copy(self, effect: CheckLocation) -> str:
-        return self.shared.check_copy(self, effect.record, effect.place)
-
-
-def _nothing(node: Node, effect: DiscardBody) -> None:
-    """Do nothing: the rest of a body that was not accepted is ignored anyway."""
-
 
 PERFORM: dict[type, Callable[[Node, Any], None]] = {
-    Dial: Node._dial,
+    Dial: lambda node, effect: node.shared.links.dial(node, effect.address, effect.peer),
     Knock: Node._knock,
     CloseLink: Node._close_link,
     Send: Node._send,
     SendChunk: lambda node, effect: node.bodies.read(effect),
     AcceptBody: lambda node, effect: node.bodies.accept(effect),
-    DiscardBody: _nothing,
+    DiscardBody: lambda node, effect: None,  # A body that was not accepted is dropped when it ends.
     UseBucket: lambda node, effect: node.bucket_jobs.perform(effect),
     ChangeKeys: Node._change_keys,
     Tell: Node._tell,

@@ -4,7 +4,7 @@ Each random fault has its own generator, keyed by its start time, so that removi
 not change the others.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from random import Random
 
@@ -13,6 +13,21 @@ from ringgossip.simulation.net.links import ends_of
 from ringgossip.simulation.net.network import BurstLoss, Wall
 from ringgossip.simulation.net.network import Detour as Way
 from ringgossip.simulation.world import World
+
+
+def _cut(
+    world: World, what: str, here: Iterable[int], there: Iterable[int], one_way: bool, hold: bool = False
+) -> Callable[[], None]:
+    """Block the packets between two groups, and return the function that heals the cut."""
+    name, sources, targets = world.new_name(what), frozenset(here), frozenset(there)
+    world.network.raise_wall(Wall(name, sources, targets, hold))
+    if not one_way:
+        world.network.raise_wall(Wall(name, targets, sources, hold))
+    return lambda: world.network.drop_wall(name)
+
+
+def _outside(world: World, *group: int) -> frozenset[int]:
+    return frozenset(range(len(world.nodes))).difference(group)
 
 
 def below(generator: Random, bound: int) -> int:
@@ -347,13 +362,8 @@ class Partition(Fault):
     hold: bool = False  # Delay packets until the partition heals, instead of dropping them.
 
     def begin(self, world: World) -> End:
-        name = world.new_name("partition")
-        here = frozenset(self.group)
-        there = frozenset(self.others or [i for i in range(len(world.nodes)) if i not in here])
-        world.network.raise_wall(Wall(name, here, there, self.hold))
-        if not self.one_way:
-            world.network.raise_wall(Wall(name, there, here, self.hold))
-        return lambda: world.network.drop_wall(name)
+        others = self.others or _outside(world, *self.group)
+        return _cut(world, "partition", self.group, others, self.one_way, self.hold)
 
 
 @dataclass(frozen=True, slots=True)
@@ -371,9 +381,7 @@ class Flap(Fault):
 
         def fall() -> None:
             if not over:
-                ending = Partition(0.0, (self.peer,)).begin(world)
-                assert ending is not None
-                heal.append(ending)
+                heal.append(_cut(world, "partition", [self.peer], _outside(world, self.peer), one_way=False))
                 world.kernel.after(self.down, rise)
 
         def rise() -> None:
@@ -463,15 +471,6 @@ class Move(Fault):
         return None
 
 
-def _both_ways(world: World, name: str, here: frozenset[int], there: frozenset[int], hold: bool) -> None:
-    world.network.raise_wall(Wall(name, here, there, hold))
-    world.network.raise_wall(Wall(name, there, here, hold))
-
-
-def _others(world: World, index: int) -> frozenset[int]:
-    return frozenset(i for i in range(len(world.nodes)) if i != index)
-
-
 @dataclass(frozen=True, slots=True)
 class Clog(Fault):
     """Traffic from `one` to `other` is held back, and delivered when the fault ends."""
@@ -481,9 +480,7 @@ class Clog(Fault):
     seconds: float | None = 10.0
 
     def begin(self, world: World) -> End:
-        name = world.new_name("clog")
-        world.network.raise_wall(Wall(name, frozenset((self.one,)), frozenset((self.other,)), hold=True))
-        return lambda: world.network.drop_wall(name)
+        return _cut(world, "clog", [self.one], [self.other], one_way=True, hold=True)
 
 
 @dataclass(frozen=True, slots=True)
@@ -500,18 +497,16 @@ class Swizzle(Fault):
     def begin(self, world: World) -> End:
         generator = world.kernel.generator("swizzle", self.at)
         chosen = list(self.peers) or [i for i in range(len(world.nodes)) if generator.random() < 0.5]
-        clogged: dict[int, str] = {}
+        clogged: dict[int, Callable[[], None]] = {}
         over = False
 
         def clog(index: int) -> None:
             if not over:
-                clogged[index] = name = world.new_name("swizzle")
-                _both_ways(world, name, frozenset((index,)), _others(world, index), hold=True)
+                clogged[index] = _cut(world, "swizzle", [index], _outside(world, index), False, hold=True)
 
         def free(index: int) -> None:
-            name = clogged.pop(index, None)
-            if name is not None:
-                world.network.drop_wall(name)
+            if index in clogged:
+                clogged.pop(index)()
 
         def shuffled() -> list[int]:
             order = list(chosen)
@@ -575,14 +570,8 @@ class Bridge(Fault):
     one_way: bool = False
 
     def begin(self, world: World) -> End:
-        name, count = world.new_name("bridge"), len(world.nodes)
-        half = count // 2
-        left = frozenset(range(half)) - {self.peer}
-        right = frozenset(range(half, count)) - {self.peer}
-        world.network.raise_wall(Wall(name, left, right))
-        if not self.one_way:
-            world.network.raise_wall(Wall(name, right, left))
-        return lambda: world.network.drop_wall(name)
+        left = frozenset(range(len(world.nodes) // 2)) - {self.peer}
+        return _cut(world, "bridge", left, _outside(world, self.peer, *left), self.one_way)
 
 
 @dataclass(frozen=True, slots=True)
@@ -634,7 +623,7 @@ class Detour(Fault):
 
     def begin(self, world: World) -> End:
         here = frozenset(self.group)
-        there = frozenset(self.others or [i for i in range(len(world.nodes)) if i not in here])
+        there = frozenset(self.others or _outside(world, *here))
         way = Way(world.new_name("detour"), here, there, self.delay)
         world.network.open_detour(way)
         return lambda: world.network.close_detour(way)

@@ -10,6 +10,7 @@ The fluid model gives each body a fair-share rate instead. It is a third cheaper
 
 from collections import deque
 from collections.abc import Callable
+from dataclasses import dataclass, field
 from math import fsum
 from typing import Any, Protocol
 
@@ -92,20 +93,11 @@ class Carrier(Protocol):
         ...
 
 
-class Unlimited:
-    """The cheapest carrier: models only latency, and congestion control under loss."""
+class _FreeMessages:
+    """The base of the carriers on which only chunk bodies use bandwidth."""
 
-    def __init__(self, kernel: Kernel) -> None:
-        self._kernel = kernel
-        self._sent: list[int] = []
-        # For each stream with packet loss, the time at which its next chunk body may start.
-        self._free_at: dict[Stream, float] = {}
-
-    def add(self, up: float | None, down: float | None) -> None:
-        self._sent.append(0)
-
-    def sent(self, owner: int) -> float:
-        return self._sent[owner]
+    _kernel: Kernel
+    _sent: list[float]
 
     def datagram(
         self, source: int, target: int, size: int, delay: float, action: Action, a: tuple[Any, ...] = ()
@@ -119,6 +111,25 @@ class Unlimited:
         self._sent[stream.source] += size
         arrival = stream.clear_at(kernel.now)
         kernel.queue(arrival, stream.target, ANY_BOOT, stream.arrive, (item, size, True, True))
+
+    def delivered(self, stream: Stream, size: int) -> None:
+        pass
+
+
+class Unlimited(_FreeMessages):
+    """The cheapest carrier: models only latency, and congestion control under loss."""
+
+    def __init__(self, kernel: Kernel) -> None:
+        self._kernel = kernel
+        self._sent = []
+        # For each stream with packet loss, the time at which its next chunk body may start.
+        self._free_at: dict[Stream, float] = {}
+
+    def add(self, up: float | None, down: float | None) -> None:
+        self._sent.append(0)
+
+    def sent(self, owner: int) -> float:
+        return self._sent[owner]
 
     def body(self, stream: Stream, item: Any, size: int) -> None:
         kernel = self._kernel
@@ -148,9 +159,6 @@ class Unlimited:
         if last:
             kernel.at(kernel.now, stream.source, ANY_BOOT, stream.departed, item)
 
-    def delivered(self, stream: Stream, size: int) -> None:
-        pass
-
     def close(self, stream: Stream) -> None:
         self._free_at.pop(stream, None)
 
@@ -174,19 +182,17 @@ class _Line:
         self.own = (self,)  # The argument tuple for this queue's kernel events, built only once.
 
 
+@dataclass(slots=True)
 class _Waiting:
     """The send queue and window of one stream. The first body may be partly sent."""
 
-    __slots__ = ("bodies", "in_network", "in_turn", "offset", "rate", "ready_at", "window")
-
-    def __init__(self, window: float) -> None:
-        self.window = window
-        self.bodies: deque[tuple[Any, int]] = deque()
-        self.offset = 0
-        self.in_network = 0
-        self.in_turn = False
-        self.rate = INFINITE  # congestion-control rate for the first body
-        self.ready_at = 0.0  # when congestion control lets the next piece go
+    window: float
+    bodies: deque[tuple[Any, int]] = field(default_factory=deque)
+    offset: int = 0
+    in_network: int = 0
+    in_turn: bool = False
+    rate: float = INFINITE  # congestion-control rate for the first body
+    ready_at: float = 0.0  # when congestion control lets the next piece go
 
 
 class Pieces:
@@ -384,7 +390,7 @@ class _Flow:
         self.version = 0
 
 
-class Fluid:
+class Fluid(_FreeMessages):
     """Bodies flow at a local fair-share rate, one per stream at a time. Control traffic never queues."""
 
     def __init__(self, kernel: Kernel) -> None:
@@ -402,18 +408,6 @@ class Fluid:
         self._out.append({})
         self._sent.append(0.0)
         self._in.append({})
-
-    def datagram(
-        self, source: int, target: int, size: int, delay: float, action: Action, a: tuple[Any, ...] = ()
-    ) -> None:
-        kernel = self._kernel
-        self._sent[source] += size
-        kernel.queue(kernel.now + delay, target, ANY_BOOT, action, a)
-
-    def message(self, stream: Stream, item: Any, size: int) -> None:
-        self._sent[stream.source] += size
-        arrival = stream.clear_at(self._kernel.now)
-        self._kernel.queue(arrival, stream.target, ANY_BOOT, stream.arrive, (item, size, True, True))
 
     def body(self, stream: Stream, item: Any, size: int) -> None:
         flow = _Flow(stream, item, size, self._kernel.now)
@@ -489,9 +483,6 @@ class Fluid:
     def sent(self, owner: int) -> float:
         # `sum` of floats differs between Python 3.11 and 3.12; `fsum` does not.
         return fsum([self._sent[owner], *(self._through(flow) for flow in self._out[owner])])
-
-    def delivered(self, stream: Stream, size: int) -> None:
-        pass
 
     def close(self, stream: Stream) -> None:
         queue = self._queues.pop(stream, None)

@@ -11,6 +11,7 @@ A machine that dies sends nothing, so its peers notice only when their data is n
 from collections import deque
 from dataclasses import dataclass
 from enum import Enum
+from itertools import count
 from typing import Any, Protocol
 
 import msgpack
@@ -95,11 +96,7 @@ class Wire:
 
     def datagram(self, message: Message, dialect: Dialect = CURRENT) -> tuple[Any, int]:
         """Return a datagram's payload and its size on the wire, including encryption and headers."""
-        if self.real and dialect is CURRENT:
-            carried: Any = encode(message)
-            size = len(carried)
-        else:
-            carried, size = self._encode(message, dialect)
+        carried, size = self._encode(message, dialect)
         if size > MAX_DATAGRAM_PLAINTEXT:
             name = type(message).__name__
             raise BrokenLimit(f"{name} of {size} bytes: a datagram holds {MAX_DATAGRAM_PLAINTEXT}")
@@ -115,8 +112,7 @@ class Wire:
         # If the software version adds extra fields, the receiver must decode them, even on the `sized` wire.
         if not self.real and not dialect.more_fields:
             return message, len(packed)
-        if dialect is not CURRENT:
-            packed = dialect.spoken(packed)
+        packed = dialect.spoken(packed)
         return packed, len(packed)
 
 
@@ -344,28 +340,20 @@ class Direction:
 class Links:
     """All links of a world."""
 
-    def __init__(
-        self,
-        kernel: Kernel,
-        network: Network,
-        carrier: Carrier,
-        *,
-        break_after: float = 20.0,
-        dial_timeout: float = 5.0,
-    ) -> None:
+    def __init__(self, kernel: Kernel, network: Network, carrier: Carrier) -> None:
         self.kernel = kernel
         self.network = network
         self.carrier = carrier
         # Seconds that a stream may stall before its link breaks, like TCP_USER_TIMEOUT.
-        self.break_after = break_after
-        self.dial_timeout = dial_timeout
+        self.break_after = 20.0
+        self.dial_timeout = 5.0
         self.stalled: dict[Direction, None] = {}
         self.ends: dict[int, dict[int, End]] = {}  # Each peer's open ends, by number.
         self.senders: dict[int, Sender] = {}
         self._sides: dict[int, Side] = {}
-        self._next = 0
+        self._numbers = count(1)
         self.message_bytes = 0  # Total bytes sent on all links, excluding chunk bodies.
-        network.on_change.append(self._routes_changed)
+        network.on_change.append(self.wake_stalled)
 
     def add(self, side: Side, streams: Streams) -> None:
         """Register a peer, whether or not it is running."""
@@ -438,8 +426,8 @@ class Links:
     def _open(self, source: Side, accepting: Side, address: Address, detour: Detour | None) -> None:
         kernel = self.kernel
         here, there = source.index, accepting.index
-        dialler = End(source, kernel.boot(here), self._number(), self, there)
-        acceptor = End(accepting, kernel.boot(there), self._number(), self, here)
+        dialler = End(source, kernel.boot(here), next(self._numbers), self, there)
+        acceptor = End(accepting, kernel.boot(there), next(self._numbers), self, here)
         dialler.other, acceptor.other = acceptor, dialler
         dialler.out.receiver, acceptor.out.receiver = acceptor, dialler
         dialler.out.detour = acceptor.out.detour = detour
@@ -448,10 +436,6 @@ class Links:
         self.carrier.message(dialler.out, _OPEN, 0)
         self.register(dialler)
         source.on_link_opened(dialler, address, True)
-
-    def _number(self) -> int:
-        self._next += 1
-        return self._next
 
     def register(self, end: End) -> None:
         """Mark an end as open."""
@@ -534,16 +518,13 @@ class Links:
             self.break_end(direction.receiver, "timed out")
             direction.closed = True
 
-    def _routes_changed(self) -> None:
+    def wake_stalled(self) -> None:
+        """Retry stalled streams after a route has changed, or after a restart, which resets their senders."""
         """Retry stalled streams at their next retransmission, because a partition may have healed."""
         stalled, self.stalled = self.stalled, {}
         for direction in stalled:
             wait = self.network.stream_delay(direction.source, direction.target)
             self.kernel.after(wait + self.network.weather.retransmit_after, direction.resume)
-
-    def wake_stalled(self) -> None:
-        """Retry stalled streams after a machine has restarted, so that their senders get a reset."""
-        self._routes_changed()
 
 
 def ends_of(links: Links, one: int, other: int) -> list[End]:
