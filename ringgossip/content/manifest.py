@@ -279,23 +279,6 @@ class ManifestBuilder:
             self._wanted[level - 1, index * HASHES_PER_PAGE + offset] = hash_
         return True
 
-    def reuse(self, held: Manifest) -> int:
-        """Copy every wanted page that the older manifest `held` has at any position; return the count.
-
-        Call this again after adding a page above level 0.
-        """
-        places = held.pages_by_hash()
-        taken = 0
-        progress = True
-        while progress:
-            progress = False
-            for (level, index), hash_ in list(self._wanted.items()):
-                place = places.get(hash_)
-                if place is not None and self.add(level, index, held.page(*place)):
-                    taken += 1
-                    progress = True
-        return taken
-
     def build(self) -> Manifest:
         """Return the manifest; raise `ValueError` while pages are missing."""
         if self._missing:

@@ -364,10 +364,6 @@ class OwnNames:
             for group in () if self._claimed.pop((kind, name)) else groups:
                 del group[name]
 
-    def collision(self, kind: str, name: str) -> str | None:
-        """Return another name that conflicts with `name` on some filesystem, or None."""
-        return next(self.rivals(kind, name), None)
-
     def rivals(self, kind: str, name: str) -> Iterator[str]:
         """Yield all conflicting names. One that has ended counts only where case makes the difference."""
         folded = fold_name(name).removesuffix("/")  # a folder conflicts with a file of the same name

@@ -45,7 +45,6 @@ class Breakers:
         self._name_of = name_of
         self._breakers: dict[tuple[PeerId, str], Breaker] = {}
         self._wake_at = NEVER
-        self.opened = 0  # total number of times a breaker opened
 
     # --- queries ----------------------------------------------------------------------------------
 
@@ -108,7 +107,6 @@ class Breakers:
         length = breaker.failed(reason, now, backoff, 1 if at_once else settings.failures, self._rng)
         if length is None:
             return []
-        self.opened += 1
         self._wake_at = min(self._wake_at, breaker.until)
         if breaker.times > 1:
             return []  # Emit an event only when the breaker first opens, not when it reopens.

@@ -836,13 +836,9 @@ class Restored:
     records: tuple[Record, ...]
     certificates: tuple[bytes, ...]
     holdings: tuple[Record, ...]
-    paths: Mapping[tuple[str, str, str, int], str]
     flags: tuple[tuple[ArtifactKey, str, int], ...] = ()
     spent: Spent = Spent()  # bytes already used of the daily and monthly send budgets
-    keys: tuple[bytes, KeyStep] = (
-        b"",
-        KeyStep.END,
-    )  # the last key rotation order, and the step reached
+    keys: tuple[bytes, KeyStep] = (b"", KeyStep.END)  # the last key rotation order, and the step reached
     disk: DiskUse | None = None  # usage at startup; None if unknown
     history: frozenset[Record] = frozenset()  # older `holdings` that are kept only as history
     archive: ArchiveStore | None = None  # the ended records that `records` leaves out

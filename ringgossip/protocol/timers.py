@@ -43,10 +43,6 @@ class Deadlines:
         entry = self._when.get(name)
         return entry[0] if entry is not None else NEVER
 
-    def names(self, group: str) -> list[Name]:
-        """Return the names that are set in one group. O(n)."""
-        return [name for name in self._when if name[0] == group]
-
     def pop_due(self, now: float) -> Name | None:
         """Take out and return the earliest name that is due, or None."""
         while self.heap and self.heap[0][0] <= now:

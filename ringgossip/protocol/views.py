@@ -1,10 +1,10 @@
 """Read-only queries about a peer's state. The results are immutable snapshots."""
 
-from collections.abc import Generator, Mapping
+from collections.abc import Generator
 from dataclasses import dataclass, replace
 from heapq import nsmallest
 
-from ringgossip.content.record import ArtifactKey, Record, Scalar
+from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.sidecars import is_bundle, subject_of
 from ringgossip.identity import PeerId
 from ringgossip.protocol.breakers import BreakerView
@@ -30,11 +30,6 @@ class ArtifactView:
     newer_by: str = ""  # the node that published this name later, if any
     lost: bool = False  # no living member holds any version
     fallback: int = 0  # the older version that is current while no live member holds this one
-
-    @property
-    def metadata(self) -> Mapping[str, Scalar]:
-        """The kind-specific metadata of the content."""
-        return self.record.metadata
 
 
 @dataclass(frozen=True, slots=True)

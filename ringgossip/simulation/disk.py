@@ -44,9 +44,8 @@ class Holding:
     is_predecessor: bool = False
     synced: bool = False  # True once the copy is synced to disk, so that it survives a crash.
     is_source: bool = False  # It was published here, not downloaded.
-    unlinked: bool = (
-        False  # The user replaced or deleted the file, which lasts only while the peer has it open.
-    )
+    # The user replaced or deleted the file, which lasts only while the peer has it open.
+    unlinked: bool = False
 
 
 @dataclass(slots=True)
@@ -85,7 +84,6 @@ class Disk:
     write_error: str | None = None  # Every write fails with this reason while it is set.
     unreadable: bool = False  # Every read fails while this is set.
     false_chunks: float = 0.0  # The fraction of chunks that a Byzantine peer serves with wrong bytes.
-    boots: int = 0
     marker_id: str = ""  # of the bucket that this peer has used
     # Each artifact's spare: an old version that is kept as a delta base.
     previous: dict[ArtifactKey, Manifest] = field(default_factory=dict)
@@ -102,7 +100,6 @@ class Disk:
         fresh = not self.store
         if fresh:
             self.store = generator.getrandbits(64).to_bytes(8, "big")
-        self.boots += 1
         self.reserved.clear()
         for holding in [holding for holding in self.holdings.values() if holding.unlinked]:
             self.lose(holding.record)
@@ -111,14 +108,12 @@ class Disk:
                 self._set_flag(holding.record.key, EVICTED, max(before, holding.record.sequence))
                 self._set_flag(holding.record.key, ASKED, 0)
         held = [self.holdings[version] for version in sorted(self.holdings)]
-        paths = {(*holding.record.key, holding.record.sequence): holding.path for holding in held}
         return Restored(
             self.store,
             fresh,
             tuple(record for record in self.records.values() if record.hash not in self.archived),
             tuple(self.certificates),
             tuple(holding.record for holding in held),
-            paths,
             tuple((key, flag, sequence) for (key, flag), sequence in self.flags.items()),
             self.spent,
             keys=self.keys,
@@ -407,9 +402,7 @@ class Disk:
             self._places[manifest.chunk_hash(index)] = (record.root, index)
 
     def _holding_of(self, root: bytes) -> Holding | None:
-        for holding in self._by_root.get(root, {}).values():
-            return holding
-        return None
+        return next(iter(self._by_root.get(root, {}).values()), None)
 
     def older(self, record: Record) -> Manifest | None:
         """Return the manifest of an artifact's newest complete copy, if its content differs from `record`."""
@@ -427,11 +420,7 @@ class Disk:
     def drop(self, record: Record) -> None:
         """Delete a superseded version; the user's own file stays where it is."""
         self._remove(record)
-        if (
-            self._holding_of(record.root) is not None
-            or record.root in self.partials
-            or self._staged.get(record.root)
-        ):
+        if self.has(record.root) or record.root in self.partials or self._staged.get(record.root):
             return
         manifest = self.manifests.pop(record.root, None)
         if manifest is None:

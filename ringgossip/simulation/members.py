@@ -22,12 +22,11 @@ from ringgossip.protocol.core import (
     LINK,
     NOTICES,
     Draw,
-    Effect,
     LinkId,
     MemberDown,
     MemberUp,
     NeedLink,
-    Notice,
+    Out,
     Send,
     Signer,
     Tell,
@@ -40,8 +39,6 @@ from ringgossip.simulation.node import Node
 from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import World, acquaint
 from ringgossip.wire.messages import PROTOCOL_VERSION, Ack, DialMe, Hello, Message, Ping
-
-Out = list[Effect | Notice]
 
 
 class MembersCore:

@@ -123,6 +123,13 @@ def test_wanted_omits_pages_already_requested() -> None:
     assert [page.index for page in builder.wanted(9, asked={(0, 1)})] == [0, 2]
 
 
+def reuse(builder: ManifestBuilder, older: Manifest) -> int:
+    """Add the wanted pages that `older` has anywhere, as a download does; return how many were accepted."""
+    places = older.pages_by_hash()
+    found = [page for page in builder.wanted(100) if page.hash in places]
+    return sum(builder.add(page.level, page.index, older.page(*places[page.hash])) for page in found)
+
+
 def test_only_pages_that_differ_from_an_older_version_are_fetched() -> None:
     older = make_manifest(5000)
     changed = bytearray(older.hashes)
@@ -130,7 +137,7 @@ def test_only_pages_that_differ_from_an_older_version_are_fetched() -> None:
     newer = Manifest(older.size, CHUNK, bytes(changed))
     builder = ManifestBuilder(newer.root, newer.size, CHUNK)
     builder.add(1, 0, newer.page(1, 0))
-    assert builder.reuse(older) == 4
+    assert reuse(builder, older) == 4
     assert [(page.level, page.index) for page in fetch(builder, newer)] == [(0, 1)]
     assert builder.build() == newer
 
@@ -140,7 +147,7 @@ def test_page_is_reused_at_a_different_index() -> None:
     moved = Manifest(older.size + PAGE_BYTES // HASH_BYTES * CHUNK, CHUNK, bytes(PAGE_BYTES) + older.hashes)
     builder = ManifestBuilder(moved.root, moved.size, CHUNK)
     builder.add(1, 0, moved.page(1, 0))
-    assert builder.reuse(older) == 2
+    assert reuse(builder, older) == 2
 
 
 def test_asking_for_a_page_that_is_not_there_is_an_error() -> None:

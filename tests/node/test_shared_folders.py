@@ -452,8 +452,8 @@ def test_names_collide_case_insensitively(name: str, other: str, collide: bool) 
     names = OwnNames()
     for published in ("unrelated", other):
         names.add("models", published)
-    assert names.collision("models", name) == (other if collide else None)
-    assert names.collision("npz", name) is None
+    assert next(names.rivals("models", name), None) == (other if collide else None)
+    assert next(names.rivals("npz", name), None) is None
 
 
 def test_of_two_names_that_are_published_at_once_one_is_refused() -> None:

@@ -207,9 +207,9 @@ def test_oversized_metadata_is_still_gossiped() -> None:
 def test_local_health_is_clamped() -> None:
     health = LocalHealth(8)
     health.note(-1)
-    assert health.scale(1.0) == 1.0
+    assert health.score == 0
     health.note(20)
-    assert health.scale(0.5) == 4.5
+    assert health.score == 8
     off = LocalHealth(0)
     off.note(3)
-    assert off.scale(1.0) == 1.0
+    assert off.score == 0

@@ -45,7 +45,7 @@ def test_store_keeps_its_id_and_holdings_across_opens() -> None:
     record = filled(disk, content())
     again = disk.open(Random(2))
     assert (again.fresh, again.store, again.holdings) == (False, restored.store, (record,))
-    assert again.paths == {(*record.key, 1): "replicas/models/origin/a.pth"}
+    assert disk.holdings[record.key, 1].path == "replicas/models/origin/a.pth"
 
 
 def test_incomplete_file_does_not_become_visible() -> None:

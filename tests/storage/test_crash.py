@@ -174,7 +174,7 @@ def check(data: Path, log: Path, resumed: list[int]) -> None:
         for record in store.restored.holdings:
             if record.origin == "alice":
                 held[record.name] = record
-                path = Path(store.restored.paths[(*record.key, record.sequence)])
+                path = store.path_of(record)
                 assert there(path) == expected(record.name, record.sequence)
         for (what, name), sequence in promised.items():
             if what == "visible":
@@ -225,7 +225,7 @@ def test_version_renamed_but_not_indexed_is_recovered(tmp_path: Path) -> None:
     next((data / "partial").iterdir()).rename(path)
     with Store.open(data) as store:
         assert store.restored.holdings == (record,)
-        assert store.restored.paths[(*record.key, 5)] == str(path)
+        assert store.path_of(record) == path
 
 
 @pytest.mark.parametrize("keep", [False, True])

@@ -165,7 +165,7 @@ def test_delta_and_base_survive_restarts(opened: Callable[[], Store], source: Pa
         record = publish(store, source, "games", sequence=2)
     for sequence in (3, 4):
         with opened() as store:
-            assert store.restored.holdings == (record,) and not store.restored.paths
+            assert store.restored.holdings == (record,) and store.path_of(record) is None
             assert len(snapshots(store)) == 2
             assert_whole(store, record, tmp_path)
             commit(source, sequence)

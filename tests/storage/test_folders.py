@@ -260,7 +260,7 @@ def test_superseded_folder_is_deleted_at_the_next_start(tmp_path: Path) -> None:
         two.drop(record, superseded=True)
     with Store.open(tmp_path / "two") as two:
         assert two.restored.holdings == (newer,)
-        assert two.restored.paths == {(*newer.key, 2): str(second)}
+        assert (two.restored.holdings, two.path_of(newer)) == ((newer,), second)
         assert sorted(path.name for path in second.parent.iterdir()) == ["ckpt", "ckpt@2"]
         assert tree(second) == tree(folder)
         while not two.scrub_next(10 * MIB).round_done:

@@ -209,7 +209,7 @@ def test_an_unchanged_file_is_not_read_again_not_even_after_a_restart(tmp_path: 
         assert not first.prepare("models", path, "net.bin").read
     with Store.open(tmp_path / "data") as second:
         assert second.restored.holdings == (record,) and not second.restored.fresh
-        assert second.restored.paths[("models", "alice", "net.bin", 1)] == str(path)
+        assert second.path_of(record) == path
         assert not second.prepare("models", path, "net.bin").read
         stat = path.stat()
         path.write_bytes(content(MIB, seed=1))

@@ -83,7 +83,6 @@ class AntiEntropy:
         self._apart: dict[PeerId, float] = {}
         self._agreed: dict[PeerId, float] = {}
         self._walking: _Walking | None = None
-        self._wanted: PeerId | None = None
         self._wanted_until = -NEVER
         self._pause_until = now
         self._next_round = now + settings.interval * rng.random()

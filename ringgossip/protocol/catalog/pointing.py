@@ -48,7 +48,6 @@ class Pointing:
 
     def __init__(self, context: Context, choice: Choice, history: History) -> None:
         self._choice = choice
-        self._catalog = context.catalog
         self._versions = context.versions
         self._history = history
 

@@ -23,7 +23,7 @@ from math import log
 from ringgossip._base.backoff import Backoff
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.protocol import flag_rows
-from ringgossip.protocol.core import NEVER, Draw, Effect, Notice
+from ringgossip.protocol.core import NEVER, Draw, Out
 
 # (rank, known holders, race end time, serial, weight, record); the smallest goes first.
 Entry = tuple[int, int, float, int, float, Record]
@@ -89,13 +89,10 @@ class DownloadQueue:
         else:
             end = now - log(1 - self._rng.random()) / weight
         self._serial += 1
-        self._push((rank, holders, end, self._serial, weight, record))
+        self.put_back((rank, holders, end, self._serial, weight, record))
 
     def put_back(self, entry: Entry) -> None:
-        """Return a taken entry to the queue with its order unchanged."""
-        self._push(entry)
-
-    def _push(self, entry: Entry) -> None:
+        """Queue an entry. One that was taken keeps its order."""
         record = entry[-1]
         entries, heap = self._entries[record.kind], self._heaps[record.kind]
         entries[record.key] = entry
@@ -130,9 +127,6 @@ class DownloadQueue:
         return entries.pop(entry[-1].key)
 
 
-Out = list[Effect | Notice]
-
-
 class RetryBackoff:
     """Versions that failed on the local disk, each waiting for its retry with exponential backoff."""
 
@@ -154,19 +148,6 @@ class RetryBackoff:
         """Return the version of an artifact that awaits a retry."""
         found = self.waiting.get(key)
         return None if found is None else found[1]
-
-    def records(self) -> list[Record]:
-        """Return all versions that await a retry."""
-        return [record for _, record, _ in self.waiting.values()]
-
-    def listed(self) -> list[tuple[float, Record, str]]:
-        """Return (retry time, version, reason for the failure) for each entry."""
-        return list(self.waiting.values())
-
-    def refusal(self, key: ArtifactKey) -> tuple[float, str] | None:
-        """Return an artifact's retry time and the reason for its failure; None if it is not waiting."""
-        found = self.waiting.get(key)
-        return None if found is None else (found[0], found[2])
 
     def tries(self, key: ArtifactKey) -> int:
         """Return how many attempts at an artifact have failed."""

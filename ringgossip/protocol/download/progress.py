@@ -47,7 +47,7 @@ class Progress:
 
     def refused(self) -> list[tuple[float, Record, str]]:
         """Return (retry time, version, reason) for each version that failed on the local disk."""
-        return self._backlog.backoff.listed()
+        return list(self._backlog.backoff.waiting.values())
 
     def queued(self) -> list[Record]:
         """Return the versions that wait for a slot."""
@@ -59,7 +59,7 @@ class Progress:
             yield pull.record, pull.record.size - pull.bytes_done()
         for record in (
             *self._backlog.queue.records(),
-            *self._backlog.backoff.records(),
+            *(record for _, record, _ in self.refused()),
             *self._backlog.quotas.waiting(),
         ):
             yield record, record.size
@@ -92,11 +92,12 @@ class Progress:
             return f"It waits for a source: {parked.refusals or NO_HOLDER}."
         record = self._backlog.queue.get(key)
         if record is None:
-            refusal = self._backlog.backoff.refusal(key)
+            refusal = self._backlog.backoff.waiting.get(key)
             if refusal is None:
                 return ""
-            again = f"it is tried again in {max(0.0, refusal[0] - now):.0f} s"
-            return f"It could not be stored here ({refusal[1]}); {again}."
+            due, _, reason = refusal
+            again = f"it is tried again in {max(0.0, due - now):.0f} s"
+            return f"It could not be stored here ({reason}); {again}."
         if (importer := self._backlog.deferrals.importer_of(key)) is not None:
             return f"It comes from {self._supply.name_of(importer)}, which fetches it for this zone."
         pulls = [pull for pull in self._slots.by_root.values() if not pull.stall_reported]

@@ -36,7 +36,8 @@ class Slots:
         """Give a download a slot."""
         self.by_root[pull.root] = self.by_key[pull.record.key] = pull
         self._ranks[pull.rank] += 1
-        self._tiny += pull.record.size <= TINY_BYTES
+        if pull.record.size <= TINY_BYTES:
+            self._tiny += 1
         self._active[pull.record.kind] = self._active.get(pull.record.kind, 0) + 1
 
     def remove(self, pull: Pull) -> None:
@@ -44,9 +45,11 @@ class Slots:
         del self.by_root[pull.root]
         del self.by_key[pull.record.key]
         self._ranks[pull.rank] -= 1
-        self._tiny -= pull.record.size <= TINY_BYTES
+        if pull.record.size <= TINY_BYTES:
+            self._tiny -= 1
         self._active[pull.record.kind] -= 1
-        self._stalled -= pull.stall_reported and self._stalled > 0
+        if pull.stall_reported and self._stalled:
+            self._stalled -= 1
 
     def set_rank(self, pull: Pull, rank: int) -> None:
         """Change a download's priority."""

@@ -15,7 +15,7 @@ from ringgossip._base.rate_meter import RateMeter
 from ringgossip.content.record import Record
 from ringgossip.identity import PeerId
 from ringgossip.protocol.connections import nearest
-from ringgossip.protocol.core import LINK, NEVER, Draw, Effect, NeedLink, Notice, Send
+from ringgossip.protocol.core import LINK, NEVER, Draw, NeedLink, Out, Send
 from ringgossip.protocol.download.pull import ALL, ASKING, Pull, Referral
 from ringgossip.protocol.lag import Lag
 from ringgossip.protocol.rate_limits import TokenBucket
@@ -198,9 +198,6 @@ class Source:
     def rank(self, now: float) -> tuple[int, int]:
         """Return a sort key, lowest first: strikes, then whether it is slow or suspected to be down."""
         return self.strikes, int(now < self.slow_until or self.suspected)
-
-
-Out = list[Effect | Notice]
 
 
 class HolderSearch:

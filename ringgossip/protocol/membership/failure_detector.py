@@ -22,7 +22,7 @@ from ringgossip.protocol.core import DATAGRAM, LINK, NEVER, Draw, LinkId, NeedLi
 from ringgossip.protocol.lag import Lag
 from ringgossip.protocol.membership.gossip import Broadcaster
 from ringgossip.protocol.membership.member_table import MemberTable, Standing, draw_below
-from ringgossip.protocol.membership.routes import Routes
+from ringgossip.protocol.membership.routes import Routes, answer
 from ringgossip.protocol.settings import MembershipSettings
 from ringgossip.protocol.timers import Deadlines
 from ringgossip.wire.messages import Nack, PingRequest, Vouch
@@ -47,10 +47,6 @@ class LocalHealth:
         """Adjust the score: +1 for a failed probe, missing nack or refutation; -1 for a successful probe."""
         if self.score or change > 0:
             self.score = min(self._worst, max(0, self.score + change))
-
-    def scale(self, seconds: float) -> float:
-        """Return `seconds` scaled by the current health score."""
-        return seconds * (self.score + 1)
 
 
 def suspicion_span(settings: MembershipSettings, members: int, patience: float) -> tuple[float, float]:
@@ -107,19 +103,17 @@ class Suspicion:
         self.started += seconds
 
 
+@dataclass(slots=True)
 class _Probe:
     """A probe in flight."""
 
-    __slots__ = ("asked", "boot", "direct", "key", "nacks", "number", "timeout_at")
-
-    def __init__(self, key: bytes, boot: int, number: int, timeout_at: float) -> None:
-        self.key = key
-        self.boot = boot  # the target's boot number when the probe started
-        self.number = number
-        self.timeout_at = timeout_at  # when to send (or repeat) the indirect probes; `NEVER` once sent
-        self.asked = 0  # number of members asked to probe the target indirectly
-        self.nacks = 0
-        self.direct = True  # whether a failure counts against our local health
+    key: bytes
+    boot: int  # the target's boot number when the probe started
+    number: int
+    timeout_at: float  # when to send (or repeat) the indirect probes; `NEVER` once sent
+    asked: int = 0  # number of members asked to probe the target indirectly
+    nacks: int = 0
+    direct: bool = True  # whether a failure counts against our local health
 
 
 @dataclass(eq=False, repr=False)
@@ -149,11 +143,6 @@ class Prober:
         self.due = self._period_ends = (
             now + settings.probe_interval * settings.probe_stagger * self._rng.random()
         )
-
-    def stop(self) -> None:
-        """Stop probing."""
-        self.due = NEVER
-        self._probe = None
 
     def next_number(self) -> int:
         """Return the next ping sequence number."""
@@ -313,7 +302,7 @@ class Prober:
         standing = self._member_table.by_key.get(request.target)
         muted = request.target in self._member_table.muted
         if standing is None or muted or len(self._relays) >= _MAX_RELAYS:
-            return [_reply(requester, source, Nack(request.number))]
+            return [answer(requester, source, Nack(request.number))]
         number = self.next_number()
         self._relays[number] = (requester, source, request.number, request.target)
         self._deadlines.set(("nack", number), now + self._settings.probe_timeout * self._settings.nack_after)
@@ -332,18 +321,14 @@ class Prober:
         self._deadlines.cancel(("nack", number))
         self._deadlines.cancel(("relay", number))
         requester, source, theirs, _ = relay
-        return [_reply(requester, source, Vouch(theirs, pulse))]
+        return [answer(requester, source, Vouch(theirs, pulse))]
 
     def nack_due(self, number: int, now: float) -> Out:
         """Send the requester a nack, and wait one more probe interval for the target's ack."""
         requester, source, theirs, _ = self._relays[number]
         self._deadlines.set(("relay", number), now + self._settings.probe_interval)
-        return [_reply(requester, source, Nack(theirs))]
+        return [answer(requester, source, Nack(theirs))]
 
     def relay_over(self, number: int) -> None:
         """Drop an indirect probe that got no ack."""
         self._relays.pop(number, None)
-
-
-def _reply(to: PeerId, source: Address | LinkId, message: Nack | Vouch) -> Send:
-    return Send(source, message, DATAGRAM) if isinstance(source, Address) else Send(to, message, LINK)

@@ -80,10 +80,10 @@ class BroadcastQueue(Generic[Item]):
     def known(self, key: bytes, times: int, limit: int) -> None:
         """Add `times` to a broadcast's transmit count, because a peer is spreading it too."""
         before = self.waiting.get(key)
-        if before is None:
-            return
-        entry = self._by_send_count[before].pop(key)
-        after = before + times
+        if before is not None:
+            self._requeue(key, self._by_send_count[before].pop(key), before + times, limit)
+
+    def _requeue(self, key: bytes, entry: tuple[int, Item], after: int, limit: int) -> None:
         if after >= limit:
             del self.waiting[key]
             return
@@ -104,14 +104,7 @@ class BroadcastQueue(Generic[Item]):
                 room -= entry[0]
                 taken.append((times, key, entry))
         for times, key, entry in taken:
-            times += 1
-            if times >= limit:
-                del self.waiting[key]
-                continue
-            if times == len(self._by_send_count):
-                self._by_send_count.append({})
-            self._by_send_count[times][key] = entry
-            self.waiting[key] = times
+            self._requeue(key, entry, times + 1, limit)
         return [entry[1] for _, _, entry in taken]
 
 
@@ -238,12 +231,12 @@ class Broadcaster:
         """Return the update that notifies a member of its state in our view, so that it can refute."""
         return standing.pack(self.tag)
 
-    def updates(self, to: Standing | None, room: int = _PING_ROOM) -> bytes:
+    def updates(self, to: Standing | None) -> bytes:
         """Return packed updates for `to`, starting with any accusation against it."""
         first = b""
         if to is not None and to.state != ALIVE and (self.buddy or to.state != SUSPECT):
             first = self.accuse(to)
-        return first + self._take_updates(to, room - len(first))
+        return first + self._take_updates(to, _PING_ROOM - len(first))
 
     def _take_updates(self, to: Standing | None, room: int) -> bytes:
         taken = b"".join(self._updates.take(room, self._limit)) if self._updates.waiting else b""
@@ -251,23 +244,13 @@ class Broadcaster:
             taken += b"".join(self._joined_updates.take(room - len(taken), self._limit))
         return taken
 
-    def _is_silent(self, to: Standing | None) -> bool:
-        """Return whether there are no updates to piggyback for this member."""
-        return (
-            (to is None or to.state == ALIVE)
-            and not self._updates.waiting
-            and not (self._joined_updates.waiting and _supports_tokens(to))
-        )
-
     def ping(self, number: int, to: Standing) -> Ping:
         """Return a ping for `to`, with piggybacked updates."""
-        updates = b"" if self._is_silent(to) else self.updates(to)
-        return Ping(number, to.meta.key, self._pulse_for(to.meta), updates)
+        return Ping(number, to.meta.key, self._pulse_for(to.meta), self.updates(to))
 
     def ack(self, number: int, to: Standing | None) -> Ack:
         """Return the ack for ping `number`, with piggybacked updates."""
-        updates = b"" if self._is_silent(to) else self.updates(to)
-        return Ack(number, self._pulse_for(None if to is None else to.meta), updates)
+        return Ack(number, self._pulse_for(None if to is None else to.meta), self.updates(to))
 
     def gossip(self, to: Standing | None = None) -> Gossip | None:
         """Return the next gossip message for this member, or None if nothing is queued."""
@@ -308,10 +291,6 @@ class Gossiper:
     def start(self, now: float) -> None:
         """Set the time from which gossip intervals are counted."""
         self._started = now
-
-    def stop(self) -> None:
-        """Stop gossiping."""
-        self.due = NEVER
 
     def expedite(self, now: float) -> None:
         """Schedule a round soon, because a new broadcast was queued."""

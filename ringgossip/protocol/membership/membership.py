@@ -27,12 +27,12 @@ from ringgossip.protocol.core import (
     Choose,
     Draw,
     HeartbeatReceived,
-    LinkId,
     MemberDown,
     MemberReached,
     Out,
     Send,
     Signer,
+    Source,
     Stop,
     Tell,
 )
@@ -52,8 +52,8 @@ from ringgossip.protocol.membership.member_table import (
     standing_of,
 )
 from ringgossip.protocol.membership.node_metadata import MemberFacts, NodeMetadata, make_meta, read_meta
-from ringgossip.protocol.membership.push_pull import PushPull, Reconnecting, answer
-from ringgossip.protocol.membership.routes import Routes
+from ringgossip.protocol.membership.push_pull import PushPull, Reconnecting
+from ringgossip.protocol.membership.routes import Routes, answer
 from ringgossip.protocol.membership.seeds import CONFIGURED, Seeds
 from ringgossip.protocol.settings import GossipSettings, MembershipSettings
 from ringgossip.protocol.timers import Deadlines
@@ -75,7 +75,6 @@ if TYPE_CHECKING:
 
 __all__ = ["Member", "Membership"]
 
-Source = Address | LinkId
 
 _LEAVE_FANOUT = 64  # random members notified directly when this node leaves
 
@@ -145,6 +144,17 @@ class Membership:
         )
         self._expiry = Expiry(self._member_table, self._routes, self._states)
         self._closed = False
+        self._handlers: dict[type[Message], Callable[..., Out]] = {
+            Ping: self._hear_ping,
+            Ack: self._hear_ack,
+            PingRequest: self._prober.help,
+            Vouch: self._hear_vouch,
+            Nack: self._hear_nack,
+            Gossip: self._push_pull.hear_gossip,
+            MembersPage: self._push_pull.hear_page,
+            CardsWanted: self._push_pull.hear_wishes,
+            Cards: self._push_pull.hear_metas,
+        }
 
     # --- queries ----------------------------------------------------------------------------------
 
@@ -396,14 +406,14 @@ class Membership:
 
     def receive(self, message: Message, sender: PeerId, source: Source, now: float) -> Out:
         """Handle a message from a verified sender, ignoring types meant for other state machines."""
-        handler = _HANDLERS.get(type(message))
+        handler = self._handlers.get(type(message))
         if handler is None or self._closed:
             return []
         if now > self._prober.due + self._settings.stalled_after:
             self._states.back_at = now  # after a stall, buffered messages may arrive before `wake` runs
         if sender == self.me:
             return self._finish(self._hear_ourselves(message, source, now), now)
-        out: Out = handler(self, message, sender, source, now)
+        out: Out = handler(message, sender, source, now)
         return self._finish(out, now) if self._states.dirty or self._local_node.dirty else out
 
     def _finish(self, out: Out, now: float) -> Out:
@@ -470,9 +480,6 @@ class Membership:
                 out.append(Tell(DatagramsBlocked(standing.meta.name)))
         return out
 
-    def _hear_ping_request(self, message: PingRequest, sender: PeerId, source: Source, now: float) -> Out:
-        return self._prober.help(message, sender, source, now)
-
     def _hear_vouch(self, message: Vouch, sender: PeerId, source: Source, now: float) -> Out:
         key = self._prober.vouched(message.number)
         standing = self._table.get(key) if key is not None else None
@@ -485,18 +492,6 @@ class Membership:
     def _hear_nack(self, message: Nack, sender: PeerId, source: Source, now: float) -> Out:
         self._prober.hear_nack(message.number)
         return []
-
-    def _hear_gossip(self, message: Gossip, sender: PeerId, source: Source, now: float) -> Out:
-        return self._push_pull.hear_gossip(message, sender, source, now)
-
-    def _hear_page(self, message: MembersPage, sender: PeerId, source: Source, now: float) -> Out:
-        return self._push_pull.hear_page(message, sender, source, now)
-
-    def _hear_metas_wanted(self, message: CardsWanted, sender: PeerId, source: Source, now: float) -> Out:
-        return self._push_pull.hear_wishes(message, sender, source, now)
-
-    def _hear_metas(self, message: Cards, sender: PeerId, source: Source, now: float) -> Out:
-        return self._push_pull.hear_metas(message, sender, source, now)
 
     def _hear_heartbeat(
         self, pulse: bytes, sender: PeerId, source: Source, now: float, out: Out
@@ -603,16 +598,3 @@ class Membership:
         due = gossip if gossip < probe else probe
         deadline = self._deadlines.next() if self._deadlines.heap else NEVER
         return deadline if deadline < due else due
-
-
-_HANDLERS: dict[type[Message], Callable[..., Out]] = {
-    Ping: Membership._hear_ping,
-    Ack: Membership._hear_ack,
-    PingRequest: Membership._hear_ping_request,
-    Vouch: Membership._hear_vouch,
-    Nack: Membership._hear_nack,
-    Gossip: Membership._hear_gossip,
-    MembersPage: Membership._hear_page,
-    CardsWanted: Membership._hear_metas_wanted,
-    Cards: Membership._hear_metas,
-}

@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 
 from ringgossip.errors import PeerMisbehaved
 from ringgossip.identity import Address, PeerId
-from ringgossip.protocol.core import DATAGRAM, LINK, NEVER, Dial, Draw, LinkId, NeedLink, Out, Send
+from ringgossip.protocol.core import DATAGRAM, LINK, NEVER, Dial, Draw, NeedLink, Out, Send, Source
 from ringgossip.protocol.membership.failure_detector import Prober
 from ringgossip.protocol.membership.gossip import Broadcaster
 from ringgossip.protocol.membership.local_node import LocalNode
@@ -34,10 +34,10 @@ from ringgossip.protocol.membership.member_table import (
     read_updates,
 )
 from ringgossip.protocol.membership.node_metadata import EXTENSIONS, NodeMetadata, read_meta
-from ringgossip.protocol.membership.routes import Routes
+from ringgossip.protocol.membership.routes import Routes, answer
 from ringgossip.protocol.settings import MembershipSettings
 from ringgossip.protocol.timers import Deadlines
-from ringgossip.wire.messages import MAX_DATAGRAM_PLAINTEXT, Cards, CardsWanted, Gossip, MembersPage, Message
+from ringgossip.wire.messages import MAX_DATAGRAM_PLAINTEXT, Cards, CardsWanted, Gossip, MembersPage
 
 # --- push-pull --------------------------------------------------------------------------------
 
@@ -49,7 +49,6 @@ DATAGRAM_ROOM = MAX_DATAGRAM_PLAINTEXT - 16
 LINK_ROOM = 60_000
 _MAX_METAS = 100
 
-Source = Address | LinkId
 
 _MAX_ASKED = 512
 _REQUEST_RETRY = 0.3  # seconds before the same metadata is requested again
@@ -447,11 +446,6 @@ class PushPull:
             del self._waiting[key]
             return True
         return False
-
-
-def answer(sender: PeerId, source: Source, message: Message) -> Send:
-    """Return a `Send` that replies over the route the request arrived on."""
-    return Send(source, message, DATAGRAM) if isinstance(source, Address) else Send(sender, message, LINK)
 
 
 # --- reconnecting -----------------------------------------------------------------------------

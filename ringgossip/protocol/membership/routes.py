@@ -5,8 +5,10 @@ answer, whether datagrams to them are blocked, and whether they are reachable on
 not have the shared gossip key, so they neither send nor receive datagrams.
 """
 
+from dataclasses import dataclass
+
 from ringgossip.identity import Address, PeerId
-from ringgossip.protocol.core import DATAGRAM, LINK, NEVER, Send
+from ringgossip.protocol.core import DATAGRAM, LINK, NEVER, Send, Source
 from ringgossip.protocol.membership.member_table import Standing
 from ringgossip.wire.messages import Message
 
@@ -18,19 +20,17 @@ _SILENCE = 3.0
 _RECHECK = 4  # every nth probe of a blocked member also tries a datagram
 
 
+@dataclass(slots=True)
 class _Route:
     """Routing state for a member that does not simply answer at its first address."""
 
-    __slots__ = ("blocked", "indirect", "is_reported", "learned", "missed", "probes", "voucher")
-
-    def __init__(self) -> None:
-        self.learned: Address | None = None  # where the member answered, if not at its first address
-        self.missed = 0  # consecutive probes acked only over the link or indirectly
-        self.blocked = False
-        self.indirect = False  # reachable only through other members
-        self.is_reported = False
-        self.probes = 0
-        self.voucher: bytes | None = None  # the member that last reached it for us, or introduced it
+    learned: Address | None = None  # where the member answered, if not at its first address
+    missed: int = 0  # consecutive probes acked only over the link or indirectly
+    blocked: bool = False
+    indirect: bool = False  # reachable only through other members
+    is_reported: bool = False
+    probes: int = 0
+    voucher: bytes | None = None  # the member that last reached it for us, or introduced it
 
 
 class Routes:
@@ -190,3 +190,8 @@ class Routes:
         if route is None:
             route = self._ways[key] = _Route()
         return route
+
+
+def answer(sender: PeerId, source: Source, message: Message) -> Send:
+    """Return a `Send` that replies over the route the request arrived on."""
+    return Send(source, message, DATAGRAM) if isinstance(source, Address) else Send(sender, message, LINK)

@@ -24,13 +24,13 @@ from ringgossip.protocol.bucket.contents import BUCKET
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, BucketVersionsNeeded, DrainAnswered, Out, Tell
 from ringgossip.protocol.policy.eligibility import Candidate
-from ringgossip.protocol.policy.weights import endangerment
+from ringgossip.protocol.policy.weights import endangerment, quality_of
 from ringgossip.protocol.replicas.earlier import EarlierVersions, is_replicated
 from ringgossip.protocol.replicas.guard import Guard
 from ringgossip.protocol.replicas.handover import Handover
 from ringgossip.protocol.replicas.history import History
 from ringgossip.protocol.replicas.inventory import Reason
-from ringgossip.protocol.replicas.repair import Repair, quality_of
+from ringgossip.protocol.replicas.repair import Repair
 from ringgossip.protocol.replicas.replica_map import entries_of, entry_of, parts_of
 from ringgossip.protocol.replicas.unsent import UnsentVersions
 from ringgossip.protocol.requests.answers import DrainReport, Short

@@ -64,7 +64,6 @@ class Guard:
         self._flags = context.flags
         self._inventory = context.inventory
         self._versions = context.versions
-        self._replica_map = context.replica_map
         self._placement = context.placement
         self._is_pulled = context.serving.is_pulled
         self._caught_up = caught_up

@@ -17,7 +17,7 @@ from ringgossip.kinds import KINDS
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, Out, Tell
-from ringgossip.protocol.policy.weights import endangerment
+from ringgossip.protocol.policy.weights import endangerment, quality_of
 from ringgossip.protocol.requests.answers import Short, config_key
 from ringgossip.strategies import Plan
 
@@ -55,12 +55,6 @@ class _Item:
     tried: dict[PeerId, None] = field(default_factory=dict)
     offered_at: float = -NEVER
     copied_at: float = -NEVER  # when another node last had, or confirmed, any version of the artifact
-
-
-def quality_of(record: Record) -> float | None:
-    """Return the `quality` in a version's metadata, if it is a number."""
-    quality = record.metadata.get("quality")
-    return quality if isinstance(quality, int | float) and not isinstance(quality, bool) else None
 
 
 class Repair:

@@ -113,10 +113,8 @@ class SyncReport:
 
 @dataclass(frozen=True, slots=True)
 class SyncProgress:
-    """Progress of a sync: finished and total rows, and transferred and total bytes."""
+    """Progress of a sync: transferred and total bytes."""
 
-    done: int
-    total: int
     bytes_done: int
     bytes_total: int
 

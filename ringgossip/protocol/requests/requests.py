@@ -511,12 +511,11 @@ class Requests:
         request = self._requests.get(ticket)
         if request is None:
             return None
-        ended = [row for row in request.rows if row.outcome]
-        moved = sum(row.record.size for row in ended if row.outcome == MOVED)
+        moved = sum(row.record.size for row in request.rows if row.outcome == MOVED)
         open_ = [row for row in request.rows if not row.outcome]
         left = sum(row.record.size for row in open_)
         coming = sum(arrived(row.target, row.record) for row in open_)
-        return SyncProgress(len(ended), len(request.rows), moved + coming, moved + left)
+        return SyncProgress(moved + coming, moved + left)
 
 
 # --- signals ----------------------------------------------------------------------------------

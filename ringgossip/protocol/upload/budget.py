@@ -188,8 +188,3 @@ class Forwarding:
         """Charge `length` relayed bytes to the limits."""
         self.today += length
         self._bucket.take(length, now)
-
-    @property
-    def settings(self) -> Forward:
-        """The current limits."""
-        return self._settings

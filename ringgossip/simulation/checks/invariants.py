@@ -78,7 +78,6 @@ class Checks:
         self.liars: dict[str, None] = {}
         # Users delete sources and call `gc`, or databases have games: only the oracle can judge a removal.
         self.removals_are_judged = False
-        self.steps = 0
         self._checks: dict[type, list[Check]] = {}
         self._checks_before: dict[type, list[Check]] = {}
         self.watch_before(Finalise, lambda node, effect: self.before_visible(node, effect.record))
@@ -130,7 +129,6 @@ class Checks:
 
     def after_step(self, node: Node, effects: Iterable[Effect]) -> None:
         """Check the effects of one input."""
-        self.steps += 1
         checks = self._checks
         for effect in effects:
             kind: type = type(effect)

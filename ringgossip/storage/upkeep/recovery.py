@@ -70,11 +70,6 @@ def restore(holdings: Holdings, receiving: Receiving, on_problem: Callable[[str]
         records=ask(tables.records),
         certificates=ask(tables.certificates),
         holdings=tuple(sorted(versions, key=lambda record: (record.key, record.sequence))),
-        paths={
-            (*record.key, record.sequence): str(place.path)
-            for record, place in versions.items()
-            if place.own is None
-        },
         flags=ask(tables.flags),
         spent=ask(tables.spent),
         history=history,
