@@ -77,7 +77,7 @@ def test_every_command_that_is_named_exists() -> None:
 
 
 def test_the_commands_page_names_every_command() -> None:
-    first_table = TEXTS["commands.md"].split("```")[0]
+    first_table = TEXTS["commands.md"].split("\n## ")[0]
     assert re.findall(r"^\| `([a-z][a-z-]*)", first_table, re.MULTILINE) == list(COMMANDS)
 
 

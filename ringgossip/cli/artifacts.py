@@ -320,7 +320,7 @@ def wait_command(
         )
     if artifact.warning:
         note(f"warning: {artifact.warning}")
-    if artifact.path is None and not as_json:
+    if not artifact.path and not as_json:  # from a peer of 0.4.0 or older
         note(f"warning: {name} has no path, because this node stores it as a delta: open your own file")
         return
     emit({"artifact": artifact.as_dict()}, as_json, lambda: str(artifact.path), is_file=True)

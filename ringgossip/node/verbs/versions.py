@@ -87,7 +87,7 @@ class VersionVerbs:
             artifact = artifact._replace(path=path, via="")
         if artifact.path is not None:
             return artifact.noted(warning=warning)
-        is_ours = record.origin == self._engine.name and record == self._query.visible(record.key)
+        is_ours = record.origin == self._engine.core.name and record == self._query.visible(record.key)
         if is_ours and (source := self._engine.store.source_of(kind, record.name)):
             own = f"{name} is stored here as a delta, so this is your own file, which may have changed since"
             return artifact._replace(path=source).noted(warning=warning or own)
