@@ -98,7 +98,7 @@ class Verbs:
         """
 
     @waiting()
-    def wait_for_all(self, kind: str, *, timeout: Seconds = 60.0) -> list[Artifact]:
+    def wait_for_all(self, kind: str, *, timeout: Seconds = 60.0) -> list[LocalArtifact]:
         """Wait until all that `deliver:` gets of a kind is in its folder; return it, the newest last.
 
         What a program took from an inbox, or deleted from a mirrored folder, is left out. Raises `TimedOut`,
