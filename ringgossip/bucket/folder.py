@@ -9,6 +9,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Final
 
+from ringgossip._base.descriptors import open_fd
 from ringgossip._base.durable import sync_file
 from ringgossip.bucket.backend import PAGE, BucketError, Bytes, Listed, Missing, Refused
 
@@ -113,9 +114,6 @@ class FolderBackend:
 
 
 def _sync_folder(folder: Path) -> None:
-    descriptor = os.open(folder, os.O_RDONLY)
-    try:
-        with contextlib.suppress(OSError):  # SMB and some FUSE file systems cannot sync a folder.
-            sync_file(descriptor)
-    finally:
-        os.close(descriptor)
+    # SMB and some FUSE file systems cannot sync a folder.
+    with open_fd(folder, os.O_RDONLY) as descriptor, contextlib.suppress(OSError):
+        sync_file(descriptor)

@@ -12,6 +12,7 @@ from collections.abc import Collection, Iterable
 from pathlib import Path
 from typing import Any, Final
 
+from ringgossip._base.descriptors import open_fd
 from ringgossip._base.durable import SQLITE_FULL_SYNC, sync_file
 from ringgossip.collecting.faults import SKIPPED, is_corruption, printable
 from ringgossip.collecting.games import CHANGED, WAITING
@@ -253,11 +254,8 @@ class Sequences:
 
 def sync(path: Path) -> None:
     """Flush a file or folder to disk."""
-    descriptor = os.open(path, os.O_RDONLY)
-    try:
+    with open_fd(path, os.O_RDONLY) as descriptor:
         sync_file(descriptor)
-    finally:
-        os.close(descriptor)
 
 
 def inodes(path: Path) -> list[int | None]:

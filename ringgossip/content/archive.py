@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Iterator
 from enum import IntEnum
 from typing import Final, NamedTuple, Protocol
 
+from ringgossip._base.bounded import put_newest
 from ringgossip.content.chunks import HASH_BYTES, hash_bytes
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.identity import PEER_ID_BYTES, PeerId
@@ -204,7 +205,5 @@ class Archive:
             self.reads += 1
             record = self._store.record(record_hash)
         if record is not None:
-            self._cache[record_hash] = record
-            if len(self._cache) > _CACHED:
-                del self._cache[next(iter(self._cache))]
+            put_newest(self._cache, record_hash, record, _CACHED)
         return record

@@ -17,6 +17,7 @@ from typing import Any
 
 from ringgossip import events
 from ringgossip._base.backoff import Backoff
+from ringgossip._base.bounded import put_newest
 from ringgossip._base.log import log
 from ringgossip.api.client import Client, Listener
 from ringgossip.content.metadata import config_key_of
@@ -48,7 +49,7 @@ class Translator:
         # The games in each local database, so that `games_synced` counts only new ones.
         self._games: dict[str, int] = {}
         for artifact in peer.artifacts("games", complete=True):
-            _remember(self._games, artifact.text, games_in(artifact))
+            put_newest(self._games, artifact.text, games_in(artifact), _MAX_TRACKED)
 
     def translate(self, event: Any) -> tuple[str, dict[str, Any]] | None:
         """Return what the subscriber gets for this event, or None."""
@@ -75,7 +76,7 @@ class Translator:
         )
         extra = {"artifact": event.artifact, "sequence": event.sequence}
         if isinstance(sync, events.DataSyncStarted):
-            _remember(self._began, event.artifact, now)
+            put_newest(self._began, event.artifact, now, _MAX_TRACKED)
             return sync, extra
         if isinstance(sync, events.DataSyncFailed):
             return replace(
@@ -85,15 +86,8 @@ class Translator:
         extra["path"] = event.path
         if total := games_in(artifact):
             extra["games_synced"] = max(0, total - self._games.get(event.artifact, 0))
-            _remember(self._games, event.artifact, total)
+            put_newest(self._games, event.artifact, total, _MAX_TRACKED)
         return replace(sync, duration=duration, file_count=1, bytes_transferred=event.size), extra
-
-
-def _remember(table: dict[str, Any], key: str, value: object) -> None:
-    table.pop(key, None)
-    table[key] = value
-    if len(table) > _MAX_TRACKED:
-        del table[next(iter(table))]
 
 
 class Subscription:

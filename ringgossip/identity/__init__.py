@@ -19,7 +19,7 @@ PEER_ID_BYTES = 16
 _NODE_NAME = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9._-]{0,62}[A-Za-z0-9])?\Z")
 
 
-def check_node_name(name: str) -> str:
+def check_node_name(name: str, of: str = "node") -> str:
     """Return `name` if it is a valid node name, else raise `UsageError`.
 
     A name has 1 to 64 letters, digits, `.`, `_` or `-`, and starts and ends with a letter or digit, because
@@ -27,7 +27,7 @@ def check_node_name(name: str) -> str:
     """
     if not _NODE_NAME.match(name) or ".." in name:
         raise UsageError(
-            f"{name!r} is not a node name: use 1 to 64 letters, digits, '.', '_' or '-', "
+            f"{name!r} is not a {of} name: use 1 to 64 letters, digits, '.', '_' or '-', "
             "with a letter or digit at both ends and no '..'"
         )
     return name
@@ -38,12 +38,7 @@ def check_cluster_name(name: str) -> str:
 
     The rules are those for node names. The cluster name appears in certificates and in signed data.
     """
-    if not _NODE_NAME.match(name) or ".." in name:
-        raise UsageError(
-            f"{name!r} is not a cluster name: use 1 to 64 letters, digits, '.', '_' or '-', "
-            "with a letter or digit at both ends and no '..'"
-        )
-    return name
+    return check_node_name(name, "cluster")
 
 
 class Address(NamedTuple):

@@ -33,6 +33,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import NameOID
 
+from ringgossip._base.descriptors import open_fd
 from ringgossip.errors import CredentialsError, PeerMisbehaved, UsageError
 from ringgossip.identity import check_cluster_name, check_node_name
 from ringgossip.identity.certificate import (
@@ -368,8 +369,7 @@ def _authority(folder: Path) -> Iterator[_Authority]:
     remedy = f"{folder} must be a folder made by `ringgossip init`"
     damaged = "is damaged: restore it from a backup"
     require_authority(folder)
-    lock = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
+    with open_fd(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC) as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         key = private_key_from_pem(
             read_file(folder / AUTHORITY_KEY, secret=True, remedy=remedy), folder / AUTHORITY_KEY, remedy
@@ -383,8 +383,6 @@ def _authority(folder: Path) -> Iterator[_Authority]:
             raise CredentialsError(f"{folder / AUTHORITY_KEY} does not match its certificate: {remedy}")
         gossip_keys = read_file(folder / GOSSIP_KEYS, secret=True, remedy=remedy)
         yield _Authority(folder, key, certificate, gossip_keys, _read_ledger(folder, key))
-    finally:
-        os.close(lock)
 
 
 def _refuse_foreign(target: Path, folder: Path, authority: AuthorityCertificate, node: str) -> None:

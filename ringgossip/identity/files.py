@@ -18,6 +18,7 @@ from cryptography.hazmat.primitives.serialization import (
     load_pem_private_key,
 )
 
+from ringgossip._base.descriptors import open_fd
 from ringgossip._base.durable import sync_file
 from ringgossip._base.log import log
 from ringgossip.errors import CredentialsError
@@ -52,11 +53,8 @@ def write_atomic(path: Path, content: bytes, mode: int) -> None:
 
 def sync_folder(folder: Path) -> None:
     """Fsync `folder` so that renames in it are durable. Raises `OSError`."""
-    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
+    with open_fd(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC) as descriptor:
         sync_file(descriptor)
-    finally:
-        os.close(descriptor)
 
 
 def not_accessible(path: Path, folder: Path) -> CredentialsError:

@@ -12,6 +12,7 @@ from collections.abc import Callable
 
 import trio
 
+from ringgossip._base.bounded import put_newest
 from ringgossip.net.ports import plain_address
 from ringgossip.net.tcp import limit_mss, tcp_info
 from ringgossip.protocol.upload.stream_count import LOCAL_RTT
@@ -145,10 +146,7 @@ class BlackHoles:
         """Record a black hole on the path to this IP address. Either side may dial again."""
         if not host:
             return
-        self._until.pop(host, None)
-        self._until[host] = now + _REMEMBERED
-        if len(self._until) > _MAX_HOSTS:
-            del self._until[next(iter(self._until))]
+        put_newest(self._until, host, now + _REMEMBERED, _MAX_HOSTS)
         self._accepting_until = now + _ACCEPTING
         for listener in self.listeners:
             limit_mss(listener, SMALL_MSS)

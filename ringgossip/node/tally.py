@@ -6,8 +6,8 @@ Everything is answered from memory, so monitoring a fully loaded peer never wait
 from collections import Counter, deque
 from collections.abc import Callable, Container, Iterable
 from dataclasses import dataclass, field
-from typing import TypeVar
 
+from ringgossip._base.bounded import put_newest
 from ringgossip.events import (
     ArtifactAnnounced,
     ArtifactCompleted,
@@ -28,8 +28,6 @@ from ringgossip.events import (
 )
 from ringgossip.protocol.explaining import Stall
 from ringgossip.protocol.replicas.survivors import FORGET_EPHEMERAL
-
-_T = TypeVar("_T")
 
 RECEIVED = "receive"
 SENT = "send"
@@ -101,9 +99,9 @@ class Tally:
         self.events[type(event).__name__] += 1
         match event:
             case ArtifactAnnounced():
-                _keep(self._sizes, event.artifact, event.size)
+                put_newest(self._sizes, event.artifact, event.size, _MAX_TRANSFERS)
             case TransferStarted():
-                _keep(self._began, event.artifact, now)
+                put_newest(self._began, event.artifact, now, _MAX_TRANSFERS)
             case ArtifactWithdrawn() | ArtifactExpired() | ArtifactLost() | VersionLost():
                 self._began.pop(event.artifact, None)
                 self.stalled.pop(event.artifact, None)
@@ -117,7 +115,7 @@ class Tally:
                 self.stalled.pop(event.artifact, None)
             case TransferStalled():
                 self._failed(event.artifact, counts=self._stall_cause(event.artifact) is Stall.FAILURE)
-                _keep(self.stalled, event.artifact, Noted(event.reason, now))
+                put_newest(self.stalled, event.artifact, Noted(event.reason, now), _MAX_TRANSFERS)
             case CopyConfirmed():
                 self._count(self.operations, (_kind(event.artifact), event.holder, SENT), 1)
                 size = self._sizes.get(event.artifact, 0)
@@ -130,7 +128,7 @@ class Tally:
             case StorageTrouble():
                 self.storage = Noted(event.reason, now)
             case StrangerRefused(addresses=1):
-                _keep(self.strangers, event.address, Noted(event.reason, now))
+                put_newest(self.strangers, event.address, Noted(event.reason, now), _MAX_TRANSFERS)
             case GossipKeysRefused():
                 self.keys = Noted(event.name, now)
             case SnapshotDeferred():
@@ -170,7 +168,7 @@ class Tally:
 
     def _completed(self, event: ArtifactCompleted, now: float) -> None:
         kind, origin = _kind(event.artifact), _origin(event.artifact)
-        _keep(self.outcomes, event.artifact, True, _RECENT)
+        put_newest(self.outcomes, event.artifact, True, _RECENT)
         self.verifications.append(True)
         self.last_completed = now
         # A completed download shows that the disk works again.
@@ -185,21 +183,13 @@ class Tally:
     def _failed(self, artifact: str, counts: bool = True) -> None:
         if counts:
             # Repeated failures of one artifact count as one for the health check.
-            _keep(self.outcomes, artifact, False, _RECENT)
+            put_newest(self.outcomes, artifact, False, _RECENT)
         self._count(self.failures, (_kind(artifact), _origin(artifact), RECEIVED), 1)
 
     def _count(self, counter: Counter[Labels], labels: Labels, amount: int) -> None:
         if labels in counter or len(counter) < _MAX_LABELS:
             counter[labels] += amount
             self._counted_at[labels[1]] = self._clock()
-
-
-def _keep(table: dict[str, _T], key: str, value: _T, limit: int = _MAX_TRANSFERS) -> None:
-    """Store `value` as the newest entry, and evict the oldest if the table exceeds `limit` entries."""
-    table.pop(key, None)
-    table[key] = value
-    if len(table) > limit:
-        del table[next(iter(table))]
 
 
 def _kind(artifact: str) -> str:

@@ -1,5 +1,6 @@
 """Throttle and summarise repeated events, so that no peer can flood the log or grow a table without bound."""
 
+from ringgossip._base.bounded import put_newest
 from ringgossip.events import Event, StrangerRefused
 from ringgossip.identity import PeerId
 from ringgossip.protocol.core import NEVER, Effect, LimitHit, Notice, Tell
@@ -51,9 +52,7 @@ class LimitsHit:
         """Record that a member hit a limit."""
         key = (hit.member, hit.limit)
         times, _ = self._hits.pop(key, (0, now))
-        if len(self._hits) >= _MAX_SUBJECTS:
-            del self._hits[next(iter(self._hits))]
-        self._hits[key] = (times + 1, now)
+        put_newest(self._hits, key, (times + 1, now), _MAX_SUBJECTS)
 
     def latest(self) -> list[tuple[PeerId | str, str, int, float]]:
         """Return (member or token, limit, count, last time) tuples, most recent first."""

@@ -8,6 +8,7 @@ limits how often it does so.
 
 from dataclasses import dataclass, field
 
+from ringgossip._base.bounded import put_newest
 from ringgossip.content.chunks import hash_tagged
 from ringgossip.errors import PeerMisbehaved, UsageError
 from ringgossip.identity import Address, PeerId
@@ -133,9 +134,7 @@ class Reachability:
         recent = [at for at in self._knocks.pop(sender, []) if now - at < DIAL_BACK_WINDOW]
         if len(recent) < MAX_DIAL_BACKS:
             recent.append(now)
-        self._knocks[sender] = recent
-        if len(self._knocks) > _MAX_MEMBERS:
-            del self._knocks[next(iter(self._knocks))]
+        put_newest(self._knocks, sender, recent, _MAX_MEMBERS)
         if recent[-1] != now:
             return [Send(sender, Knocked(wanted.request, "too many recent requests", 0), LINK)]
         return [Knock(address, sender, wanted.request, wanted.token)]

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from ringgossip._base.backoff import Backoff
+from ringgossip._base.bounded import put_newest
 from ringgossip.events import BucketRecovered, BucketTrouble
 from ringgossip.protocol.bucket.jobs import Announce, Cause, Failed, Job, Prune, Rebase, Result, Scan, Upload
 from ringgossip.protocol.bucket.key_holders import FAILS, READS, WRITES
@@ -117,9 +118,7 @@ class Access:
     def fault(self, key_hash: bytes, line: str, now: float) -> Out:
         """Report a problem with one artifact. `status` shows it for a day, or until `fixed`."""
         before = self._faults.pop(key_hash, ("", 0.0))[0]
-        self._faults[key_hash] = line, now
-        if len(self._faults) > _MAX_FAULTS:
-            del self._faults[next(iter(self._faults))]
+        put_newest(self._faults, key_hash, (line, now), _MAX_FAULTS)
         return [] if line == before else [Tell(BucketTrouble(line))]
 
     def fixed(self, key_hash: bytes) -> None:

@@ -16,6 +16,7 @@ from itertools import islice
 from typing import Final
 
 from ringgossip._base.backoff import Backoff
+from ringgossip._base.bounded import put_newest
 from ringgossip.config.bucket import Bucket
 from ringgossip.content.archive import Summary
 from ringgossip.content.catalog import Unlisted
@@ -190,10 +191,7 @@ class Uploads:
             if result.kept is not None:
                 out += self._discovery.uploaded_earlier(result.kept)
             if KINDS[record.kind].live and self._settings and self._settings.prune:
-                self._stored.pop(key_hash, None)
-                self._stored[key_hash] = record
-                if len(self._stored) > _MAX_STORED:
-                    del self._stored[next(iter(self._stored))]
+                put_newest(self._stored, key_hash, record, _MAX_STORED)
             if result.problem:
                 out += self._access.fault(key_hash, f"{result.problem}; {text} was uploaded whole", now)
             if result.needs_base and self._may_rebase(key_hash, now):

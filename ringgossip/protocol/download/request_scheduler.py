@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from operator import attrgetter
 
 from ringgossip._base.bit_set import without
+from ringgossip._base.bounded import put_newest
 from ringgossip.config.settings import PRIORITIES
 from ringgossip.content.record import ArtifactKey
 from ringgossip.identity import PeerId
@@ -105,9 +106,7 @@ class RequestScheduler:
             return None
         if source.strikes:
             # Strikes survive a reconnect.
-            self._strikes[peer] = source.strikes
-            if len(self._strikes) > _MAX_STRIKE_ENTRIES:
-                del self._strikes[next(iter(self._strikes))]
+            put_newest(self._strikes, peer, source.strikes, _MAX_STRIKE_ENTRIES)
         for ask in list(source.asks.values()):
             self.give_back(source, ask)
         return source

@@ -7,6 +7,7 @@ the broadcast, and notifies the application and the other state machines.
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from ringgossip._base.bounded import put_newest
 from ringgossip._base.frozen import frozen
 from ringgossip.errors import PeerMisbehaved
 from ringgossip.events import (
@@ -304,10 +305,7 @@ class MemberStates:
         return certificate.generation if certificate is not None else 0
 
     def _park(self, meta: NodeMetadata, stated: Statement | None, origin: Origin) -> Out:
-        self._parked.pop(meta.peer, None)
-        if len(self._parked) >= _MAX_PARKED:
-            del self._parked[next(iter(self._parked))]
-        self._parked[meta.peer] = (meta, stated, origin)
+        put_newest(self._parked, meta.peer, (meta, stated, origin), _MAX_PARKED)
         return [NeedCertificate(meta.peer, origin.peer)]
 
     # --- certificates ---------------------------------------------------------------------
@@ -343,9 +341,7 @@ class MemberStates:
             except PeerMisbehaved as error:
                 out += self.complain(sender, str(error), now)
                 continue
-            self._read[der] = None
-            if len(self._read) > _MAX_LEARNED:
-                del self._read[next(iter(self._read))]
+            put_newest(self._read, der, None, _MAX_LEARNED)
             if self.certificate_of(certificate.peer_id) is None:
                 out += self.certificate_arrived(certificate, now)
                 out.append(CertificateReceived(certificate))

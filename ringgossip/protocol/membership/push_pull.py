@@ -15,6 +15,7 @@ gossip, so "dead" in a list is always downgraded.
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 
+from ringgossip._base.bounded import put_newest
 from ringgossip.errors import PeerMisbehaved
 from ringgossip.identity import Address, PeerId
 from ringgossip.protocol.core import DATAGRAM, LINK, NEVER, Dial, Draw, NeedLink, Out, Send, Source
@@ -277,10 +278,7 @@ class PushPull:
         if isinstance(source, Address):
             first, second = first[:_MAX_REQUEST_KEYS], second[:_MAX_REQUEST_KEYS]
         for key in (*first, *second):
-            asked.pop(key, None)
-            asked[key] = now
-        while len(asked) > _MAX_ASKED:
-            del asked[next(iter(asked))]
+            put_newest(asked, key, now, _MAX_ASKED)
         return [answer(sender, source, CardsWanted(b"".join(first), b"".join(second)))]
 
     def hear_wishes(self, message: CardsWanted, sender: PeerId, source: Source, now: float) -> Out:

@@ -14,6 +14,7 @@ messages for an earlier boot by the signature. A relay rate-limits each sender.
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 
+from ringgossip._base.bounded import put_newest
 from ringgossip.content.chunks import hash_bytes
 from ringgossip.content.record import Record
 from ringgossip.errors import PeerMisbehaved
@@ -278,10 +279,7 @@ class Relaying:
         signed = self._signed(author, self._me, ourselves.boot, *order, message.body)
         if not self._signer.verify(certificate, message.signature, signed):
             return False
-        self._heard.pop(author, None)
-        self._heard[author] = order
-        if len(self._heard) > MAX_HOLDERS:
-            del self._heard[next(iter(self._heard))]
+        put_newest(self._heard, author, order, MAX_HOLDERS)
         return True
 
     def _heard_from(self, author: PeerId, now: float) -> _Reported:
@@ -291,9 +289,7 @@ class Relaying:
 
     def _book(self, author: PeerId) -> _Reported:
         reported = self._reported.pop(author, None) or _Reported()
-        self._reported[author] = reported
-        if len(self._reported) > MAX_HOLDERS:
-            del self._reported[next(iter(self._reported))]
+        put_newest(self._reported, author, reported, MAX_HOLDERS)
         return reported
 
     def _receive_update(self, author: PeerId, word: Holding, now: float) -> Holding:

@@ -9,6 +9,7 @@ as soon as there is a link. It is kept until the target gives any answer or has 
 offers that it accepts.
 """
 
+from ringgossip._base.bounded import put_newest
 from ringgossip.config.settings import PRIORITIES
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.events import ArtifactRejected
@@ -171,11 +172,8 @@ class Offers:
         for entry in entries_of(offer.entries):
             record = self._catalog.with_key_hash(entry[:32])
             if record is None or record.sequence < version_of(entry)[0]:
-                self._early.pop(entry[:32], None)
-                if len(self._early) >= _MAX_EARLY:
-                    # Drop the oldest, so that bogus offers from one member cannot block later ones.
-                    del self._early[next(iter(self._early))]
-                self._early[entry[:32]] = (entry, sender, offer, limit)
+                # Drop the oldest, so that bogus offers from one member cannot block later ones.
+                put_newest(self._early, entry[:32], (entry, sender, offer, limit), _MAX_EARLY)
                 unknown.append(entry[:32])
                 continue
             code, effects = self._take(record, offer, limit, entry, sender, now)

@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TypeVar
 
 from ringgossip._base.bit_set import BitSet, set_of
+from ringgossip._base.bounded import put_newest
 from ringgossip._base.rate_meter import RateMeter
 from ringgossip.config.settings import Budget
 from ringgossip.content.chunks import HASH_BYTES, chunk_count, chunk_length
@@ -502,9 +503,7 @@ class Serving:
         out = self._charge(requester, more, now) if more else []
         requester.line.moved(length, seconds, now, self._lag.slack > 0)
         _, root = requester.granted.get((request, index), (0, b""))
-        requester.sent[root] = requester.sent.pop(root, 0) + length + saved
-        if len(requester.sent) > _LAST_SENT:
-            del requester.sent[next(iter(requester.sent))]
+        put_newest(requester.sent, root, requester.sent.pop(root, 0) + length + saved, _LAST_SENT)
         self._settle(requester, request, index)
         # In-flight bytes and rates are counted uncompressed.
         self._queue.sent(peer, length + saved, now)

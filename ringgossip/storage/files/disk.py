@@ -16,6 +16,7 @@ from pathlib import Path
 from threading import Lock
 from typing import Final, Generic, Protocol, TypeVar
 
+from ringgossip._base.descriptors import open_fd
 from ringgossip._base.durable import sync_data as sync_data
 from ringgossip._base.durable import sync_file
 from ringgossip._base.signature import SIGNATURE_BYTES as SIGNATURE_BYTES
@@ -339,11 +340,8 @@ def sync_folder(folder: Path | int) -> None:
     if isinstance(folder, int):
         sync_file(folder)
         return
-    fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
+    with open_fd(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC) as fd:
         sync_file(fd)
-    finally:
-        os.close(fd)
 
 
 def free_bytes(folder: Path) -> int:

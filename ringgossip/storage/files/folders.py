@@ -30,6 +30,7 @@ from pathlib import Path
 from threading import Event, RLock
 from typing import Final
 
+from ringgossip._base.descriptors import open_fd
 from ringgossip._base.durable import sync_file
 from ringgossip.content.chunks import HASH_BYTES, hash_bytes
 from ringgossip.content.folders import (
@@ -108,11 +109,8 @@ class FolderFiles:
                 piece[:] = self.listing.packed[part.offset : part.offset + part.length]
                 got = part.length
             elif (path := self._path_of_small(part.file)) is not None:
-                fd = os.open(path, self._flags, 0o666)
-                try:
+                with open_fd(path, self._flags, 0o666) as fd:
                     got = read_at(fd, piece, part.offset)
-                finally:
-                    os.close(fd)
             else:
                 with self._file(part.file) as fd:
                     got = read_at(fd, piece, part.offset)
@@ -130,11 +128,8 @@ class FolderFiles:
             if part.file < 0 or (part.file in self.linked and self._is_there(part, piece)):
                 continue
             if (path := self._path_of_small(part.file)) is not None:
-                fd = os.open(path, self._flags, self._mode(part.file))
-                try:
+                with open_fd(path, self._flags, self._mode(part.file)) as fd:
                     write_at(fd, piece, part.offset)
-                finally:
-                    os.close(fd)
             else:
                 with self._file(part.file) as fd:
                     write_at(fd, piece, part.offset)
@@ -165,13 +160,12 @@ class FolderFiles:
             if self.has_links(number):
                 # A hard-linked file may be open through another version's folder, so it proves nothing.
                 continue
-            with contextlib.suppress(OSError):
-                fd = os.open(self.top / self.listing.entries[number].path, _READ)
-                try:
-                    if is_in_use(fd):
-                        return True
-                finally:
-                    os.close(fd)
+            with (
+                contextlib.suppress(OSError),
+                open_fd(self.top / self.listing.entries[number].path, _READ) as fd,
+            ):
+                if is_in_use(fd):
+                    return True
         return False
 
     def _is_there(self, part: Part, piece: memoryview) -> bool:
@@ -423,11 +417,8 @@ class ArrivingFolder:
                 path.symlink_to(entry.target)
             elif entry.is_file and (not entry.size or entry.size >= listing.chunk_size):
                 # Smaller files are created on their first write.
-                fd = os.open(path, _WRITE, 0o777 if entry.executable else 0o666)
-                try:
+                with open_fd(path, _WRITE, 0o777 if entry.executable else 0o666) as fd:
                     set_room_aside(fd, entry.size)
-                finally:
-                    os.close(fd)
         buffer = memoryview(bytearray(self._chunk_size))
         # The staging file may have unwritten ranges, which must not overwrite the reused files.
         there = {index for first, count, _ in self.linked for index in range(first, first + count)}
@@ -543,13 +534,10 @@ def sync_file_system(folder: Path) -> bool:
     """Call syncfs(2) on the file system of `folder`; return False if unavailable. Raises `OSError`."""
     if _syncfs is None:
         return False
-    fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
+    with open_fd(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC) as fd:
         if _syncfs(fd):
             problem = ctypes.get_errno()
             raise OSError(problem, os.strerror(problem), str(folder))
-    finally:
-        os.close(fd)
     return True
 
 

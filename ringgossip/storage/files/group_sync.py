@@ -9,6 +9,7 @@ import contextlib
 import os
 from pathlib import Path
 
+from ringgossip._base.descriptors import open_fd
 from ringgossip._base.durable import sync_file
 from ringgossip.storage.files.disk import await_writeback, begin_to_write
 from ringgossip.storage.files.folders import MAX_FSYNCS, sync_file_system
@@ -43,10 +44,6 @@ class GroupSync:
 
 
 def _is_on_local_disk(folder: Path) -> bool:
-    with contextlib.suppress(OSError):
-        fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-        try:
-            return is_local(fd)
-        finally:
-            os.close(fd)
+    with contextlib.suppress(OSError), open_fd(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC) as fd:
+        return is_local(fd)
     return False

@@ -18,6 +18,7 @@ from pathlib import Path
 from threading import RLock
 from typing import Final
 
+from ringgossip._base.descriptors import open_fd
 from ringgossip.storage.files.openers import is_local
 
 _MODIFY, _MOVED, _CREATE, _DELETE, _MOVE_SELF = 0x2, 0x40 | 0x80, 0x100, 0x200, 0x800
@@ -85,12 +86,9 @@ class FileEvents:
 
     def watch(self, database: Path) -> Watch:
         """Start to queue the events of `database`. Raises `OSError` if they would be incomplete."""
-        folder = os.open(database.parent, os.O_RDONLY | os.O_CLOEXEC)
-        try:
+        with open_fd(database.parent, os.O_RDONLY | os.O_CLOEXEC) as folder:
             if self.fd < 0 or not is_local(folder):
                 raise OSError(errno.ENOTSUP, "inotify is unavailable for its file system")
-        finally:
-            os.close(folder)
         self.read()
         of_folder = self._add(
             database.parent, _MODIFY | _CLOSE_WRITE | _MOVED | _CREATE | _DELETE | _MOVE_SELF

@@ -13,6 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from ringgossip._base.descriptors import open_fd
 from ringgossip._base.durable import sync_file
 from ringgossip.content.chunks import HASH_BYTES, chunk_count, hash_bytes
 from ringgossip.content.kinds.jsonl import count_games, is_whole_value, why_not_lines
@@ -133,8 +134,7 @@ class GrowingSource:
             base = there = b""
         if not overlay and room is not None and self.size - bool(base) * shared * self._chunk_size > room:
             raise NoRoom(f"no room for a snapshot of {self._path}")
-        fd = os.open(target, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o666)
-        try:
+        with open_fd(target, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o666) as fd:
             os.ftruncate(fd, self.size)
             # Appending overwrites nothing, so an overlay needs no chunk of its own.
             copy = partial(self._copy, None if overlay else fd, base)
@@ -144,8 +144,6 @@ class GrowingSource:
                 self._appended = False
                 hashes = copy(b"")
             sync_file(fd)
-        finally:
-            os.close(fd)
         for index in {0, count - 1} if count else ():
             if not hashes.startswith(hash_bytes(self._chunk(index)), index * HASH_BYTES):
                 raise SnapshotPostponed(f"{self._path} was rewritten while it was read")

@@ -31,6 +31,7 @@ from typing import Final
 
 from ringgossip._base.bit_set import BitSet
 from ringgossip._base.clock import monotonic
+from ringgossip._base.descriptors import open_fd
 from ringgossip._base.durable import sync_file
 from ringgossip.content.chunks import HASH_BYTES, chunk_count, hash_bytes
 from ringgossip.content.manifest import Manifest, changed_chunks
@@ -476,8 +477,7 @@ def _thin(holdings: Holdings, place: Place, successor: Place) -> bool:
 
 
 def _copy(holdings: Holdings, place: Place, path: Path, indices: list[int]) -> None:
-    target = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o666)
-    try:
+    with open_fd(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o666) as target:
         os.ftruncate(target, place.size)
         buffer = memoryview(bytearray(place.chunk_size))
         with holdings.files.get(place) as source:
@@ -489,5 +489,3 @@ def _copy(holdings: Holdings, place: Place, path: Path, indices: list[int]) -> N
                 ):
                     raise StoreError(f"{place.path} was changed")
                 write_at(target, view, offset)
-    finally:
-        os.close(target)
