@@ -72,7 +72,7 @@ class Peer:
         self.wait_for_all = versions.wait_for_all
         self.versions = versions.versions
 
-        publishing = PublishingVerbs(engine, publisher, versions)
+        publishing = PublishingVerbs(engine, publisher, versions, shares)
         self.publish = publishing.publish
         self.publish_source = publishing.publish_source
         self.shared_as = publishing.shared_as
@@ -82,7 +82,7 @@ class Peer:
         self.unpin = publishing.unpin
         self.offload = publishing.offload
         self.gc = publishing.gc
-        self.expire = shares.expire
+        self.expire = publishing.expire
 
         syncing = SyncVerbs(engine, shares)
         self.sync = syncing.sync

@@ -192,11 +192,11 @@ def test_every_verb_through_every_entry_point(name: str, entry: str, alice: Peer
             return use(peer)
 
     if name == "expire":  # `tests/node/test_mirror.py` has the successful case.
-        with pytest.raises(ringgossip.UsageError, match="not mirrored"):
+        with pytest.raises(UsageError, match="not mirrored"):
             run()
         return
     if name == "wait_for_all":  # `tests/search/test_delivering.py` has the successful case.
-        with pytest.raises(ringgossip.UsageError, match="no rule of `deliver:`"):
+        with pytest.raises(UsageError, match="no rule of `deliver:`"):
             run()
         return
     if name == "offload":  # A single node must refuse; `tests/cluster/` has the successful case.

@@ -1,16 +1,13 @@
 """All `share:` entries of one peer: starts their watchers, which hand their files to the publisher."""
 
-import os
 from collections.abc import Iterator, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 import trio
 
 from ringgossip.config import ShareFolder
 from ringgossip.config.loading import has_folder
-from ringgossip.errors import TimedOut, UsageError
 from ringgossip.identity.certificate import allows, allows_kind, rights_text
 from ringgossip.net.thread_pools import Workers
 from ringgossip.node.delivery.deliveries import Deliveries
@@ -53,18 +50,10 @@ class Shares:
         deleted = (one for names in self._names.values() for one in names.mirror.problems())
         return [*self.skipped.problems(), *leftovers, *deleted]
 
-    async def expire(self, path: str | os.PathLike[str], *, timeout: float = 60.0) -> dict[str, Any]:
-        """Expire what was deleted from a mirrored folder, without waiting for successors."""
-        self._engine.require_open()
-        folder = Path(path)
-        mirrors = [
-            names for one, names in self._names.items() if one.mirror and has_folder([one], one.kind, folder)
-        ]
-        if not mirrors:
-            raise UsageError(f"{folder} is not mirrored: name a folder of --mirror, or with `mirror: true`")
-        with trio.move_on_after(timeout):
-            return {"expired": sorted([key for names in mirrors for key in await names.expire_deleted()])}
-        raise TimedOut(f"not all deleted names of {folder} have expired yet: see `ringgossip status`")
+    def mirrors(self, folder: Path) -> list[SharedNames]:
+        """Return the entries that mirror a folder."""
+        entries = self._names.items()
+        return [names for one, names in entries if one.mirror and has_folder([one], one.kind, folder)]
 
     def not_permitted(self) -> Iterator[Problem]:
         """Yield a problem for each entry of which our certificate lets us publish nothing."""

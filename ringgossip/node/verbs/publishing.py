@@ -14,13 +14,14 @@ from ringgossip.content.metadata import (
     is_folder_name,
 )
 from ringgossip.content.record import Record, Scalar
-from ringgossip.errors import SnapshotPostponed
+from ringgossip.errors import SnapshotPostponed, TimedOut, UsageError
 from ringgossip.identity import PeerId
 from ringgossip.kinds import normalise_kind
 from ringgossip.net.thread_pools import Workers
 from ringgossip.node.engine import Engine
 from ringgossip.node.publisher import Publication, Publisher
 from ringgossip.node.sharing.scanning import shared_as
+from ringgossip.node.sharing.shares import Shares
 from ringgossip.node.verbs.gc import collect_garbage
 from ringgossip.node.verbs.lookup import artifact_key, local_artifact
 from ringgossip.node.verbs.offload import offload
@@ -43,10 +44,11 @@ _COPIES_POLL = 0.5  # Seconds between recounts of the copies, to catch changes t
 class PublishingVerbs:
     """Checks the arguments, hands the work to the publisher, and waits for the copies that were asked for."""
 
-    def __init__(self, engine: Engine, publisher: Publisher, versions: VersionVerbs) -> None:
+    def __init__(self, engine: Engine, publisher: Publisher, versions: VersionVerbs, shares: Shares) -> None:
         self._engine = engine
         self._publisher = publisher
         self._versions = versions
+        self._shares = shares
 
     async def publish(
         self,
@@ -196,6 +198,15 @@ class PublishingVerbs:
         return local_artifact(
             self._engine, await self._publisher.withdraw(key, trio.current_time() + timeout, up_to=up_to)
         )
+
+    async def expire(self, path: str | os.PathLike[str], *, timeout: float = 60.0) -> dict[str, Any]:
+        """Expire what was deleted from a mirrored folder, without waiting for successors."""
+        self._engine.require_open()
+        if not (mirrors := self._shares.mirrors(Path(path))):
+            raise UsageError(f"{path} is not mirrored: name a folder of --mirror, or with `mirror: true`")
+        with trio.move_on_after(timeout):
+            return {"expired": sorted([key for names in mirrors for key in await names.expire_deleted()])}
+        raise TimedOut(f"not all deleted names of {path} have expired yet: see `ringgossip status`")
 
     async def pin(self, artifact: str, *, timeout: float = 60.0) -> Artifact:
         """Exempt an artifact from expiry and `keep:` on this node."""
