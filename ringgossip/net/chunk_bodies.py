@@ -486,20 +486,23 @@ class Body:
         return self.buffer[: self.length]
 
 
-@dataclass(eq=False, repr=False)
 class Outbox:
-    """The bodies of one link, in the order in which they were granted.
+    """The bodies of one link, in the order in which they were granted."""
 
-    `_changed` is called when the next body for the TLS connection is ready.
-    """
-
-    _reader: ChunkReader
-    _workers: Workers
-    _pool: BufferPool
-    _changed: Callable[[], None]
-    _compressed: CompressedChunks
-
-    def __post_init__(self) -> None:
+    def __init__(
+        self,
+        reader: ChunkReader,
+        workers: Workers,
+        pool: BufferPool,
+        changed: Callable[[], None],
+        compressed: CompressedChunks,
+    ) -> None:
+        """`changed` is called when the next body for the TLS connection is ready."""
+        self._reader = reader
+        self._workers = workers
+        self._pool = pool
+        self._changed = changed
+        self._compressed = compressed
         self._waiting: deque[SendChunk] = deque()
         self._ahead: deque[Body] = deque()  # bodies for the TLS connection
         self._under_way = self._bytes_under_way = 0
