@@ -357,36 +357,20 @@ def _origins(
     return origins
 
 
-def load_config_apart(
-    path: Path | None,
-    *,
-    node: str | None = None,
-    data: str | None = None,
-    credentials: str | None = None,
-    token: Mapping[str, str] | None = None,
-    flags: Mapping[str, Any] | None = None,
-) -> PeerConfig:
+def load_config_apart(path: Path | None, **options: Any) -> PeerConfig:
     """Like `load_config`, but parse in a short-lived forked child to save memory.
 
     PyYAML and the readers of the files would otherwise stay resident.
     Call this only before the program starts threads, while forking is safe.
     """
-    return begin_loading(path, node=node, data=data, credentials=credentials, token=token, flags=flags)()
+    return begin_loading(path, **options)()
 
 
-def begin_loading(
-    path: Path | None,
-    *,
-    node: str | None = None,
-    data: str | None = None,
-    credentials: str | None = None,
-    token: Mapping[str, str] | None = None,
-    flags: Mapping[str, Any] | None = None,
-) -> Callable[[], PeerConfig]:
+def begin_loading(path: Path | None, **options: Any) -> Callable[[], PeerConfig]:
     """Start loading in a forked child. Return a function that waits for the configuration."""
     import pickle
 
-    read = partial(load_config, path, node=node, data=data, credentials=credentials, token=token, flags=flags)
+    read = partial(load_config, path, **options)
     collect = _start_child(lambda: pickle.dumps(read()))
 
     def end_loading() -> PeerConfig:
