@@ -10,13 +10,18 @@ import click
 
 from ringgossip._base.text import bytes_text, nodes_text, printable, rate_text, seconds_text
 from ringgossip.cli.options import KINDS_HELP, Seconds, data_option, duration, json_option, local_client
-from ringgossip.cli.output import count_only, emit, note, table
+from ringgossip.cli.output import Bar, count_only, emit, note, table
 from ringgossip.errors import UsageError
 
 if TYPE_CHECKING:
     from ringgossip.client import Artifact, Receipt
 
 # --- metadata ---------------------------------------------------------------------------------
+
+
+timeout_option = click.option(
+    "--timeout", metavar="S", type=Seconds(), default=60.0, show_default=True, help="Such as 90 or 5m."
+)
 
 
 def _meta_option(meaning: str) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
@@ -73,16 +78,9 @@ def _meta_value(key: str, text: str) -> Any:
 @data_option
 @json_option
 def artifacts_command(
-    kind: str | None,
-    board_type: str | None,
-    num_players: int | None,
-    metadata: dict[str, Any] | None,
-    unlisted: bool,
-    data: Path | None,
-    as_json: bool,
+    kind: str | None, unlisted: bool, data: Path | None, as_json: bool, **filters: Any
 ) -> None:
     """List the cluster's artifacts and their holders, optionally of one KIND only."""
-    filters: dict[str, Any] = {"board_type": board_type, "num_players": num_players, "metadata": metadata}
     with local_client(data) as client:
         given = {name: value for name, value in filters.items() if value is not None}
         found = client.artifacts(kind, unlisted=unlisted, **given)
@@ -154,55 +152,20 @@ def _table(found: "list[Artifact]", filtered: bool = False) -> str:
     show_default=True,
     help="Wait until K other nodes hold a verified copy.",
 )
-@click.option(
-    "--timeout",
-    metavar="S",
-    type=Seconds(),
-    default=60.0,
-    show_default=True,
-    help="Such as 90 or 5m.",
-)
+@timeout_option
 @data_option
 @json_option
 def publish_command(
-    kind: str,
-    path: Path,
-    name: str | None,
-    replace: bool,
-    board_type: str | None,
-    num_players: int | None,
-    metadata: dict[str, Any] | None,
-    quality: float | None,
-    keep_versions: int | None,
-    expires: str | None,
-    copies: int,
-    timeout: float,
-    data: Path | None,
-    as_json: bool,
+    kind: str, path: Path, expires: str | None, data: Path | None, as_json: bool, **options: Any
 ) -> int:
     """Publish the file PATH as an artifact of KIND.
 
     A database is published as a snapshot, so programs may keep writing to it. Exit code 1 if fewer than
     --copies other nodes hold the artifact at the timeout; it stays published.
     """
-    from ringgossip.cli.output import Bar
-
     with local_client(data) as client, Bar() as bar:
-        receipt = client.publish(
-            kind,
-            path,
-            board_type=board_type,
-            num_players=num_players,
-            metadata=metadata,
-            quality=quality,
-            keep_versions=keep_versions,
-            expires=None if expires is None else duration(expires),
-            name=name,
-            replace=replace,
-            copies=copies,
-            timeout=timeout,
-            progress=bar,
-        )
+        lifetime = None if expires is None else duration(expires)
+        receipt = client.publish(kind, path, expires=lifetime, progress=bar, **options)
     emit(receipt.as_dict(), as_json, lambda: receipt_text(receipt))
     return 0 if receipt.fulfilled else 1
 
@@ -229,14 +192,7 @@ def receipt_text(receipt: "Receipt") -> str:
 @click.command("withdraw")
 @click.argument("artifact")
 @click.option("--up-to", metavar="N", type=click.IntRange(1), help="End only the older versions up to N.")
-@click.option(
-    "--timeout",
-    metavar="S",
-    type=Seconds(),
-    default=60.0,
-    show_default=True,
-    help="Such as 90 or 5m.",
-)
+@timeout_option
 @data_option
 @json_option
 def withdraw_command(
@@ -268,14 +224,7 @@ def withdraw_command(
 @click.option("--newer-than", metavar="N", type=int, help="Wait for a version later than N.")
 @click.option("--version", metavar="N", type=int, help="Exactly version N; see `ringgossip versions`.")
 @click.option("--delivered", is_flag=True, help="Wait until `deliver:` has placed it, and print that path.")
-@click.option(
-    "--timeout",
-    metavar="S",
-    type=Seconds(),
-    default=60.0,
-    show_default=True,
-    help="Such as 90 or 5m.",
-)
+@timeout_option
 @data_option
 @json_option
 def wait_command(
@@ -361,17 +310,12 @@ _MAX_SHOWN = 50
 def sync_command(
     kind: str,
     targets: str,
-    board_type: str | None,
-    num_players: int | None,
-    metadata: dict[str, Any] | None,
-    priority: str,
-    source_node: str | None,
     exclude: str,
     bandwidth: float | None,
-    timeout: float | None,
     wait: bool,
     data: Path | None,
     as_json: bool,
+    **options: Any,
 ) -> int:
     """Copy the artifacts of KIND (or `all`) to the target nodes now.
 
@@ -381,16 +325,11 @@ def sync_command(
     with local_client(data) as client:
         result = client.sync(
             kind,
-            None if source_node else _names(targets),
-            board_type=board_type,
-            num_players=num_players,
-            metadata=metadata,
-            priority=priority,
-            source_node=source_node,
+            None if options["source_node"] else _names(targets),
             exclude_nodes=_names(exclude),
             bandwidth_limit=bandwidth,
-            timeout=timeout,
             progress=_SyncProgress() if wait else None,
+            **options,
         )
     emit(result, as_json, lambda: _sync_text(result))
     return 0 if result["success"] else 1

@@ -67,6 +67,9 @@ def init_command(folder: Path, cluster: str, as_json: bool) -> None:
 
 # --- enroll -----------------------------------------------------------------------------------
 
+order_option = click.option(
+    "-o", "--output", metavar="FILE", type=click.Path(path_type=Path), help="Write the signed order to FILE."
+)
 reads_option = click.option(
     "--reads",
     multiple=True,
@@ -265,10 +268,17 @@ def token_command(
 
 
 def write_token(file: Path, text: str) -> None:
-    from ringgossip.identity.files import PRIVATE, write_atomic
+    write_output(file, f"{text}\n".encode(), secret=True)
+
+
+def write_output(file: Path, content: bytes, *, secret: bool) -> None:
+    """Write the file of `-o`. Missing folders are created, unless it is secret."""
+    from ringgossip.identity.files import PRIVATE, PUBLIC, write_atomic
 
     try:
-        write_atomic(file.absolute(), f"{text}\n".encode(), PRIVATE)
+        if not secret:
+            file.absolute().parent.mkdir(parents=True, exist_ok=True)
+        write_atomic(file.absolute(), content, PRIVATE if secret else PUBLIC)
     except OSError as error:
         raise UsageError(f"{file} cannot be written: {error.strerror}") from None
 
@@ -331,9 +341,7 @@ def name_of_token(given: str) -> str:
 
 @click.command("rotate-keys")
 @click.argument("place", metavar="DIR|FILE", type=click.Path(path_type=Path))
-@click.option(
-    "-o", "--output", metavar="FILE", type=click.Path(path_type=Path), help="Write the signed order to FILE."
-)
+@order_option
 @data_option
 @json_option
 def rotate_keys_command(place: Path, output: Path | None, data: Path | None, as_json: bool) -> None:
@@ -356,7 +364,10 @@ def rotate_keys_command(place: Path, output: Path | None, data: Path | None, as_
         return
     order = order_gossip_key(place)
     if output is not None:
-        _write_key_order(output, order.packed)
+        if str(output) == "-":
+            click.echo(order.packed.hex())
+        else:
+            write_output(output, f"{order.packed.hex()}\n".encode(), secret=True)
         keep_gossip_key(place, order)
         return
     with local_client(data) as client:
@@ -372,18 +383,6 @@ def _read_key_order(file: Path) -> bytes:
     except ValueError:
         how = "`ringgossip rotate-keys DIR -o FILE` writes one"
         raise UsageError(f"{file} is not an order for a gossip key: {how}") from None
-
-
-def _write_key_order(file: Path, packed: bytes) -> None:
-    from ringgossip.identity.files import PRIVATE, write_atomic
-
-    if str(file) == "-":
-        click.echo(packed.hex())
-        return
-    try:
-        write_atomic(file, f"{packed.hex()}\n".encode(), PRIVATE)
-    except OSError as error:
-        raise UsageError(f"{file} cannot be written: {error.strerror}") from None
 
 
 def _print_rotation(waits_for: list[str], as_json: bool) -> None:

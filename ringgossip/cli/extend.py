@@ -6,7 +6,7 @@ from typing import Any
 import click
 
 from ringgossip._base.text import names_text, utc_text
-from ringgossip.cli.authority import locate, name_of_token
+from ringgossip.cli.authority import locate, name_of_token, order_option, write_output
 from ringgossip.cli.options import (
     data_option,
     duration,
@@ -23,9 +23,7 @@ from ringgossip.errors import PeerMisbehaved, UsageError
 @click.argument("place", metavar="AUTHORITY|FILE", type=click.Path(path_type=Path))
 @click.argument("token", metavar="[TOKEN]", required=False)
 @click.option("--expires", metavar="TIME", help="The new end, counted from now, such as 30d; at most 90d.")
-@click.option(
-    "-o", "--output", metavar="FILE", type=click.Path(path_type=Path), help="Write the signed order to FILE."
-)
+@order_option
 @data_option
 @json_option
 def extend_command(
@@ -64,7 +62,7 @@ def extend_command(
         click.echo(order.hex())
         return
     if output is not None:
-        _write_order(output, order)
+        write_output(output, f"{order.hex()}\n".encode(), secret=False)
         result["order"] = str(output.absolute())
     result["expires"] = utc_text(end)
     emit(result, as_json, lambda: _text(result, changed=end == asked))
@@ -81,16 +79,6 @@ def _read_order(file: Path) -> bytes:
         how = "`ringgossip extend AUTHORITY TOKEN --expires 30d -o FILE` writes one"
         raise UsageError(f"{file} is not an order that extends a token: {how}") from None
     return order
-
-
-def _write_order(file: Path, order: bytes) -> None:
-    from ringgossip.identity.files import PUBLIC, write_atomic
-
-    try:
-        file.absolute().parent.mkdir(parents=True, exist_ok=True)
-        write_atomic(file.absolute(), f"{order.hex()}\n".encode(), PUBLIC)
-    except OSError as error:
-        raise UsageError(f"{file} cannot be written: {error.strerror}") from None
 
 
 def _text(result: dict[str, Any], changed: bool) -> str:

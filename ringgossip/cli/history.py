@@ -2,13 +2,13 @@
 
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from ringgossip._base.text import bytes_text, nodes_text
-from ringgossip.cli.artifacts import receipt_text
-from ringgossip.cli.options import KINDS_HELP, Seconds, data_option, json_option, local_client
+from ringgossip.cli.artifacts import receipt_text, timeout_option
+from ringgossip.cli.options import KINDS_HELP, data_option, json_option, local_client
 from ringgossip.cli.output import count_only, emit, table
 
 if TYPE_CHECKING:
@@ -68,26 +68,10 @@ def _time(seconds: float | None) -> str:
     show_default=True,
     help="Wait until K other nodes hold the new version.",
 )
-@click.option(
-    "--timeout",
-    metavar="S",
-    type=Seconds(),
-    default=60.0,
-    show_default=True,
-    help="Such as 90 or 5m.",
-)
+@timeout_option
 @data_option
 @json_option
-def rollback_command(
-    kind: str,
-    name: str,
-    to: int,
-    origin: str | None,
-    copies: int,
-    timeout: float,
-    data: Path | None,
-    as_json: bool,
-) -> int:
+def rollback_command(kind: str, name: str, to: int, data: Path | None, as_json: bool, **options: Any) -> int:
     """Publish the content of version N of NAME as its next version.
 
     Works on any node that may publish NAME. Nodes that hold version N transfer nothing,
@@ -95,7 +79,7 @@ def rollback_command(
     in time; it stays published.
     """
     with local_client(data) as client:
-        receipt = client.rollback(kind, name, to=to, origin=origin, copies=copies, timeout=timeout)
+        receipt = client.rollback(kind, name, to=to, **options)
     text = f"{receipt_text(receipt)}\nIt has the content of version {to}."
     emit(receipt.as_dict(), as_json, lambda: text)
     return 0 if receipt.fulfilled else 1

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from ringgossip._base.text import bytes_text, names_text
-from ringgossip.cli.authority import locate, name_of_token
+from ringgossip.cli.authority import locate, name_of_token, order_option, write_output
 from ringgossip.cli.kept_games import KeptGames
 from ringgossip.cli.options import (
     data_option,
@@ -36,9 +36,7 @@ _dry_run_option = click.option(
 @click.command("retire")
 @click.argument("place", metavar="DIR|FILE", type=click.Path(path_type=Path))
 @click.option("--node", metavar="NAME", help="The node to retire; required with DIR.")
-@click.option(
-    "-o", "--output", metavar="FILE", type=click.Path(path_type=Path), help="Write the signed order to FILE."
-)
+@order_option
 @_dry_run_option
 @data_option
 @json_option
@@ -103,6 +101,7 @@ def deliver(
 ) -> None:
     """Write an order to `output`, submit it to the peer in `data`, or both; print the result."""
     from ringgossip.identity.certificate import TOKEN_NAMES
+    from ringgossip.identity.files import pem_of
 
     if output is None and data is None:
         data = configured_data()
@@ -110,12 +109,10 @@ def deliver(
             raise UsageError("the order has no destination: give a peer with --data DIR, or use -o FILE")
     result: dict[str, Any] = {"node": node, "order": None, "handed": False}
     if output is not None and str(output) == "-":
-        from ringgossip.identity.files import pem_of
-
         click.echo(pem_of(order).decode(), nl=False)
         return
     if output is not None:
-        _write_retirement(output, order)
+        write_output(output, pem_of(order), secret=False)
         result["order"] = str(output.absolute())
     if data is not None:
         with local_client(data) as client:
@@ -158,16 +155,6 @@ def _read_retirement(file: Path) -> "NodeCertificate":
     if not order.retires:
         raise UsageError(f"{file} is a certificate of {order.name}, not a retirement order")
     return order
-
-
-def _write_retirement(file: Path, order: bytes) -> None:
-    from ringgossip.identity.files import PUBLIC, pem_of, write_atomic
-
-    try:
-        file.absolute().parent.mkdir(parents=True, exist_ok=True)
-        write_atomic(file, pem_of(order), PUBLIC)
-    except OSError as error:
-        raise UsageError(f"{file} cannot be written: {error.strerror}") from None
 
 
 def _hidden(artifacts: "list[Artifact]") -> list[dict[str, Any]]:
@@ -226,9 +213,7 @@ def _retirement_text(result: dict[str, Any], replaced: bool) -> str:
     metavar="NODE,...",
     help="Publish the games again as this node's own, except those of these nodes (or `none`).",
 )
-@click.option(
-    "-o", "--output", metavar="FILE", type=click.Path(path_type=Path), help="Write the signed order to FILE."
-)
+@order_option
 @_dry_run_option
 @data_option
 @json_option

@@ -52,7 +52,7 @@ def write_report(path: Path, runs: Sequence[Run], story: Story, command: str, ag
 
 # --- one seed ---------------------------------------------------------------------------------
 
-_INTERRUPTED = 130
+INTERRUPTED = 130
 _MAX_EVENT_LENGTH = 200  # characters of an event shown by --explain
 
 
@@ -155,7 +155,7 @@ def shrink_seed(seed: int, *, story: Story, again: str, as_json: bool, path: Pat
         same = (run.failure, run.crash_at) == (first.failure, first.crash_at)
         if same:
             failing[repr(list(faults))] = run
-        shown.say(f"{budget.used} tries: {min(map(_faults_of, failing.values()))} faults are enough")
+        shown.say(f"{budget.used} tries: {min(len(one.plan) for one in failing.values())} faults are enough")
         return same
 
     least = shrink(plan, fails, budget)
@@ -179,12 +179,8 @@ def shrink_seed(seed: int, *, story: Story, again: str, as_json: bool, path: Pat
         note(f"{plan_text(least)}\nsave the above as a story, and run it with --seed {seed}")
     if budget.interrupted:
         note("stopped before the search finished: fewer or simpler faults may be enough")
-        return _INTERRUPTED
+        return INTERRUPTED
     return 1
-
-
-def _faults_of(run: Run) -> int:
-    return len(run.plan)
 
 
 def _trace_of(which: str, story: Story) -> list[TraceLine]:
@@ -341,7 +337,6 @@ def _outcome_lines(run: Run) -> list[str]:
 # --- many seeds -------------------------------------------------------------------------------
 # For each failing seed, print a line and the command that replays it; then print a summary.
 
-INTERRUPTED = 130
 _MAX_SHOWN = 20
 _PAUSE = 30.0  # seconds between progress lines when standard error is not a terminal
 _REFRESH = 0.25
