@@ -15,7 +15,6 @@ from typing import Any, Protocol
 import trio
 
 from ringgossip.content.chunks import TINY_BYTES
-from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import ArtifactKey, Record, verify_record
 from ringgossip.errors import ArtifactRefused, PeerMisbehaved
 from ringgossip.events import StorageTrouble
@@ -90,7 +89,7 @@ class DiskEffects:
     def __init__(
         self, host: DiskHost, store: Store, pools: ThreadPools, cluster: str, shared: SharedDisk
     ) -> None:
-        self._host = host
+        self._host, self._perform = host, host.perform
         self._shared = shared
         self._store = store
         self._pools = pools
@@ -294,7 +293,7 @@ class DiskEffects:
             have, copying = sets
             effects = self._host.core.partial_ready(record.root, have, copying, _now())
             if copying:
-                self._copy(record, manifest, copying)
+                self._copy(record.root, copying)
             return effects
 
         self._submit_in_order(
@@ -305,8 +304,8 @@ class DiskEffects:
             record.size <= TINY_BYTES,
         )
 
-    def _copy(self, record: Record, manifest: Manifest, copying: int) -> None:
-        root, left = record.root, copying
+    def _copy(self, root: bytes, copying: int) -> None:
+        left = copying
         post = self._pools.post
 
         def progressed(copied: int, failed: int) -> None:
@@ -452,9 +451,6 @@ class DiskEffects:
             self._perform(answer(result))
 
         queue.submit(job, lambda result: ended(done, result), lambda error: ended(failed, explain(error)))
-
-    def _perform(self, effects: list[Effect]) -> None:
-        self._host.perform(effects)
 
     def _failed(self, error: Exception) -> None:
         self._report_error(explain(error))

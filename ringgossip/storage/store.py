@@ -11,14 +11,13 @@ disk, a damaged file or a lost replica is reported in one line, and the store ke
 import contextlib
 import os
 import sqlite3
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from pathlib import Path
 from typing import IO, Final
 
 from ringgossip._base.clock import monotonic
 from ringgossip.content.chunks import chunk_count, chunk_length
-from ringgossip.content.folders import Listing
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import ArtifactKey, Record, Scalar
 from ringgossip.errors import StoreError
@@ -115,6 +114,21 @@ class Store:
                 raise store_error(problem, f"{layout.data} cannot be scanned") from None
             raise
 
+        # What one part of the store does alone.
+        self.data = layout.data  # with symlinks resolved
+        self.save_stop_reason = layout.save_stop_reason
+        self.discard = self._publishing.discard
+        self.reserve = self._receiving.reserve
+        self.older = self._receiving.older
+        self.copy_local = self._receiving.copy
+        self.abandon = self._receiving.abandon
+        self.sweep_next = self._scrubber.sweep
+        self.awaiting_repair = self._holdings.damage.damaged_records
+        self.listing = self._holdings.copies.listing
+        self.deleted_sources = self._sources.sweep
+        self.may_adopt = self._strays.may_have
+        self.stray_keys = self._strays.keys
+
     @classmethod
     def open(
         cls,
@@ -194,15 +208,6 @@ class Store:
         self._index.ask(lambda database: tables.put_boot(database, self._boot))
         self._boot_written = True
 
-    def save_stop_reason(self, why: str) -> None:
-        """Record in the data folder why the peer is stopping on its own; the next `open` clears it."""
-        self._layout.save_stop_reason(why)
-
-    @property
-    def data(self) -> Path:
-        """The data folder, with symlinks resolved."""
-        return self._layout.data
-
     # --- records ----------------------------------------------------------------------------
 
     def persist(self, record: Record) -> Path | None:
@@ -279,14 +284,6 @@ class Store:
         Raises `StoreError`, for example if the disk is full; the version is then unchanged.
         """
         self._publishing.expand_delta(record, wanted)
-
-    def discard(self, prepared: Prepared) -> None:
-        """Release a prepared source that will not be signed, because it was refused or is unchanged."""
-        self._publishing.discard(prepared)
-
-    def deleted_sources(self, files: int) -> list[Record]:
-        """Check about `files` published files; return the held versions whose source was deleted."""
-        return self._sources.sweep(files)
 
     def is_given_up(self, record: Record) -> bool:
         """Return whether a lost version is ours, and the user removed its source."""
@@ -406,24 +403,12 @@ class Store:
 
     # --- receiving --------------------------------------------------------------------------------
 
-    def reserve(self, record: Record) -> Manifest | None:
-        """Reserve space for a version; return its manifest if it is stored. Raises `NoRoom`."""
-        return self._receiving.reserve(record)
-
-    def older(self, record: Record) -> Manifest | None:
-        """Return the manifest of a local version that can serve as the delta base, if any."""
-        return self._receiving.older(record)
-
     def begin_partial(self, record: Record, manifest: Manifest, base: bytes = b"") -> tuple[int, int]:
         """Open or resume the partial file; return (have, copying) as bit sets. Then call `copy_local`.
 
         `base` is the root of the locally stored delta base, or empty for none.
         """
         return self._receiving.begin(record, manifest, base)
-
-    def copy_local(self, root: bytes) -> Iterator[tuple[int, int]]:
-        """Copy the chunks that are available locally; periodically yield (copied, failed) bit sets."""
-        return self._receiving.copy(root)
 
     def verify_and_write(self, root: bytes, index: int, data: memoryview, hash_: bytes | None) -> bool | None:
         """Verify a chunk against the manifest, and against `hash_` if given, then write it.
@@ -462,10 +447,6 @@ class Store:
         """After `finalise`: copy the replicas that were updated in place, where a spare fits."""
         self._spares.build(lambda: self._is_open)
 
-    def abandon(self, root: bytes, keep: bool) -> None:
-        """Stop a download; with `keep`, retain its verified chunks for resuming."""
-        self._receiving.abandon(root, keep)
-
     def drop(self, record: Record, superseded: bool = False, evicted: bool = False) -> bool:
         """Delete a version; return False if it is a predecessor or is not stored. Users' files stay.
 
@@ -495,14 +476,6 @@ class Store:
     def scrub_next(self, budget: int, only_unsure: bool = False) -> Scrubbed:
         """Hash about `budget` bytes of our copies again and compare them with their manifests."""
         return self._scrubber.scrub(budget, only_unsure)
-
-    def sweep_next(self, files: int) -> tuple[str, ...]:
-        """Compare about `files` files with their signatures; return the damage found."""
-        return self._scrubber.sweep(files)
-
-    def awaiting_repair(self) -> list[Record]:
-        """Return the versions whose damaged replicas are still in place; never blocks."""
-        return self._holdings.damage.damaged_records()
 
     def give_up_repair(self, record: Record, keep: bool) -> None:
         """Delete a damaged replica, or with `keep` move it to damaged/."""
@@ -577,14 +550,6 @@ class Store:
         self._holdings.reader.inspect(place)
         return end if end < count else None
 
-    def may_adopt(self, record: Record) -> bool:
-        """Return whether replicas/ has an unknown file that may be this version; never blocks."""
-        return self._strays.may_have(record)
-
-    def stray_keys(self) -> list[ArtifactKey]:
-        """Return the artifacts to which the unknown files in `replicas/` may belong."""
-        return self._strays.keys()
-
     def adopt(self, record: Record) -> Path | None:
         """Hash the unknown file (see `may_adopt`), and adopt it if it is this version; return its path."""
         place = self._strays.adopt(record)
@@ -625,10 +590,6 @@ class Store:
         """Return the disk usage, or None if unknown. Spares count as free, since they can be evicted."""
         found, spares = disk_use(self._layout.data), self._spares.length
         return None if found is None else DiskUse(max(0, found.used - spares), found.free + spares)
-
-    def listing(self, record: Record) -> Listing | None:
-        """Return a folder's listing if the index has it; None for a file."""
-        return self._holdings.copies.listing(record)
 
     def manifest_of(self, record: Record) -> Manifest | None:
         """Return the chunk hashes of a version that we hold."""

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
+from ringgossip.content.catalog import Unlisted
 from ringgossip.content.order import is_older, latest, precedence
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.sidecars import belongs_to, bundle_key, is_bundle
@@ -165,7 +166,7 @@ class Choice:
         member = None if peer is None else self._membership.member(peer)
         if member is None:
             return author == self._name or now < self._started_at + _MEETING_SECONDS
-        return member.state in ("alive", "suspect")
+        return member.is_live
 
     def rivals(self, slot: Slot) -> list[Record]:
         """Return the listed records of the authors that may be delivered in a slot."""
@@ -215,7 +216,7 @@ class Choice:
         if local is not None and (dangles or not self._is_ahead(delivered, local, listed)):
             return local
         # A delivery ends with its replica, so the guard decides about both.
-        expired = self._catalog.unlisted(newest) == "expired" and not self._flags.is_pinned(newest.key)
+        expired = self._catalog.unlisted(newest) is Unlisted.EXPIRED and not self._flags.is_pinned(newest.key)
         is_over = dangles or (expired and copy is None and counting is None)
         if not (is_over or listed or self._flags.is_pinned(newest.key)) and self._catalog.is_renamed(newest):
             return Otherwise.RENAMED

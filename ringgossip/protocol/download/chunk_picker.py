@@ -10,19 +10,12 @@ Source: Legout, Urvoy-Keller, Michiardi 2006, "Rarest first and choke algorithms
 """
 
 from itertools import chain, islice
-from typing import Final, Protocol
+from typing import Final
 
 from ringgossip._base.bit_set import bits_of, full_set, without
+from ringgossip.protocol.core import Draw
 
 _WINDOW: Final = (1 << 1024) - 1
-
-
-class Bits(Protocol):
-    """The part of `random.Random` that is used to break ties."""
-
-    def getrandbits(self, k: int, /) -> int:
-        """Return an integer of `k` random bits."""
-        ...
 
 
 class Availability:
@@ -67,7 +60,7 @@ class Availability:
         return candidates
 
 
-def pick(candidates: int, count: int, limit: int, rng: Bits) -> list[int]:
+def pick(candidates: int, count: int, limit: int, rng: Draw) -> list[int]:
     """Return up to `limit` of `candidates`, ascending from a random position and wrapping around.
 
     `count` is the total number of chunks. Adjacent chunks are picked together for sequential disk I/O.

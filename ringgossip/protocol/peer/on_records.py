@@ -3,6 +3,7 @@
 from collections.abc import Iterable
 
 from ringgossip.config.settings import PRIORITIES
+from ringgossip.content.catalog import Unlisted
 from ringgossip.content.order import is_older
 from ringgossip.content.record import MAX_SEQUENCE, ArtifactKey, Record, publication_of
 from ringgossip.events import (
@@ -133,14 +134,14 @@ def admitted(m: Machines, record: Record, before: Record | None, sender: PeerId 
             m.earlier.changed(now)
     unlisted = m.catalog.unlisted(record)
     listed = not unlisted
-    if unlisted == "not_permitted":
+    if unlisted is Unlisted.NOT_PERMITTED:
         event = ArtifactNotPermitted(record.key.text, record.sequence)
         out += m.event_throttle.tell(record.origin, event, now)
     if listed:
         out.append(Tell(ArtifactAnnounced(record.key.text, record.sequence, record.size)))
         if record.origin != m.name:
             m.keep.admitted(record, now)
-    elif unlisted == "expired":
+    elif unlisted is Unlisted.EXPIRED:
         out += [Tell(ArtifactExpired(record.key.text, record.sequence))] if was_listed else []
     elif record.withdrawn:
         out.append(Tell(ArtifactWithdrawn(record.key.text, record.sequence)))
@@ -219,7 +220,7 @@ def ended(m: Machines, record: Record, now: float) -> Out:
     m.survivors.ended(key)
     out = m.flags.forget(key)
     out += m.stragglers.ended(key, now) + m.earlier.ended(key)
-    return out + m.requests.ended(key.hash, m.catalog.unlisted(record), now)
+    return out + m.requests.ended(key.hash, m.catalog.unlisted(record).value, now)
 
 
 def expired(m: Machines, notice: Expired, now: float) -> Out:

@@ -4,8 +4,10 @@ A query moves no deadline and causes no effect, and its caller must not modify t
 state machine's own method, which has the signature and the documentation; adding one takes one line.
 """
 
+from ringgossip.content.catalog import Unlisted
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.identity import PeerId
+from ringgossip.identity.member import MemberState
 from ringgossip.problems import Problem
 from ringgossip.protocol.catalog.choice import Slot
 from ringgossip.protocol.catalog.pointing import Pointing
@@ -111,6 +113,7 @@ class Queries(MemberQueries):
         self.kept = m.versions.kept
         self.predecessors = m.predecessors.kept
         self.is_pinned = m.flags.is_pinned
+        self.overwrite_obstacle = m.guard.overwrite_obstacle
         self.may_be_overlay = m.guard.may_be_overlay
         self.is_pulled = m.serving.is_pulled
         self.shared_copy = m.shared_storage.shown  # a file that another node put on our shared disk
@@ -177,7 +180,7 @@ class Queries(MemberQueries):
 
     def too_old_for_extensions(self) -> list[str]:
         """Return the names of the members, live or lost, whose release knows no token extensions."""
-        members = (one for one in self.members() if one.state != "left")
+        members = (one for one in self.members() if one.state is not MemberState.LEFT)
         return [one.name for one in members if not self._m.knows_extensions(one.peer)]
 
     def join_failed(self) -> bool:
@@ -211,7 +214,7 @@ class Queries(MemberQueries):
     def is_restorable(self, key: ArtifactKey) -> bool:
         """Return whether this is an expired artifact of ours, which a pin brings back from its file."""
         newest = self.record(key)
-        return key.origin == self._m.name and newest is not None and self.unlisted(newest) == "expired"
+        return key.origin == self._m.name and newest is not None and self.unlisted(newest) is Unlisted.EXPIRED
 
     def problems(self, now: float) -> list[Problem]:
         """Return the problems that the state machines know of."""
@@ -228,10 +231,6 @@ class Queries(MemberQueries):
             *m.expiry.problems(now),
             *m.authorship.problems(),
         ]
-
-    def overwrite_obstacle(self, key: ArtifactKey, now: float) -> str:
-        """Return why an artifact's replica may not be updated in place; empty if it may."""
-        return self._m.guard.overwrite_obstacle(key, now)
 
     def below_copies(self, now: float) -> list[Short]:
         """Return the under-replicated versions that this peer repairs, the most endangered first."""
@@ -271,7 +270,7 @@ class Queries(MemberQueries):
     def can_use_relay(self, peer: PeerId) -> bool:
         """Return whether a member is alive and can use relays (see `wire/messages.py`)."""
         member = self.member(peer)
-        return member is not None and member.state == "alive" and BRIDGES in member.facts.abilities
+        return member is not None and member.state is MemberState.ALIVE and BRIDGES in member.facts.abilities
 
     def is_relay(self, peer: PeerId) -> bool:
         """Return whether a member is alive and acts as a relay for others."""
