@@ -9,6 +9,7 @@
 
 import hashlib
 import json
+import re
 from collections import Counter
 from collections.abc import Iterator
 from fnmatch import fnmatch
@@ -27,7 +28,9 @@ _SPARE_BYTES = 256 * 1024
 
 def is_reported(machine: Machine, finding: Finding) -> bool:
     """Return whether a problem in a machine's `status` names the finding's file."""
-    return bool(finding.name) and finding.name in json.dumps(machine.peer.status()["problems"])
+    status = machine.peer.status()
+    said = json.dumps([status["problems"], status["delivered"]["files"]])
+    return bool(finding.name and re.search(rf"{re.escape(finding.name)}(?!\d)", said))
 
 
 def is_busy(machine: Machine) -> bool:
