@@ -7,25 +7,8 @@ from collections import Counter, deque
 from collections.abc import Callable, Container, Iterable
 from dataclasses import dataclass, field
 
+from ringgossip import events
 from ringgossip._base.bounded import put_newest
-from ringgossip.events import (
-    ArtifactAnnounced,
-    ArtifactCompleted,
-    ArtifactExpired,
-    ArtifactLost,
-    ArtifactRejected,
-    ArtifactWithdrawn,
-    BadChunk,
-    CopyConfirmed,
-    Event,
-    GossipKeysRefused,
-    SnapshotDeferred,
-    StorageTrouble,
-    StrangerRefused,
-    TransferStalled,
-    TransferStarted,
-    VersionLost,
-)
 from ringgossip.protocol.explaining import Stall
 from ringgossip.protocol.replicas.survivors import FORGET_EPHEMERAL
 
@@ -93,45 +76,50 @@ class Tally:
         self._sizes: dict[str, int] = {}
         self._counted_at: dict[str, float] = {}  # peer label -> time of its last update
 
-    def hear(self, event: Event) -> None:
+    def hear(self, event: events.Event) -> None:
         """Count one event."""
         now = self._clock()
         self.events[type(event).__name__] += 1
         match event:
-            case ArtifactAnnounced():
+            case events.ArtifactAnnounced():
                 put_newest(self._sizes, event.artifact, event.size, _MAX_TRANSFERS)
-            case TransferStarted():
+            case events.TransferStarted():
                 put_newest(self._began, event.artifact, now, _MAX_TRANSFERS)
-            case ArtifactWithdrawn() | ArtifactExpired() | ArtifactLost() | VersionLost():
+            case (
+                events.ArtifactWithdrawn()
+                | events.ArtifactExpired()
+                | events.ArtifactLost()
+                | events.VersionLost()
+            ):
                 self._began.pop(event.artifact, None)
                 self.stalled.pop(event.artifact, None)
                 self.outcomes.pop(event.artifact, None)
-            case ArtifactCompleted():
+            case events.ArtifactCompleted():
                 self._completed(event, now)
-            case ArtifactRejected():
+            case events.ArtifactRejected():
                 self.verifications.append(False)
                 self._failed(event.artifact)
                 self._began.pop(event.artifact, None)
                 self.stalled.pop(event.artifact, None)
-            case TransferStalled():
+            case events.TransferStalled():
                 self._failed(event.artifact, counts=self._stall_cause(event.artifact) is Stall.FAILURE)
                 put_newest(self.stalled, event.artifact, Noted(event.reason, now), _MAX_TRANSFERS)
-            case CopyConfirmed():
+            case events.CopyConfirmed():
                 self._count(self.operations, (_kind(event.artifact), event.holder, SENT), 1)
                 size = self._sizes.get(event.artifact, 0)
                 self._count(self.bytes, (_kind(event.artifact), event.holder, SENT), size)
-            case BadChunk():
+            case events.BadChunk():
                 self.verifications.append(False)
                 self._count(self.failures, (_kind(event.artifact), event.name, RECEIVED), 1)
                 if len(self.bad_chunks) < _MAX_LABELS:
                     self.bad_chunks[event.name] += 1
-            case StorageTrouble():
+            case events.StorageTrouble():
                 self.storage = Noted(event.reason, now)
-            case StrangerRefused(addresses=1):
+            case events.StrangerRefused(addresses=1):
                 put_newest(self.strangers, event.address, Noted(event.reason, now), _MAX_TRANSFERS)
-            case GossipKeysRefused():
+            case events.GossipKeysRefused():
                 self.keys = Noted(event.name, now)
-            case SnapshotDeferred():
+            case events.SnapshotDeferred():
                 self._note_deferred(event, now)
 
     def flows(self, artifacts: Iterable[str]) -> None:
@@ -152,7 +140,7 @@ class Tally:
             for labels in [labels for labels in counter if labels[1] in gone]:
                 del counter[labels]
 
-    def _note_deferred(self, event: SnapshotDeferred, now: float) -> None:
+    def _note_deferred(self, event: events.SnapshotDeferred, now: float) -> None:
         before = self._deferred.get(event.path)
         if before is None and len(self._deferred) >= _MAX_LABELS:
             return
@@ -166,7 +154,7 @@ class Tally:
         still = [(since, note.text) for note, since in self._deferred.values() if now - note.at <= _DEFERRED]
         return None if not still else (min(still)[1], min(still)[0])
 
-    def _completed(self, event: ArtifactCompleted, now: float) -> None:
+    def _completed(self, event: events.ArtifactCompleted, now: float) -> None:
         kind, origin = _kind(event.artifact), _origin(event.artifact)
         put_newest(self.outcomes, event.artifact, True, _RECENT)
         self.verifications.append(True)

@@ -13,36 +13,7 @@ from ringgossip.events import (
     Event,
 )
 from ringgossip.identity import Address, PeerId
-from ringgossip.protocol.core import (
-    BucketChanged,
-    BucketNeeded,
-    BucketProgressed,
-    BucketRead,
-    BucketVersionsNeeded,
-    CertificateReceived,
-    Effect,
-    Expired,
-    HeartbeatReceived,
-    LimitHit,
-    MemberDown,
-    MemberReached,
-    MemberUp,
-    MetadataChanged,
-    NeedCertificate,
-    NeedLink,
-    OlderVersionKnown,
-    Out,
-    Published,
-    PublishRefused,
-    ReadableHere,
-    RemoveCopy,
-    RouteFailed,
-    RouteWorked,
-    Source,
-    Tell,
-    UnreadableHere,
-    WantChanged,
-)
+from ringgossip.protocol import core
 from ringgossip.protocol.peer import on_bucket, on_certificates, on_copies, on_links, on_members, on_records
 from ringgossip.protocol.peer.machines import Machines
 from ringgossip.protocol.peer.schedule import ALL, MEMBERSHIP, TRANSFERS, Scope
@@ -54,20 +25,20 @@ _T = TypeVar("_T")
 
 
 class _Row(NamedTuple):
-    handler: Callable[..., Out]
+    handler: Callable[..., core.Out]
     scope: Scope
 
 
 def _message(
     kinds: Iterable[type[_T]],
-    handler: Callable[[Machines, _T, PeerId, Source, float], Out],
+    handler: Callable[[Machines, _T, PeerId, core.Source, float], core.Out],
     scope: Scope = ALL,
 ) -> dict[type, _Row]:
     return dict.fromkeys(kinds, _Row(handler, scope))
 
 
 def _notice(
-    kind: type[_T], handler: Callable[[Machines, _T, float], Out], scope: Scope = ALL
+    kind: type[_T], handler: Callable[[Machines, _T, float], core.Out], scope: Scope = ALL
 ) -> dict[type, _Row]:
     return {kind: _Row(handler, scope)}
 
@@ -146,28 +117,30 @@ _IGNORE = _Row(lambda *_: [], MEMBERSHIP)
 
 # Handlers take (machines, notice, now).
 _NOTICES: dict[type, _Row] = {
-    **_notice(NeedLink, lambda m, x, now: m.dialing.need(x.peer, now)),
-    **_notice(MemberUp, on_members.up),
-    **_notice(MemberDown, on_members.down),
-    **_notice(MemberReached, lambda m, x, now: on_members.try_again(m, x.peer, now)),
-    **_notice(MetadataChanged, on_members.metadata_changed),
-    **_notice(RouteFailed, on_members.route_failed),
-    **_notice(RouteWorked, on_members.route_worked),
-    **_notice(LimitHit, on_members.limit_hit),
-    **_notice(NeedCertificate, on_certificates.needed),
-    **_notice(CertificateReceived, lambda m, x, now: on_certificates.arrived(m, x.certificate, now)),
-    **_notice(HeartbeatReceived, on_records.heartbeat, MEMBERSHIP),
-    **_notice(WantChanged, on_records.want_changed),
-    **_notice(Expired, on_records.expired),
-    **_notice(OlderVersionKnown, lambda m, x, now: m.survivors.older_version_known(x.record.key, now)),
-    **_notice(RemoveCopy, on_copies.remove),
-    **_notice(ReadableHere, lambda m, x, now: m.requests.answered(m.me, entry_of(x.record), "present", now)),
-    **_notice(UnreadableHere, on_copies.unreadable_here),
-    **_notice(BucketNeeded, lambda m, x, now: m.bucket.fetches.needed(x, now)),
-    **_notice(BucketVersionsNeeded, lambda m, x, now: m.bucket.discovery.describe(x.key.hash, now)),
-    **_notice(BucketProgressed, on_records.bucket_progressed),
-    **_notice(BucketRead, on_bucket.read),
-    **_notice(BucketChanged, on_bucket.changed),
+    **_notice(core.NeedLink, lambda m, x, now: m.dialing.need(x.peer, now)),
+    **_notice(core.MemberUp, on_members.up),
+    **_notice(core.MemberDown, on_members.down),
+    **_notice(core.MemberReached, lambda m, x, now: on_members.try_again(m, x.peer, now)),
+    **_notice(core.MetadataChanged, on_members.metadata_changed),
+    **_notice(core.RouteFailed, on_members.route_failed),
+    **_notice(core.RouteWorked, on_members.route_worked),
+    **_notice(core.LimitHit, on_members.limit_hit),
+    **_notice(core.NeedCertificate, on_certificates.needed),
+    **_notice(core.CertificateReceived, lambda m, x, now: on_certificates.arrived(m, x.certificate, now)),
+    **_notice(core.HeartbeatReceived, on_records.heartbeat, MEMBERSHIP),
+    **_notice(core.WantChanged, on_records.want_changed),
+    **_notice(core.Expired, on_records.expired),
+    **_notice(core.OlderVersionKnown, lambda m, x, now: m.survivors.older_version_known(x.record.key, now)),
+    **_notice(core.RemoveCopy, on_copies.remove),
+    **_notice(
+        core.ReadableHere, lambda m, x, now: m.requests.answered(m.me, entry_of(x.record), "present", now)
+    ),
+    **_notice(core.UnreadableHere, on_copies.unreadable_here),
+    **_notice(core.BucketNeeded, lambda m, x, now: m.bucket.fetches.needed(x, now)),
+    **_notice(core.BucketVersionsNeeded, lambda m, x, now: m.bucket.discovery.describe(x.key.hash, now)),
+    **_notice(core.BucketProgressed, on_records.bucket_progressed),
+    **_notice(core.BucketRead, on_bucket.read),
+    **_notice(core.BucketChanged, on_bucket.changed),
 }
 
 # TLS authenticates the sender on a link, but a datagram proves only cluster membership. Datagrams may
@@ -175,10 +148,12 @@ _NOTICES: dict[type, _Row] = {
 _LINKS_ONLY = frozenset(kind for tag, kind in wire.MESSAGES.items() if tag in (1, 3) or tag >= 30)
 
 # The outputs that state machines react to; all others concern only the driver.
-_OBSERVED = frozenset((*_NOTICES, Tell, Published, PublishRefused))
+_OBSERVED = frozenset((*_NOTICES, core.Tell, core.Published, core.PublishRefused))
 
 
-def receive(m: Machines, message: Message, sender: PeerId, source: Source, now: float) -> list[Effect]:
+def receive(
+    m: Machines, message: Message, sender: PeerId, source: core.Source, now: float
+) -> list[core.Effect]:
     """Check that a message may come by this route, pass it to its handler, and finish the input."""
     kind = type(message)
     if isinstance(source, Address):
@@ -202,7 +177,7 @@ def receive(m: Machines, message: Message, sender: PeerId, source: Source, now: 
     return finish(m, out, now, scope)
 
 
-def finish(m: Machines, out: Out, now: float, scope: Scope = ALL) -> list[Effect]:
+def finish(m: Machines, out: core.Out, now: float, scope: Scope = ALL) -> list[core.Effect]:
     """End an input that may have moved the deadlines of `scope`; return all its effects, in order."""
     if scope:
         m.schedule.touch(scope)
@@ -224,15 +199,15 @@ def finish(m: Machines, out: Out, now: float, scope: Scope = ALL) -> list[Effect
     return effects
 
 
-def _expand(m: Machines, out: Out, effects: list[Any], events: list[Event], now: float) -> None:
+def _expand(m: Machines, out: core.Out, effects: list[Any], events: list[Event], now: float) -> None:
     """Append `out` to `effects`, replacing each notice by what its handler returns, depth first."""
     for item in out:
         row = _NOTICES.get(type(item))
         if row is None:
             effects.append(item)
-            if type(item) is Tell:
+            if type(item) is core.Tell:
                 events.append(item.event)
-            elif isinstance(item, Published | PublishRefused) and item.ticket < 0:
+            elif isinstance(item, core.Published | core.PublishRefused) and item.ticket < 0:
                 m.tasks.resume(-item.ticket, item, now)
             continue
         if row.scope:

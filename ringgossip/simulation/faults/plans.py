@@ -12,36 +12,8 @@ from typing import TYPE_CHECKING, Any, get_type_hints
 
 from ringgossip.config.checks import did_you_mean, unquoted
 from ringgossip.simulation.faults import FAULTS as FAULTS
-from ringgossip.simulation.faults import ONE_PEER, Fault
+from ringgossip.simulation.faults import ONE_PEER, Fault, builtin
 from ringgossip.simulation.faults import SOME_PEERS as SOME_PEERS
-from ringgossip.simulation.faults.builtin import (
-    BadWeather,
-    BitRot,
-    BlockUdp,
-    Bridge,
-    Churn,
-    ClockDrift,
-    ClockJump,
-    Clog,
-    CloseDoor,
-    Crash,
-    DiskTrouble,
-    Flap,
-    HalfOpen,
-    Leave,
-    LostWrites,
-    Move,
-    Partition,
-    Pause,
-    PowerCut,
-    ResetLinks,
-    RingCut,
-    Slow,
-    SlowDisk,
-    Swizzle,
-    TornWrites,
-    WallClockStep,
-)
 from ringgossip.simulation.faults.byzantine import LIES, Knocking, Liar
 
 if TYPE_CHECKING:
@@ -182,7 +154,7 @@ def _pair(generator: Random, peers: int) -> tuple[int, int]:
 
 
 def _bad_weather(generator: Random, at: float, peers: int) -> Fault:
-    return BadWeather(
+    return builtin.BadWeather(
         at,
         loss=between(generator, 0.0, 0.4),
         duplication=between(generator, 0.0, 0.3),
@@ -195,43 +167,51 @@ def _bad_weather(generator: Random, at: float, peers: int) -> Fault:
 
 # The faults that seeds can generate, by name. `power` and `wipe` are variants of `crash`.
 MAKERS: dict[str, Maker] = {
-    "crash": lambda g, at, n: Crash(at, whole(g, n), between(g, 0.5, 20.0)),
-    "power": lambda g, at, n: Crash(at, whole(g, n), between(g, 0.5, 40.0), machine=True),
-    "wipe": lambda g, at, n: Crash(at, whole(g, n), between(g, 0.5, 20.0), wipe=True),
-    "leave": lambda g, at, n: Leave(at, whole(g, n), between(g, 1.0, 20.0)),
-    "pause": lambda g, at, n: Pause(at, whole(g, n), between(g, 0.1, 20.0)),
-    "slow": lambda g, at, n: Slow(at, whole(g, n), between(g, 0.001, 0.02), between(g, 1.0, 20.0)),
-    "clock_jump": lambda g, at, n: ClockJump(at, whole(g, n), between(g, 0.1, 5.0)),
-    "partition": lambda g, at, n: Partition(
+    "crash": lambda g, at, n: builtin.Crash(at, whole(g, n), between(g, 0.5, 20.0)),
+    "power": lambda g, at, n: builtin.Crash(at, whole(g, n), between(g, 0.5, 40.0), machine=True),
+    "wipe": lambda g, at, n: builtin.Crash(at, whole(g, n), between(g, 0.5, 20.0), wipe=True),
+    "leave": lambda g, at, n: builtin.Leave(at, whole(g, n), between(g, 1.0, 20.0)),
+    "pause": lambda g, at, n: builtin.Pause(at, whole(g, n), between(g, 0.1, 20.0)),
+    "slow": lambda g, at, n: builtin.Slow(at, whole(g, n), between(g, 0.001, 0.02), between(g, 1.0, 20.0)),
+    "clock_jump": lambda g, at, n: builtin.ClockJump(at, whole(g, n), between(g, 0.1, 5.0)),
+    "partition": lambda g, at, n: builtin.Partition(
         at, _group(g, n), (), between(g, 0.5, 40.0), g.random() < 0.3, g.random() < 0.2
     ),
-    "flap": lambda g, at, n: Flap(
+    "flap": lambda g, at, n: builtin.Flap(
         at, whole(g, n), between(g, 0.2, 5.0), between(g, 0.2, 5.0), between(g, 5.0, 30.0)
     ),
-    "reset_links": lambda g, at, n: ResetLinks(at, whole(g, n), whole(g, n)),
+    "reset_links": lambda g, at, n: builtin.ResetLinks(at, whole(g, n), whole(g, n)),
     "bad_weather": _bad_weather,
-    "block_udp": lambda g, at, n: BlockUdp(at, whole(g, n), between(g, 1.0, 40.0)),
-    "disk_trouble": lambda g, at, n: DiskTrouble(
+    "block_udp": lambda g, at, n: builtin.BlockUdp(at, whole(g, n), between(g, 1.0, 40.0)),
+    "disk_trouble": lambda g, at, n: builtin.DiskTrouble(
         at, whole(g, n), "input/output error", between(g, 1.0, 30.0)
     ),
-    "bit_rot": lambda g, at, n: BitRot(at, whole(g, n), g.random()),
+    "bit_rot": lambda g, at, n: builtin.BitRot(at, whole(g, n), g.random()),
     # Skip the first two peers: they are the seed nodes, whose addresses must stay fixed.
-    "move": lambda g, at, n: Move(at, min(2, n - 1) + whole(g, max(1, n - 2)), g.random() < 0.5),
-    "churn": lambda g, at, n: Churn(
+    "move": lambda g, at, n: builtin.Move(at, min(2, n - 1) + whole(g, max(1, n - 2)), g.random() < 0.5),
+    "churn": lambda g, at, n: builtin.Churn(
         at, between(g, 1.0, 8.0), between(g, 2.0, 10.0), seconds=between(g, 5.0, 30.0)
     ),
-    "power_cut": lambda g, at, n: PowerCut(at, _group(g, n), between(g, 1.0, 15.0), between(g, 0.1, 3.0)),
-    "clock_drift": lambda g, at, n: ClockDrift(at, whole(g, n), between(g, -0.2, 0.2), between(g, 5.0, 40.0)),
-    "wall_clock": lambda g, at, n: WallClockStep(at, whole(g, n), between(g, -1e6, 1e6)),
-    "clog": lambda g, at, n: Clog(at, *_pair(g, n), between(g, 0.5, 20.0)),
-    "swizzle": lambda g, at, n: Swizzle(at, (), between(g, 0.1, 2.0), between(g, 3.0, 20.0)),
-    "half_open": lambda g, at, n: HalfOpen(at, *_pair(g, n)),
-    "ring_cut": lambda g, at, n: RingCut(at, 1 + whole(g, 2), between(g, 1.0, 30.0)),
-    "bridge": lambda g, at, n: Bridge(at, whole(g, n), between(g, 1.0, 30.0)),
-    "close_door": lambda g, at, n: CloseDoor(at, whole(g, n), between(g, 1.0, 30.0)),
-    "torn_writes": lambda g, at, n: TornWrites(at, whole(g, n), between(g, 1.0, 20.0)),
-    "lost_writes": lambda g, at, n: LostWrites(at, whole(g, n), between(g, 0.5, 8.0), between(g, 8.0, 20.0)),
-    "slow_disk": lambda g, at, n: SlowDisk(at, whole(g, n), between(g, 0.01, 0.5), between(g, 1.0, 20.0)),
+    "power_cut": lambda g, at, n: builtin.PowerCut(
+        at, _group(g, n), between(g, 1.0, 15.0), between(g, 0.1, 3.0)
+    ),
+    "clock_drift": lambda g, at, n: builtin.ClockDrift(
+        at, whole(g, n), between(g, -0.2, 0.2), between(g, 5.0, 40.0)
+    ),
+    "wall_clock": lambda g, at, n: builtin.WallClockStep(at, whole(g, n), between(g, -1e6, 1e6)),
+    "clog": lambda g, at, n: builtin.Clog(at, *_pair(g, n), between(g, 0.5, 20.0)),
+    "swizzle": lambda g, at, n: builtin.Swizzle(at, (), between(g, 0.1, 2.0), between(g, 3.0, 20.0)),
+    "half_open": lambda g, at, n: builtin.HalfOpen(at, *_pair(g, n)),
+    "ring_cut": lambda g, at, n: builtin.RingCut(at, 1 + whole(g, 2), between(g, 1.0, 30.0)),
+    "bridge": lambda g, at, n: builtin.Bridge(at, whole(g, n), between(g, 1.0, 30.0)),
+    "close_door": lambda g, at, n: builtin.CloseDoor(at, whole(g, n), between(g, 1.0, 30.0)),
+    "torn_writes": lambda g, at, n: builtin.TornWrites(at, whole(g, n), between(g, 1.0, 20.0)),
+    "lost_writes": lambda g, at, n: builtin.LostWrites(
+        at, whole(g, n), between(g, 0.5, 8.0), between(g, 8.0, 20.0)
+    ),
+    "slow_disk": lambda g, at, n: builtin.SlowDisk(
+        at, whole(g, n), between(g, 0.01, 0.5), between(g, 1.0, 20.0)
+    ),
     "liar": lambda g, at, n: Liar(
         at, whole(g, n), (LIES[whole(g, len(LIES))],), between(g, 1.0, 10.0), between(g, 1.0, 15.0)
     ),
