@@ -13,6 +13,7 @@ import queue
 import threading
 from collections import deque
 from collections.abc import Callable, Sequence
+from itertools import count
 from typing import Any, Generic, TypeVar
 
 import trio
@@ -199,10 +200,7 @@ class Workers:
         return True
 
     def _run(self) -> None:
-        while True:
-            job = self._jobs.get()
-            if job is None:
-                return
+        for job in iter(self._jobs.get, None):
             job()
 
     def close(self) -> None:
@@ -274,72 +272,51 @@ class ThreadPools:
     def __init__(self, mailbox: Mailbox) -> None:
         self.post = mailbox.post
         self._mailbox = mailbox
+        self._all: list[Workers] = []
         cores = os.cpu_count() or 2
         # Read and verify chunks. Hashing releases the GIL, so use one thread per core, from 2 to 4.
-        self.readers = Workers("read", max(2, min(4, cores)), mailbox, patient=True)
+        self.readers = self._add("read", max(2, min(4, cores)), patient=True)
         # Read chunks for HTTP clients, ahead of the ones being sent.
-        self.downloads = Workers("give", 2, mailbox)
-        self.writers = Workers("write", max(2, min(4, cores)), mailbox, patient=True)
-        self.index = Workers("index", 1, mailbox)
-        self.signatures = Workers("verify", 1, mailbox)
-        self.copiers = Workers("copy", 2, mailbox)
-        self.finishers = Workers("finish", 4, mailbox)
+        self.downloads = self._add("give", 2)
+        self.writers = self._add("write", max(2, min(4, cores)), patient=True)
+        self.index = self._add("index", 1)
+        self.signatures = self._add("verify", 1)
+        self.copiers = self._add("copy", 2)
+        self.finishers = self._add("finish", 4)
         # Batches of tiny files; one batch starts while another waits for the disk.
-        self.tiny = Workers("tiny", 2, mailbox)
-        self.publishers = Workers("publish", 2, mailbox)
-        self.names = Workers("names", 2, mailbox)
-        self.folders = Workers("folders", 1, mailbox)
-        self.chores = Workers("chores", 1, mailbox)
+        self.tiny = self._add("tiny", 2)
+        self.publishers = self._add("publish", 2)
+        self.names = self._add("names", 2)
+        self.folders = self._add("folders", 1)
+        self.chores = self._add("chores", 1)
         # Read other nodes' files on a shared disk; separate, because that may hang.
-        self.shared = Workers("shared", 1, mailbox)
-        self._of_folders: list[Workers] = []
+        self.shared = self._add("shared", 1)
+        self._folder_numbers = count()
         # Work on one content stays in order; work on several contents shares the index's commits.
-        self._bookkeepers = [Workers(f"books{number}", 1, mailbox) for number in range(_BOOKKEEPERS)]
+        self._bookkeepers = [self._add(f"books{number}", 1) for number in range(_BOOKKEEPERS)]
 
     def for_folder(self) -> tuple[Workers, Workers, Workers]:
         """Return pools for one shared folder: to scan it, to read its files, and for its tiny files.
 
         Each folder has its own, because an unresponsive file server blocks threads indefinitely.
         """
-        number = len(self._of_folders)
-        pools = (
-            Workers(f"look{number}", 1, self._mailbox),
-            Workers(f"share{number}", 2, self._mailbox),
-            Workers(f"tiny{number}", 1, self._mailbox),
-        )
-        self._of_folders += pools
-        return pools
+        number = next(self._folder_numbers)
+        return self._add(f"look{number}", 1), self._add(f"share{number}", 2), self._add(f"tiny{number}", 1)
+
+    def _add(self, name: str, threads: int, *, patient: bool = False) -> Workers:
+        self._all.append(Workers(name, threads, self._mailbox, patient=patient))
+        return self._all[-1]
 
     def bookkeeper(self, root: bytes) -> Workers:
         """Return the one thread that does the bookkeeping of this content, in order."""
         return self._bookkeepers[root[0] % _BOOKKEEPERS]
 
-    def all(self) -> list[Workers]:
-        """Return every pool."""
-        return [
-            self.readers,
-            self.downloads,
-            self.writers,
-            self.index,
-            self.signatures,
-            self.copiers,
-            self.finishers,
-            self.tiny,
-            self.publishers,
-            self.names,
-            self.folders,
-            self.chores,
-            self.shared,
-            *self._of_folders,
-            *self._bookkeepers,
-        ]
-
     def close(self) -> None:
         """Let all threads exit after their queued jobs."""
-        for workers in self.all():
+        for workers in self._all:
             workers.close()
 
     def join(self, seconds: float) -> None:
         """Block until the threads exit, for at most `seconds` each."""
-        for workers in self.all():
+        for workers in self._all:
             workers.join(seconds)

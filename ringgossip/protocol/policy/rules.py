@@ -473,12 +473,11 @@ class Rules:
         if code := self.catalog.unlisted(record):
             return No(code.value, f"{record.key.text}: {CODES[code]}")
         member = self._member(peer)
-        if member is None or (peer not in self._gone and not member.is_live):
-            if member is None:
-                return No("status", "it is not a known member")
-            return No(
-                "status", f"{member.name} {'has left' if member.state is MemberState.LEFT else 'is lost'}"
-            )
+        if member is None:
+            return No("status", "it is not a known member")
+        if peer not in self._gone and not member.is_live:
+            what = "has left" if member.state is MemberState.LEFT else "is lost"
+            return No("status", f"{member.name} {what}")
         census = self.census_of(record)
         verdict = census.wanting(peer, record.key.hash, record.origin, asked)
         if isinstance(verdict, Wanted) and verdict.why == "holder" and self._is_spared(peer, record):

@@ -386,11 +386,7 @@ def _slowest(world: World, history: History) -> str:
 
 
 def _holders(there: list[Node], record: Record) -> list[Node]:
-    return [
-        node
-        for node in there
-        if any(key == record.key and number >= record.sequence for key, number in node.disk.holdings)
-    ]
+    return [node for node in there if node.disk.holds(record.key, record.sequence)]
 
 
 def _lost(there: list[Node], record: Record) -> str:
