@@ -15,7 +15,6 @@ class Draw(Protocol):
 
     def random(self) -> float:
         """Return a number from 0 up to 1."""
-        ...
 
 
 @dataclass(slots=True)

@@ -7,13 +7,7 @@ import click
 
 from ringgossip._base.text import names_text, utc_text
 from ringgossip.cli.authority import locate, name_of_token, order_option, write_output
-from ringgossip.cli.options import (
-    data_option,
-    duration,
-    json_option,
-    local_client,
-    read_input,
-)
+from ringgossip.cli.options import data_option, duration, json_option, local_client, read_input
 from ringgossip.cli.output import emit
 from ringgossip.config.environment import configured_data
 from ringgossip.errors import PeerMisbehaved, UsageError

@@ -14,12 +14,7 @@ import click
 from ringgossip._base.text import bytes_text, names_text
 from ringgossip.cli.authority import locate, name_of_token, order_option, write_output
 from ringgossip.cli.kept_games import KeptGames
-from ringgossip.cli.options import (
-    data_option,
-    json_option,
-    local_client,
-    read_input,
-)
+from ringgossip.cli.options import data_option, json_option, local_client, read_input
 from ringgossip.cli.output import emit, note
 from ringgossip.config.environment import configured_data
 from ringgossip.errors import PeerMisbehaved, UsageError

@@ -10,13 +10,7 @@ from typing import Any
 
 import click
 
-from ringgossip._base.text import (
-    bytes_text,
-    count_text,
-    names_text,
-    printable,
-    seconds_text,
-)
+from ringgossip._base.text import bytes_text, count_text, names_text, printable, seconds_text
 from ringgossip.cli.options import data_option, json_option, local_client
 from ringgossip.cli.output import emit, table
 from ringgossip.cli.transfers import waiting_table

@@ -9,12 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from ringgossip._base.text import (
-    bytes_text,
-    names_text,
-    printable,
-    rate_text,
-)
+from ringgossip._base.text import bytes_text, names_text, printable, rate_text
 from ringgossip.cli.members import name_and_host, role_column
 from ringgossip.cli.options import data_option, json_option, local_client
 from ringgossip.cli.output import cut, emit, table

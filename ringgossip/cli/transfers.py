@@ -6,14 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from ringgossip._base.text import (
-    bytes_text,
-    estimate_text,
-    names_text,
-    nodes_text,
-    rate_text,
-    seconds_text,
-)
+from ringgossip._base.text import bytes_text, estimate_text, names_text, nodes_text, rate_text, seconds_text
 from ringgossip.cli.options import data_option, json_option, local_client
 from ringgossip.cli.output import count_only, cut, emit, table
 from ringgossip.errors import OperationFailed, PeerGone

@@ -11,16 +11,7 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from ringgossip.collecting.games import (
-    FINISHED,
-    Shape,
-    Table,
-    index_rows,
-    moves_of,
-    quoted,
-    read_shape,
-    same,
-)
+from ringgossip.collecting.games import FINISHED, Shape, Table, index_rows, moves_of, quoted, read_shape, same
 from ringgossip.collecting.source import connect
 from ringgossip.content.kinds.games import uri_of
 from ringgossip.errors import OperationFailed

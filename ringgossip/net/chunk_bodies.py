@@ -201,7 +201,6 @@ class OlderChunks(Protocol):
         `root` and `index` are a hint: it is probably at that position in another version of `root`. With
         `related_only`, it is sought nowhere else.
         """
-        ...
 
 
 class CompressedChunks:
@@ -279,7 +278,6 @@ class ChunkWriter(Protocol):
 
         Raises `StoreError` on a disk error.
         """
-        ...
 
 
 # How many of our chunk requests are remembered: far more than are ever in flight. When idle, only
@@ -466,7 +464,6 @@ class ChunkReader(OlderChunks, Protocol):
 
     def read_chunk(self, root: bytes, index: int, into: memoryview) -> memoryview:
         """Fill `into` and return the part that was filled; raises `StoreError`."""
-        ...
 
 
 @dataclass(slots=True)

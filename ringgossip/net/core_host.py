@@ -21,16 +21,12 @@ class CoreHost(Protocol):
 
     def perform(self, effects: Sequence[Effect]) -> None:
         """Perform effects in order, then reschedule the core's next wakeup."""
-        ...
 
     def together(self) -> AbstractContextManager[None]:
         """Return a context that batches the messages performed in it; do not `await` inside."""
-        ...
 
     def count(self, name: str, amount: int = 1) -> None:
         """Add to a counter that `status` shows."""
-        ...
 
     def contain(self, what: str, error: Exception) -> None:
         """Log and count an exception that ended `what`; re-raise it if it came from the core."""
-        ...

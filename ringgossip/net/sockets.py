@@ -96,7 +96,6 @@ class Finder(Protocol):
 
     async def find(self, address: Address) -> Address:
         """Return `address` with a literal host, or raise `OSError`."""
-        ...
 
 
 class Resolver:

@@ -14,13 +14,7 @@ from ringgossip._base.log import log
 from ringgossip._base.text import count_text
 from ringgossip.config import PeerConfig
 from ringgossip.content.sidecars import is_bundle, subject_of
-from ringgossip.events import (
-    ArtifactCompleted,
-    ArtifactRejected,
-    Event,
-    StorageTrouble,
-    TransferStalled,
-)
+from ringgossip.events import ArtifactCompleted, ArtifactRejected, Event, StorageTrouble, TransferStalled
 from ringgossip.identity.member import Member, MemberState
 from ringgossip.kinds import KINDS
 from ringgossip.node.collecting import Collector
@@ -50,10 +44,7 @@ from ringgossip.node.unsent import UnsentData
 from ringgossip.problems import HEALTHY, NOTE, Problem, problem
 from ringgossip.protocol.core import BY_BULK
 from ringgossip.protocol.views import TransferView, UploadView
-from ringgossip.results import (
-    BreakerShape,
-    Health,
-)
+from ringgossip.results import BreakerShape, Health
 
 _REPORT_INTERVAL = 5.0
 _REPORT_SHARE = 0.002  # of one core; a peer with very many artifacts reports less often

@@ -5,9 +5,7 @@ from collections.abc import Callable
 import trio
 
 from ringgossip._base.clock import wall_time
-from ringgossip.protocol.core import (
-    Effect,
-)
+from ringgossip.protocol.core import Effect
 from ringgossip.protocol.peer import PeerCore
 
 _CALENDAR_INTERVAL = 30.0  # Poll instead of sleeping until midnight: clocks get set, and machines suspend.

@@ -746,30 +746,24 @@ class Signer(Protocol):
     @property
     def certificate(self) -> "NodeCertificate":
         """Our own certificate."""
-        ...
 
     def sign(self, data: bytes) -> bytes:
         """Sign with our node key."""
-        ...
 
     def read_certificate(self, der: bytes) -> "NodeCertificate":
         """Return a certificate that our authority signed for our cluster, or raise `PeerMisbehaved`."""
-        ...
 
     def read_key_order(self, packed: bytes) -> "KeyOrder":
         """Return an order that our authority signed for our cluster, or raise `PeerMisbehaved`."""
-        ...
 
     def read_extension(self, packed: bytes) -> "Extension":
         """Return an order that our authority signed for our cluster, or raise `PeerMisbehaved`."""
-        ...
 
     def verify(self, certificate: "NodeCertificate", signature: bytes, data: bytes) -> bool:
         """Return whether the holder of `certificate` signed `data`.
 
         This takes about 100 us, so records are verified in worker threads instead.
         """
-        ...
 
 
 class Machine(Protocol):
@@ -777,11 +771,9 @@ class Machine(Protocol):
 
     def wake(self, now: float) -> list[Effect | Notice]:
         """Run the timers that are due. An early call does nothing."""
-        ...
 
     def next_wakeup(self) -> float:
         """Return when `wake` must next be called, on the clock of `now`; `NEVER` if no timer is set."""
-        ...
 
 
 class Draw(Protocol):
@@ -789,11 +781,9 @@ class Draw(Protocol):
 
     def random(self) -> float:
         """Return a float in [0, 1)."""
-        ...
 
     def getrandbits(self, k: int, /) -> int:
         """Return an integer of `k` random bits."""
-        ...
 
 
 Choose = Callable[[Sequence[str], int], Sequence[str]]

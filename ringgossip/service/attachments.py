@@ -17,10 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 import trio
 
-from ringgossip.errors import (
-    OperationFailed,
-    PeerGone,
-)
+from ringgossip.errors import OperationFailed, PeerGone
 from ringgossip.service.calls import Conversation, Handler, HangUp, only_argument
 from ringgossip.service.log_records import LogRecords
 from ringgossip.wire.control import pack

@@ -27,15 +27,12 @@ class Conversation(Protocol):
     @property
     def socket(self) -> "trio.socket.SocketType":
         """The connection to the calling program."""
-        ...
 
     async def send(self, message: Mapping[str, Any]) -> None:
         """Send `{"progress": ...}` or `{"part": ...}`."""
-        ...
 
     async def hung_up(self) -> None:
         """Wait until the program disconnects."""
-        ...
 
 
 Run = Callable[["Peer", Mapping[str, Any], Conversation], Awaitable[Any]]

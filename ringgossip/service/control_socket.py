@@ -17,12 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 import trio
 
-from ringgossip.errors import (
-    OperationFailed,
-    PeerMisbehaved,
-    RinggossipError,
-    UsageError,
-)
+from ringgossip.errors import OperationFailed, PeerMisbehaved, RinggossipError, UsageError
 from ringgossip.service.calls import CALLS, Conversation, Handler, HangUp, Run
 from ringgossip.service.socket_path import bound_socket
 from ringgossip.wire.control import KEEPALIVE_SECONDS, MAX_REQUEST, Lines, pack, pack_error, unpack

@@ -65,11 +65,9 @@ class Observer(Protocol):
 
     def after_step(self, node: "Node", effects: Sequence[Effect]) -> None:
         """Inspect the effects of one input."""
-        ...
 
     def before(self, node: "Node", effect: Change) -> None:
         """Inspect an effect that is about to add a copy to a disk, remove one, or announce a record."""
-        ...
 
 
 @dataclass(slots=True)

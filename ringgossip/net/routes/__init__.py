@@ -27,36 +27,29 @@ class Route(Protocol):
     @property
     def name(self) -> str:
         """The route's name in `status`."""
-        ...
 
     @property
     def rests(self) -> bool:
         """Whether a failure starts a cooldown in which the route is skipped, even if no other is left."""
-        ...
 
     @property
     def max_cooldown(self) -> float:
         """The maximum backoff after repeated failures, in seconds."""
-        ...
 
     def rank(self, dial: Dial) -> int | None:
         """Return the route's cost (the lowest is tried first), or None if it cannot reach this peer."""
-        ...
 
     def place(self, dial: Dial) -> Hashable:
         """Return the destination key under which failures are remembered."""
-        ...
 
     async def open(self, dial: Dial) -> socket.socket:
         """Return a connected socket, or raise `OSError` with a human-readable reason.
 
         Must finish in bounded time, and leave nothing open when it fails or is cancelled.
         """
-        ...
 
     async def open_parallel(self, dial: Dial, first: socket.socket) -> socket.socket | None:
         """Open another connection to the peer of `first`; return None if that would gain nothing."""
-        ...
 
 
 # --- the order --------------------------------------------------------------------------------

@@ -6,18 +6,11 @@ import trio
 
 from ringgossip._base.clock import wall_time
 from ringgossip.node.engine import Engine
-from ringgossip.node.results import (
-    overview_to_json,
-    reach_to_json,
-)
+from ringgossip.node.results import overview_to_json, reach_to_json
 from ringgossip.node.status import Monitor
 from ringgossip.node.verbs.arguments import require_positive
 from ringgossip.protocol.reports import REPORT_TIMEOUT
-from ringgossip.results import (
-    Extended,
-    Member,
-    Retired,
-)
+from ringgossip.results import Extended, Member, Retired
 
 _ECHO_RETRY = 0.5  # Seconds to wait for the echo of a test datagram before resending it.
 _REPORTS_POLL = 0.02

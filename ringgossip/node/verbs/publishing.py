@@ -9,10 +9,7 @@ from typing import Any
 import trio
 
 from ringgossip.config.settings import check_terms
-from ringgossip.content.metadata import (
-    describe,
-    is_folder_name,
-)
+from ringgossip.content.metadata import describe, is_folder_name
 from ringgossip.content.record import Record, Scalar
 from ringgossip.errors import SnapshotPostponed, TimedOut, UsageError
 from ringgossip.identity import PeerId
@@ -27,14 +24,8 @@ from ringgossip.node.verbs.lookup import artifact_key, local_artifact
 from ringgossip.node.verbs.offload import offload
 from ringgossip.node.verbs.versions import VersionVerbs
 from ringgossip.protocol.core import Published
-from ringgossip.protocol.requests.answers import (
-    RollbackRequest,
-    RolledBack,
-)
-from ringgossip.results import (
-    Artifact,
-    Receipt,
-)
+from ringgossip.protocol.requests.answers import RollbackRequest, RolledBack
+from ringgossip.results import Artifact, Receipt
 from ringgossip.storage.files.disk import only
 from ringgossip.storage.published.publishing import Progress
 

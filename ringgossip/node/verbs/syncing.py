@@ -12,32 +12,19 @@ from ringgossip._base.log import log
 from ringgossip._base.text import names_text
 from ringgossip.collecting.reading import FOLDER as COLLECTED
 from ringgossip.config.settings import DRAIN_SECONDS, PRIORITIES
-from ringgossip.content.metadata import (
-    describe,
-    parse_config_key,
-)
+from ringgossip.content.metadata import describe, parse_config_key
 from ringgossip.errors import OperationFailed, UsageError
-from ringgossip.events import (
-    OrphanGamesDetected,
-    TerminationNoticed,
-    signal,
-)
+from ringgossip.events import OrphanGamesDetected, TerminationNoticed, signal
 from ringgossip.kinds import normalise_kind
 from ringgossip.node.engine import Engine
-from ringgossip.node.results import (
-    drain_result,
-    sync_result,
-)
+from ringgossip.node.results import drain_result, sync_result
 from ringgossip.node.sharing.shares import Shares
 from ringgossip.node.sharing.watcher import flush_all
 from ringgossip.node.verbs.arguments import require_positive
 from ringgossip.protocol.core import Tell
 from ringgossip.protocol.requests.answers import SyncRequest
 from ringgossip.protocol.requests.requests import ORPHANS
-from ringgossip.results import (
-    DrainResult,
-    SyncResult,
-)
+from ringgossip.results import DrainResult, SyncResult
 from ringgossip.storage.published.publishing import Progress
 
 _PROGRESS_SECONDS = 0.25

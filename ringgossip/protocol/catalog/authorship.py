@@ -33,14 +33,7 @@ from ringgossip.problems import Problem, problem
 from ringgossip.protocol.catalog.drafts import draft_of, following, is_leftover, lacks_epoch, with_epoch
 from ringgossip.protocol.catalog.rollback import is_rollback, rollback_draft, was_rolled_back
 from ringgossip.protocol.context import Context
-from ringgossip.protocol.core import (
-    NEVER,
-    Draft,
-    Out,
-    Persist,
-    Published,
-    PublishRefused,
-)
+from ringgossip.protocol.core import NEVER, Draft, Out, Persist, Published, PublishRefused
 
 ALONE = 10.0  # seconds without any other member after which a fresh store may publish
 UNHEARD = 60.0  # max seconds after startup that publishing waits for the first catalog exchange

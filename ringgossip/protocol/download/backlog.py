@@ -15,12 +15,7 @@ from dataclasses import dataclass
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.events import ArtifactRejected
 from ringgossip.identity import PeerId
-from ringgossip.protocol.core import (
-    NEVER,
-    NeedLink,
-    Out,
-    Tell,
-)
+from ringgossip.protocol.core import NEVER, NeedLink, Out, Tell
 from ringgossip.protocol.download.deferrals import Deferrals
 from ringgossip.protocol.download.download_queue import DownloadQueue, RetryBackoff
 from ringgossip.protocol.download.supply import Supply

@@ -5,12 +5,7 @@ A chunk is accepted even after its request has been reassigned, as long as we st
 
 from ringgossip.events import BadChunk
 from ringgossip.identity import PeerId
-from ringgossip.protocol.core import (
-    AcceptBody,
-    DiscardBody,
-    Out,
-    Tell,
-)
+from ringgossip.protocol.core import AcceptBody, DiscardBody, Out, Tell
 from ringgossip.protocol.download.lifecycle import Lifecycle
 from ringgossip.protocol.download.phases import Phases
 from ringgossip.protocol.download.pull import Phase

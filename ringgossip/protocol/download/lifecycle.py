@@ -15,13 +15,7 @@ from dataclasses import dataclass
 from ringgossip.content.record import Record
 from ringgossip.events import TransferStalled
 from ringgossip.kinds import kinds_by_rank
-from ringgossip.protocol.core import (
-    Abandon,
-    Finalise,
-    Out,
-    Reserve,
-    Tell,
-)
+from ringgossip.protocol.core import Abandon, Finalise, Out, Reserve, Tell
 from ringgossip.protocol.download.backlog import Backlog
 from ringgossip.protocol.download.download_queue import Entry
 from ringgossip.protocol.download.pull import ASKING, Phase, Pull

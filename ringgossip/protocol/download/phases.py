@@ -10,14 +10,7 @@ from dataclasses import dataclass
 from ringgossip.content.manifest import Manifest, ManifestBuilder
 from ringgossip.content.record import Record
 from ringgossip.events import TransferStarted
-from ringgossip.protocol.core import (
-    BeginPartial,
-    BucketNeeded,
-    Finalise,
-    FindPages,
-    Out,
-    Tell,
-)
+from ringgossip.protocol.core import BeginPartial, BucketNeeded, Finalise, FindPages, Out, Tell
 from ringgossip.protocol.download.backlog import Backlog
 from ringgossip.protocol.download.lifecycle import Lifecycle
 from ringgossip.protocol.download.pull import Phase, Pull

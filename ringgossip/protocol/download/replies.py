@@ -5,11 +5,7 @@ from dataclasses import dataclass
 from ringgossip._base.bit_set import full_set
 from ringgossip.content.manifest import changed_page
 from ringgossip.identity import Address, PeerId
-from ringgossip.protocol.core import (
-    Draw,
-    LinkId,
-    Out,
-)
+from ringgossip.protocol.core import Draw, LinkId, Out
 from ringgossip.protocol.download.lifecycle import Lifecycle
 from ringgossip.protocol.download.phases import Phases
 from ringgossip.protocol.download.pull import ALL, Pull
@@ -17,15 +13,7 @@ from ringgossip.protocol.download.request_scheduler import RequestScheduler
 from ringgossip.protocol.download.slots import Slots
 from ringgossip.protocol.download.sources import HolderSearch, Source
 from ringgossip.protocol.download.supply import Supply
-from ringgossip.wire.messages import (
-    EXCLUDED_FROM,
-    Busy,
-    Have,
-    HaveMore,
-    Message,
-    NoChunks,
-    Page,
-)
+from ringgossip.wire.messages import EXCLUDED_FROM, Busy, Have, HaveMore, Message, NoChunks, Page
 
 _WITHHELD = 60.0  # seconds until a peer that excludes us from a kind is asked for it again
 

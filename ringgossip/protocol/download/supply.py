@@ -9,12 +9,7 @@ from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.events import TransferStalled
 from ringgossip.identity import PeerId
 from ringgossip.protocol.breakers import Breakers
-from ringgossip.protocol.core import (
-    BY_ASKING,
-    BY_DIALLING,
-    Out,
-    Tell,
-)
+from ringgossip.protocol.core import BY_ASKING, BY_DIALLING, Out, Tell
 from ringgossip.protocol.download.pull import Pull
 from ringgossip.protocol.download.sources import Source
 from ringgossip.protocol.policy.rules import Rules

@@ -17,16 +17,7 @@ from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.identity import PeerId
 from ringgossip.kinds import kinds_by_rank
 from ringgossip.protocol.breakers import Breakers
-from ringgossip.protocol.core import (
-    BY_ASKING,
-    LINK,
-    NEVER,
-    Draw,
-    Finalise,
-    Out,
-    RouteFailed,
-    Send,
-)
+from ringgossip.protocol.core import BY_ASKING, LINK, NEVER, Draw, Finalise, Out, RouteFailed, Send
 from ringgossip.protocol.download.backlog import Backlog
 from ringgossip.protocol.download.bodies import Bodies
 from ringgossip.protocol.download.deferrals import Deferrals
@@ -46,9 +37,7 @@ from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.rate_limits import TokenBucket
 from ringgossip.protocol.replicas.inventory import Inventory
 from ringgossip.protocol.settings import DownloadSettings
-from ringgossip.wire.messages import (
-    Interest,
-)
+from ringgossip.wire.messages import Interest
 
 # Each chunk costs 32 bytes of memory, so limit the count for chunks below 64 KiB.
 _SMALL_CHUNK, _MAX_SMALL = 2**16, 2**21

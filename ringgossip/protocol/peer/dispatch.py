@@ -8,10 +8,7 @@ from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple, TypeVar
 
 from ringgossip.errors import PeerMisbehaved
-from ringgossip.events import (
-    ArtifactRejected,
-    Event,
-)
+from ringgossip.events import ArtifactRejected, Event
 from ringgossip.identity import Address, PeerId
 from ringgossip.protocol import core
 from ringgossip.protocol.peer import on_bucket, on_certificates, on_copies, on_links, on_members, on_records

@@ -10,12 +10,7 @@ from collections.abc import Iterable, Mapping
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import ArtifactKey, Life, Record
 from ringgossip.errors import OperationFailed, PeerMisbehaved, UsageError
-from ringgossip.events import (
-    SIGNALS,
-    BulkConnectionFailed,
-    GossipKeysRefused,
-    Signal,
-)
+from ringgossip.events import SIGNALS, BulkConnectionFailed, GossipKeysRefused, Signal
 from ringgossip.identity import Address, PeerId
 from ringgossip.identity.certificate import NodeCertificate
 from ringgossip.identity.extension import Extension
@@ -43,10 +38,7 @@ from ringgossip.protocol.core import (
     Source,
     Tell,
 )
-from ringgossip.protocol.membership.node_metadata import (
-    MemberFacts,
-    NodeMetadata,
-)
+from ringgossip.protocol.membership.node_metadata import MemberFacts, NodeMetadata
 from ringgossip.protocol.peer import (
     dispatch,
     on_bucket,
@@ -64,10 +56,7 @@ from ringgossip.protocol.peer.verbs.table import TASKS
 from ringgossip.protocol.policy.eligibility import DiskUse
 from ringgossip.protocol.requests.answers import Request, SyncRequest
 from ringgossip.protocol.settings import ProtocolSettings, RuleSettings
-from ringgossip.wire.messages import (
-    Message,
-    SignalTold,
-)
+from ringgossip.wire.messages import Message, SignalTold
 
 
 class PeerCore:

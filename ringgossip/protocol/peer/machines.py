@@ -36,15 +36,7 @@ from ringgossip.protocol.catalog.series import Series
 from ringgossip.protocol.cluster_clock import ClusterClock
 from ringgossip.protocol.connections import Dialing, Overlay, Unsent
 from ringgossip.protocol.context import Context
-from ringgossip.protocol.core import (
-    BY_DIALLING,
-    NEVER,
-    Choose,
-    Draw,
-    Machine,
-    Restored,
-    Signer,
-)
+from ringgossip.protocol.core import BY_DIALLING, NEVER, Choose, Draw, Machine, Restored, Signer
 from ringgossip.protocol.download.transfer import Transfer
 from ringgossip.protocol.event_throttle import EventThrottle, LimitsHit, RefusalSummary
 from ringgossip.protocol.explaining import Explainer

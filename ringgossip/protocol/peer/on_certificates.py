@@ -4,11 +4,7 @@ from collections.abc import Iterable
 
 from ringgossip.content.catalog import Unlisted
 from ringgossip.errors import PeerMisbehaved
-from ringgossip.events import (
-    CertificateExpires,
-    NameTakenOver,
-    NodeRetired,
-)
+from ringgossip.events import CertificateExpires, NameTakenOver, NodeRetired
 from ringgossip.identity import PeerId
 from ringgossip.identity.certificate import TOKEN_NAMES, NodeCertificate
 from ringgossip.problems import Problem, problem
@@ -27,11 +23,7 @@ from ringgossip.protocol.core import (
 from ringgossip.protocol.membership.token_admission import TOO_MANY
 from ringgossip.protocol.peer import on_members, on_records
 from ringgossip.protocol.peer.machines import Machines
-from ringgossip.wire.messages import (
-    Certificates,
-    CertificatesWanted,
-    Extensions,
-)
+from ringgossip.wire.messages import Certificates, CertificatesWanted, Extensions
 
 
 def needed(m: Machines, need: NeedCertificate, now: float) -> Out:

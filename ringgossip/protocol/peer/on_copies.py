@@ -11,15 +11,7 @@ from ringgossip.events import (
     StorageTrouble,
 )
 from ringgossip.identity import PeerId
-from ringgossip.protocol.core import (
-    Evict,
-    Out,
-    RemoveCopy,
-    SendLocation,
-    Source,
-    Tell,
-    UnreadableHere,
-)
+from ringgossip.protocol.core import Evict, Out, RemoveCopy, SendLocation, Source, Tell, UnreadableHere
 from ringgossip.protocol.peer.machines import Machines
 from ringgossip.protocol.peer.schedule import ALL
 from ringgossip.protocol.replicas.replica_map import entries_of, entry_of, version_of

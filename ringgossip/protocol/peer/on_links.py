@@ -1,28 +1,13 @@
 """Reactions to a new link: admitting or refusing it, and the first messages on it."""
 
 from ringgossip.errors import PeerMisbehaved
-from ringgossip.events import (
-    StrangerRefused,
-)
+from ringgossip.events import StrangerRefused
 from ringgossip.identity import Address, PeerId
 from ringgossip.identity.certificate import NodeCertificate
-from ringgossip.protocol.core import (
-    BY_DIALLING,
-    LINK,
-    CloseLink,
-    LinkId,
-    Out,
-    Send,
-    Source,
-)
+from ringgossip.protocol.core import BY_DIALLING, LINK, CloseLink, LinkId, Out, Send, Source
 from ringgossip.protocol.peer import on_certificates, on_members
 from ringgossip.protocol.peer.machines import Machines
-from ringgossip.wire.messages import (
-    PROTOCOL_VERSION,
-    Certificates,
-    Hello,
-    WallClock,
-)
+from ringgossip.wire.messages import PROTOCOL_VERSION, Certificates, Hello, WallClock
 
 
 def opened(

@@ -1,11 +1,6 @@
 """Reactions to changes of members and of the routes to them."""
 
-from ringgossip.events import (
-    NodeRecovered,
-    PeerProtocolError,
-    Signal,
-    signal,
-)
+from ringgossip.events import NodeRecovered, PeerProtocolError, Signal, signal
 from ringgossip.identity import PeerId
 from ringgossip.protocol.core import (
     LimitHit,
@@ -18,14 +13,9 @@ from ringgossip.protocol.core import (
     Source,
     Tell,
 )
-from ringgossip.protocol.membership.node_metadata import (
-    MemberFacts,
-)
+from ringgossip.protocol.membership.node_metadata import MemberFacts
 from ringgossip.protocol.peer.machines import Machines
-from ringgossip.wire.messages import (
-    DialMe,
-    SignalTold,
-)
+from ringgossip.wire.messages import DialMe, SignalTold
 
 
 def up(m: Machines, notice: MemberUp, now: float) -> Out:

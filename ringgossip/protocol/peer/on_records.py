@@ -38,12 +38,7 @@ from ringgossip.protocol.peer import on_copies, on_members
 from ringgossip.protocol.peer.machines import Machines
 from ringgossip.protocol.peer.schedule import ALL
 from ringgossip.protocol.replicas.replica_map import entry_of
-from ringgossip.wire.messages import (
-    Holding,
-    Message,
-    News,
-    Records,
-)
+from ringgossip.wire.messages import Holding, Message, News, Records
 
 
 def heartbeat(m: Machines, notice: HeartbeatReceived, now: float) -> Out:

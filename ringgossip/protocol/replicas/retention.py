@@ -17,17 +17,7 @@ from ringgossip.content.record import EPOCH, Record
 from ringgossip.identity import PeerId
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.context import Context
-from ringgossip.protocol.core import (
-    LINK,
-    NEVER,
-    Cause,
-    Effect,
-    NeedLink,
-    Out,
-    RemoveCopy,
-    Send,
-    SendPledges,
-)
+from ringgossip.protocol.core import LINK, NEVER, Cause, Effect, NeedLink, Out, RemoveCopy, Send, SendPledges
 from ringgossip.protocol.replicas.delivery_needs import DeliveryNeeds
 from ringgossip.protocol.replicas.guard import LAST_OUTSIDE, NO_HOLDER, ONLY_EPHEMERAL, TOO_FEW, Guard
 from ringgossip.protocol.replicas.keep_rules import KeepRules

@@ -32,31 +32,24 @@ class Stream(Protocol):
 
     def clear_at(self, departure: float) -> float:
         """Return when a message that leaves at `departure` arrives; never before an earlier one."""
-        ...
 
     def body_clear_at(self, departure: float, size: int) -> float:
         """Return when `size` bytes of a body that leave at `departure` arrive; bodies stay in order."""
-        ...
 
     def is_lossy(self) -> bool:
         """Return whether packets are being lost."""
-        ...
 
     def begin_body(self, size: int, now: float) -> float:
         """Start sending a body. Return the rate that congestion control allows (bytes/s), or infinity."""
-        ...
 
     def window(self, rate: float) -> float:
         """Return how many bytes TCP keeps in flight over a bottleneck of `rate`."""
-        ...
 
     def arrive(self, item: Any, size: int, first: bool, last: bool) -> None:
         """Receive one piece of an item, and call `Carrier.delivered` once it is accepted."""
-        ...
 
     def departed(self, item: Any) -> None:
         """Handle the last byte of an item leaving the sender."""
-        ...
 
 
 class Carrier(Protocol):
@@ -64,33 +57,26 @@ class Carrier(Protocol):
 
     def add(self, up: float | None, down: float | None) -> None:
         """Add the next peer, with its rates in bytes per second; None: no limit."""
-        ...
 
     def datagram(
         self, source: int, target: int, size: int, delay: float, action: Action, a: tuple[Any, ...] = ()
     ) -> None:
         """Call `action(*a)` when a datagram has arrived."""
-        ...
 
     def message(self, stream: Stream, item: Any, size: int) -> None:
         """Send a control message, in order with the other traffic on this stream."""
-        ...
 
     def body(self, stream: Stream, item: Any, size: int) -> None:
         """Send a chunk body after those already queued on this stream."""
-        ...
 
     def delivered(self, stream: Stream, size: int) -> None:
         """Acknowledge a piece, which frees room in the stream's window."""
-        ...
 
     def close(self, stream: Stream) -> None:
         """Discard a stream's unsent data."""
-        ...
 
     def sent(self, owner: int) -> float:
         """Return the total bytes sent on a peer's uplink so far."""
-        ...
 
 
 class _FreeMessages:

@@ -155,7 +155,6 @@ class Side(Protocol):
 
     def judge(self, certificate: NodeCertificate) -> str | None:
         """Return why the handshake rejects a certificate, or None if it is valid."""
-        ...
 
     @property
     def keys(self) -> list[str]: ...
@@ -165,7 +164,6 @@ class Side(Protocol):
 
     def backlog(self, end: "End") -> int:
         """Return how many bytes the remote peer has requested that are not sent yet."""
-        ...
 
     def link_refused(self, address: Address, reason: str) -> None: ...
 

@@ -146,7 +146,6 @@ class Latency(Protocol):
 
     def delay(self, source: int, target: int, generator: Random) -> float:
         """Return the delay of one packet."""
-        ...
 
 
 @dataclass(frozen=True, slots=True)

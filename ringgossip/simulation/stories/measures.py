@@ -10,11 +10,7 @@ from math import ceil, fsum
 from typing import Any
 
 from ringgossip.content.record import ArtifactKey, Record
-from ringgossip.events import (
-    ArtifactCompleted,
-    Event,
-    TransferStarted,
-)
+from ringgossip.events import ArtifactCompleted, Event, TransferStarted
 from ringgossip.protocol.core import AcceptBody, DiscardBody, Persist, Published, Tell
 from ringgossip.simulation.checks.periodic import MemberChecks, may_hold
 from ringgossip.simulation.node import Node

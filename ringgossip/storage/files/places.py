@@ -15,13 +15,7 @@ from ringgossip._base.bit_set import BitSet
 from ringgossip.content.chunks import chunk_count
 from ringgossip.content.folders import Listing
 from ringgossip.content.record import Record
-from ringgossip.storage.files.disk import (
-    SIGNATURE_BYTES,
-    AnyFile,
-    ChunkChanged,
-    Handle,
-    Signature,
-)
+from ringgossip.storage.files.disk import SIGNATURE_BYTES, AnyFile, ChunkChanged, Handle, Signature
 from ringgossip.storage.files.folders import FolderFiles, combine_signatures, folder_signature, survey
 
 MAX_OPEN: Final = 256  # descriptors cached for serving chunks

@@ -12,12 +12,7 @@ from ringgossip.content.folders import Listing, read_listing
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import StoreError
 from ringgossip.storage.files import sqlite_files
-from ringgossip.storage.files.disk import (
-    NoRoom,
-    Signature,
-    remove,
-    store_error,
-)
+from ringgossip.storage.files.disk import NoRoom, Signature, remove, store_error
 from ringgossip.storage.files.folders import remove_all
 from ringgossip.storage.files.places import OpenFiles, Place, PlaceKind
 from ringgossip.storage.holdings.old_folders import OldFolders

@@ -15,12 +15,7 @@ from typing import Final
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.protocol.replicas.inventory import why_shrunk
 from ringgossip.storage.files import sqlite_files
-from ringgossip.storage.files.disk import (
-    ChunkChanged,
-    Signature,
-    remove,
-    store_error,
-)
+from ringgossip.storage.files.disk import ChunkChanged, Signature, remove, store_error
 from ringgossip.storage.files.folders import remove_all
 from ringgossip.storage.files.places import Place, PlaceKind
 from ringgossip.storage.holdings.copies import Copies

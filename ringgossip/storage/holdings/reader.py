@@ -20,14 +20,7 @@ from ringgossip.content.chunks import chunk_length, hash_bytes
 from ringgossip.content.record import Record
 from ringgossip.errors import StoreError
 from ringgossip.storage.files import sqlite_files
-from ringgossip.storage.files.disk import (
-    PASSING,
-    ChunkChanged,
-    ChunkMissing,
-    prefetch,
-    read_at,
-    store_error,
-)
+from ringgossip.storage.files.disk import PASSING, ChunkChanged, ChunkMissing, prefetch, read_at, store_error
 from ringgossip.storage.files.places import Place, PlaceKind
 from ringgossip.storage.holdings.copies import Copies
 from ringgossip.storage.holdings.damage import Damage

@@ -35,12 +35,7 @@ from ringgossip.storage.snapshots.counting import GameCounter, ReadPage
 from ringgossip.storage.snapshots.following import follow, followed, start_follower
 from ringgossip.storage.snapshots.hash_lists import HashLists
 from ringgossip.storage.snapshots.samples import Sample, file_identity, is_begun_again, take_sample
-from ringgossip.storage.snapshots.source import (
-    copy_database,
-    fingerprint,
-    is_in_wal_mode,
-    real_path,
-)
+from ringgossip.storage.snapshots.source import copy_database, fingerprint, is_in_wal_mode, real_path
 from ringgossip.storage.snapshots.standalone import make_standalone
 from ringgossip.storage.snapshots.tracking import length_in_use
 
