@@ -188,7 +188,7 @@ BUGS = {
         9, "folders_right: a pointer came before its target", Pointing, "is_there", returns(True)
     ),
     "pointer_holds_nothing": Bug(
-        96, "folders_right: the target of a pointer was removed", delivered.Entries, "pointers", returns([])
+        135, "folders_right: the target of a pointer was removed", delivered.Entries, "pointers", returns([])
     ),
     "flat_path_follows_the_latest_author": Bug(
         24,
