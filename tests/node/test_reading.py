@@ -115,7 +115,7 @@ async def edit_between_the_samples(run: Run) -> bytes:
     run.a.peer._engine.store._publishing.live.changes_from = 1  # as for a large file, which is not copied
     (path := run.folder / "log").write_bytes(Random(0).randbytes(1 << 20))
     await append(path, REST)
-    with path.open("r+b") as file:
+    with path.open("r+b", buffering=0) as file:
         file.seek(70_000)
         file.write(b"edit")
         await append(path, 1)

@@ -18,7 +18,7 @@ from ringgossip._base.durable import sync_file
 from ringgossip.content.chunks import HASH_BYTES, chunk_count, hash_bytes
 from ringgossip.content.kinds.jsonl import count_games, is_whole_value, why_not_lines
 from ringgossip.content.manifest import Manifest, changed_chunks
-from ringgossip.content.record import FILE_EPOCH, JSONL_EPOCH, Scalar
+from ringgossip.content.record import FILE_EPOCH, JSONL_EPOCH
 from ringgossip.errors import ArtifactRefused, SnapshotPostponed
 from ringgossip.protocol.sharing.reading import Reading, Unfinished
 from ringgossip.storage.files.disk import NoRoom, Signature, write_at
@@ -106,7 +106,7 @@ class GrowingSource:
         self.is_sampled = 0 < count < old.chunk_count and (is_same or self._appended)
         return True
 
-    def facts(self, root: bytes) -> dict[str, Scalar]:
+    def facts(self, root: bytes) -> dict[str, str | int]:
         """Return the metadata of the snapshot, which has this root."""
         epoch = "" if self._previous is None else str(self._previous.row.facts[self._EPOCH])
         if not self._extends:
@@ -224,6 +224,6 @@ class JsonlSource(GrowingSource):
         games, self._in_game = count_games(chunk, self._in_game)
         self._games += games
 
-    def facts(self, root: bytes) -> dict[str, Scalar]:
+    def facts(self, root: bytes) -> dict[str, str | int]:
         """Return the metadata of the snapshot, which has this root."""
         return {"games_total": self._games, **super().facts(root)}
