@@ -189,3 +189,12 @@ async def test_wait_for_all_accepts_the_version_that_a_pointer_holds(start: Star
     await save(a, "models/net", "models/latest")
     await save(a, "models/net", text="without a pointer")
     assert "keeps version 1" in "".join(one.warning for one in await b.peer.wait_for_all("models"))
+
+
+@on(**dict.fromkeys("ab", TRAINER | {"share": [MODELS | {"mirror": True}]}))
+async def test_own_published_file_in_a_mirror_gives_way_to_the_next_trainers(start: Start, a, b) -> None:
+    for turn, (writer, reader) in enumerate([(a, b), (b, a), (a, b)]):
+        await save(writer, "models/last", text=f"turn {turn}")
+        await rest()
+        assert (reader.work / "models/last").read_text() == f"turn {turn}" and tree(reader) == ["models/last"]
+    assert Path((await a.peer.wait_for("models", "last", origin="b")).path).read_text() == "turn 1"

@@ -78,6 +78,9 @@ class Orders:
         own = core.query.record(ArtifactKey(record.kind, core.name, record.name)) if settle else None
         # Renaming a live file of ours would take it away from its writer, and end its replication.
         replaces = rule.replace and not (KINDS[record.kind].live and own and not core.query.unlisted(own))
+        # After a fail-over, a mirror's own `last.ckpt` gives way, provided that another node keeps it.
+        holders = core.query.confirmed_holders(own) if own and not core.query.unlisted(own) else ()
+        is_safe = any(peer != core.me and peer in core.query.alive() for peer in holders)
 
         def work() -> Order | None:
             origin = self.original(slot, record)
@@ -105,6 +108,7 @@ class Orders:
                 settle=_REPLACE_SECONDS if rule.replace else 0.0,
                 grace=max(settle, default=0.0),
                 published=own,
+                supersedes=mirrored and is_safe and not KINDS[record.kind].live,
                 suffixes=tuple(suffix for share in shares for suffix in share.sidecars),
                 once=rule.once,
                 mirrored=mirrored,

@@ -122,6 +122,7 @@ class Order:
     # `published`, our own newest version of this name.
     grace: float = 0.0
     published: Record | None = None
+    supersedes: bool = False  # A file with that content is replaced like a delivery.
     suffixes: tuple[str, ...] = ()  # Files with these suffixes are sidecars, delivered or not.
     once: bool = False  # Note what a program takes away, instead of delivering it again.
     mirrored: bool = False  # The same for what a program is seen to delete.
@@ -439,7 +440,11 @@ class DeliveryFolder:
                 # The user's file is this version already. It stays the user's.
                 self.leave(path, record, order.once)
                 return False
-            self._require_replaceable(path, signature, order, is_new)
+            own = Content.of(order.published) if order.published and order.supersedes else None
+            if own is not None and self._has(path, signature, own):
+                found = own
+            else:
+                self._require_replaceable(path, signature, order, is_new)
         sidecars = self._read_sidecars(order)
         after, files = before.after_delivery(record, wanted, signature), found.files if found else None
         unsynced: Collection[Path] = ()
