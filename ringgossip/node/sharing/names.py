@@ -17,7 +17,6 @@ from ringgossip.node.engine import Engine
 from ringgossip.node.publisher import Publisher
 from ringgossip.node.sharing.scanning import selection_of
 from ringgossip.protocol.sharing.folders import is_one_version
-from ringgossip.protocol.sharing.mirror import Mirror
 from ringgossip.protocol.sharing.records import ShareRecords
 from ringgossip.protocol.sharing.settling import Settling, Source
 from ringgossip.storage.published.sources import is_missing
@@ -32,7 +31,7 @@ class SharedNames:
 
     def __init__(self, share: ShareFolder, engine: Engine, publisher: Publisher) -> None:
         self.records = ShareRecords(share, engine.core)
-        self.mirror = Mirror(share, engine.core)
+        self.mirror = self.records.mirror
         self._engine = engine
         self._publisher = publisher
 

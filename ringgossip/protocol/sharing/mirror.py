@@ -16,7 +16,7 @@ targets of pointers. Each name gets a withdrawal of its own: a cutoff would also
 
 import math
 import shlex
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Final, NamedTuple
 
 from ringgossip._base.signature import Signature
@@ -24,7 +24,7 @@ from ringgossip.config import ShareFolder
 from ringgossip.content.checkpoints import checkpoint_of
 from ringgossip.content.order import mirror_series, numbers, position, template
 from ringgossip.content.pointers import Target
-from ringgossip.content.record import ArtifactKey, Life, Record
+from ringgossip.content.record import Life, Record
 from ringgossip.kinds import KINDS
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.peer import PeerCore
@@ -65,7 +65,8 @@ class _Step(NamedTuple):
 class Mirror:
     """Follows the deletions in the folder of one `share:` entry. Without `mirror`, it only counts them."""
 
-    def __init__(self, share: ShareFolder, core: PeerCore) -> None:
+    def __init__(self, share: ShareFolder, core: PeerCore, listed: Callable[[str], Record | None]) -> None:
+        self._listed = listed
         self._share = share
         self._core = core
         self._query = core.query
@@ -74,10 +75,6 @@ class Mirror:
         self._deleted: dict[str, tuple[float, bytes]] = {}  # name -> since when, and its root then
         self._held: dict[str, list[str]] = {}  # reason -> the names to report
         self._due = -math.inf
-
-    def _listed(self, name: str) -> Record | None:
-        key = ArtifactKey(self._share.kind, self._core.name, name)
-        return None if self._query.is_unlisted(key) else self._query.record(key)
 
     def restore(self, names: Iterable[str]) -> None:
         """Note the names that earlier runs published from this folder, and that the entry still selects."""

@@ -17,6 +17,7 @@ from ringgossip.content.record import ArtifactKey, Record, without_epoch
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.catalog.authorship import LEFTOVER_STAMP
 from ringgossip.protocol.peer import PeerCore
+from ringgossip.protocol.sharing.mirror import Mirror
 from ringgossip.protocol.sharing.renames import Renames
 from ringgossip.protocol.sharing.settling import Seen, Settling, Source
 
@@ -27,6 +28,7 @@ class ShareRecords:
     """Our records of the files of one `share:`."""
 
     def __init__(self, share: ShareFolder, core: PeerCore) -> None:
+        self.mirror = Mirror(share, core, self.listed)
         self._share = share
         self._core = core
         self._query = core.query

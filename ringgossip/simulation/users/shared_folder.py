@@ -15,7 +15,6 @@ from ringgossip.content.record import ArtifactKey, Life, Record
 from ringgossip.filters import fits
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.peer import PeerCore
-from ringgossip.protocol.sharing.mirror import Mirror
 from ringgossip.protocol.sharing.records import ShareRecords
 from ringgossip.protocol.sharing.settling import Marks, Settling, Source
 from ringgossip.protocol.sharing.targets import find_target
@@ -53,7 +52,6 @@ class SharedFolder:
         self._entries = {
             Settling(replace(share, settle_seconds=0), Marks()): ShareRecords(share, core) for share in shares
         }
-        self._mirrors = {one: Mirror(one.share, core) for one in self._entries}
         self.ends: list[tuple[Record, Life]] = []  # what the mirrors gave up in the last scan
         for settling, records in self._entries.items():
             kind, found = settling.share.kind, self._found(settling.share)
@@ -71,7 +69,7 @@ class SharedFolder:
                 and records.is_published(name, source, source.signature.mtime, core.query.holds)
             ]
             records.first_scan(settling, found, sources, done, clock())
-            self._mirrors[settling].restore(name for name in sources if fits(name, settling.share.match))
+            records.mirror.restore(name for name in sources if fits(name, settling.share.match))
 
     def _found(self, share: ShareFolder) -> dict[str, Signature]:
         files = ((name, file) for (kind, name), file in self._files.all.items() if kind == share.kind)
@@ -82,7 +80,7 @@ class SharedFolder:
         now, result, self.ends = self._clock(), [], []
         for settling in sorted(self._entries, key=lambda one: bool(one.share.after)):  # targets first
             share, records, settling.scanned_at = settling.share, self._entries[settling], now
-            found, mirror = self._found(share), self._mirrors[settling]
+            found, mirror = self._found(share), records.mirror
             missing = mirror.absent(settling, found)
             for name in settling.finished(found, now):
                 seen = settling.seen[name]
