@@ -1,7 +1,7 @@
 """Format each event as one line of text, for the peer's log and for `ringgossip watch`."""
 
 from ringgossip import events
-from ringgossip._base.text import bytes_text, names_text, printable, seconds_text, utc_text
+from ringgossip._base.text import bytes_text, count_text, names_text, printable, seconds_text, utc_text
 from ringgossip.events import Event
 
 
@@ -42,15 +42,10 @@ _INFO_EVENTS = (
 )
 
 _LOGGED_EVENTS = (
-    events.TokenExtended,
-    events.PeerJoined,
-    events.PeerRecovered,
-    events.PeerRestarted,
-    events.PeerLeft,
+    *_INFO_EVENTS,
     events.PeerLost,
     events.NameTakenOver,
     events.ClonedIdentity,
-    events.DatagramsBlocked,
     events.StrangerRefused,
     events.GossipKeysRefused,
     events.PeerProtocolError,
@@ -61,30 +56,21 @@ _LOGGED_EVENTS = (
     events.AuthorChanged,
     events.OriginEquivocated,
     events.PublicationWithdrawn,
-    events.ArtifactWithdrawn,
-    events.ArtifactExpired,
-    events.NodeRetired,
     events.VersionLost,
     events.ArtifactLost,
     events.TransferStalled,
     events.BadChunk,
     events.StorageTrouble,
     events.BucketTrouble,
-    events.BucketRecovered,
     events.CertificateExpires,
     events.SnapshotDeferred,
     events.DataSyncFailed,
-    events.OrphanGamesRegistered,
     events.ReceivingChanged,
     events.CopiesMissing,
-    events.CopiesComplete,
     events.BudgetSpent,
-    events.BulkConnectionFailed,
     events.RouteUnavailable,
     events.BreakerOpened,
-    events.TerminationNoticed,
     events.TerminationNoticesUnavailable,
-    events.DrainCompleted,
 )
 
 
@@ -195,7 +181,7 @@ def _sentence(event: Event) -> str:
             return _sync_sentence(event)
         case events.OrphanGamesRegistered():
             wanted = f" of {event.config_key}" if event.config_key else ""
-            games = _many(event.file_count, f"database{wanted}", f"databases{wanted}")
+            games = count_text(event.file_count, f"database{wanted}", f"databases{wanted}")
             return f"{games} of {event.node_id} {_are(event.file_count)} safe here"
         case events.ReceivingChanged() if event.code:
             return f"this node takes no more {event.kind}: {event.reason}"
@@ -205,7 +191,7 @@ def _sentence(event: Event) -> str:
             return f"{event.name} does not take {event.kind}: {event.reason}"
         case events.CopiesMissing():
             have = "has" if event.artifacts == 1 else "have"
-            found = _many(
+            found = count_text(
                 event.artifacts, f"artifact of kind {event.kind}", f"artifacts of kind {event.kind}"
             )
             return f"{found} {have} too few copies, for {seconds_text(event.oldest)} so far"
@@ -232,7 +218,7 @@ def _sentence(event: Event) -> str:
             return f"termination notices are unavailable: {event.reason}"
         case events.DrainCompleted():
             left = f"; too few copies remain of {names_text(event.below)}" if event.below else ""
-            return f"{_many(event.copied, 'artifact was', 'artifacts were')} copied to other nodes{left}"
+            return f"{count_text(event.copied, 'artifact was', 'artifacts were')} copied to other nodes{left}"
         case events.TrainingStarted():
             return f"{event.node_id} has begun a training run{_of(event)}"
         case events.TrainingCompleted():
@@ -258,7 +244,7 @@ def _sync_sentence(event: events.DataSync) -> str:
         case events.DataSyncFailed():
             return f"{what}{f' to {event.target_node}' if event.target_node else ''} failed: {event.error}"
     took, moved = seconds_text(event.duration), bytes_text(event.bytes_transferred)
-    return f"{what} is done: {_many(event.file_count, 'file', 'files')}, {moved} in {took}"
+    return f"{what} is done: {count_text(event.file_count, 'file', 'files')}, {moved} in {took}"
 
 
 def _version(event: Event) -> str:
@@ -275,7 +261,3 @@ def _of(signal: events.Signal) -> str:
 
 def _are(count: int) -> str:
     return "is" if count == 1 else "are"
-
-
-def _many(count: int, one: str, more: str) -> str:
-    return f"{count} {one if count == 1 else more}"

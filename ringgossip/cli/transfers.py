@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -10,10 +10,6 @@ from ringgossip._base.text import bytes_text, estimate_text, names_text, nodes_t
 from ringgossip.cli.options import data_option, json_option, local_client
 from ringgossip.cli.output import count_only, cut, emit, table
 from ringgossip.errors import OperationFailed, PeerGone
-
-if TYPE_CHECKING:
-    pass
-
 
 _MAX_WAITING = 20
 

@@ -2,15 +2,11 @@
 
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 
 from ringgossip.cli.options import Seconds, data_option, local_client
 from ringgossip.cli.output import print_json, say
-
-if TYPE_CHECKING:
-    pass
 
 
 @click.command("watch")

@@ -76,8 +76,9 @@ class Attachment:
         self._token = token
         self._settings = ""  # the configuration as loaded by the peer's process, pickled
         self.config = config if config is None or isinstance(config, PeerConfig) else config.absolute()
-        self._data = os.path.abspath(config.data) if isinstance(config, PeerConfig) else ""  # noqa: PTH100
-        self._client: Client = _QuickClient(self._data)
+        # The peer's data folder.
+        self.data = os.path.abspath(config.data) if isinstance(config, PeerConfig) else ""  # noqa: PTH100
+        self._client: Client = _QuickClient(self.data)
         self.about: Mapping[str, Any] = {}  # name, address and pid of the peer
         self.stop_reason = ""
         self.closed = self.peer_closed = False
@@ -95,11 +96,6 @@ class Attachment:
         self._watching: threading.Thread | None = None
         self._unfinished: set[Future[Any]] = set()
 
-    @property
-    def data(self) -> str:
-        """The peer's data folder."""
-        return self._data
-
     # --- startup ----------------------------------------------------------------------------------
 
     def open(self) -> None:
@@ -108,15 +104,15 @@ class Attachment:
             self._open()
 
     def _open(self) -> None:
-        if not self._data and isinstance(self.config, Path):
+        if not self.data and isinstance(self.config, Path):
             # Another worker may have started this peer already, which saves starting a process.
-            self._data, version = guess_data(self.config), file_version(self.config)
-            if self._data and self._attach(version=version):
+            self.data, version = guess_data(self.config), file_version(self.config)
+            if self.data and self._attach(version=version):
                 return
-            self._data = ""
+            self.data = ""
         deaths = 0
         for _ in range(_ATTEMPTS):
-            if self._data and self._attach():
+            if self.data and self._attach():
                 return
             try:
                 started = start_peer(self.config, self._token)
@@ -125,7 +121,7 @@ class Attachment:
                 if deaths == _MAX_STARTUP_CRASHES:
                     raise
                 continue
-            self._data, self._settings = os.path.abspath(started.data), started.settings  # noqa: PTH100
+            self.data, self._settings = os.path.abspath(started.data), started.settings  # noqa: PTH100
             with started.child:
                 if self._attach(None if started.joined else started.process):
                     if not started.joined:
@@ -133,7 +129,7 @@ class Attachment:
                         with contextlib.suppress(RinggossipError):
                             self._client._call(Call("detach", {"program": PARENT}))
                     return
-        raise OperationFailed(f"the peer on {self._data} exits each time it is started: check its log")
+        raise OperationFailed(f"the peer on {self.data} exits each time it is started: check its log")
 
     def _attach(self, process: Process | None = None, version: str | None = None) -> bool:
         """Attach to the peer that runs on our data folder; return False if none does.
@@ -141,22 +137,22 @@ class Attachment:
         With `version`, attach only if the peer loaded this version of our configuration file.
         """
         with _claiming:
-            other = _claimed.setdefault(self._data, self)
+            other = _claimed.setdefault(self.data, self)
         if other is not self:
             raise StoreError(
-                f"{self._data} is in use by process {os.getpid()}, which is this one: "
+                f"{self.data} is in use by process {os.getpid()}, which is this one: "
                 "use the peer that it has opened, from any thread, or choose another `data:`"
             )
         connection = None
         try:
-            connection = Connection(self._data)
+            connection = Connection(self.data)
             connection.send({"call": "attach", "with": {"program": self._key}})
             reply = connection.receive(SILENCE)
             if "error" in reply:
                 raise unpack_error(reply["error"])
             if version not in (None, reply["progress"].get("config")):
                 raise PeerGone("a different peer answered")
-            client = _QuickClient(self._data, self._key)
+            client = _QuickClient(self.data, self._key)
             if reply["progress"]["pid"] == os.getpid():
                 client._connect = Connection  # The peer is a thread here, and needs the GIL to answer.
             client.greet()
@@ -180,14 +176,14 @@ class Attachment:
 
     def _in_use(self) -> StoreError:
         """Return the error for a peer of an older release, which does not support attaching."""
-        with Client(self._data) as client:
+        with Client(self.data) as client:
             pid = client.status()["pid"]
-        return StoreError(f"{self._data} is in use by process {pid}: stop it, or choose another `data:`")
+        return StoreError(f"{self.data} is in use by process {pid}: stop it, or choose another `data:`")
 
     def _release(self) -> None:
         with _claiming:
-            if _claimed.get(self._data) is self:
-                del _claimed[self._data]
+            if _claimed.get(self.data) is self:
+                del _claimed[self.data]
 
     def settings(self) -> PeerConfig:
         """Return the peer's startup configuration. If another program started the peer, reread the file."""
@@ -213,7 +209,7 @@ class Attachment:
             return
         if process is not None:
             process.wait()
-        self.stop_reason = read_stop_reason(self._data)
+        self.stop_reason = read_stop_reason(self.data)
         if process is not None and process.has_new_token:
             self._ending = "the peer is restarting with a new token; repeat the call"
             threading.Thread(target=self._auto_restart, args=(generation,), daemon=True).start()
@@ -264,7 +260,7 @@ class Attachment:
                 # Only reattach to a standalone peer, which the operator restarts. An embedded peer started in
                 # its place would take the data folder's lock and block that restart.
                 if not self._attach():
-                    raise PeerGone(f"the `ringgossip peer` on {self._data} has ended; {_STANDALONE}")
+                    raise PeerGone(f"the `ringgossip peer` on {self.data} has ended; {_STANDALONE}")
             else:
                 self._open()
 

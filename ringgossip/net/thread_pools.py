@@ -116,13 +116,8 @@ class Workers:
         self._post = mailbox.post_later if patient else mailbox.post
         self._jobs: queue.SimpleQueue[Call | None] = queue.SimpleQueue()
         self._threads: list[threading.Thread] = []
-        self._waiting = 0  # jobs that were submitted and are not done; touched in trio's thread only
+        self.waiting = 0  # jobs that were submitted and are not done; touched in trio's thread only
         self._closed = False
-
-    @property
-    def waiting(self) -> int:
-        """How many jobs are not done yet."""
-        return self._waiting
 
     def submit(
         self, job: Callable[[], T], done: Callable[[T], None], failed: Callable[[Exception], None]
@@ -133,8 +128,8 @@ class Workers:
         """
         if self._closed:
             return
-        self._waiting += 1
-        if self._waiting > len(self._threads) < self._max_threads and not self._start_thread():
+        self.waiting += 1
+        if self.waiting > len(self._threads) < self._max_threads and not self._start_thread():
             refusal = OperationFailed("no thread can be started: raise the limits of processes and memory")
             self._post(lambda: self._finish(failed, refusal))
             return
@@ -184,7 +179,7 @@ class Workers:
         return result
 
     def _finish(self, deliver: Callable[[Any], None], value: Any) -> None:
-        self._waiting -= 1
+        self.waiting -= 1
         deliver(value)
 
     def _start_thread(self) -> bool:

@@ -142,7 +142,7 @@ class Engine:
         nonce = boot_nonce()
         self._signer = signer = CredentialsSigner(credentials)
         kept = restore_keys(credentials.gossip_keys, store.data, signer)
-        self._core = PeerCore(
+        self.core = PeerCore(
             cluster=config.cluster,
             signer=signer,
             facts=self._facts(),
@@ -174,10 +174,6 @@ class Engine:
         self._perform = self._table()
 
     @property
-    def core(self) -> PeerCore:
-        return self._core
-
-    @property
     def links(self) -> Links:
         """The links to other peers. Available only while the engine runs."""
         assert self._links is not None
@@ -186,7 +182,7 @@ class Engine:
     @property
     def counters(self) -> dict[str, int]:
         """The counters of the driver and of the core, merged."""
-        return {**self._counters, **self._core.counters}
+        return {**self._counters, **self.core.counters}
 
     @property
     def gossip_key(self) -> str:
@@ -206,7 +202,7 @@ class Engine:
             self._nursery = nursery
             inbox = Inbox(self, self.store, self.pools.writers, self.receiving, self.arriving)
             routes = routes_of(
-                self.config, self._core.query, lambda: self.links, self.resolver, self._black_holes, nursery
+                self.config, self.core.query, lambda: self.links, self.resolver, self._black_holes, nursery
             )
             self._links = Links(
                 self._credentials,
@@ -223,11 +219,11 @@ class Engine:
             )
             nursery.start_soon(self._mailbox.run, self._batch)
             archived = map(
-                self._core.query.record, filter(self._core.query.is_unlisted, self.store.stray_keys())
+                self.core.query.record, filter(self.core.query.is_unlisted, self.store.stray_keys())
             )
-            for record in dict.fromkeys((*self._core.query.records(), *filter(None, archived))):
+            for record in dict.fromkeys((*self.core.query.records(), *filter(None, archived))):
                 self._disk.adopt(record)
-            self.perform(self._core.start(trio.current_time()))
+            self.perform(self.core.start(trio.current_time()))
             nursery.start_soon(self._links.listen, self.ports.tcp)
             if self.web is not None:
                 nursery.start_soon(self._links.listen, self.web.sock, self.web)
@@ -237,7 +233,7 @@ class Engine:
                 nursery.start_soon(self.datagrams.run)
             nursery.start_soon(self._wake)
             nursery.start_soon(self._resolve_seeds)
-            nursery.start_soon(watch_calendar, self._core, self.perform)
+            nursery.start_soon(watch_calendar, self.core, self.perform)
             task_status.started()
             try:
                 await self._stopped.wait()
@@ -250,17 +246,17 @@ class Engine:
 
     async def _wake(self) -> None:
         while True:
-            self._alarm = trio.CancelScope(deadline=self._core.next_wakeup())
+            self._alarm = trio.CancelScope(deadline=self.core.next_wakeup())
             with self._alarm:
                 await trio.sleep_forever()
             now = trio.current_time()
-            if now >= self._core.next_wakeup():
-                self.perform(self._core.wake(now))
+            if now >= self.core.next_wakeup():
+                self.perform(self.core.wake(now))
 
     def _batch(self, deliver: Call) -> None:
         with self.together():
             deliver()
-        self._mailbox.pause = max(PAUSE, self._core.query.lag.pause)
+        self._mailbox.pause = max(PAUSE, self.core.query.lag.pause)
 
     @contextmanager
     def together(self) -> Iterator[None]:
@@ -273,7 +269,7 @@ class Engine:
             self._settle()
 
     def _set_alarm(self) -> None:
-        due, asleep_until = self._core.next_wakeup(), self._alarm.deadline
+        due, asleep_until = self.core.next_wakeup(), self._alarm.deadline
         # Also move the timer when the core's deadline gets later, as it does after each answered probe.
         # Otherwise needless wakeups would take a quarter of an idle peer's CPU time. Ignore small delays,
         # which are frequent under load.
@@ -283,7 +279,7 @@ class Engine:
     def reload(self, config: PeerConfig) -> tuple[tuple[str, ...], tuple[str, ...]]:
         """Apply a new configuration; return the keys applied, and the changed keys that need a restart."""
         self.config, changed, waiting = apply_reload(self.config, config)
-        core, now = self._core, trio.current_time()
+        core, now = self.core, trio.current_time()
         me = core.query.member(core.me)
         training = me is not None and me.facts.training
         self.perform(core.change_facts(replace(self._facts(), training=training), now))
@@ -295,7 +291,7 @@ class Engine:
         return tuple(seed for seed in self.config.seeds if seed != self.ports.address)
 
     async def _resolve_seeds(self) -> None:
-        core = self._core
+        core = self.core
         await watch_seed_names(
             self._seeds,
             lambda: len(core.query.alive()) <= 1,
@@ -329,10 +325,10 @@ class Engine:
         """Return the core's answer to a request, or raise its error."""
         with self.pending.expect() as reply:
             try:
-                self.perform(self._core.request(reply.ticket, request, trio.current_time()))
+                self.perform(self.core.request(reply.ticket, request, trio.current_time()))
                 return await reply.wait()
             finally:
-                self._core.cancel(reply.ticket, trio.current_time())
+                self.core.cancel(reply.ticket, trio.current_time())
 
     def _start(self, work: Callable[[Any], Awaitable[None]], effect: Effect) -> None:
         """Perform an effect in a task of its own."""
@@ -366,7 +362,7 @@ class Engine:
         """Report a damaged or modified copy to the core. Thread-safe."""
         deleted = self.store.is_given_up(record)
         self._mailbox.post(
-            lambda: self.perform(self._core.copy_lost(record, reason, trio.current_time(), deleted))
+            lambda: self.perform(self.core.copy_lost(record, reason, trio.current_time(), deleted))
         )
 
     def report_storage_error(self, reason: str) -> None:

@@ -19,64 +19,60 @@ _MAX_MEMBERS = 1024  # max members with a tracked quota
 class TokenBucket:
     """A rate limit in bytes per second; a rate of `None` means unlimited."""
 
-    __slots__ = ("_burst", "_level", "_rate", "_updated")
+    __slots__ = ("_burst", "_level", "_updated", "rate")
 
     def __init__(self, rate: float | None, now: float, burst_seconds: float = 0.1) -> None:
         self._updated = now
-        self._rate: float | None = None
+        # Bytes per second, or None if unlimited.
+        self.rate: float | None = None
         self._burst = 0.0
         self._level = 0.0
         self.set_rate(rate, now, burst_seconds)
 
-    @property
-    def rate(self) -> float | None:
-        """Bytes per second, or None if unlimited."""
-        return self._rate
-
     def set_rate(self, rate: float | None, now: float, burst_seconds: float = 0.1) -> None:
         """Change the rate, keeping any debt. A rate of 0 blocks everything."""
         self._refill(now)
-        self._rate = rate
+        self.rate = rate
         self._burst = 0.0 if rate is None else rate * burst_seconds
         self._level = min(self._level, self._burst)
 
     def _refill(self, now: float) -> None:
-        if self._rate is not None and now > self._updated:
-            self._level = min(self._burst, self._level + (now - self._updated) * self._rate)
+        if self.rate is not None and now > self._updated:
+            self._level = min(self._burst, self._level + (now - self._updated) * self.rate)
         self._updated = max(now, self._updated)
 
     def may_take(self, now: float) -> bool:
         """Return whether a transfer of any size may start now."""
-        if self._rate is None:
+        if self.rate is None:
             return True
         self._refill(now)
-        return self._level >= 0.0 and self._rate > 0.0
+        return self._level >= 0.0 and self.rate > 0.0
 
     def level(self, now: float) -> float:
         """Return the bytes available without going into debt; infinite (`NEVER`) if unlimited."""
-        if self._rate is None:
+        if self.rate is None:
             return NEVER
         self._refill(now)
         return max(0.0, self._level)
 
     def take(self, amount: float, now: float) -> None:
         """Charge `amount` bytes to the bucket."""
-        if self._rate is not None:
+        if self.rate is not None:
             self._refill(now)
             self._level -= amount
 
     def refund(self, amount: float) -> None:
         """Refund bytes that were charged but not transferred."""
-        if self._rate is not None:
+        if self.rate is not None:
             self._level = min(self._burst, self._level + amount)
 
     def ready_at(self, now: float) -> float:
         """Return when `may_take` becomes true; `now` if it already is."""
         if self.may_take(now):
             return now
-        if not self._rate:
+        if not self.rate:
             return NEVER
-        return now - self._level / self._rate + _SLACK
+        return now - self._level / self.rate + _SLACK
 
 
 class PeerQuota:

@@ -2,12 +2,9 @@
 
 import logging
 from collections import deque
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import trio
-
-if TYPE_CHECKING:
-    pass
 
 MAX_WAITING = 1000
 _MAX_TEXT = 16 * 1024

@@ -307,7 +307,7 @@ def pack_frame(message: bytes) -> bytes:
 class FrameReader:
     """Splits an incoming stream into frames and bodies. Buffers 16 KiB, or the current frame if larger."""
 
-    __slots__ = ("_body_left", "_buffer", "_end", "_need", "_start", "limit")
+    __slots__ = ("_buffer", "_end", "_need", "_start", "body_left", "limit")
 
     def __init__(self, limit: int = MAX_FRAME_BYTES) -> None:
         """Create a reader. `limit` is the maximum frame size, and may be changed between frames."""
@@ -316,24 +316,20 @@ class FrameReader:
         self._start = 0  # `_buffer[_start:_end]` is received but not yet consumed
         self._end = 0
         self._need = 0  # length of the current frame; 0 while its header is incomplete
-        self._body_left = 0
-
-    @property
-    def body_left(self) -> int:
-        """The number of bytes of the current body that have not been taken or received yet."""
-        return self._body_left
+        # The number of bytes of the current body that have not been taken or received yet.
+        self.body_left = 0
 
     @property
     def between_frames(self) -> bool:
         """Whether the stream may end cleanly here, with no partial frame or body."""
-        return self._start == self._end and not self._need and not self._body_left
+        return self._start == self._end and not self._need and not self.body_left
 
     def writable(self) -> memoryview:
         """Return the non-empty buffer to receive into next. Invalidates frames returned earlier.
 
         Must not be called during a body, whose bytes go directly to their destination.
         """
-        if self._body_left:
+        if self.body_left:
             raise RuntimeError("a body is being received: receive it into its own buffer")
         held = self._end - self._start
         room = max(_BUFFER_BYTES, self._need)
@@ -362,7 +358,7 @@ class FrameReader:
         The frame is valid until the next call of `writable`. Raises `PeerMisbehaved`, before allocating, if
         the length is 0 or above the limit; the stream is then unusable.
         """
-        if self._body_left:
+        if self.body_left:
             raise RuntimeError("a body is being received: take or receive it first")
         held = self._end - self._start
         if not self._need:
@@ -383,24 +379,24 @@ class FrameReader:
 
     def expect_body(self, length: int) -> None:
         """Declare that `length` raw bytes follow the last frame. Raises `PeerMisbehaved` above 16 MiB."""
-        if self._need or self._body_left:
+        if self._need or self.body_left:
             raise RuntimeError("a body can be expected only after a complete frame")
         if not 0 < length <= MAX_BODY_BYTES:
             raise PeerMisbehaved(f"body of {length} bytes, 1 to {MAX_BODY_BYTES} are allowed")
-        self._body_left = length
+        self.body_left = length
 
     def take_body(self) -> memoryview:
         """Return the body bytes that are already buffered. Valid until the next call of `writable`."""
-        count = min(self._body_left, self._end - self._start)
+        count = min(self.body_left, self._end - self._start)
         early = self._buffer[self._start : self._start + count]
         self._start += count
-        self._body_left -= count
+        self.body_left -= count
         return early
 
     def body_received(self, count: int) -> None:
         """Record that `count` more body bytes were received directly into their destination."""
         if self._start != self._end:
             raise RuntimeError("take the buffered bytes of the body first")
-        if not 0 <= count <= self._body_left:
+        if not 0 <= count <= self.body_left:
             raise RuntimeError(f"{count} bytes are more than the body has left")
-        self._body_left -= count
+        self.body_left -= count

@@ -3,8 +3,8 @@
 import csv
 import hashlib
 import json
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Mapping, Sequence
+from contextlib import closing
 from dataclasses import dataclass
 from importlib.util import find_spec
 from itertools import product
@@ -168,14 +168,6 @@ def spread(rows: Sequence[Row], measure: str) -> tuple[float, float, float] | No
     return low, middle, high
 
 
-@contextmanager
-def _closed(results: Results) -> Iterator[Results]:
-    try:
-        yield results
-    finally:
-        results.close()
-
-
 def run(
     settings: Sequence[str],
     seeds: Sequence[int],
@@ -209,7 +201,7 @@ def run(
     }
     words = [ringgossip.__version__, read_story(path).said, nodes, list(supposed), *sorted(files.items())]
     setup = hashlib.blake2b(json.dumps(words, default=str).encode(), digest_size=4).hexdigest()
-    with _closed(Results(csv_path, list(varied), setup)) as results:
+    with closing(Results(csv_path, list(varied), setup)) as results:
         finished = {
             (number, int(row["seed"])) for number, case in enumerate(cases) for row in results.of(case.values)
         }

@@ -53,30 +53,42 @@ class Liar(Fault):
         node.shared.lies = True
         # This member may also claim copies that it lacks, so the checks ignore its confirmations.
         world.checks.liars[node.name] = None
-        over = False
 
         def put(said: list[tuple[str, ...]]) -> None:
             node.catching = any("replay" in each for each in said)
             node.disk.false_chunks = 0.5 if any("chunks" in each for each in said) else 0.0
 
         def lie() -> None:
-            if over:
-                return
             if node.running and speaking:
                 speaking[below(generator, len(speaking))](world, node, generator)
-            world.kernel.after((0.5 + generator.random()) / self.rate, lie)
 
         def end() -> None:
-            nonlocal over
-            over = True
+            stop()
             honest()
 
         honest = world.faults.overlap("lies", self.peer, ways, put)
-        lie()
+        stop = _repeat(world, lie, lambda: (0.5 + generator.random()) / self.rate)
         return end
 
 
 # --- kinds of misbehaviour ------------------------------------------------------------------------
+
+
+def _repeat(world: World, action: Callable[[], None], pause: Callable[[], float]) -> Callable[[], None]:
+    """Run `action` now and after each pause; return the function that ends this."""
+    over = False
+
+    def step() -> None:
+        if not over:
+            action()
+            world.kernel.after(pause(), step)
+
+    def end() -> None:
+        nonlocal over
+        over = True
+
+    step()
+    return end
 
 
 def _victim(world: World, node: Node, generator: Random) -> Node:
@@ -201,11 +213,8 @@ class FalseAuthor(Fault):
         world.checks.liars[certificate.name] = world.checks.forgetful[certificate.name] = None
         generator = world.kernel.generator("false author", self.peer, self.at)
         forged_records: dict[str, bytes] = {}
-        over = False
 
         def publish() -> None:
-            if over:
-                return
             for record in () if node.core is None else tuple(node.core.query.listed(self.kind)):
                 true = record.origin != node.name if self.other is None else record.origin == certificate.name
                 if true and record.name not in forged_records:
@@ -213,14 +222,8 @@ class FalseAuthor(Fault):
             for victim in world.nodes:
                 if forged_records and victim is not node and not victim.stranger:
                     _on_link(node, victim, Records(tuple(forged_records.values())))
-            world.kernel.after(2.0, publish)
 
-        def end() -> None:
-            nonlocal over
-            over = True
-
-        publish()
-        return end
+        return _repeat(world, publish, lambda: 2.0)
 
 
 def _usurped(record: Record, signer: FakeSigner, generator: Random) -> Record:
@@ -245,19 +248,10 @@ class Knocking(Fault):
     def begin(self, world: World) -> End:
         generator = world.kernel.generator("knocking", self.peer, self.at)
         target = world.nodes[self.peer]
-        over = False
 
         def knock() -> None:
-            if over:
-                return
             source = _victim(world, target, generator)
             packet = (source.certificate.peer_id, "another", b"\xc1", 0)
             world.network.send(source.index, world.network.addresses[self.peer], packet, 300)
-            world.kernel.after((0.5 + generator.random()) / self.rate, knock)
 
-        def end() -> None:
-            nonlocal over
-            over = True
-
-        knock()
-        return end
+        return _repeat(world, knock, lambda: (0.5 + generator.random()) / self.rate)

@@ -61,44 +61,23 @@ from ringgossip.simulation.stories.blocks import (
     sentence,
 )
 from ringgossip.simulation.stories.story import (
+    TASKS,
     Burst,
-    Change,
     DataFile,
-    Day,
-    Delete,
-    Drain,
-    Enroll,
-    Fill,
-    Gc,
     Group,
     LatencyModel,
     Liveness,
-    Offload,
-    Pin,
     Planned,
     Promises,
-    Publish,
     Rate,
-    Rename,
-    Replace,
-    Retire,
-    Rollback,
     Save,
     Share,
-    Signal,
     Size,
     Stay,
     Story,
     SwarmRange,
-    Sync,
-    Take,
     Task,
-    Terminate,
-    Train,
-    Unpin,
-    Wait,
     Who,
-    Withdraw,
     word_of,
 )
 
@@ -232,12 +211,6 @@ BLOCKS: dict[str, type[Block]] = {
     "network": NetworkBlock, "swarm": SwarmRange, "liveness": Liveness, "promises": Promises,
 }  # fmt: skip
 _IN_GROUP: dict[str, type[Block]] = {"stay": Stay, "share": ShareBlock, "deliver": DeliverBlock}
-TASKS: dict[str, type[Block]] = {
-    "publish": Publish, "train": Train, "terminate": Terminate, "withdraw": Withdraw, "retire": Retire,
-    "enroll": Enroll, "fill": Fill, "change": Change, "day": Day, "sync": Sync, "signal": Signal,
-    "save": Save, "delete": Delete, "rename": Rename, "offload": Offload, "pin": Pin, "unpin": Unpin,
-    "wait": Wait, "rollback": Rollback, "gc": Gc, "drain": Drain, "replace": Replace, "take": Take,
-}  # fmt: skip
 _NAMES = ("peers", "by", "targets", "source", "node", "origin", "successor")  # keys of tasks that name peers
 # Keys that are copied unchanged from the file into the `Story`.
 _COPIED_KEYS = (

@@ -650,6 +650,12 @@ class Day(Block):
 Task = (
     OnFile | Gc | Drain | Replace | Train | Terminate | Retire | Enroll | Sync | Signal | Fill | Change | Day
 )
+TASKS: dict[str, type[Block]] = {
+    "publish": Publish, "train": Train, "terminate": Terminate, "withdraw": Withdraw, "retire": Retire,
+    "enroll": Enroll, "fill": Fill, "change": Change, "day": Day, "sync": Sync, "signal": Signal,
+    "save": Save, "delete": Delete, "rename": Rename, "offload": Offload, "pin": Pin, "unpin": Unpin,
+    "wait": Wait, "rollback": Rollback, "gc": Gc, "drain": Drain, "replace": Replace, "take": Take,
+}  # fmt: skip
 
 
 @dataclass(frozen=True, slots=True)

@@ -123,10 +123,7 @@ def _missing(world: World, syncs: list[tuple[int, int, SyncRequest, float]]) -> 
                 continue
             for name in targets:
                 node = by_name[name]
-                held = any(
-                    key == record.key and number >= record.sequence for key, number in node.disk.holdings
-                )
-                if node.running and not held:
+                if node.running and not node.disk.holds(record.key, record.sequence):
                     found.append((record.key.text, name))
     return found
 

@@ -221,11 +221,9 @@ class SnapshotHelper:
         process = self._process
         if process is None or self._owner != os.getpid():
             return
-        try:
+        with contextlib.suppress(OSError):
             if process.stdin is not None:
                 process.stdin.close()
-        except OSError:
-            pass
         try:
             process.wait(STOP_SECONDS)
         except subprocess.TimeoutExpired:
@@ -321,12 +319,9 @@ class SnapshotHelper:
         with contextlib.suppress(subprocess.TimeoutExpired):
             process.wait(STOP_SECONDS)  # A process blocked on a file server may not die until it responds.
         for pipe in (process.stdin, process.stdout):
-            try:
+            with contextlib.suppress(OSError):  # Unsent data no longer matters.
                 if pipe is not None:
                     pipe.close()
-            except OSError:
-                # Unsent data no longer matters.
-                pass
 
     def _running(self) -> subprocess.Popen[bytes]:
         """Return the helper process, starting it if needed. A forked child starts its own."""
