@@ -105,6 +105,27 @@ class DiskEffects:
         self._tiny_queue: _Queue = Batches(pools.tiny, one_by_one)
         self._queues: dict[bytes, tuple[_Queue, int]] = {}  # by content root: (job queue, pending jobs)
         self._partials: dict[bytes, ArtifactKey] = {}  # the open partial files, by content root
+        self.handlers: dict[type, Callable[[Any], None]] = {
+            SendPages: self.send_pages,
+            VerifyRecords: self.verify,
+            Persist: self.persist,
+            ArchiveRecords: self.archive,
+            SendArchived: self.send_archived,
+            PersistCertificate: self.persist_certificate,
+            Reserve: self.reserve,
+            FindPages: self.find_pages,
+            BeginPartial: self.begin_partial,
+            Abandon: self.abandon,
+            Finalise: self.finalise,
+            Drop: self.drop,
+            Evict: self.drop,
+            VerifyCopy: self.verify_copy,
+            SendPledges: self.send_pledges,
+            SendLocation: self.send_location,
+            CheckLocation: self.check_location,
+            Remember: self.remember,
+            PersistSpent: self.persist_spent,
+        }
 
     # --- records ------------------------------------------------------------------------
 

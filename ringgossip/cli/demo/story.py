@@ -11,6 +11,7 @@ import sqlite3
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -139,24 +140,18 @@ def all_games_once(
 
 
 def _rows(path: Path, query: str) -> list[tuple[Any, ...]]:
-    database = sqlite3.connect(f"file:{path}?mode=ro", uri=True)
-    try:
+    with closing(sqlite3.connect(f"file:{path}?mode=ro", uri=True)) as database:
         return database.execute(query).fetchall()
-    finally:
-        database.close()
 
 
 def inspect_database(path: Path) -> tuple[str, tuple[int, int]]:
     """Return the result of `PRAGMA integrity_check`, and (total games, completed games)."""
     # No immutable=1: a replica must be readable by an ordinary SQLite client.
-    database = sqlite3.connect(f"file:{path}?mode=ro", uri=True)
-    try:
+    with closing(sqlite3.connect(f"file:{path}?mode=ro", uri=True)) as database:
         [result] = database.execute("PRAGMA integrity_check").fetchone()
         total, completed = database.execute(
             "SELECT count(*), coalesce(sum(game_status IN ('completed', 'finished')), 0) FROM games"
         ).fetchone()
-    finally:
-        database.close()
     return str(result), (int(total), int(completed))
 
 

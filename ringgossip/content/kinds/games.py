@@ -136,11 +136,8 @@ def is_database_safe_to_sync(path: str | os.PathLike[str]) -> Verdict:
             return Verdict(False, f"{path}.writing says that it is being written")
         if Path(f"{path}-shm").exists():
             return Verdict(False, f"{path} may be open in another program: publish it, do not copy it")
-        database = open_reading(path, timeout=0.0)
-        try:
+        with closing(open_reading(path, timeout=0.0)) as database:
             database.execute("SELECT count(*) FROM sqlite_master").fetchone()
-        finally:
-            database.close()
     except OSError as problem:
         return Verdict(False, f"{path} cannot be read: {problem.strerror}")
     except (sqlite3.Error, ArtifactRefused) as problem:
@@ -151,11 +148,8 @@ def is_database_safe_to_sync(path: str | os.PathLike[str]) -> Verdict:
 def verify_game_count(path: str | os.PathLike[str], expected: int) -> CountVerdict:
     """Return whether the database at `path` holds `expected` games, including unfinished ones."""
     try:
-        database = open_reading(Path(path))
-        try:
+        with closing(open_reading(Path(path))) as database:
             counts = count_games(database)
-        finally:
-            database.close()
     except (sqlite3.Error, ArtifactRefused) as problem:
         return CountVerdict(False, GameCounts(None, None, str(problem)), f"{path}: {problem}")
     if counts.total is None:

@@ -17,8 +17,6 @@ from ringgossip.simulation.faults import SOME_PEERS as SOME_PEERS
 from ringgossip.simulation.faults.byzantine import LIES, Knocking, Liar
 
 if TYPE_CHECKING:
-    from random import Random
-
     from hypothesis.strategies import SearchStrategy
 
 
