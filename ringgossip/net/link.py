@@ -101,7 +101,6 @@ class Link:
         self.bbr_problem = budget.choose_congestion_control(stream.socket)
         self.streams = LinkStreams(self, host, inbox, budget)
         self.end_reason: str | None = None
-        self.pages_asked = 0
         self.requested_at = -math.inf  # When we last requested chunks; reset to -inf after `STALL_TIMEOUT`.
         self._host = host
         self._stream = stream

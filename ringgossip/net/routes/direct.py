@@ -67,21 +67,17 @@ class HttpsRoute:
         self._direct = direct
         self._port_of = port_of
 
-    def _address(self, dial: Dial) -> Address | None:
+    def place(self, dial: Dial) -> Address | None:
         port = None if dial.peer is None else self._port_of(dial.peer)
         return None if port is None else Address(dial.address.host, port)
 
     def rank(self, dial: Dial) -> int | None:
         """Rank just after the direct route."""
-        return None if self._address(dial) is None else 12
-
-    def place(self, dial: Dial) -> Address | None:
-        """Track failures per address."""
-        return self._address(dial)
+        return None if self.place(dial) is None else 12
 
     async def open(self, dial: Dial) -> socket.socket:
         """Connect like the direct route."""
-        address = self._address(dial)
+        address = self.place(dial)
         if address is None:
             raise OSError("it has no HTTPS port any more")
         return await self._direct.open(Dial(address, dial.peer))

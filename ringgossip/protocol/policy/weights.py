@@ -61,14 +61,14 @@ class Weight:
         return f"{self.value:g} ({named or 'nothing counts'})"
 
 
-def age_factor(seconds: float | None, cap: float = AGE_CAP) -> float:
-    """Return points for the time since the last sync: `cap` after an hour, or if never (None)."""
-    return cap if seconds is None else min(cap, cap * max(0.0, seconds) / 3600)
+def age_factor(seconds: float | None) -> float:
+    """Return points for the time since the last sync: `AGE_CAP` after an hour, or if never (None)."""
+    return AGE_CAP if seconds is None else min(AGE_CAP, AGE_CAP * max(0.0, seconds) / 3600)
 
 
-def quality_factor(quality: float | None, weight: float = QUALITY_WEIGHT) -> int:
+def quality_factor(quality: float | None) -> int:
     """Return points for the quality of the data; `quality` ranges from 0 to 1."""
-    return int(weight * (UNKNOWN_QUALITY if quality is None else min(1.0, max(0.0, quality))))
+    return int(QUALITY_WEIGHT * (UNKNOWN_QUALITY if quality is None else min(1.0, max(0.0, quality))))
 
 
 def headroom_factor(peer: Candidate) -> float:
