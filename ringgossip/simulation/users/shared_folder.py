@@ -69,11 +69,16 @@ class SharedFolder:
                 and records.is_published(name, source, source.signature.mtime, core.query.holds)
             ]
             records.first_scan(settling, found, sources, done, clock())
-            records.mirror.restore(name for name in sources if fits(name, settling.share.match))
+            records.mirror.restore(name for name in sources if self._selects(settling.share, name))
+
+    def _selects(self, share: ShareFolder, name: str) -> bool:
+        """Return whether this entry is the first that matches. Stories have no `exclude:`."""
+        shares = (one.share for one in self._entries if one.share.kind == share.kind)
+        return share is next((one for one in shares if fits(name, one.match)), None)
 
     def _found(self, share: ShareFolder) -> dict[str, Signature]:
         files = ((name, file) for (kind, name), file in self._files.all.items() if kind == share.kind)
-        return {name: _signature(name, file) for name, file in files if fits(name, share.match)}
+        return {name: _signature(name, file) for name, file in files if self._selects(share, name)}
 
     def scan(self) -> list[Found]:
         """Return the files to publish, in order."""
