@@ -43,7 +43,9 @@ def test_migration_page_leads_to_a_replicated_game_and_model(tmp_path: Path) -> 
                 elif text.startswith("ringgossip peer"):
                     machines.begin(machine, text, block.place)
                 else:
-                    machines.run(machine, machines.script(machine, text.replace("HOST", machine)), block.place)
+                    machines.run(
+                        machine, machines.script(machine, text.replace("HOST", machine)), block.place
+                    )
         synced = trainer / "data/games/synced"
         with closing(sqlite3.connect(f"file:{synced}/gpu-1/selfplay.db?mode=ro", uri=True)) as database:
             assert database.execute("SELECT count(*) FROM games").fetchone() == (20,)
