@@ -148,7 +148,7 @@ BUGS = {
         returns(()),
     ),
     "rename_ends_the_history": Bug(
-        6,
+        130,
         "space_returns: a version that `versions` keeps was removed",
         PeerCore,
         "withdraw",
