@@ -92,6 +92,14 @@ class Shared:
 class Node:
     """One simulated machine and the peer process that runs on it."""
 
+    # With this many attributes, an instance dict slows down every simulated event.
+    __slots__ = (
+        "_booted_at", "_current", "_datagrams_waiting", "_free_at", "_inbox", "_ran", "_wakes", "_woken_at",
+        "answers", "awaited", "bodies", "bucket_jobs", "catching", "caught", "clock", "core", "dialect",
+        "disk", "disk_effects", "ended_keys", "events", "home", "index", "kernel", "keys", "name", "paused",
+        "presence", "retired", "service", "shared", "signer", "stopped", "stranger",
+    )  # fmt: skip
+
     def __init__(self, index: int, address: Address, signer: FakeSigner, disk: Disk, shared: Shared) -> None:
         self.index = index
         self.home = address

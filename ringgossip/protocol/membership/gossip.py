@@ -233,6 +233,8 @@ class Broadcaster:
 
     def updates(self, to: Standing | None) -> bytes:
         """Return packed updates for `to`, starting with any accusation against it."""
+        if (to is None or to.state == ALIVE) and not (self._updates.waiting or self._joined_updates.waiting):
+            return b""  # Fast path: most probes carry nothing.
         first = b""
         if to is not None and to.state != ALIVE and (self.buddy or to.state != SUSPECT):
             first = self.accuse(to)

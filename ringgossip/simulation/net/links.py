@@ -112,7 +112,8 @@ class Wire:
         # If the software version adds extra fields, the receiver must decode them, even on the `sized` wire.
         if not self.real and not dialect.more_fields:
             return message, len(packed)
-        packed = dialect.spoken(packed)
+        if dialect is not CURRENT:
+            packed = dialect.spoken(packed)
         return packed, len(packed)
 
 
