@@ -399,9 +399,11 @@ class Catalog:
 
         Live databases never supersede each other, because every node has its own.
         """
-        if KINDS[record.kind].live or isinstance(self._names[record.kind].get(record.name), Record):
+        if KINDS[record.kind].live:
             return ""
         latest = self.latest(record.kind, record.name)
+        if latest is None and not self.unlisted(record):  # The later one has ended, and still hides it.
+            latest = next(filter(self.hides_older, self.rivals(record.kind, record.name)), None)
         return "" if latest is None or latest.origin == record.origin else latest.origin
 
     def conflict(self, kind: str, name: str) -> tuple[Record, Record] | None:

@@ -195,6 +195,8 @@ def test_expiry_by_count_uncovers_no_earlier_author_and_hides_no_later_one():
     with pytest.raises(TimedOut, match="expired"):
         request(world, READER, WaitRequest("models", "c2", timeout=2.0))
     assert request(world, READER, WaitRequest("models", "c2", "old")).record.origin == "old"
+    catalog = core(world, READER).machines.catalog
+    assert catalog.newer_author(catalog.get(ArtifactKey("models", "old", "c2"))) == "new"
     save(world, OLD, 3)
     save(world, NEW, 4)
     assert request(world, READER, WaitRequest("models", "c3")).record.origin == "old"

@@ -136,9 +136,7 @@ class Oracle:
         listed = machine.peer.artifacts()
         authors = Counter(one.name for one in listed)
         for one in listed:
-            counts = (
-                authors[one.name] == 1 or one.kind == "games" or (one.kind == "models" and not one.newer_by)
-            )
+            counts = not one.newer_by and (authors[one.name] == 1 or one.kind != "files")
             if one.path and one.origin != machine.name and counts:
                 due.append((one.kind, one.name, Path(one.path)))
         # The catalog may be wrong too, so also compare with the files of names that have only one author.

@@ -281,7 +281,8 @@ class Steps:
         before = {one.text for one in peer.artifacts("models")}
         await peer.wait_for_all("models", timeout=_TIMEOUT)
         self._reached["all was delivered"] += 1
-        for name in (one.name.removesuffix("/") for one in peer.artifacts("models") if one.text in before):
+        stayed = (one for one in peer.artifacts("models") if one.text in before and not one.newer_by)
+        for name in (one.name.removesuffix("/") for one in stayed):
             is_deleted = machine.taken.intersection(self._history.named(name))
             if not (is_deleted or labels_in(machine.inbox / "models" / name)):
                 self._history.findings.append(Finding("missing after wait", machine.name, name))
