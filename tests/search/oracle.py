@@ -175,6 +175,10 @@ class Oracle:
             own = labels_in(*author.shared()) & author.programs.labels
             kept = [path for path, inside in found.items() if inside & own and self._counting(path)]
             for old in rotated if author.is_mirror else ():
+                if old.name in self._history.handled or (_rule(machine, "models", old.name) or {}).get(
+                    "once"
+                ):
+                    continue
                 if any(
                     number(new.name) > number(old.name) and generation(new) > generation(old) for new in kept
                 ):

@@ -40,6 +40,8 @@ def _command(step: Callable[["Steps", Machine, Data, Peer], Awaitable[None]]) ->
     """Mark a step that needs a running peer, which may refuse it."""
 
     async def call(self: "Steps", machine: Machine, keys: Data, peer: Peer) -> None:
+        if step.__name__ in ("withdraw", "pin", "offload"):
+            self._history.handled.add(keys["name"])
         try:
             await step(self, machine, keys, peer)
         except RinggossipError as error:
