@@ -11,6 +11,7 @@ _LAST_FILES: Final = {
 }
 # Orbax uses bare numbers, which also name the folders of seeds and jobs. Only this file tells them apart.
 ORBAX_FILE: Final = "_CHECKPOINT_METADATA"
+ORBAX_COMMIT: Final = "commit_success.txt"  # written too shortly before the rename for file times to show it
 
 
 def last_file(folder: str) -> str | None:

@@ -112,6 +112,15 @@ def test_partly_deleted_checkpoint_is_no_new_version(tmp_path, deleted) -> None:
     assert mirror.published() == set()
 
 
+def test_committed_orbax_step_need_not_settle_unless_it_shrinks(tmp_path) -> None:
+    mirror = Mirror(tmp_path)
+    for step in "78":
+        save(tmp_path / step, ["array", "_CHECKPOINT_METADATA", "commit_success.txt"])
+    mirror.scanner.scan({})
+    (tmp_path / "7/array").unlink()
+    assert mirror.published(seconds=1) == {"8/"}
+
+
 def test_folder_of_singly_delivered_files_is_not_taken(tmp_path) -> None:
     save(tmp_path / "checkpoint-1")
     folders = FoundFolders(ShareFolder(kind="models", folder=tmp_path, mirror=True), Path.is_file)

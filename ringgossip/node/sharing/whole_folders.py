@@ -1,9 +1,9 @@
 """Scan the subfolders of a shared folder that are published as one version each.
 
 Each is scanned with all its files. It need not settle if it was renamed into place, or if its newest file is
-the top-level `.metadata` of torch.distributed.checkpoint. A complete Hugging Face index or a `.metadata` in a
-subfolder is not enough: the Trainer writes the optimizer state after them. In a mirror, a checkpoint need not
-settle once it has the files of another one, and its last file is the newest.
+Orbax's commit file or the top-level `.metadata` of torch.distributed.checkpoint. A complete Hugging Face
+index or a `.metadata` in a subfolder is not enough: the Trainer writes the optimizer state after them. In a
+mirror, a checkpoint need not settle once it has the files of another one, and its last file is the newest.
 """
 
 import os
@@ -13,7 +13,7 @@ from pathlib import Path
 
 from ringgossip._base.signature import Signature
 from ringgossip.config import ShareFolder
-from ringgossip.content.checkpoints import ORBAX_FILE, last_file
+from ringgossip.content.checkpoints import ORBAX_COMMIT, ORBAX_FILE, last_file
 from ringgossip.content.kinds.distcp import METADATA
 from ringgossip.content.metadata import check_artifact_name
 from ringgossip.errors import ArtifactRefused
@@ -87,11 +87,12 @@ class FoundFolders:
         self._digests[name], modified = digest, max(file.mtime for file in signatures)
         # It was renamed into place if its ctime follows all writes and matches its parent's mtime.
         renamed = state.st_ctime_ns > max(state.st_mtime_ns, modified, *(file.ctime for file in signatures))
-        last = METADATA if any(path.endswith(".distcp") for path in files) else None
+        last = METADATA if any(path.endswith(".distcp") for path in files) else ORBAX_COMMIT
         others = (one.files.keys() for one in self.found.values() if one.name != name)
         if self._share.mirror and files.keys() in others:
             last = last_file(name) or last
+        shrinks = name in self.found and files.keys() < self.found[name].files.keys()
         is_marked = (renamed and abs(state.st_ctime_ns - changed) < CLOCK_TICK_NS) or (
-            last in files and files[last].mtime == modified
+            last in files and files[last].mtime == modified and not shrinks
         )
         return Folder(combine_signatures(top, listing, signatures), files, modified, is_marked, name)
