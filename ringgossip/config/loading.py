@@ -102,7 +102,9 @@ def _with_flags(entries: tuple[Any, ...], flags: Iterable[Any]) -> tuple[Any, ..
             entries += (flag,)
         elif isinstance(flag, ShareFolder) and flag.mirror:
             entries = tuple(
-                replace(one, mirror=True) if has_folder([one], flag.kind, flag.folder) else one
+                replace(one, mirror=True, folders=one.folders or None)
+                if not one.mirror and has_folder([one], flag.kind, flag.folder)
+                else one
                 for one in entries
             )
     return entries

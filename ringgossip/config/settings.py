@@ -154,6 +154,8 @@ class ShareFolder:
         return self.as_.removesuffix("/") + "/" * self.has_folders if self.as_ else path
 
     def __post_init__(self) -> None:
+        if self.folders is None and not self.mirror:
+            object.__setattr__(self, "folders", False)
         if self.folders and KINDS[self.kind].live:
             raise UsageError(f"folders: {self.kind} are published one by one, not as a folder")
         if self.as_ and self.folders and self.folders is not True:
