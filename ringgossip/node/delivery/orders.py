@@ -78,9 +78,8 @@ class Orders:
         own = core.query.record(ArtifactKey(record.kind, core.name, record.name)) if settle else None
         # Renaming a live file of ours would take it away from its writer, and end its replication.
         replaces = rule.replace and not (KINDS[record.kind].live and own and not core.query.unlisted(own))
-        # After a fail-over, a mirror's own `last.ckpt` gives way, provided that another node keeps it.
-        holders = core.query.confirmed_holders(own) if own and not core.query.unlisted(own) else ()
-        is_safe = any(peer != core.me and peer in core.query.alive() for peer in holders)
+        # After a fail-over, a mirror's own `last.ckpt` gives way, provided that it is safe elsewhere.
+        is_safe = own is not None and not core.query.unlisted(own) and core.query.is_safe(own)
 
         def work() -> Order | None:
             origin = self.original(slot, record)
