@@ -172,17 +172,21 @@ class Oracle:
             rotated = [path for path, inside in found.items() if inside & author.rotated]
             if len(rotated) > _MAX_ROTATED and not author.peer.status()["problems"]:
                 yield Finding("deleted checkpoints pile up", machine.name, "", f"{len(rotated)} of them")
-            own = labels_in(*author.shared()) & author.programs.labels
-            kept = [path for path, inside in found.items() if inside & own and self._counting(path)]
-            for old in rotated if author.is_mirror else ():
-                if old.name in self._history.handled or (_rule(machine, "models", old.name) or {}).get(
-                    "once"
-                ):
-                    continue
-                if any(
-                    number(new.name) > number(old.name) and generation(new) > generation(old) for new in kept
-                ):
-                    yield Finding("deleted checkpoint stays", machine.name, old.name)
+            if author.is_mirror:
+                yield from self._rotated_away(machine, author, rotated)
+
+    def _rotated_away(self, machine: Machine, author: Machine, rotated: list[Path]) -> Iterator[Finding]:
+        """Check that a mirror's deleted checkpoints are gone where a later, higher one has arrived."""
+        own = labels_in(*author.shared()) & author.programs.labels
+        kept = [path for path in (machine.inbox / "models").glob(SERIES) if self._counting(path) & own]
+        for old in rotated:
+            is_users = old.name in self._history.handled or (_rule(machine, "models", old.name) or {}).get(
+                "once"
+            )
+            later = [number(new.name) for new in kept if generation(new) > generation(old)]
+            finding = Finding("deleted checkpoint stays", machine.name, old.name)
+            if max(later, default=0) > number(old.name) and not (is_users or is_reported(author, finding)):
+                yield finding
 
     def _uncollected(self, machine: Machine) -> Iterator[Finding]:
         if machine.settings.get("collect"):
