@@ -59,7 +59,7 @@ class SharedNames:
                     done[name] = signature
         self.records.first_scan(settling, found, sources, done, now)
         selection = selection_of(share)
-        paths = ((name, name.removesuffix("/")) for name in sources if name not in found)
+        paths = ((name, name.removesuffix("/")) for name in sources if name not in done)
         self.mirror.restore(
             name
             for name, at in paths
