@@ -30,6 +30,7 @@ from ringgossip.protocol.requests.answers import RollbackRequest, RolledBack
 from ringgossip.protocol.sharing.reading import AS_IT_IS, Reading
 from ringgossip.storage.files.disk import only
 from ringgossip.storage.published.publishing import Prepared, Progress
+from ringgossip.storage.published.sources import is_missing
 
 _Answer = Published | PublishRefused
 # A call into the core: it takes a ticket (request id) and the current time, and returns effects.
@@ -234,7 +235,7 @@ class Publisher:
     def _prepare(self, what: Publication, recycle: bool) -> Prepared:
         store, kind, name = self._engine.store, what.kind, what.name
         before = store.source_of(kind, name)
-        if before is not None and before != str(what.source) and not what.replace:
+        if before is not None and before != str(what.source) and not self._may_replace(what, before):
             raise OperationFailed(
                 f"{kind} {name} was published from {before}: use another name, or pass --replace"
             )
@@ -244,6 +245,12 @@ class Publisher:
             store.discard(prepared)
             raise OperationFailed(f"{what.source} changed while it was read")
         return prepared
+
+    def _may_replace(self, what: Publication, before: str) -> bool:
+        """A shared folder takes over a name whose file is gone, as after a move; not from another entry."""
+        folders = (share.folder for share in self._engine.config.share if share.kind == what.kind)
+        is_shared = any(folder / what.name == Path(before) for folder in folders)
+        return what.replace or (what.inside is not None and not is_shared and is_missing(before))
 
     def _sign(self, one: Prepared, what: Publication, ticket: int, now: float) -> list[Effect]:
         content = (one.size, one.chunk_size, one.root, one.metadata)

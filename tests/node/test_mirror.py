@@ -195,3 +195,35 @@ async def test_rotation_faster_than_the_link_fills_no_disk(run: Run) -> None:
         await run.save(f"step-{step}", delete=f"step-{step - 1}", size=2_000_000, rest=7)
     assert len(run.listed()) <= 12 and len(list(run.b.data.glob("partial/*"))) <= 12
     assert max(int(name.removeprefix("step-")) for name in run.delivered()) >= 10
+
+
+@on_peers()
+async def test_checkpoint_of_another_run_is_no_successor(run: Run) -> None:
+    await run.save("seed1/checkpoint-1/weights")
+    await run.save("seed2/checkpoint-2/weights", delete="seed1")
+    assert "seed1/checkpoint-1/" in run.listed() and "seed1/checkpoint-1/" in run.problem()
+
+
+@on_peers()
+async def test_late_evaluation_does_not_revive_a_checkpoint(run: Run) -> None:
+    await run.save("checkpoint-1/trainer_state.json")
+    await run.save("checkpoint-2/trainer_state.json", delete="checkpoint-1")
+    await run.a.stop(cleanly=True)
+    await run.nursery.start(run.a.run)
+    await run.save("checkpoint-1/eval.json")
+    assert run.delivered() == {"checkpoint-2"}
+    await run.save("checkpoint-1/trainer_state.json")
+    assert run.delivered() == {"checkpoint-1", "checkpoint-2"}
+
+
+@on_peers()
+async def test_mirror_continues_after_its_folder_has_moved(run: Run) -> None:
+    await run.save("step-1", "last")
+    await run.a.stop(cleanly=True)
+    run.a.work = run.a.work.rename(run.a.work.with_name("moved"))
+    run.folder = run.a.work / "models"
+    await run.nursery.start(run.a.run)
+    await trio.sleep(REST)
+    await run.save("step-2", "last", delete="step-1", size=200)
+    assert run.delivered() == {"step-2", "last"}
+    assert (run.b.inbox / "models/last").read_bytes() == (run.folder / "last").read_bytes()

@@ -84,7 +84,8 @@ class SharedFolder:
         self._workers = workers
         self._emit = tell
         self._names = names
-        self._completion = Completion(share, (lambda _: None) if names is None else names.records.listed)
+        lookups = () if names is None else (names.records.listed, names.records.has_ended)
+        self._completion = Completion(share, *lookups)
         self.scanner.folders.in_pieces = () if names is None else names.records.in_pieces()
         self._skipped = skipped or Skipped()
         self._complained = False

@@ -39,9 +39,15 @@ def is_one_version(share: ShareFolder, path: str, is_of_orbax: Callable[[], bool
 class Completion:
     """Follows the folders of one `share:` entry. `listed` returns our version of a name."""
 
-    def __init__(self, share: ShareFolder, listed: Callable[[str], Record | None]) -> None:
+    def __init__(
+        self,
+        share: ShareFolder,
+        listed: Callable[[str], Record | None] = lambda _: None,
+        has_ended: Callable[[str], bool] = lambda _: False,
+    ) -> None:
         self._share = share
         self._listed = listed
+        self._has_ended = has_ended
         self._first: dict[str, tuple[int, ...]] = {}  # by series: the lowest step that had its last file
         self._offered: dict[str, Folder] = {}  # the state in which each folder was last seen or queued
         self._published: dict[str, Folder] = {}
@@ -70,6 +76,8 @@ class Completion:
         last = last_file(name)
         if share.kind != "models" or (last is None and not share.mirror):
             return ""
+        if share.mirror and last not in files and _series(name) in self._first and self._has_ended(name):
+            return f"it has expired, and what is left of it has no {last}"  # such as an evaluator's results
         if self._has_only_lost_files(folder):
             return "it is partly deleted; to publish the rest, touch one of its files"
         if not last or share.complete not in ("", last) or (share.folders is True and not share.mirror):

@@ -48,18 +48,22 @@ class _Step(NamedTuple):
 
     template: str
     counters: list[tuple[int, ...]]  # of each part of a model's path
+    run: str  # the parent of a numbered checkpoint folder: one seed of a sweep does not replace another
 
     @classmethod
     def of(cls, record: Record) -> "_Step":
         parts = record.name.removesuffix("/").split("/") if record.kind == "models" else ()
-        return cls(template(record.name), list(map(numbers, parts)))
+        checkpoint = checkpoint_of(record.name)
+        parent, _, folder = checkpoint.removesuffix("/").rpartition("/")
+        run = parent if parts and checkpoint.endswith("/") and numbers(folder) else ""
+        return cls(template(record.name), list(map(numbers, parts)), run)
 
     def succeeds(self, old: "_Step") -> bool:
         """No part may go back: `run-2/step-1` is a new run. A folder also succeeds files published singly."""
         is_whole = self.template.endswith("/") and old.template.startswith(self.template)
         rises = [new > before for new, before in zip(self.counters, old.counters) if new != before]
         is_higher = not self.counters or (bool(rises) and all(rises))
-        return is_higher and (is_whole or self.template == old.template)
+        return is_higher and self.run == old.run and (is_whole or self.template == old.template)
 
 
 class Mirror:

@@ -43,6 +43,11 @@ class ShareRecords:
         key = ArtifactKey(self._share.kind, self._core.name, name)
         return None if self._query.is_unlisted(key) else self._query.record(key)
 
+    def has_ended(self, name: str) -> bool:
+        """Return whether a name was published, and no author lists it any more."""
+        records = self._query.named(self._share.kind, name)
+        return bool(records) and all(map(self._query.unlisted, records))
+
     def in_pieces(self) -> set[str]:
         """Return the folders that cannot become one version, because names inside them are listed."""
         records = self._query.listed(self._share.kind) if self._share.has_folders else ()
