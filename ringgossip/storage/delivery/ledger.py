@@ -9,6 +9,7 @@ import sqlite3
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import closing
 from pathlib import Path
+from threading import Lock
 from typing import Any, Final
 
 from ringgossip._base.durable import SQLITE_FULL_SYNC
@@ -23,6 +24,7 @@ from ringgossip.storage.files.disk import remove
 # With exclusive locking, WAL mode needs no shared memory and so works on file servers.
 _EXCLUSIVE: Final = "PRAGMA locking_mode=EXCLUSIVE"
 _ALL: Final = "SELECT path, entry FROM delivered"
+_READING: Final = Lock()  # Each folder has its own thread, and a second reader would find a ledger in use.
 
 
 class Ledger:
@@ -107,8 +109,9 @@ class Ledger:
 
 def read_entries(file: Path) -> dict[str, Entry]:
     """Return the entries of another ledger; none if it is in use, missing or damaged."""
+    uri = f"{file.absolute().as_uri()}?mode=rw"
     try:
-        with closing(sqlite3.connect(f"{file.absolute().as_uri()}?mode=rw", timeout=0, uri=True)) as database:
+        with _READING, closing(sqlite3.connect(uri, timeout=0, uri=True)) as database:
             return {path: _parse(text) for path, text in database.execute(_EXCLUSIVE).execute(_ALL)}
     except (sqlite3.Error, TypeError, ValueError):
         return {}
