@@ -9,7 +9,7 @@ from ringgossip._base.text import names_text, utc_text
 from ringgossip.cli.authority import locate, name_of_token, order_option, write_output
 from ringgossip.cli.options import data_option, duration, json_option, local_client, read_input
 from ringgossip.cli.output import emit
-from ringgossip.config.environment import configured_data
+from ringgossip.config.environment import local_data
 from ringgossip.errors import PeerMisbehaved, UsageError
 
 
@@ -42,7 +42,7 @@ def extend_command(
         raise UsageError("give the token and its new end: `ringgossip extend AUTHORITY TOKEN --expires 30d`")
     else:
         order = extend_token(place, name_of_token(token), duration(expires)).packed
-    if output is None and (data := data or configured_data()) is None:
+    if output is None and (data := data or local_data()) is None:
         raise UsageError("the order has no destination: give a peer with --data DIR, or use -o FILE")
     name, asked = claimed_by(order)
     end = asked

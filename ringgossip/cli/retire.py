@@ -16,7 +16,7 @@ from ringgossip.cli.authority import locate, name_of_token, order_option, write_
 from ringgossip.cli.kept_games import KeptGames
 from ringgossip.cli.options import data_option, json_option, local_client, read_input
 from ringgossip.cli.output import emit, note
-from ringgossip.config.environment import configured_data
+from ringgossip.config.environment import local_data
 from ringgossip.errors import PeerMisbehaved, UsageError
 
 if TYPE_CHECKING:
@@ -99,7 +99,7 @@ def deliver(
     from ringgossip.identity.files import pem_of
 
     if output is None and data is None:
-        data = configured_data()
+        data = local_data()
         if data is None:
             raise UsageError("the order has no destination: give a peer with --data DIR, or use -o FILE")
     result: dict[str, Any] = {"node": node, "order": None, "handed": False}

@@ -102,3 +102,13 @@ async def test_idle_time_does_not_count_as_waiting_for_an_artifact() -> None:
     async with open_peer(load_config(None, data="a", flags={"listen": "127.0.0.1:0"})) as peer:
         idle_until = trio.current_time()
         assert Watch(peer._engine).facts().last_completed >= idle_until
+
+
+@pytest.mark.parametrize("line", ["extend a @a/join.token --expires 30d", "retire a --node first"])
+def test_order_goes_to_the_default_data_folder(
+    line: str, capsys: pytest.CaptureFixture[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("ringgossip.config.environment.used_data", lambda: tmp_path / "b")
+    assert main([*line.split(), "-o", "order"]) == 0
+    assert main([line.split()[0], "order"]) == 1
+    assert f"no peer runs on {tmp_path / 'b'}" in capsys.readouterr().err
