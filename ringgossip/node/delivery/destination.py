@@ -107,6 +107,7 @@ class Destination:
         self._open_by = trio.current_time() + _OPEN_SECONDS
         self._pending: dict[Slot, _Pending] = {}
         self._unswept: list[str] = []
+        self._warned: set[str] = set()  # paths delivered while the bucket was unread
         self._waiters: dict[Slot, list[_Waiter]] = {}
         self._is_laid_out = False  # whether the ledger's paths were compared with the rules in effect
         self._wake = trio.Event()
@@ -447,7 +448,9 @@ class Destination:
             return
         self.planner.placed(turn.slot, record)
         if outcome:
-            if warning := self._engine.core.query.first_read_warning(trio.current_time()):
+            warning = self._engine.core.query.first_read_warning(trio.current_time())
+            if warning and path not in self._warned:
+                self._warned.add(path)
                 log.warning("%s is delivered; %s", self.folder / path, warning)
             event = ArtifactDelivered(record.key.text, record.sequence, str(self.folder / path))
             self._engine.perform([Tell(event)])
