@@ -243,8 +243,21 @@ def _leave_cluster(data: Path, cluster: str) -> None:
                 shutil.copytree(data / "delivered", data / "delivered.before", dirs_exist_ok=True)
             for path in [path for pattern in _OF_THE_CLUSTER.split() for path in data.glob(pattern)]:
                 path.rename(former / path.name)
+            (data / "index.db").touch(0o600)  # A missing index would be reported as lost.
+            _forward_links((data / "replicas").resolve(), former.resolve())
     except BlockingIOError:
         raise OperationFailed(f"a peer runs on {data}: stop it before you move this machine") from None
     except OSError as error:
         raise OperationFailed(f"cannot move {error.filename} to {former}: {error.strerror}") from None
     log.warning("left %s: its index, models and npz are now in %s", cluster, former)
+
+
+def _forward_links(replicas: Path, former: Path) -> None:
+    """Leave a symlink in place of each moved replica that a delivery links to."""
+    from ringgossip.storage.delivery.ledger import read_entries
+
+    entries = [entry for file in former.glob("delivered/*.db") for entry in read_entries(file).values()]
+    for target in {Path(one.target).resolve() for entry in entries for one in entry.contents if one.target}:
+        if target.is_relative_to(replicas) and (moved := former / target.relative_to(replicas)).exists():
+            target.parent.mkdir(parents=True, exist_ok=True)
+            target.symlink_to(moved)

@@ -6,14 +6,19 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 from manual import REPOSITORY
 from waiting import until
 
+from ringgossip.content.record import ArtifactKey
 from ringgossip.identity.authority import create_cluster, enroll
 from ringgossip.identity.tokens import make_token
+from ringgossip.protocol.catalog.delivered import Entry
+from ringgossip.storage.delivery.ledger import Ledger, read_entries
 
 GUIDE = (REPOSITORY / "ringgossip/docs/recovery.md").read_text()
 BACK_UP, UNPACK, START, MOVE = "".join(re.findall(r"```bash\n(.*?)```", GUIDE, re.DOTALL)).splitlines()
@@ -70,6 +75,8 @@ def test_player_follows_a_restored_trainer_and_then_a_new_cluster(machines: list
     (first.data / "join.token").write_text(token.text())
     first.start(START)
     shutil.copy(first.data / "join.token", player.folder)
+    (player.folder / "node.yaml").write_text("deliver: [{kind: models, folder: linked, link: true}]")
+    linked = player.folder / "linked/model.pth"
     player.start(MOVE.replace("--move", ""))
     (player.folder / "games/selfplay.jsonl").write_text('{"winner": 1}\n')
     exchange(first, player)
@@ -81,6 +88,7 @@ def test_player_follows_a_restored_trainer_and_then_a_new_cluster(machines: list
     second.start(START)
     shutil.copy(second.data / "join.token", player.folder)
     exchange(second, player)
+    until(lambda: linked.exists() and linked.read_bytes() == second.model.read_bytes())
     second.kill()
 
     third.start(START)
@@ -89,4 +97,15 @@ def test_player_follows_a_restored_trainer_and_then_a_new_cluster(machines: list
     player.start(MOVE)
     [replica] = player.data.glob("former.*/models/a/model.pth")
     assert replica.read_bytes() == player.model.read_bytes() == second.model.read_bytes()
+    assert linked.is_symlink() and linked.read_bytes() == replica.read_bytes()
     exchange(third, player)
+    until(lambda: linked.read_bytes() == third.model.read_bytes())
+    assert "was lost" not in (player.folder / "log").read_text()
+
+
+def test_several_folders_read_a_former_ledger_at_once(tmp_path: Path) -> None:
+    file = tmp_path / "ledger.db"
+    with closing(Ledger(file)) as ledger:
+        ledger.put("model.pth", Entry(ArtifactKey("models", "a", "model.pth"), 1, 1))
+    with ThreadPoolExecutor(4) as threads:
+        assert all(threads.map(read_entries, [file] * 100))

@@ -99,6 +99,7 @@ async def test_unreadable_folder_matters_only_if_it_could_hold_a_selected_file(t
 async def test_drain_names_collected_games_and_the_authority(config):
     settings = config("alice")
     files = [settings.data / "collected/hex8_2p.db", settings.data / "authority/key"]
+    files.append(settings.data / "former.ringrift.1/index.db")
     async with open_peer(settings) as peer:
         assert (await peer.drain(TIMEOUT)).not_covered == ()
         for file in files:

@@ -172,8 +172,8 @@ class SyncVerbs:
 
 def _unreplicated(data: Path) -> list[str]:
     """Return the folders whose content is of value, and is no artifact."""
-    contents = {COLLECTED: "*.db", AUTHORITY: "*", "rescued": "*"}
-    return [str(data / name) for name, pattern in contents.items() if any((data / name).glob(pattern))]
+    contents = {COLLECTED: "*.db", AUTHORITY: "*", "rescued": "*", "former.*": "*"}
+    return [str(top) for name, files in contents.items() for top in data.glob(name) if any(top.glob(files))]
 
 
 def _names(given: Iterable[str] | None, what: str) -> tuple[str, ...] | None:
