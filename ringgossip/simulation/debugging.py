@@ -3,10 +3,11 @@
 import json
 import re
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from copy import deepcopy
 from dataclasses import MISSING, dataclass, fields, replace
 from itertools import zip_longest
+from os.path import commonprefix
 from pathlib import Path
 from time import monotonic
 from typing import Any, TypeVar
@@ -46,7 +47,9 @@ class Selection(Trace):
             if key not in KEYS or not value:
                 raise UsageError(f"{said!r}: write peer=NAME, kind=WORD or time=FROM..UNTIL")
             if key == "peer":
-                self._peers.add(_peer(value, names))
+                if value not in names:
+                    raise UsageError(f"there is no peer {value!r}{did_you_mean(value, names)}")
+                self._peers.add(names.index(value))
             elif key == "time":
                 self._from, self._until = _times(value)
             elif value in KIND_NAMES:
@@ -71,12 +74,6 @@ class Selection(Trace):
             or any(word in text for word in self._words)
         ):
             super().append(line)
-
-
-def _peer(value: str, names: Sequence[str]) -> int:
-    if value in names:
-        return names.index(value)
-    raise UsageError(f"there is no peer {value!r}{did_you_mean(value, names)}")
 
 
 def _times(value: str) -> tuple[float, float]:
@@ -228,14 +225,6 @@ def line_text(line: TraceLine, shared: int = 0, names: Sequence[str] = ()) -> st
     return f"{when:.6f} s  {who}  {KIND_NAMES[kind]} {detail}  {text}"[:_MAX_LINE_LENGTH]
 
 
-def _shared(left: TraceLine | None, right: TraceLine | None) -> int:
-    """Return the length of the common prefix of two events' texts."""
-    if left is None or right is None:
-        return 0
-    pairs = enumerate(zip(left[4], right[4], strict=False))
-    return next((place for place, (one, other) in pairs if one != other), min(len(left[4]), len(right[4])))
-
-
 def first_difference(
     one: Sequence[TraceLine], other: Sequence[TraceLine], names: Sequence[str] = ()
 ) -> Difference | None:
@@ -243,7 +232,7 @@ def first_difference(
     for number, (left, right) in enumerate(zip_longest(one, other)):
         if left != right:
             before = tuple(line_text(line, 0, names) for line in one[max(0, number - _PRIOR_EVENTS) : number])
-            shared = _shared(left, right)
+            shared = len(commonprefix([left[4], right[4]])) if left and right else 0  # noqa: RUF071 - not paths
             return Difference(
                 number,
                 before,
@@ -264,13 +253,7 @@ def save_trace(path: Path, trace: Sequence[TraceLine], names: Sequence[str] = ()
 
 def load_trace(path: Path) -> list[TraceLine]:
     """Read a trace. Raises `UsageError` if the file is not a trace."""
-    lines = list(_lines(path))
-    if not lines:
-        raise UsageError(f"{path}: {_NO_TRACE}")
-    return lines
-
-
-def _lines(path: Path) -> Iterator[TraceLine]:
+    lines: list[TraceLine] = []
     try:
         with path.open(encoding="utf-8") as file:
             for number, text in enumerate(file, 1):
@@ -281,9 +264,12 @@ def _lines(path: Path) -> Iterator[TraceLine]:
                 when, owner, kind, detail, said = line  # older versions wrote lists, not objects
                 if not 0 <= kind < len(KIND_NAMES):
                     raise ValueError(number)
-                yield (float(when), int(owner), int(kind), int(detail), str(said))
+                lines.append((float(when), int(owner), int(kind), int(detail), str(said)))
     except (ValueError, TypeError, KeyError):
-        raise UsageError(f"{path}: {_NO_TRACE}") from None
+        lines = []
+    if not lines:
+        raise UsageError(f"{path}: {_NO_TRACE}")
+    return lines
 
 
 # --- shrinking --------------------------------------------------------------------------------
@@ -363,15 +349,14 @@ def fewer(plan: list[_T], fails: Callable[[Sequence[_T]], bool]) -> list[_T]:
 
 
 def _simpler(plan: list[Fault], place: int, fails: Fails) -> list[Fault]:
-    progress = True
-    while progress:
-        progress = False
+    while True:
         for simpler in _simplifications(plan[place]):
             candidate = [*plan[:place], simpler, *plan[place + 1 :]]
             if fails(candidate):
-                plan, progress = candidate, True
+                plan = candidate
                 break
-    return plan
+        else:
+            return plan
 
 
 def _simplifications(fault: Fault) -> list[Fault]:

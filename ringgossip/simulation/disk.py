@@ -9,6 +9,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from random import Random
 
+from ringgossip._base.bit_set import bits_of
 from ringgossip.content.archive import Entry
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import ArtifactKey, Record
@@ -32,6 +33,10 @@ class DiskTimes:
     bytes_per_second: float | None = 500e6
     sync_interval: float = 1.0  # Max delay before received records and chunks are synced in one batch.
     capacity: int | None = None
+
+    def transfer(self, length: int) -> float:
+        """Return the seconds to read or write `length` bytes, without the latency."""
+        return length / self.bytes_per_second if self.bytes_per_second else 0.0
 
 
 @dataclass(slots=True)
@@ -149,9 +154,8 @@ class Disk:
                 gone = loose & generator.getrandbits(max(1, loose.bit_length()))
                 if not self.tearing:
                     partial.have &= ~gone
-                for index in range(gone.bit_length() if self.tearing else 0):
-                    if gone >> index & 1:
-                        self.damaged[partial.record.root, index] = b"torn".ljust(32, b"\0")
+                for index in bits_of(gone if self.tearing else 0):
+                    self.damaged[partial.record.root, index] = b"torn".ljust(32, b"\0")
         self.ignores_sync = False
         self._rehash_partials()
         self.sync()
@@ -324,19 +328,16 @@ class Disk:
     def copy(self, root: bytes, copying: int) -> tuple[int, int]:
         """Copy chunks from other files in the store. Return bitmaps of the copied and the failed chunks."""
         partial = self.partials.get(root)
-        copied = failed = 0
+        copied = 0
         if partial is None or self.write_error is not None:
             return 0, copying
-        for index in range(partial.manifest.chunk_count):
-            if copying >> index & 1:
-                hash_ = partial.manifest.chunk_hash(index)
-                place = self._places.get(hash_)
-                if place is not None and self.read(*place) == hash_:
-                    copied |= 1 << index
-                else:
-                    failed |= 1 << index
+        for index in bits_of(copying):
+            hash_ = partial.manifest.chunk_hash(index)
+            place = self._places.get(hash_)
+            if place is not None and self.read(*place) == hash_:
+                copied |= 1 << index
         partial.have |= copied
-        return copied, failed
+        return copied, copying & ~copied
 
     def write(self, root: bytes, index: int) -> str | None:
         """Write one verified chunk. Return the reason on failure, otherwise None."""
@@ -377,17 +378,13 @@ class Disk:
                 holding.path = f"{path}@{holding.record.sequence}"
         held = (holding.record for holding in self._by_key.get(record.key, {}).values())
         as_predecessor |= any(is_overtaken(record, one) for one in held)
-        if keep_predecessor:
-            self._pin_newest(record.key)
+        if keep_predecessor and (newest := self.holdings.get((record.key, self.newest(record.key)))):
+            newest.is_predecessor = True
         self._hold(Holding(record, path, of_user=False, is_predecessor=as_predecessor))
         self.sync()
         return path, ""
 
     # --- complete copies --------------------------------------------------------------------------
-
-    def _pin_newest(self, key: ArtifactKey) -> None:
-        if (newest := self.holdings.get((key, self.newest(key)))) is not None:
-            newest.is_predecessor = True
 
     def _hold(self, holding: Holding) -> None:
         record = holding.record

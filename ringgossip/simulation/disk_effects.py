@@ -199,8 +199,7 @@ class DiskEffects:
         def ready(now: float) -> list[Effect]:
             have, copying = disk.begin(effect.record, effect.manifest)
             if copying:
-                times, length = disk.times, effect.manifest.chunk_size
-                each = times.write + (length / times.bytes_per_second if times.bytes_per_second else 0.0)
+                each = disk.times.write + disk.times.transfer(effect.manifest.chunk_size)
                 self.later(each * copying.bit_count(), copied, copying)
             return self._core().partial_ready(root, have, copying, now)
 
@@ -210,9 +209,6 @@ class DiskEffects:
             return self._core().chunks_copied(root, done, failed, now)
 
         self.later(_READY_SECONDS, ready)
-
-    def _abandon(self, effect: Abandon) -> None:
-        self.disk.abandon(effect.root, effect.keep)
 
     # --- complete copies --------------------------------------------------------------------------
 
@@ -258,14 +254,14 @@ class DiskEffects:
         self.later(_COMPARE_SECONDS, answer)
 
     def _verify_copy(self, effect: VerifyCopy) -> None:
-        record, rate = effect.record, self.disk.times.bytes_per_second
+        record = effect.record
 
         def answer(now: float) -> list[Effect]:
             return self._core().copy_verified(
                 record, (record.key, record.sequence) in self.disk.holdings, now
             )
 
-        self.later(_READY_SECONDS + (record.size / rate if rate else 0.0), answer)
+        self.later(_READY_SECONDS + self.disk.times.transfer(record.size), answer)
 
     def _send_pledges(self, effect: SendPledges) -> None:
         def answer(now: float) -> list[Effect]:
@@ -295,8 +291,7 @@ class DiskEffects:
             path = None if reason else f"/shared/{effect.place}"
             return self._core().location_checked(record, path, reason, now)
 
-        rate = self.disk.times.bytes_per_second
-        self.later(_READY_SECONDS + (record.size / rate if rate else 0.0), answer)
+        self.later(_READY_SECONDS + self.disk.times.transfer(record.size), answer)
 
 
 _PERFORM: dict[type, Callable[[DiskEffects, Any], None]] = {
@@ -310,7 +305,7 @@ _PERFORM: dict[type, Callable[[DiskEffects, Any], None]] = {
     Reserve: DiskEffects._reserve,
     FindPages: DiskEffects._find_pages,
     BeginPartial: DiskEffects._begin_partial,
-    Abandon: DiskEffects._abandon,
+    Abandon: lambda effects, effect: effects.disk.abandon(effect.root, effect.keep),
     Finalise: DiskEffects._finalise,
     Drop: DiskEffects._drop,
     Evict: DiskEffects._drop,
@@ -370,10 +365,6 @@ class Bodies:
         ends = self._ends.get(peer)
         return ends[-1] if ends else None
 
-    def _seconds(self, base: float, length: int) -> float:
-        rate = self._store.disk.times.bytes_per_second
-        return base + (length / rate if rate else 0.0)
-
     # --- receiving --------------------------------------------------------------------------------
 
     def accept(self, effect: AcceptBody) -> None:
@@ -394,8 +385,8 @@ class Bodies:
         if body.hash != accepted.hash:
             reason = "it has another hash"
             return self._core().chunk_bad(peer, body.request, accepted.root, body.index, reason, now)
-        seconds = self._seconds(self._store.disk.times.write, body.length)
-        self._store.later(seconds, self._written, peer, accepted)
+        times = self._store.disk.times
+        self._store.later(times.write + times.transfer(body.length), self._written, peer, accepted)
         return []
 
     def _written(self, peer: PeerId, body: AcceptBody, now: float) -> list[Effect]:
@@ -411,8 +402,8 @@ class Bodies:
         """Read a chunk and send it."""
         end = self._link_to(effect.peer)
         self._granted[effect.peer, effect.request, effect.index] = effect.length, end
-        seconds = self._seconds(self._store.disk.times.read, effect.length)
-        self._store.later(seconds, self._was_read, effect, end)
+        times = self._store.disk.times
+        self._store.later(times.read + times.transfer(effect.length), self._was_read, effect, end)
 
     def _was_read(self, effect: SendChunk, end: End | None, now: float) -> list[Effect]:
         disk, key = self._store.disk, (effect.peer, effect.request, effect.index)
@@ -454,10 +445,8 @@ class Bodies:
 
     def sent(self, peer: PeerId, body: Body, now: float) -> list[Effect]:
         """Handle the last piece of a body being sent."""
-        key = (peer, body.request, body.index)
-        if key not in self._granted:
+        if self._granted.pop((peer, body.request, body.index), None) is None:
             return []
-        del self._granted[key]
         return self._core().chunk_sent(peer, body.request, body.index, body.length, now)
 
     def read_pages(self, effect: SendPages) -> None:

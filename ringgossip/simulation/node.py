@@ -398,23 +398,19 @@ class Node:
         self._perform(STREAM, detail, self.core.receive(message, peer, LinkId(end.number), kernel.now))
 
     def _heard(self, end: End, peer: PeerId, message: Message, now: float) -> list[Effect]:
-        core = self.core
-        assert core is not None
         if not self.uses(peer, end):
             return []  # the link closed or broke while this message was queued
-        return core.receive(message, peer, LinkId(end.number), now)
+        return self._running().receive(message, peer, LinkId(end.number), now)
 
     def on_link_broken(self, end: End, reason: str) -> None:
         if self.core is not None and end.peer is not None:
             self.give(STREAM, 4, self._broken, end, end.peer.peer_id, reason)
 
     def _broken(self, end: End, peer: PeerId, reason: str, now: float) -> list[Effect]:
-        core = self.core
-        assert core is not None
         if not self.uses(peer, end):
             return []
         self._forget_link(peer, end)
-        return core.link_broken(LinkId(end.number), reason, now)
+        return self._running().link_broken(LinkId(end.number), reason, now)
 
     def uses(self, peer: PeerId, end: End) -> bool:
         """Return whether the core considers this link open."""

@@ -267,11 +267,6 @@ def _interrupt_deferred() -> Iterator[None]:
             raise KeyboardInterrupt
 
 
-def _ignore_interrupts() -> None:
-    """Ignore Ctrl-C in a worker: it reaches the whole process group, and the parent handles it."""
-    signal.signal(signal.SIGINT, signal.SIG_IGN)
-
-
 @contextmanager
 def engine(name: str = "processes", jobs: int = 1, scheduler: str | None = None) -> Iterator[Executor]:
     """Yield an executor with `jobs` workers. Jobs still running on exit are stopped at once.
@@ -285,7 +280,9 @@ def engine(name: str = "processes", jobs: int = 1, scheduler: str | None = None)
         yield Here()
     else:
         others = active_children()
-        pool = ProcessPoolExecutor(jobs, mp_context=get_context("forkserver"), initializer=_ignore_interrupts)
+        # Workers ignore Ctrl-C: it reaches the whole process group, and the parent handles it.
+        ignore = (signal.SIGINT, signal.SIG_IGN)
+        pool = ProcessPoolExecutor(jobs, get_context("forkserver"), signal.signal, initargs=ignore)
         try:
             yield pool
         finally:

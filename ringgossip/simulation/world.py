@@ -33,7 +33,7 @@ from ringgossip.protocol.membership.node_metadata import COMPRESSION, MemberFact
 from ringgossip.protocol.peer import PeerCore
 from ringgossip.protocol.policy.eligibility import DiskUse
 from ringgossip.protocol.settings import ProtocolSettings, RuleSettings
-from ringgossip.simulation.checks.invariants import Changes, Checks, data_problems, problems, view_problems
+from ringgossip.simulation.checks.invariants import Changes, Checks, data_problems, view_problems
 from ringgossip.simulation.disk import Disk
 from ringgossip.simulation.faults import Fault, FaultSchedule, fault_text
 from ringgossip.simulation.kernel import EPOCH, OTHER, VERB, Kernel, TraceLine, reduced_gc
@@ -353,8 +353,7 @@ class World:
         self._verb(index, "move")
         if restart and self.nodes[index].running:
             self.crash(index)
-        self._names += 1
-        self.network.move(index, Address(f"10.250.{index & 255}.{self._names & 255}", 7946))
+        self.network.move(index, Address(f"10.250.{index & 255}.{self.new_number() & 255}", 7946))
         if restart:
             self._boot(index)
 
@@ -544,7 +543,7 @@ class World:
 
     def problems(self) -> list[str]:
         """Return the reasons why the running peers have not converged (promises L1 and L2)."""
-        return problems(self)
+        return [*data_problems(self), *view_problems(self)]
 
     def settle(self, within: float, step: float = 0.25) -> float | None:
         """Stop all faults and run until convergence. Return the seconds taken, or None on timeout.

@@ -8,8 +8,16 @@ import pytest
 from ringgossip.content.record import ArtifactKey
 from ringgossip.events import ArtifactCompleted, PeerLost, TransferStarted
 from ringgossip.simulation import World
-from ringgossip.simulation.faults.builtin import BadWeather, BitRot, Crash, DiskTrouble, Partition, Pause
-from ringgossip.simulation.faults.plans import between, draw_plan, whole
+from ringgossip.simulation.faults.builtin import (
+    BadWeather,
+    BitRot,
+    Crash,
+    DiskTrouble,
+    Partition,
+    Pause,
+    below,
+)
+from ringgossip.simulation.faults.plans import between, draw_plan
 from ringgossip.simulation.net.network import Weather
 
 MB = 1_000_000
@@ -167,10 +175,10 @@ def test_random_faults_break_no_promise_and_all_converge_after_them(seed: int) -
     generator = world.kernel.generator("publishing")
     while world.now < 40.0:
         world.run(between(generator, 0.2, 5.0))
-        peer = whole(generator, 5)
+        peer = below(generator, 5)
         if world.nodes[peer].running:
-            kind = ("games", "models", "npz")[whole(generator, 3)]
-            size, name = whole(generator, 5 * MB), f"f{whole(generator, 3)}"
+            kind = ("games", "models", "npz")[below(generator, 3)]
+            size, name = below(generator, 5 * MB), f"f{below(generator, 3)}"
             world.publish(peer, kind, name, size=size, changed=generator.random())
     assert world.settle(120.0) is not None, [*plan, *world.problems()]
 

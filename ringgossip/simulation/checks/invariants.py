@@ -3,24 +3,9 @@
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Protocol
 
+from ringgossip import events
 from ringgossip.content.catalog import JOINED, Unlisted, folders_of
 from ringgossip.content.record import ArtifactKey, Record
-from ringgossip.events import (
-    ArtifactAnnounced,
-    ArtifactCompleted,
-    ArtifactEvicted,
-    ArtifactShown,
-    ArtifactWithdrawn,
-    BreakerClosed,
-    CopyConfirmed,
-    Event,
-    PeerJoined,
-    PeerLeft,
-    PeerLost,
-    PeerRecovered,
-    PeerRestarted,
-    PeerSuspected,
-)
 from ringgossip.identity import Address, PeerId
 from ringgossip.identity.member import MemberState
 from ringgossip.kinds import FIRST_KINDS, KINDS
@@ -37,6 +22,7 @@ from ringgossip.protocol.core import (
     SendChunk,
     Tell,
 )
+from ringgossip.protocol.peer.queries import Queries
 from ringgossip.simulation.disk_effects import Change
 from ringgossip.simulation.kernel import Kernel
 from ringgossip.simulation.net.bandwidth import Carrier
@@ -88,10 +74,10 @@ class Checks:
         self.watch(Persist, self._persists)
         self.watch(Published, lambda node, effect: self._record_admitted(node, effect.record))
         self.watch(Reserve, lambda node, effect: self._receives(node, effect.record))
-        self.watch_event(CopyConfirmed, self._copy_confirmed)
-        self.watch_event(ArtifactCompleted, self._visible_here)
-        self.watch_event(ArtifactAnnounced, self._announced_here)
-        self.watch_event(ArtifactWithdrawn, self._announced_here)
+        self.watch_event(events.CopyConfirmed, self._copy_confirmed)
+        self.watch_event(events.ArtifactCompleted, self._visible_here)
+        self.watch_event(events.ArtifactAnnounced, self._announced_here)
+        self.watch_event(events.ArtifactWithdrawn, self._announced_here)
 
     def watch(self, kind: type, check: Check) -> None:
         """Call `look(node, effect)` for every effect of this type, after the step that produced it.
@@ -141,16 +127,13 @@ class Checks:
     def _sent(self, node: Node, effect: Send) -> None:
         assert isinstance(effect.message, GetChunks)
         if not isinstance(effect.to, Address):
-            self._chunks_asked(node, effect.to, effect.message)
+            key = (node.certificate.peer_id, effect.to, effect.message.request)
+            self._asked[key] = (effect.message.root, dict.fromkeys(effect.message.indices))
 
     def _persists(self, node: Node, effect: Persist) -> None:
         # A peer's own record counts as admitted only once it is on disk, which `Published` signals.
         if effect.record.signer != node.certificate.peer_id:
             self._record_admitted(node, effect.record)
-
-    def _chunks_asked(self, node: Node, to: PeerId, message: GetChunks) -> None:
-        key = (node.certificate.peer_id, to, message.request)
-        self._asked[key] = (message.root, dict.fromkeys(message.indices))
 
     def _chunk_given(self, node: Node, effect: SendChunk) -> None:
         """Check S4: a peer is sent only chunks that it requested."""
@@ -183,7 +166,7 @@ class Checks:
         if known != record.hash and record.origin not in self.forgetful:
             self.fail("S3", node, f"admits {record.key.text} {record.sequence}, but others admitted another")
 
-    def _announced_here(self, node: Node, event: ArtifactAnnounced | ArtifactWithdrawn) -> None:
+    def _announced_here(self, node: Node, event: events.ArtifactAnnounced | events.ArtifactWithdrawn) -> None:
         """Check S3: an artifact's announced sequence only increases at each peer."""
         key = (node.index, node.kernel.boot(node.index), event.artifact)
         before = self._announced.get(key, 0)
@@ -192,14 +175,14 @@ class Checks:
             self.fail("S3", node, f"{event.artifact} went from sequence {before} to {event.sequence}")
         self._announced[key] = event.sequence
 
-    def _visible_here(self, node: Node, event: ArtifactCompleted) -> None:
+    def _visible_here(self, node: Node, event: events.ArtifactCompleted) -> None:
         """Check S3: the visible version of an artifact never goes back."""
         key = ArtifactKey.parse(event.artifact)
         newest = node.disk.newest(key)
         if newest > event.sequence:
             self.fail("S3", node, f"shows {key.text} {event.sequence}, though it has {newest}")
 
-    def _copy_confirmed(self, node: Node, event: CopyConfirmed) -> None:
+    def _copy_confirmed(self, node: Node, event: events.CopyConfirmed) -> None:
         """Check S6: a confirmed copy is verified, synced and visible at its holder."""
         if event.holder == BUCKET_NAME:
             stored = [(record.key.text, record.sequence) for _, record in node.shared.bucket.uploads]
@@ -321,13 +304,23 @@ class Cluster(Protocol):
 
 
 # The events that can make each promise true. A new catalog record can also make L1 true.
-MAKES_TRUE: dict[type[Event], tuple[str, ...]] = {
-    ArtifactCompleted: ("L1", "L3", "target"),
-    ArtifactShown: ("L1",),
-    CopyConfirmed: ("L3",),
-    BreakerClosed: ("L3",),
-    ArtifactEvicted: ("placed",),
-    **dict.fromkeys((PeerJoined, PeerSuspected, PeerRecovered, PeerRestarted, PeerLost, PeerLeft), ("L2",)),
+MAKES_TRUE: dict[type[events.Event], tuple[str, ...]] = {
+    events.ArtifactCompleted: ("L1", "L3", "target"),
+    events.ArtifactShown: ("L1",),
+    events.CopyConfirmed: ("L3",),
+    events.BreakerClosed: ("L3",),
+    events.ArtifactEvicted: ("placed",),
+    **dict.fromkeys(
+        (
+            events.PeerJoined,
+            events.PeerSuspected,
+            events.PeerRecovered,
+            events.PeerRestarted,
+            events.PeerLost,
+            events.PeerLeft,
+        ),
+        ("L2",),
+    ),
 }
 
 
@@ -365,9 +358,9 @@ def running(world: Cluster) -> list[Node]:
     return [n for n in world.nodes if n.core is not None and not n.stranger and not n.retired]
 
 
-def problems(world: Cluster) -> list[str]:
-    """Return one line per violation of L1 (data has converged) or L2 (member lists are correct)."""
-    return [*data_problems(world), *view_problems(world)]
+def queries_of(nodes: Iterable[Node]) -> dict[Node, Queries]:
+    """Return the read-only view of each node that runs."""
+    return {node: node.core.query for node in nodes if node.core is not None}
 
 
 def data_problems(world: Cluster) -> list[str]:
@@ -390,9 +383,7 @@ def _publications(world: Cluster) -> list[str]:
 def _catalogs(nodes: list[Node]) -> list[str]:
     """Check that all peers have the same catalog."""
     sets: dict[str, dict[bytes, list[Node]]] = {}
-    for node in nodes:
-        assert node.core is not None
-        query = node.core.query
+    for node, query in queries_of(nodes).items():
         sets.setdefault("", {}).setdefault(query.catalog_root(), []).append(node)
         folders = [folders_of(kind) for kind in query.kinds] if node.signer.knows_tokens else []
         # Added kinds and folder kinds are compared only among the peers that know them.
@@ -420,16 +411,14 @@ def _copies(nodes: list[Node]) -> list[str]:
     """Check that every peer holds what it wants, if any running peer has it."""
     found = []
     held: dict[tuple[ArtifactKey, int], bool] = {}
-    for node in nodes:
-        core = node.core
-        assert core is not None
-        for record in core.query.records():
+    for node, query in queries_of(nodes).items():
+        for record in query.records():
             version = (record.key, record.sequence)
             if node.disk.holds(*version):
                 continue
             if version not in held:
                 held[version] = any(other.disk.holds(*version) for other in nodes)
-            if held[version] and core.query.wanting(record):
+            if held[version] and query.wanting(record):
                 found.append(f"L1: {node.name} lacks {record.key.text} {record.sequence}")
     return found
 
@@ -437,7 +426,7 @@ def _copies(nodes: list[Node]) -> list[str]:
 def _stored(nodes: list[Node]) -> list[str]:
     """Check that the bucket has what a running writer could upload, and that what it has is obtainable."""
     found = []
-    queries = {node: node.core.query for node in nodes if node.core is not None}
+    queries = queries_of(nodes)
     for node, query in queries.items():
         settings, bucket = query.rule_settings().bucket, node.shared.bucket
         usual = [kind for kind in query.kinds if not KINDS[kind].appends]
@@ -461,23 +450,20 @@ def _shown(world: Cluster, nodes: list[Node]) -> list[str]:
     """Check that peers on shared storage expose the files that others in their group hold."""
     found = []
     accepts = world.network.accepts
-    for node in nodes:
-        core, group = node.core, world.specs[node.index].storage_group
-        assert core is not None
+    for node, query in queries_of(nodes).items():
+        group = world.specs[node.index].storage_group
         mates = [
             other
             for other in nodes
             if group is not None and other is not node and world.specs[other.index].storage_group == group
             if accepts[node.index] or accepts[other.index]
         ]
-        for record in core.query.listed() if mates else ():
+        for record in query.listed() if mates else ():
             version = (record.key, record.sequence)
-            code = getattr(core.query.wanting(record), "code", "")
+            code = getattr(query.wanting(record), "code", "")
             if node.disk.holds(*version) or code != "storage_group":
                 continue
-            if any(version in mate.disk.holdings for mate in mates) and not core.query.has_shared_copy(
-                record
-            ):
+            if any(version in mate.disk.holdings for mate in mates) and not query.has_shared_copy(record):
                 found.append(f"L1: {node.name} does not show {record.key.text} {record.sequence}")
     return found
 
@@ -486,12 +472,10 @@ def place_problems(world: Cluster) -> list[str]:
     """Check that each artifact is exactly where the rules place it. Only for clusters that do not change."""
     nodes = running(world)
     found = [*_copies(nodes), *_stored(nodes)]
-    for node in nodes:
-        core = node.core
-        assert core is not None
-        for record in core.query.listed():
+    for node, query in queries_of(nodes).items():
+        for record in query.listed():
             held = node.disk.holds(record.key, record.sequence)
-            if held and record.origin != node.name and not core.query.wanting(record):
+            if held and record.origin != node.name and not query.wanting(record):
                 found.append(f"placed: {node.name} holds {record.key.text}, which it does not want")
     return found
 
@@ -503,16 +487,13 @@ def view_problems(world: Cluster) -> list[str]:
     enrolled = sorted(node.name for node in nodes if node.certificate.grant is None)
     found = []
     judged: dict[bytes, bool] = {}
-    for node in nodes:
-        assert node.core is not None
+    for node, query in queries_of(nodes).items():
         # Equal digests mean equal views, apart from suspicions, so check each digest only once.
-        digest = node.core.query.member_digest()
+        digest = query.member_digest()
         if judged.get(digest):
             continue
         names = everybody if node.signer.knows_tokens else enrolled
-        seen = sorted(
-            member.name for member in node.core.query.members() if member.state is MemberState.ALIVE
-        )
+        seen = sorted(member.name for member in query.members() if member.state is MemberState.ALIVE)
         judged[digest] = seen == names
         if seen != names:
             more = sorted(set(seen) - set(names))
@@ -525,20 +506,17 @@ def copy_problems(world: Cluster) -> list[str]:
     """Check L3: each artifact has its target number of copies, or all possible, and its origin knows."""
     nodes = running(world)
     found = []
-    for node in nodes:
-        core = node.core
-        assert core is not None
-        for record in core.query.records():
+    for node, query in queries_of(nodes).items():
+        for record in query.records():
             if record.origin != node.name or not node.disk.holds(record.key, record.sequence):
                 continue
             others = [other for other in nodes if other is not node]
-            cores = [other.core for other in others if other.core is not None]
-            wanting = sum(bool(each.query.wanting(record)) for each in cores)
+            wanting = sum(bool(each.wanting(record)) for each in queries_of(others).values())
             holders = {other.name for other in others if other.disk.holds(record.key, record.sequence)}
-            wanted = min(core.query.rule_settings().copies_of(record.kind), wanting)
+            wanted = min(query.rule_settings().copies_of(record.kind), wanting)
             if len(holders) < wanted:
                 found.append(f"L3: {record.key.text} has {len(holders)} of {wanted} copies")
-            unknown = holders - set(core.query.receipt(record.key, record).holders)
+            unknown = holders - set(query.receipt(record.key, record).holders)
             # The origin need not know every holder, only as many as the target number of copies.
             if unknown and len(holders) - len(unknown) < wanted:
                 names = ", ".join(sorted(unknown)[:3])
@@ -552,9 +530,8 @@ def breaker_problems(world: Cluster) -> list[str]:
     accepts = world.network.accepts
     by_peer = {node.certificate.peer_id: node for node in nodes}
     found = []
-    for node in nodes:
-        assert node.core is not None
-        for _, view in node.core.query.breakers(node.clock()):
+    for node, query in queries_of(nodes).items():
+        for _, view in query.breakers(node.clock()):
             other = by_peer.get(view.peer)
             if view.state == "open" and other and (accepts[node.index] or accepts[other.index]):
                 text = f"has an open breaker for {other.name} by {view.route}: {view.reason}"

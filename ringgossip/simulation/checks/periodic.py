@@ -6,23 +6,14 @@ Full scans are too expensive to run after every step; `invariants` checks only w
 from collections import deque
 from typing import Any
 
+from ringgossip import events
 from ringgossip.content.record import Record
-from ringgossip.events import (
-    ArtifactAnnounced,
-    PeerJoined,
-    PeerLeft,
-    PeerLost,
-    PeerRecovered,
-    PeerRestarted,
-    PeerSuspected,
-    StrangerRefused,
-)
 from ringgossip.identity.certificate import allows
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.core import AcceptBody, Reserve, Send, SendChunk
 from ringgossip.protocol.membership.membership import Member
 from ringgossip.protocol.peer.bounds import Excess
-from ringgossip.simulation.checks.invariants import Checks
+from ringgossip.simulation.checks.invariants import Checks, queries_of
 from ringgossip.simulation.node import Node
 from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import World
@@ -149,13 +140,13 @@ class MemberChecks:
         self.suspicions = self.false_suspicions = self.false_deaths = self.deaths_across_walls = 0
         # Each false alarm as (time, observer, member).
         self.false_alarms: dict[tuple[float, int, str], None] = {}
-        for kind in (PeerLost, PeerLeft):
+        for kind in (events.PeerLost, events.PeerLeft):
             checks.watch_event(kind, self.fell)
-        for kind_of_rise in (PeerJoined, PeerRecovered, PeerRestarted):
+        for kind_of_rise in (events.PeerJoined, events.PeerRecovered, events.PeerRestarted):
             checks.watch_event(kind_of_rise, self.rose)
-        checks.watch_event(PeerSuspected, self.suspected)
-        checks.watch_event(StrangerRefused, self.complained)
-        checks.watch_event(ArtifactAnnounced, self.announced)
+        checks.watch_event(events.PeerSuspected, self.suspected)
+        checks.watch_event(events.StrangerRefused, self.complained)
+        checks.watch_event(events.ArtifactAnnounced, self.announced)
 
     def _belief(self, node: Node, name: str) -> tuple[int, int] | None:
         core = node.core
@@ -174,7 +165,7 @@ class MemberChecks:
         if belief is not None:
             self._fallen[self._key(node, event.name)] = belief
         walled = self._behind_walls.pop(self._key(node, event.name), self) is None
-        if not isinstance(event, PeerLost) or not self._runs(event.name):
+        if not isinstance(event, events.PeerLost) or not self._runs(event.name):
             return
         if walled or not self._is_reachable(node, event.name):
             self.deaths_across_walls += 1
@@ -196,7 +187,7 @@ class MemberChecks:
             text = f"{event.name} went down with boot and incarnation {fallen} and is back with {belief}"
             self._checks.fail("no_resurrection", node, text)
 
-    def suspected(self, node: Node, event: PeerSuspected) -> None:
+    def suspected(self, node: Node, event: events.PeerSuspected) -> None:
         """Count a suspicion, and whether it is false."""
         self.suspicions += 1
         if self._is_reachable(node, event.name):
@@ -216,13 +207,13 @@ class MemberChecks:
 
     # --- unauthenticated peers --------------------------------------------------------------------
 
-    def announced(self, node: Node, event: ArtifactAnnounced) -> None:
+    def announced(self, node: Node, event: events.ArtifactAnnounced) -> None:
         """Check S7: artifact names never pass between members and unauthenticated peers."""
         origin = event.artifact.split("/")[1]
         if self._checks.node_named(origin).stranger != node.stranger:
             self._checks.fail("S7", node, f"has heard of {event.artifact}")
 
-    def complained(self, node: Node, event: StrangerRefused) -> None:
+    def complained(self, node: Node, event: events.StrangerRefused) -> None:
         """Check S7: events about unauthenticated peers are rate-limited."""
         key = (node.index, int(node.kernel.now // 60))
         self._complaints[key] = self._complaints.get(key, 0) + 1
@@ -292,27 +283,26 @@ def may_hold(spec: PeerSpec, record: Record) -> bool:
     return may_read(spec, record) and not refusal_of(spec, record.kind)
 
 
+def place_of(world: World, node: Node) -> object:
+    """Return a node's failure domain: its storage group, or else the node itself."""
+    group = world.specs[node.index].storage_group
+    return node.index if group is None else group
+
+
 def target_problems(world: World) -> list[str]:
     """Return the artifacts with fewer copies than their target, counting one per failure domain.
 
     The target is capped by the number of eligible failure domains. Disk space is ignored.
     """
     specs, found = world.specs, []
-
-    def place(index: int) -> object:
-        group = specs[index].storage_group
-        return index if group is None else group
-
     there = [node for node in world.nodes if node.core is not None and not node.stranger]
-    for node in there:
-        core = node.core
-        assert core is not None
-        for record in core.query.listed():
+    for node, query in queries_of(there).items():
+        for record in query.listed():
             if record.origin != node.name or not node.disk.holds(record.key, record.sequence):
                 continue
-            elsewhere = [other for other in there if place(other.index) != place(node.index)]
-            may = {place(one.index) for one in elsewhere if may_hold(specs[one.index], record)}
-            have = {place(one.index) for one in elsewhere if one.disk.holds(record.key, record.sequence)}
+            elsewhere = [other for other in there if place_of(world, other) != place_of(world, node)]
+            may = {place_of(world, one) for one in elsewhere if may_hold(specs[one.index], record)}
+            have = {place_of(world, one) for one in elsewhere if one.disk.holds(record.key, record.sequence)}
             wanted = min(specs[node.index].rules.copies_of(record.kind), len(may))
             if len(have) < wanted:
                 found.append(f"target: {record.key.text} is at {len(have)} other places, not at {wanted}")

@@ -104,7 +104,7 @@ class FaultSchedule:
         self._world = world
         self._new_number = new_number
         self._ending: dict[int, tuple[Callable[[], None], FaultSpan]] = {}
-        self._overlaps: dict[tuple[str, int], list[list[Any]]] = {}
+        self._overlaps: dict[tuple[str, int], dict[object, Any]] = {}
 
     def plan(self, faults: Iterable[Fault]) -> None:
         """Schedule faults, each at its own time in the run."""
@@ -151,16 +151,13 @@ class FaultSchedule:
         Whenever the active values for `what` and `peer` change, `apply` is called with all of them, oldest
         first. Ending one of two overlapping faults therefore leaves the other in effect.
         """
-        values = self._overlaps.setdefault((what, peer), [])
-        mine = [value]  # Wrapped in a list, so that two faults with equal values remain distinct.
-        values.append(mine)
-
-        def reapply() -> None:
-            apply([each for [each] in values])
+        values = self._overlaps.setdefault((what, peer), {})
+        mine = object()  # A key of its own, so that two faults with equal values remain distinct.
 
         def end() -> None:
-            values[:] = [other for other in values if other is not mine]
-            reapply()
+            values.pop(mine, None)
+            apply(list(values.values()))
 
-        reapply()
+        values[mine] = value
+        apply(list(values.values()))
         return end

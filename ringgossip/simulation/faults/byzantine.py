@@ -19,19 +19,9 @@ from ringgossip.simulation.faults.builtin import below
 from ringgossip.simulation.node import Node
 from ringgossip.simulation.signer import FakeSigner
 from ringgossip.simulation.world import World
+from ringgossip.wire import messages
 from ringgossip.wire.codec import encode
-from ringgossip.wire.messages import (
-    TAGS,
-    CatalogRoot,
-    DigestStep,
-    Gossip,
-    HaveMore,
-    Holding,
-    Message,
-    News,
-    Records,
-    RecordsWanted,
-)
+from ringgossip.wire.messages import TAGS, Message
 
 LIES = ("chunks", "replay", "digests", "records", "slander")
 
@@ -96,21 +86,19 @@ def _victim(world: World, node: Node, generator: Random) -> Node:
     return others[below(generator, len(others))]
 
 
-def _on_link(node: Node, victim: Node, message: Message | bytes) -> None:
-    """Send a message or raw bytes on the link to `victim`, if there is one."""
+def _on_link(node: Node, victim: Node, message: Message) -> None:
+    """Send a message on the link to `victim`, if there is one."""
     end = node.link_to(victim.certificate.peer_id)
     if end is not None:
-        packed = message if isinstance(message, bytes) else encode(message)
+        packed = encode(message)
         node.shared.links.send(end, packed, len(packed))
 
 
-def _by_datagram(
-    world: World, node: Node, victim: Node, name: PeerId, message: Message | bytes, tag: int
-) -> None:
+def _by_datagram(world: World, node: Node, victim: Node, name: PeerId, message: Message) -> None:
     """Send a datagram with any sender ID, as any holder of the gossip key can."""
-    packed = message if isinstance(message, bytes) else encode(message)
+    packed = encode(message)
     address = world.network.addresses[victim.index]
-    world.network.send(node.index, address, node.sealed(packed, tag, name), len(packed) + 100)
+    world.network.send(node.index, address, node.sealed(packed, TAGS[type(message)], name), len(packed) + 100)
 
 
 def _replay(world: World, node: Node, generator: Random) -> None:
@@ -128,21 +116,20 @@ def _digests(world: World, node: Node, generator: Random) -> None:
     """Send random digests, some of them larger than the wire allows."""
     victim = _victim(world, node, generator)
     noise = generator.getrandbits(8 * 4096).to_bytes(4096, "big")
-    step = DigestStep(
+    step = messages.DigestStep(
         walk=generator.getrandbits(32), set="records", step=below(generator, 8),
         opener=generator.random() < 0.5, more=generator.random() < 0.5, stage=below(generator, 4),
         salt=below(generator, 256), bits=below(generator, 65), width=1 + below(generator, 8),
         nodes=noise * 4, counts=noise, body=noise * 4,
     )  # fmt: skip
-    choice = below(generator, 4)
-    if choice == 0:
-        _on_link(node, victim, replace(step, nodes=noise * 64))
-    elif choice == 1:
-        _on_link(node, victim, CatalogRoot(noise[:8]))
-    elif choice == 2:
-        _on_link(node, victim, RecordsWanted("records", noise[: 32 * 100]))
-    else:
-        _on_link(node, victim, step)
+    oversized = replace(step, nodes=noise * 64)
+    choices = (
+        oversized,
+        messages.CatalogRoot(noise[:8]),
+        messages.RecordsWanted("records", noise[: 32 * 100]),
+        step,
+    )
+    _on_link(node, victim, choices[below(generator, len(choices))])
 
 
 def _records(world: World, node: Node, generator: Random) -> None:
@@ -156,12 +143,12 @@ def _records(world: World, node: Node, generator: Random) -> None:
     victim = _victim(world, node, generator)
     forged = _forged(true, generator)
     if generator.random() < 0.5:
-        _on_link(node, victim, Records((forged,)))
+        _on_link(node, victim, messages.Records((forged,)))
     else:
-        _by_datagram(world, node, victim, true.signer, News((forged,)), TAGS[News])
+        _by_datagram(world, node, victim, true.signer, messages.News((forged,)))
     noise = generator.getrandbits(256).to_bytes(32, "big")
-    _on_link(node, victim, Holding(noise + (1).to_bytes(8, "big") + noise, b""))
-    _on_link(node, victim, HaveMore(true.root, (below(generator, 2**20),)))
+    _on_link(node, victim, messages.Holding(noise + (1).to_bytes(8, "big") + noise, b""))
+    _on_link(node, victim, messages.HaveMore(true.root, (below(generator, 2**20),)))
 
 
 def _forged(record: Record, generator: Random) -> bytes:
@@ -184,7 +171,7 @@ def _slander(world: World, node: Node, generator: Random) -> None:
         member.peer[:8] + member.boot.to_bytes(8, "big") + member.incarnation.to_bytes(4, "big")
         + bytes((state,)) + node.certificate.peer_id[:4]
     )  # fmt: skip
-    _by_datagram(world, node, other, node.certificate.peer_id, Gossip(update, (), ()), TAGS[Gossip])
+    _by_datagram(world, node, other, node.certificate.peer_id, messages.Gossip(update, (), ()))
 
 
 Way = Callable[[World, Node, Random], None]
@@ -221,7 +208,7 @@ class FalseAuthor(Fault):
                     forged_records[record.name] = _usurped(record, signer, generator).packed
             for victim in world.nodes:
                 if forged_records and victim is not node and not victim.stranger:
-                    _on_link(node, victim, Records(tuple(forged_records.values())))
+                    _on_link(node, victim, messages.Records(tuple(forged_records.values())))
 
         return _repeat(world, publish, lambda: 2.0)
 

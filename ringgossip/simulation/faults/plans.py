@@ -4,6 +4,7 @@ A fault's keys are the fields of its class, so stories can use a new fault as so
 generate only the faults listed in `MAKERS`. Peers are given by index or by name.
 """
 
+import json
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import MISSING, fields
 from math import fsum
@@ -14,6 +15,7 @@ from ringgossip.config.checks import did_you_mean, unquoted
 from ringgossip.simulation.faults import FAULTS as FAULTS
 from ringgossip.simulation.faults import ONE_PEER, Fault, builtin
 from ringgossip.simulation.faults import SOME_PEERS as SOME_PEERS
+from ringgossip.simulation.faults.builtin import below
 from ringgossip.simulation.faults.byzantine import LIES, Knocking, Liar
 
 if TYPE_CHECKING:
@@ -113,10 +115,8 @@ def plan_text(plan: Iterable[Fault]) -> str:
 
 
 def _yaml(value: Any) -> str:
-    if value is None:
-        return "null"
-    if isinstance(value, bool):
-        return "true" if value else "false"
+    if value is None or isinstance(value, bool):
+        return json.dumps(value)
     if isinstance(value, list):
         return "[" + ", ".join(_yaml(each) for each in value) + "]"
     return f'"{value}"' if isinstance(value, str) else repr(value)
@@ -131,11 +131,6 @@ def _yaml(value: Any) -> str:
 Maker = Callable[[Random, float, int], Fault]
 
 
-def whole(generator: Random, below: int) -> int:
-    """Return a random integer in [0, below)."""
-    return int(generator.random() * below)
-
-
 def between(generator: Random, low: float, high: float) -> float:
     """Return a random number between two bounds, rounded to keep plans readable."""
     return round(low + (high - low) * generator.random(), 3)
@@ -143,12 +138,12 @@ def between(generator: Random, low: float, high: float) -> float:
 
 def _group(generator: Random, peers: int) -> tuple[int, ...]:
     members = [i for i in range(peers) if generator.random() < 0.5]
-    return tuple(members) if 0 < len(members) < peers else (whole(generator, peers),)
+    return tuple(members) if 0 < len(members) < peers else (below(generator, peers),)
 
 
 def _pair(generator: Random, peers: int) -> tuple[int, int]:
-    one = whole(generator, peers)
-    return one, (one + 1 + whole(generator, max(1, peers - 1))) % peers
+    one = below(generator, peers)
+    return one, (one + 1 + below(generator, max(1, peers - 1))) % peers
 
 
 def _bad_weather(generator: Random, at: float, peers: int) -> Fault:
@@ -165,28 +160,28 @@ def _bad_weather(generator: Random, at: float, peers: int) -> Fault:
 
 # The faults that seeds can generate, by name. `power` and `wipe` are variants of `crash`.
 MAKERS: dict[str, Maker] = {
-    "crash": lambda g, at, n: builtin.Crash(at, whole(g, n), between(g, 0.5, 20.0)),
-    "power": lambda g, at, n: builtin.Crash(at, whole(g, n), between(g, 0.5, 40.0), machine=True),
-    "wipe": lambda g, at, n: builtin.Crash(at, whole(g, n), between(g, 0.5, 20.0), wipe=True),
-    "leave": lambda g, at, n: builtin.Leave(at, whole(g, n), between(g, 1.0, 20.0)),
-    "pause": lambda g, at, n: builtin.Pause(at, whole(g, n), between(g, 0.1, 20.0)),
-    "slow": lambda g, at, n: builtin.Slow(at, whole(g, n), between(g, 0.001, 0.02), between(g, 1.0, 20.0)),
-    "clock_jump": lambda g, at, n: builtin.ClockJump(at, whole(g, n), between(g, 0.1, 5.0)),
+    "crash": lambda g, at, n: builtin.Crash(at, below(g, n), between(g, 0.5, 20.0)),
+    "power": lambda g, at, n: builtin.Crash(at, below(g, n), between(g, 0.5, 40.0), machine=True),
+    "wipe": lambda g, at, n: builtin.Crash(at, below(g, n), between(g, 0.5, 20.0), wipe=True),
+    "leave": lambda g, at, n: builtin.Leave(at, below(g, n), between(g, 1.0, 20.0)),
+    "pause": lambda g, at, n: builtin.Pause(at, below(g, n), between(g, 0.1, 20.0)),
+    "slow": lambda g, at, n: builtin.Slow(at, below(g, n), between(g, 0.001, 0.02), between(g, 1.0, 20.0)),
+    "clock_jump": lambda g, at, n: builtin.ClockJump(at, below(g, n), between(g, 0.1, 5.0)),
     "partition": lambda g, at, n: builtin.Partition(
         at, _group(g, n), (), between(g, 0.5, 40.0), g.random() < 0.3, g.random() < 0.2
     ),
     "flap": lambda g, at, n: builtin.Flap(
-        at, whole(g, n), between(g, 0.2, 5.0), between(g, 0.2, 5.0), between(g, 5.0, 30.0)
+        at, below(g, n), between(g, 0.2, 5.0), between(g, 0.2, 5.0), between(g, 5.0, 30.0)
     ),
-    "reset_links": lambda g, at, n: builtin.ResetLinks(at, whole(g, n), whole(g, n)),
+    "reset_links": lambda g, at, n: builtin.ResetLinks(at, below(g, n), below(g, n)),
     "bad_weather": _bad_weather,
-    "block_udp": lambda g, at, n: builtin.BlockUdp(at, whole(g, n), between(g, 1.0, 40.0)),
+    "block_udp": lambda g, at, n: builtin.BlockUdp(at, below(g, n), between(g, 1.0, 40.0)),
     "disk_trouble": lambda g, at, n: builtin.DiskTrouble(
-        at, whole(g, n), "input/output error", between(g, 1.0, 30.0)
+        at, below(g, n), "input/output error", between(g, 1.0, 30.0)
     ),
-    "bit_rot": lambda g, at, n: builtin.BitRot(at, whole(g, n), g.random()),
+    "bit_rot": lambda g, at, n: builtin.BitRot(at, below(g, n), g.random()),
     # Skip the first two peers: they are the seed nodes, whose addresses must stay fixed.
-    "move": lambda g, at, n: builtin.Move(at, min(2, n - 1) + whole(g, max(1, n - 2)), g.random() < 0.5),
+    "move": lambda g, at, n: builtin.Move(at, min(2, n - 1) + below(g, max(1, n - 2)), g.random() < 0.5),
     "churn": lambda g, at, n: builtin.Churn(
         at, between(g, 1.0, 8.0), between(g, 2.0, 10.0), seconds=between(g, 5.0, 30.0)
     ),
@@ -194,26 +189,26 @@ MAKERS: dict[str, Maker] = {
         at, _group(g, n), between(g, 1.0, 15.0), between(g, 0.1, 3.0)
     ),
     "clock_drift": lambda g, at, n: builtin.ClockDrift(
-        at, whole(g, n), between(g, -0.2, 0.2), between(g, 5.0, 40.0)
+        at, below(g, n), between(g, -0.2, 0.2), between(g, 5.0, 40.0)
     ),
-    "wall_clock": lambda g, at, n: builtin.WallClockStep(at, whole(g, n), between(g, -1e6, 1e6)),
+    "wall_clock": lambda g, at, n: builtin.WallClockStep(at, below(g, n), between(g, -1e6, 1e6)),
     "clog": lambda g, at, n: builtin.Clog(at, *_pair(g, n), between(g, 0.5, 20.0)),
     "swizzle": lambda g, at, n: builtin.Swizzle(at, (), between(g, 0.1, 2.0), between(g, 3.0, 20.0)),
     "half_open": lambda g, at, n: builtin.HalfOpen(at, *_pair(g, n)),
-    "ring_cut": lambda g, at, n: builtin.RingCut(at, 1 + whole(g, 2), between(g, 1.0, 30.0)),
-    "bridge": lambda g, at, n: builtin.Bridge(at, whole(g, n), between(g, 1.0, 30.0)),
-    "close_door": lambda g, at, n: builtin.CloseDoor(at, whole(g, n), between(g, 1.0, 30.0)),
-    "torn_writes": lambda g, at, n: builtin.TornWrites(at, whole(g, n), between(g, 1.0, 20.0)),
+    "ring_cut": lambda g, at, n: builtin.RingCut(at, 1 + below(g, 2), between(g, 1.0, 30.0)),
+    "bridge": lambda g, at, n: builtin.Bridge(at, below(g, n), between(g, 1.0, 30.0)),
+    "close_door": lambda g, at, n: builtin.CloseDoor(at, below(g, n), between(g, 1.0, 30.0)),
+    "torn_writes": lambda g, at, n: builtin.TornWrites(at, below(g, n), between(g, 1.0, 20.0)),
     "lost_writes": lambda g, at, n: builtin.LostWrites(
-        at, whole(g, n), between(g, 0.5, 8.0), between(g, 8.0, 20.0)
+        at, below(g, n), between(g, 0.5, 8.0), between(g, 8.0, 20.0)
     ),
     "slow_disk": lambda g, at, n: builtin.SlowDisk(
-        at, whole(g, n), between(g, 0.01, 0.5), between(g, 1.0, 20.0)
+        at, below(g, n), between(g, 0.01, 0.5), between(g, 1.0, 20.0)
     ),
     "liar": lambda g, at, n: Liar(
-        at, whole(g, n), (LIES[whole(g, len(LIES))],), between(g, 1.0, 10.0), between(g, 1.0, 15.0)
+        at, below(g, n), (LIES[below(g, len(LIES))],), between(g, 1.0, 10.0), between(g, 1.0, 15.0)
     ),
-    "knocking": lambda g, at, n: Knocking(at, whole(g, n), between(g, 1.0, 50.0), between(g, 1.0, 10.0)),
+    "knocking": lambda g, at, n: Knocking(at, below(g, n), between(g, 1.0, 50.0), between(g, 1.0, 10.0)),
 }
 
 SHORT_WORDS = {
@@ -251,7 +246,7 @@ def draw_plan(
     rates = [generator.random() for _ in existing]
     plan = [
         _maker(_drawn(generator, existing, rates))(generator, between(generator, start, end), peers)
-        for _ in range(1 + whole(generator, most))
+        for _ in range(1 + below(generator, most))
     ]
     return sorted(plan, key=lambda fault: fault.at)
 

@@ -1,11 +1,13 @@
 """Render an HTML report with SVG charts for one run, or for many seeds of one story."""
 
+from bisect import bisect_right
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from itertools import accumulate
 from typing import Any
 
 from ringgossip._base.text import printable_html as escape
 from ringgossip.simulation.report.charts import Point, bars, columns, heat, lanes, lines, matrix, number_text
-from ringgossip.simulation.report.timeline import RunReport, Timeline, Use, uses
+from ringgossip.simulation.report.timeline import RunReport, Timeline, uses
 from ringgossip.simulation.stories.measures import percentile
 from ringgossip.simulation.stories.story import MEASURES
 
@@ -28,17 +30,8 @@ def convergence(reports: Sequence[RunReport]) -> str:
     longest = max((one[-1] for one in times if one), default=0.0)
     if not longest:
         return ""
-    curves = []
-    for one in times:
-        if not one:
-            continue
-        curve, done = [], 0
-        for step in range(STEPS + 1):
-            while done < len(one) and one[done] <= longest * step / STEPS:
-                done += 1
-            curve.append(done / len(one))
-        curves.append(curve)
     at = [longest * step / STEPS for step in range(STEPS + 1)]
+    curves = [[bisect_right(one, moment) / len(one) for moment in at] for one in times if one]
 
     def line(share: float) -> list[Point]:
         return [(at[step], quantile([curve[step] for curve in curves], share)) for step in range(STEPS + 1)]
@@ -87,15 +80,11 @@ def held(timeline: Timeline) -> str:
         for at, name in ((one.at, one.by), *one.copies):
             if name in place:
                 gained[place[name]][min(steps, int(at / timeline.seconds * steps) + 1)] += 1
-    rows: list[list[float | None]] = []
-    for number in range(len(names)):
-        row: list[float | None] = []
-        held = published = 0
-        for step in range(steps):
-            held += gained[number][step]
-            published += asked[step]
-            row.append(round(min(1.0, held / published), 2) if published else 0.0)
-        rows.append(row)
+    published = list(accumulate(asked[:steps]))
+    rows = [
+        [round(min(1.0, has / total), 2) if total else 0.0 for has, total in zip(accumulate(row), published)]
+        for row in gained
+    ]
     return heat(names, rows, timeline.seconds, "share of the files that each peer holds, over time")
 
 
@@ -114,44 +103,32 @@ def membership(timeline: Timeline) -> str:
     return lanes(faults, rows, timeline.faults_stop_at, timeline.seconds, title)
 
 
-def use_of_lines(timeline: Timeline) -> tuple[str, float]:
-    """Return a heat map of uplink utilisation, and the utilisation that full colour stands for.
+def use_of_lines(timeline: Timeline, down: bool = False) -> tuple[str, float]:
+    """Return a heat map of uplink or downlink utilisation, and the utilisation that full colour stands for.
 
-    An unlimited uplink is measured against the highest rate of any peer.
+    An unlimited link is measured against the highest rate of any peer. Downlinks need one with a limit.
     """
-    return _use_map(timeline, uses(timeline)[:MAX_PEERS], "uplink")
-
-
-def use_of_downlinks(timeline: Timeline) -> tuple[str, float]:
-    """Like `use_of_lines` for downlinks; empty if no downlink has a limit."""
-    if all(limit is None for limit in timeline.downlinks):
+    if down and all(limit is None for limit in timeline.downlinks):
         return "", 0.0
-    return _use_map(timeline, uses(timeline, down=True)[:MAX_PEERS], "downlink")
-
-
-def _use_map(timeline: Timeline, found: Sequence[Use], line: str) -> tuple[str, float]:
+    found, line = uses(timeline, down)[:MAX_PEERS], "downlink" if down else "uplink"
     top = max((use.highest for use in found), default=0.0)
     if not top:
         return "", 0.0
     shares = [[min(1.0, rate / (use.limit or top)) for rate in use.course] for use in found]
     # Scale to the peak, because fast links may use only a few percent of their capacity.
     most = max(max(row) for row in shares) or 1.0
-    rows: list[list[float | None]] = [[round(share / most, 2) for share in row] for row in shares]
+    rows = [[round(share / most, 2) for share in row] for row in shares]
     names, title = [use.peer for use in found], f"share of its {line} that each peer used, over time"
     return heat(names, rows, timeline.seconds, title), most
 
 
 def busiest(timeline: Timeline) -> str:
-    found = sorted(uses(timeline), key=_busy)[:MAX_BARS]
+    found = sorted(uses(timeline), key=lambda use: -use.mean / (use.limit or 1))[:MAX_BARS]
     rows: list[tuple[str, float, float | None, str]] = []
     for use in found:
         hint = f"{use.peer}: {use.total / 1e6:.1f} MB in total, peak {use.highest / 1e6:.2f} MB/s"
         rows.append((use.peer, use.mean / 1e6, None if use.limit is None else use.limit / 1e6, hint))
     return bars(rows, "mean sending rates while busy", " MB/s") if any(row[1] for row in rows) else ""
-
-
-def _busy(use: Use) -> float:
-    return -(use.mean / use.limit if use.limit else use.mean)
 
 
 def sources(timeline: Timeline) -> str:
@@ -173,19 +150,6 @@ def between(report: RunReport) -> str:
     top = max(flows.values(), default=0)
     cells = {pair: amount / top for pair, amount in flows.items() if amount and max(pair) < len(names)}
     return matrix(names, cells, "chunk bytes by sender and receiver") if cells else ""
-
-
-def busiest_links(
-    timeline: Timeline, flows: Mapping[tuple[int, int], int]
-) -> list[tuple[str, str, int, float | None]]:
-    """Return (source, target, bytes, bottleneck rate in bytes/s) for the top links, busiest first."""
-    most = sorted(flows.items(), key=lambda flow: (-flow[1], flow[0]))[:MAX_LINKS]
-    found = []
-    for (source, target), amount in most:
-        ends = (timeline.uplinks[source], timeline.downlinks[target])
-        allowed = min((limit for limit in ends if limit is not None), default=None)
-        found.append((timeline.peers[source], timeline.peers[target], amount, allowed))
-    return found
 
 
 def from_others(timeline: Timeline) -> float | None:
@@ -242,7 +206,7 @@ td.number, th.number { text-align: right; white-space: nowrap; font-variant-nume
 .limit { stroke: var(--bad); stroke-width: 1.5; }
 .line { fill: none; stroke: var(--main); stroke-width: 2; } .thin { fill: none; stroke: var(--main);
   stroke-width: 1; stroke-opacity: 0.55; } .band { fill: var(--band); }
-.bar, .held { fill: var(--main); } .down { fill: var(--faint); } .fault { fill: var(--warn); }
+.bar, .held { fill: var(--main); } .fault { fill: var(--warn); }
 .suspected { fill: var(--warn); } .false { fill: var(--bad); } .lost { fill: var(--ink); }
 .left { fill: var(--soft); } .back { fill: var(--good); }
 .key { display: inline-block; margin-right: 16px; } .key svg { display: inline; width: 9px; height: 9px; }
@@ -255,8 +219,12 @@ def render(reports: Sequence[RunReport]) -> str:
     shown = (failed or list(reports))[0]
     timeline, runs = shown.timeline, len(reports)
     of_shown = f" Showing seed {shown.result['seed']}." if runs > 1 else ""
+    of_map = _some(MAX_PEERS, len(timeline.peers)) + of_shown
+    of_bars = _some(MAX_BARS, len(timeline.peers)) + of_shown
+    share = from_others(timeline)
+    relayed = f" {share:.0%} came from peers that had published nothing." if share else ""
     up_map, up_share = use_of_lines(timeline)
-    down_map, down_share = use_of_downlinks(timeline)
+    down_map, down_share = use_of_lines(timeline, down=True)
     sections = [
         _head(reports, shown, failed),
         _checks(reports, shown.result),
@@ -279,42 +247,36 @@ def render(reports: Sequence[RunReport]) -> str:
         ) + _published(timeline),
         _section(
             "Who held what, when",
-            "One row per peer. Full colour: the peer holds everything published so far."
-            + _some(MAX_PEERS, len(timeline.peers)) + of_shown,
+            "One row per peer. Full colour: the peer holds everything published so far." + of_map,
             held(timeline),
         ),
         _membership(timeline, of_shown),
         _section(
             "Uplinks",
             "Each peer's sending rate, as a share of its uplink capacity (if unlimited, of the "
-            f"highest rate of any peer); full colour: {_percent(up_share)}."
-            + _some(MAX_PEERS, len(timeline.peers)) + of_shown,
+            f"highest rate of any peer); full colour: {_percent(up_share)}." + of_map,
             up_map,
         ),
         _section(
             "Downlinks",
             "Each peer's chunk traffic, as a share of its downlink capacity; a chunk counts on completion. "
-            f"Full colour: {_percent(down_share)}."
-            + _some(MAX_PEERS, len(timeline.peers)) + of_shown,
+            f"Full colour: {_percent(down_share)}." + of_map,
             down_map,
         ),
         _section(
             "Busiest uplinks",
-            "Mean sending rate, excluding idle periods. The red mark is the uplink capacity."
-            + _some(MAX_BARS, len(timeline.peers)) + of_shown,
+            "Mean sending rate, excluding idle periods. The red mark is the uplink capacity." + of_bars,
             busiest(timeline),
         ),
         _section(
             "Chunk sources",
-            "Chunk bytes that each peer uploaded." + _shared(timeline)
-            + _some(MAX_BARS, len(timeline.peers)) + of_shown,
+            "Chunk bytes that each peer uploaded." + relayed + of_bars,
             sources(timeline),
         ),
         _section(
             "Traffic between peers",
             "Chunk bytes per link. Rows are senders and columns receivers, in the same order; full colour: "
-            "the busiest link."
-            + _some(MAX_PEERS, len(timeline.peers)) + of_shown,
+            "the busiest link." + of_map,
             between(shown),
         ) + _links(shown),
         _measures(reports),
@@ -334,11 +296,6 @@ def _percent(share: float) -> str:
 
 def _some(shown: int, there: int, what: str = "peers") -> str:
     return f" {shown} of {there} {what} are shown." if there > shown else ""
-
-
-def _shared(timeline: Timeline) -> str:
-    share = from_others(timeline)
-    return f" {share:.0%} came from peers that had published nothing." if share else ""
 
 
 def _head(reports: Sequence[RunReport], shown: RunReport, failed: Sequence[RunReport]) -> str:
@@ -434,10 +391,12 @@ def _published(timeline: Timeline) -> str:
 
 def links(timeline: Timeline, flows: Mapping[tuple[int, int], int]) -> Iterator[tuple[str, ...]]:
     """Yield a row for each of the busiest links, with its utilisation."""
-    for source, target, amount, limit in busiest_links(timeline, flows):
+    for (source, target), amount in sorted(flows.items(), key=lambda flow: (-flow[1], flow[0]))[:MAX_LINKS]:
+        ends = (timeline.uplinks[source], timeline.downlinks[target])
+        limit = min((rate for rate in ends if rate is not None), default=None)
         could = "no limit" if limit is None else f"{limit / 1e6:.3g} MB/s"
         share = "" if limit is None else f"{amount / limit / timeline.seconds:.1%}"
-        yield f"{source} to {target}", f"{amount / 1e6:.3g} MB", could, share
+        yield f"{timeline.peers[source]} to {timeline.peers[target]}", f"{amount / 1e6:.3g} MB", could, share
 
 
 def _links(report: RunReport) -> str:

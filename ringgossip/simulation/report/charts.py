@@ -7,6 +7,7 @@ Scaling down the wide one would make its text too small.
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import wraps
+from itertools import groupby
 from typing import Concatenate, ParamSpec
 
 from ringgossip._base.text import printable_html as escape
@@ -80,12 +81,9 @@ def number_text(value: float) -> str:
     """Format a number compactly, with a k, M or G suffix."""
     if value == 0:
         return "0"
-    if abs(value) >= 1e9:
-        return f"{value / 1e9:.3g}G"
-    if abs(value) >= 1e6:
-        return f"{value / 1e6:.3g}M"
-    if abs(value) >= 1e4:
-        return f"{value / 1e3:.3g}k"
+    for least, unit, suffix in ((1e9, 1e9, "G"), (1e6, 1e6, "M"), (1e4, 1e3, "k")):
+        if abs(value) >= least:
+            return f"{value / unit:.3g}{suffix}"
     return f"{value:.0f}" if abs(value) >= 1e3 else f"{value:.3g}"
 
 
@@ -122,15 +120,6 @@ def time_axis(sheet: Sheet, scale: Scale, y: float) -> list[str]:
     return parts
 
 
-def path(points: Sequence[Point], style: str, title: str = "") -> str:
-    """Return a line through points in pixels."""
-    if not points:
-        return ""
-    line = " ".join(f"{'L' if number else 'M'}{x:.1f} {y:.1f}" for number, (x, y) in enumerate(points))
-    hint = f"<title>{escape(title)}</title>" if title else ""
-    return f'<path class="{style}" d="{line}">{hint}</path>'
-
-
 @_both
 def lines(
     sheet: Sheet,
@@ -158,38 +147,30 @@ def lines(
         shape = " ".join(f"{across(x):.1f},{up(y):.1f}" for x, y in outline)
         parts.append(f'<polygon class="band" points="{shape}"/>')
     for name, style, points in series:
-        parts.append(path([(across(x), up(y)) for x, y in points], style, name))
+        line = " L".join(f"{across(x):.1f} {up(y):.1f}" for x, y in points)
+        parts.append(f'<path class="{style}" d="M{line}"><title>{escape(name)}</title></path>')
     return frame(sheet, height, parts, title)
 
 
 @_both
 def heat(
-    sheet: Sheet,
-    names: Sequence[str],
-    rows: Sequence[Sequence[float | None]],
-    seconds: float,
-    title: str,
+    sheet: Sheet, names: Sequence[str], rows: Sequence[Sequence[float]], seconds: float, title: str
 ) -> str:
-    """Return a heat map of rows over time. Values run from 0 (empty) to 1 (full); None is grey."""
-    each = 14 if len(names) <= 60 else max(2, 840 // len(names))
+    """Return a heat map of rows over time. Values run from 0 (empty) to 1 (full)."""
+    each = 14
     height = TOP + each * len(names) + AXIS
     across = Scale(0.0, seconds, sheet.named, sheet.width - RIGHT)
     parts = []
     for number, (name, row) in enumerate(zip(names, rows, strict=True)):
         y = TOP + each * number
-        if each >= 10:
-            parts.append(text(sheet.named - 6, y + each - 4, short(name, sheet.letters), "end"))
+        parts.append(text(sheet.named - 6, y + each - 4, short(name, sheet.letters), "end"))
         width = (across.end - across.start) / max(1, len(row))
         start = 0
-        while start < len(row):
-            end = start
-            while end < len(row) and row[end] == row[start]:
-                end += 1
-            value = row[start]
-            style = "down" if value is None else "held"
-            opacity = "" if value is None else f' fill-opacity="{0.06 + 0.94 * value:.2f}"'
+        for value, alike in groupby(row):
+            end = start + len(list(alike))
+            opacity = f' fill-opacity="{0.06 + 0.94 * value:.2f}"'
             parts.append(
-                f'<rect class="{style}" x="{across.start + width * start:.1f}" y="{y}" '
+                f'<rect class="held" x="{across.start + width * start:.1f}" y="{y}" '
                 f'width="{width * (end - start) + 0.2:.1f}" height="{each - 1}"{opacity}/>'
             )
             start = end

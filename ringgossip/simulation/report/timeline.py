@@ -4,6 +4,7 @@ Most of it comes from the events that peers emitted. The runner samples uplink t
 `World.run`, because a sampling event in the queue would change the run.
 """
 
+from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
@@ -102,18 +103,15 @@ class _Counted:
 
     def __init__(self, name: str) -> None:
         self._name = name
-        self._before: list[int] = []
-        self._last: list[int] = []
+        self._total = Counter[int]()
+        self._last = Counter[int]()
 
     def read(self, world: World) -> tuple[int, ...]:
-        now = [node.core.counters.get(self._name, 0) if node.core else 0 for node in world.nodes]
-        if not self._before:
-            self._before, self._last = [0] * len(now), [0] * len(now)
-        for index, value in enumerate(now):
-            if value < self._last[index]:
-                self._before[index] += self._last[index]
+        for index, node in enumerate(world.nodes):
+            value = node.core.counters.get(self._name, 0) if node.core else 0
+            self._total[index] += value if value < self._last[index] else value - self._last[index]
             self._last[index] = value
-        return tuple(before + value for before, value in zip(self._before, now, strict=True))
+        return tuple(self._total.values())
 
 
 class Samples:
@@ -212,22 +210,12 @@ class Use:
 
 def uses(timeline: Timeline, down: bool = False, steps: int = 96) -> list[Use]:
     """Return the traffic on every uplink, or with `down` the chunk traffic on every downlink."""
-    if down:
-        return [_use(timeline, timeline.got, timeline.downlinks, index, steps) for index in _all(timeline)]
-    return [_use(timeline, timeline.left, timeline.uplinks, index, steps) for index in _all(timeline)]
+    return [_use(timeline, down, index, steps) for index in range(len(timeline.peers))]
 
 
-def _all(timeline: Timeline) -> range:
-    return range(len(timeline.peers))
-
-
-def _use(
-    timeline: Timeline,
-    moved_until: Sequence[Sequence[float]],
-    limits: Sequence[float | None],
-    index: int,
-    steps: int,
-) -> Use:
+def _use(timeline: Timeline, down: bool, index: int, steps: int) -> Use:
+    moved_until = timeline.got if down else timeline.left
+    limits = timeline.downlinks if down else timeline.uplinks
     times, width = timeline.sample_times, timeline.seconds / steps
     course = [0.0] * steps
     highest = busy = moved = 0.0

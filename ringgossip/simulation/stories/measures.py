@@ -12,7 +12,8 @@ from typing import Any
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.events import ArtifactCompleted, Event, TransferStarted
 from ringgossip.protocol.core import AcceptBody, DiscardBody, Persist, Published, Tell
-from ringgossip.simulation.checks.periodic import MemberChecks, may_hold
+from ringgossip.simulation.checks.invariants import queries_of, running
+from ringgossip.simulation.checks.periodic import MemberChecks, may_hold, place_of
 from ringgossip.simulation.node import Node
 from ringgossip.simulation.specs import Publication
 from ringgossip.simulation.stories.workload import Requests
@@ -140,10 +141,7 @@ def fluid_bound(
     """
     if not downs:
         return 0.0
-    least = 0.0 if source is None else size / source
-    slowest = [down for down in downs if down is not None]
-    if slowest:
-        least = max(least, size / min(slowest))
+    least = max((size / rate for rate in (source, *downs) if rate is not None), default=0.0)
     if source is not None and all(up is not None for up in ups):
         together = source + fsum(up for up in ups if up is not None)
         least = max(least, len(downs) * size / together)
@@ -234,12 +232,8 @@ def measure(
     for name, share in (("median", 0.5), ("90", 0.9), ("last", 1.0)):
         if wanted and (place := rank(wanted, share)) < len(seconds):
             found[f"copy_seconds_{name}"] = seconds[place]
-    ratios = [
-        ratio
-        for ticket, copies in times.items()
-        if (ratio := _ratio(world, world.publications[ticket], copies)) is not None
-    ]
-    if ratios:
+    measured = (_ratio(world, world.publications[ticket], copies) for ticket, copies in times.items())
+    if ratios := [ratio for ratio in measured if ratio is not None]:
         found["bound_ratio"] = max(ratios)
     return {name: round(value, 6) for name, value in found.items()}
 
@@ -248,18 +242,25 @@ def _records(world: World) -> Iterator[Record]:
     return (each.record for each in world.publications.values() if each.record is not None)
 
 
+def _newest(world: World) -> dict[ArtifactKey, Record]:
+    """Return the newest version of each artifact, in the order of their first publications."""
+    newest: dict[ArtifactKey, Record] = {}
+    for record in _records(world):
+        if record.key not in newest or newest[record.key].sequence < record.sequence:
+            newest[record.key] = record
+    return newest
+
+
 def _still_wanted(world: World, times: Mapping[int, Sequence[tuple[int, float]]]) -> int:
     """Return the number of wanted copies that never arrived, not even as a later version."""
     newest = {record.key: record for record in sorted(_records(world), key=lambda record: record.sequence)}
     lacking: dict[ArtifactKey, list[int]] = {}
     for key, record in newest.items():
-        there = [node for node in world.nodes if not node.stranger and not node.retired]
         lacking[key] = [
             node.index
-            for node in there
-            if node.core is not None
-            if not node.core.query.is_unlisted(key) and node.name != record.origin
-            if not node.disk.holds(key, record.sequence) and node.core.query.wanting(record)
+            for node, query in queries_of(running(world)).items()
+            if not query.is_unlisted(key) and node.name != record.origin
+            if not node.disk.holds(key, record.sequence) and query.wanting(record)
         ]
     return sum(
         len(set(lacking[publication.key]) - {peer for peer, _ in times.get(ticket, ())})
@@ -287,17 +288,13 @@ def _ratio(world: World, publication: Publication, copies: list[tuple[int, float
 
 def _lost_with_machines(world: World) -> int:
     """Return how many artifacts lost their newest version with the machines that held it."""
-    newest: dict[str, int] = {}
-    for publication in world.publications.values():
-        if publication.record is not None:
-            text = publication.key.text
-            newest[text] = max(newest.get(text, 0), publication.record.sequence)
+    newest = _newest(world)
     there = [node for node in world.nodes if node.index not in world.gone]
     return sum(
-        not any(node.disk.holds(publication.key, newest[publication.key.text]) for node in there)
-        for publication in world.publications.values()
-        if publication.record is not None and publication.record.sequence == newest[publication.key.text]
-        if not any(node.core is not None and node.core.query.is_unlisted(publication.key) for node in there)
+        not any(node.disk.holds(record.key, record.sequence) for node in there)
+        for record in _records(world)
+        if record.sequence == newest[record.key].sequence
+        if not any(node.core is not None and node.core.query.is_unlisted(record.key) for node in there)
     )
 
 
@@ -327,26 +324,19 @@ def outcome(world: World, history: History) -> Outcome:
     """Return the final state of the newest version of every published artifact."""
     members = {node.name: node for node in world.nodes if not node.stranger}
     there = [node for node in members.values() if node.running]
-    newest: dict[str, Record] = {}
-    for publication in world.publications.values():
-        record = publication.record
-        if record is not None and record.origin in members:
-            before = newest.get(record.key.text)
-            if before is None or before.sequence < record.sequence:
-                newest[record.key.text] = record
+    newest = {key.text: record for key, record in _newest(world).items() if record.origin in members}
     lost: dict[str, str] = {}
     short: dict[str, str] = {}
     ended = {
         record.key.text
-        for node in there
-        if node.core is not None
-        for record in node.core.query.with_archived()
-        if record.withdrawn or node.core.query.unlisted(record) == "expired"
+        for query in queries_of(there).values()
+        for record in query.with_archived()
+        if record.withdrawn or query.unlisted(record) == "expired"
     }
     for name, record in newest.items():
         if name in ended:
             continue
-        holders = _holders(there, record)
+        holders = [node for node in there if node.disk.holds(record.key, record.sequence)]
         if not holders:
             lost[name] = _lost(there, record)
             continue
@@ -356,15 +346,12 @@ def outcome(world: World, history: History) -> Outcome:
             short[name] = f"version {record.sequence} has {have} of {wanted} copies; it is at {names}"
     gone = tuple(node.name for node in members.values() if not node.running)
     whole = len(newest) - len(lost) - len(short) - len(ended & set(newest))
-    full = tuple(node.name for node in there if _is_full(node, list(newest.values())))
-    return Outcome(gone, lost, short, whole, full, _slowest(world, history))
-
-
-def _is_full(node: Node, records: list[Record]) -> bool:
-    core = node.core
-    return core is not None and any(
-        getattr(core.query.wanting(record), "code", "") == "disk" for record in records
+    full = tuple(
+        node.name
+        for node, query in queries_of(there).items()
+        if any(getattr(query.wanting(record), "code", "") == "disk" for record in newest.values())
     )
+    return Outcome(gone, lost, short, whole, full, _slowest(world, history))
 
 
 def _slowest(world: World, history: History) -> str:
@@ -379,10 +366,6 @@ def _slowest(world: World, history: History) -> str:
     publication = world.publications[ticket]
     name, at = publication.key.text, publication.asked_at
     return f"{name}, published at {at:.0f} s, reached {world.nodes[peer].name} after {seconds:.1f} s"
-
-
-def _holders(there: list[Node], record: Record) -> list[Node]:
-    return [node for node in there if node.disk.holds(record.key, record.sequence)]
 
 
 def _lost(there: list[Node], record: Record) -> str:
@@ -401,16 +384,10 @@ def _copies(
 
     A storage group counts as one copy.
     """
-    specs = world.specs
-
-    def place(node: Node) -> object:
-        group = specs[node.index].storage_group
-        return node.index if group is None else group
-
-    here = place(origin)
-    may = {place(node) for node in there if may_hold(specs[node.index], record)} - {here}
-    have = {place(node) for node in holders} - {here}
-    return min(specs[origin.index].rules.copies_of(record.kind), len(may | have)), len(have)
+    here = place_of(world, origin)
+    may = {place_of(world, node) for node in there if may_hold(world.specs[node.index], record)} - {here}
+    have = {place_of(world, node) for node in holders} - {here}
+    return min(world.specs[origin.index].rules.copies_of(record.kind), len(may | have)), len(have)
 
 
 def _some(names: list[str]) -> str:

@@ -35,7 +35,7 @@ from ringgossip.simulation.oracle.safety import Violation
 from ringgossip.simulation.stories.lifecycle_tasks import Users
 from ringgossip.simulation.stories.measures import History, Outcome, Recorder, measure, outcome
 from ringgossip.simulation.stories.story import ALWAYS, EVENTUALLY, OPTIONAL, Problems, Story, sentence_of
-from ringgossip.simulation.stories.workload import Requests, come_and_go, schedule
+from ringgossip.simulation.stories.workload import Requests, come_and_go, power_off, schedule
 from ringgossip.simulation.world import World, acquaint
 
 if TYPE_CHECKING:
@@ -101,8 +101,7 @@ class Run:
         """The name of the first promise that does not hold; empty if all do."""
         if self.crash is not None:
             return "crash"
-        broken = [each.name for each in self.promises if each.broken]
-        return broken[0] if broken else ""
+        return next((each.name for each in self.promises if each.broken), "")
 
     def as_dict(self) -> dict[str, Any]:
         """Return what `ringgossip simulate --json` prints; the rest is for reports."""
@@ -224,10 +223,8 @@ class Runner:
             # An exception in the protocol code is a bug. Record it, so that a sweep can report the seed and
             # continue.
             name, place, said = type(error).__name__, _raised_at(error), " ".join(str(error).split())
-            crash, crash_at = (
-                f"{name}: {said} (in {place}){self._during(self.world.now)}",
-                f"{name} in {place}",
-            )
+            crash = f"{name}: {said} (in {place}){self._during(self.world.now)}"
+            crash_at = f"{name} in {place}"
         history = self._recorder.finish()
         measures = measure(self.world, history, self.members, self._requests, self._took)
         measures |= {name: round(float(value()), 6) for name, value in self._own_measures.items()}
@@ -352,9 +349,7 @@ class Runner:
         for index in sorted(first):
             world.restart(index)
         for index in sorted(rest):
-            if world.nodes[index].running:
-                world.crash(index, machine=True)
-            world.gone[index] = None
+            power_off(world, index)
 
     def _during(self, when: float) -> str:
         """Describe the faults that were active at `when`, as possible causes of a failure."""
@@ -375,13 +370,10 @@ class Runner:
         sentences |= {name: sentence_of(own) for name, own in hooks.always.items()}
         named = dict.fromkeys([*ALWAYS, *(name for name in asked.always if name in OPTIONAL), *hooks.always])
         named |= dict.fromkeys(GUARANTEES if self._story.has_lifecycle else ())
-        for name in named:
-            is_broken = broken is not None and broken.promise == name
-            detail = f"{broken}{self._during(broken.when)}" if broken is not None and is_broken else ""
-            found.append(Promise(name, "always", sentences[name], not is_broken, detail=detail))
-        if broken is not None and broken.promise not in named:
-            detail = f"{broken}{self._during(broken.when)}"
-            found.append(Promise(broken.promise, "always", "", False, detail=detail))
+        failed = {} if broken is None else {broken.promise: f"{broken}{self._during(broken.when)}"}
+        for name in named | failed:
+            sentence = sentences[name] if name in named else ""
+            found.append(Promise(name, "always", sentence, name not in failed, detail=failed.get(name, "")))
         said = {name: (EVENTUALLY[name], within) for name, within in asked.eventually.items()}
         said |= {name: (sentence_of(own), within) for name, (own, within) in hooks.eventually.items()}
         for name, (text, within) in said.items():

@@ -395,8 +395,7 @@ class _Reader:
 
     def _entries(self, key: str) -> list[tuple[KeyPath, str, Any]]:
         """Return the entries of a list of `{word: {...}}`."""
-        top = self._document.value
-        value = top.get(key) if isinstance(top, dict) else None
+        value = self._document.value.get(key)
         if value is None:
             return []
         if not isinstance(value, list):
@@ -467,12 +466,10 @@ class _Reader:
             value = [{"count": value}]
         if isinstance(value, dict) and "cluster_file" in value:
             hosts = self._read(ClusterFileBlock, value, path)
+            if hosts is None:
+                return ()
             try:
-                groups = (
-                    []
-                    if hosts is None
-                    else cluster_groups(self._path.parent / hosts.cluster_file, hosts.alive)
-                )
+                groups = cluster_groups(self._path.parent / hosts.cluster_file, hosts.alive)
                 for number, group in enumerate(groups if rules else ()):
                     own = ProtocolSettings(rules=group.spec.rules).with_values(rules).rules
                     groups[number] = replace(group, spec=replace(group.spec, rules=own))
@@ -520,12 +517,10 @@ class _Reader:
         ]
 
     def _tasks(self) -> list[tuple[KeyPath, Task]]:
-        found = []
-        for path, word, inner in self._entries("workload"):
-            task: Any = self._read(TASKS[word], inner, path)
-            if task is not None:
-                found.append((path, task))
-        return found
+        found: list[tuple[KeyPath, Any]] = [
+            (path, self._read(TASKS[word], inner, path)) for path, word, inner in self._entries("workload")
+        ]
+        return [(path, task) for path, task in found if task is not None]
 
     def _faults(self) -> tuple[Planned, ...]:
         found = []

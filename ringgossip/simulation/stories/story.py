@@ -274,10 +274,6 @@ def _amount(value: Any) -> float:
     return float(value)
 
 
-def _size(value: Any) -> int:
-    return int(_amount(value))
-
-
 def _rate(value: Any) -> float | None:
     if value is None:
         return None
@@ -381,7 +377,7 @@ ArtifactName = Annotated[str, PlainValidator(_artifact_name)]
 KindOrAll = Annotated[str, PlainValidator(_kind_or_all)]
 Priority = Annotated[str, PlainValidator(one_of(PRIORITIES).parse)]
 SignalWord = Annotated[str, PlainValidator(word_of(SIGNALS))]
-Size = Annotated[int, PlainValidator(_size)]
+Size = Annotated[int, PlainValidator(lambda value: int(_amount(value)))]
 Rate = Annotated[float | None, PlainValidator(_rate)]
 Share = Annotated[Number, Field(ge=0, le=1)]
 Time = Annotated[Number, Field(ge=0, le=86400)]
@@ -393,10 +389,6 @@ Burst = Annotated[BurstLoss | None, PlainValidator(_burst)]
 
 
 # --- the story --------------------------------------------------------------------------------
-
-
-def _matches(spec: PeerSpec, who: Mapping[str, Any]) -> bool:
-    return all(getattr(spec, key) == value for key, value in who.items() if key != "share")
 
 
 class Stay(Block):
@@ -673,7 +665,7 @@ class Planned:
         """Return the fault, or one per selected peer. Raises `ConfigError` if a selector matches no peer."""
         names = story.names
         try:
-            said, each = dict(self.said), [dict(self.said)]
+            said = dict(self.said)
             for key in (*SOME_PEERS, "peer"):
                 value = said.get(key)
                 # `plans.build` itself resolves a single `peer`, and plain lists for the other keys.
@@ -682,11 +674,9 @@ class Planned:
                     continue
                 meant = self._meant(story, key)
                 if key == "peer":
-                    each = [said | {key: index} for index in meant]
-                else:
-                    said[key] = meant
-                    each = [said]
-            return [build(self.word, one, names) for one in each]
+                    return [build(self.word, said | {key: index}, names) for index in meant]
+                said[key] = meant
+            return [build(self.word, said, names)]
         except PlanError as error:
             where = self.place_of.get(error.key, self.where)
             key = f"{self.word}.{error.key}" if error.key else self.word
@@ -824,13 +814,15 @@ class Story:
     def peers_of(self, who: Who) -> list[int]:
         """Return the indices of the peers that a selector matches. Raises `ValueError`."""
         specs = self.specs
+        members = [i for i, spec in enumerate(specs) if not spec.stranger]
         if isinstance(who, Mapping):
-            found = [i for i, spec in enumerate(specs) if not spec.stranger and _matches(spec, who)]
+            keys = who.keys() - {"share"}
+            found = [i for i in members if all(getattr(specs[i], key) == who[key] for key in keys)]
             # `share` picks evenly spaced peers, not the first ones.
             count = round(who.get("share", 1.0) * len(found))
             return [found[place * len(found) // count] for place in range(count)]
         if who == "all":
-            return [i for i, spec in enumerate(specs) if not spec.stranger]
+            return members
         names = [spec.name for spec in specs]
         listed = who if isinstance(who, tuple) else (who,)
         return [peer_number(each, names) for each in listed]

@@ -13,23 +13,9 @@ from ringgossip.protocol.policy.eligibility import DiskUse
 from ringgossip.protocol.requests.answers import SyncReport, SyncRequest
 from ringgossip.simulation.kernel import VERB
 from ringgossip.simulation.node import Node
+from ringgossip.simulation.stories import story as tasks
 from ringgossip.simulation.stories.lifecycle_tasks import Users
-from ringgossip.simulation.stories.story import (
-    Change,
-    Day,
-    Drain,
-    Enroll,
-    Fill,
-    Gc,
-    OnFile,
-    Replace,
-    Retire,
-    Signal,
-    Story,
-    Sync,
-    Terminate,
-    Train,
-)
+from ringgossip.simulation.stories.story import Story
 from ringgossip.simulation.world import World
 
 # --- user requests and their results --------------------------------------------------------------
@@ -53,11 +39,11 @@ class Requests:
             moving = sum(not pull.stall_reported for pull in node.core.query.pulls())
             self.peak_pulls = max(self.peak_pulls, moving)
 
-    def schedule(self, story: Story, task: Sync | Signal) -> None:
+    def schedule(self, story: Story, task: tasks.Sync | tasks.Signal) -> None:
         """Schedule a task at its time."""
         names, kernel = story.names, self._world.kernel
         for index in story.peers_of(task.peers):
-            if isinstance(task, Signal):
+            if isinstance(task, tasks.Signal):
                 for about in story.peers_of(task.node):
                     kernel.after(task.at, self._signal, index, task.word, names[about])
                 continue
@@ -100,13 +86,8 @@ class Requests:
             urgent = [report.duration for asked, report in answered if asked.priority in _URGENT]
             if urgent:
                 found["sync_seconds_urgent"] = max(urgent)
-        for name, ratio in (
-            ("training_ratio", _training_ratio(world, times)),
-            ("drain_ratio", _drain_ratio(world, times)),
-        ):
-            if ratio is not None:
-                found[name] = ratio
-        return found
+        ratios = {"training_ratio": _training_ratio(world, times), "drain_ratio": _drain_ratio(world, times)}
+        return found | {name: ratio for name, ratio in ratios.items() if ratio is not None}
 
 
 def _missing(world: World, syncs: list[tuple[int, int, SyncRequest, float]]) -> list[tuple[str, str]]:
@@ -169,49 +150,46 @@ def schedule(story: Story, world: World, requests: Requests, users: Users) -> No
     for number, task in enumerate(story.tasks):
         generator = world.kernel.generator("task", number)
         match task:
-            case OnFile() | Gc() | Drain() | Replace():
+            case tasks.OnFile() | tasks.Gc() | tasks.Drain() | tasks.Replace():
                 users.schedule(task, generator)
-            case Train():
+            case tasks.Train():
                 for index in story.peers_of(task.peers):
-                    _train(world, task, index)
-            case Sync() | Signal():
+                    world.kernel.after(task.at, world.train, index, True)
+                    world.kernel.after(task.at + task.seconds, world.train, index, False)
+            case tasks.Sync() | tasks.Signal():
                 requests.schedule(story, task)
-            case Terminate():
+            case tasks.Terminate():
                 for index in story.peers_of(task.peers):
                     _terminate(world, task, index, generator, users)
-            case Retire():
+            case tasks.Retire():
                 [by, *_] = story.peers_of(task.by)
                 for index in story.peers_of(task.peers):
                     world.kernel.after(task.at, world.retire, story.names[index], by)
-            case Enroll():
+            case tasks.Enroll():
                 for index in story.peers_of(task.peers):
                     world.kernel.after(task.at, world.enroll, index)
-            case Fill():
+            case tasks.Fill():
                 for index in story.peers_of(task.peers):
                     world.kernel.after(task.at, fill, world, index, task.used, task.free)
-            case Change():
+            case tasks.Change():
                 for index in story.peers_of(task.peers):
                     world.kernel.after(task.at, change, world, index, task)
-            case Day():
-                days = sum(isinstance(other, Day) and other.at <= task.at for other in story.tasks)
+            case tasks.Day():
+                days = sum(isinstance(other, tasks.Day) and other.at <= task.at for other in story.tasks)
                 world.kernel.after(task.at, new_day, world, days)
 
 
-def _train(world: World, task: Train, index: int) -> None:
-    world.kernel.after(task.at, world.train, index, True)
-    world.kernel.after(task.at + task.seconds, world.train, index, False)
-
-
-def _terminate(world: World, task: Terminate, index: int, generator: Random, users: Users) -> None:
+def _terminate(world: World, task: tasks.Terminate, index: int, generator: Random, users: Users) -> None:
     when = task.at + task.spread * generator.random()
     if task.notice is None:
-        world.kernel.after(when, _power_off, world, index)
+        world.kernel.after(when, power_off, world, index)
     else:
         world.kernel.after(when, users.chores[index].drain, task.notice)
         world.kernel.after(when + task.notice, _leaves, world, index)
 
 
-def _power_off(world: World, index: int) -> None:
+def power_off(world: World, index: int) -> None:
+    """End a machine for good, without notice."""
     world.gone[index] = None
     if world.nodes[index].running:
         world.crash(index, machine=True)
@@ -232,7 +210,7 @@ def come_and_go(world: World, users: Users) -> None:
             if start > 0:
                 world.kernel.after(start, world.arrive, index)
             if end is not None and spec.notice is None:
-                world.kernel.after(end, _power_off, world, index)
+                world.kernel.after(end, power_off, world, index)
             elif end is not None and spec.notice is not None:
                 notice_at = max(start, end - spec.notice)
                 world.kernel.after(notice_at, users.chores[index].drain, end - notice_at)
@@ -248,7 +226,7 @@ def fill(world: World, index: int, share: float, free: int) -> None:
         node.give(VERB, 0, node.core.disk_changed, use)
 
 
-def change(world: World, index: int, task: Change) -> None:
+def change(world: World, index: int, task: tasks.Change) -> None:
     """Make a peer reload its configuration with this task's changes."""
     spec, node = world.specs[index], world.nodes[index]
     rules = spec.rules if task.state is None else replace(spec.rules, state=task.state)

@@ -23,8 +23,8 @@ from ringgossip.errors import ConfigError, UsageError
 # and the cases. Each case lists its quantities and their values exactly as the paper prints them.
 
 # Each family is a module in this package with `run(setup, seed)`, which returns one run's measurements by
-# name, and `theory(setup, means)`. To add a study, put its YAML file in `simulations/truth/`; if it needs a
-# new module, list that module here.
+# name, and `theory(setup, means)` if it has formulas. To add a study, put its YAML file in
+# `simulations/truth/`; if it needs a new module, list that module here.
 FAMILIES = (
     "epidemics",
     "swim",

@@ -40,10 +40,6 @@ def _news() -> Record:
     )  # fmt: skip
 
 
-def _peers(count: int) -> list[PeerId]:
-    return [PeerId(number.to_bytes(16, "big")) for number in range(count)]
-
-
 class Sites:
     """One update spreading among `count` sites, starting at site 0."""
 
@@ -57,7 +53,7 @@ class Sites:
         self._settings = settings
         self._record = _news()
         self._hash = self._record.hash[:8]
-        self._peers = _peers(count)
+        self._peers = [PeerId(number.to_bytes(16, "big")) for number in range(count)]
         self._number = {peer: number for number, peer in enumerate(self._peers)}
         self._machines: dict[int, Rumors] = {}
         self._active: dict[int, Rumors] = {}
@@ -175,11 +171,9 @@ def run(setup: Mapping[str, Any], seed: str) -> dict[str, Sample]:
             sites.step()
         return {"cycles": float(sites.cycle)}
     alone = setup.get("alone", False)
-    while sites.active and sites.cycle < _MAX_CYCLES * (sites.count if alone else 1):
-        if alone:
-            sites.step_alone()
-        else:
-            sites.step()
+    step, cycles = (sites.step_alone, _MAX_CYCLES * sites.count) if alone else (sites.step, _MAX_CYCLES)
+    while sites.active and sites.cycle < cycles:
+        step()
     return {
         "residue": 1 - sites.known / sites.count,
         "traffic": sites.sent / sites.count,

@@ -133,8 +133,3 @@ def _interval(setup: Mapping[str, Any], seed: str) -> dict[str, Sample]:
 def run(setup: Mapping[str, Any], seed: str) -> dict[str, Sample]:
     """Run one experiment once."""
     return (_threshold if setup["measure"] == "threshold" else _interval)(setup, seed)
-
-
-def theory(setup: Mapping[str, Any], means: Mapping[str, float]) -> dict[str, float]:
-    """Return nothing: the paper has no formulas for these quantities."""
-    return {}

@@ -141,10 +141,6 @@ def is_within(
     return abs(measured - published) <= allowed
 
 
-def _error_of_mean(values: Sequence[float]) -> float:
-    return stdev(values) / sqrt(len(values)) if len(values) > 1 else 0.0
-
-
 def summarise(samples: Sequence[Sample], statistic: str) -> tuple[float, float]:
     """Return a statistic of the runs' samples, and its standard error across runs.
 
@@ -170,7 +166,8 @@ def summarise(samples: Sequence[Sample], statistic: str) -> tuple[float, float]:
     if statistic == "lowest":
         return min(values), 0.0
     middle = median if statistic == "median" else mean
-    return middle(values), _error_of_mean([middle(group) for group in groups])
+    error = stdev(middle(group) for group in groups) / sqrt(len(groups)) if len(groups) > 1 else 0.0
+    return middle(values), error
 
 
 def judge(
@@ -219,14 +216,13 @@ def run_batch(family: str, setup: Mapping[str, Any], seeds: Sequence[str]) -> li
 
 
 def _theory(study: Study, case: Case, results: Sequence[Result]) -> Mapping[str, float]:
-    module = import_module(f"{__package__}.{study.family}")
-    theory: Callable[[Mapping[str, Any], Mapping[str, float]], Mapping[str, float]] = module.theory
+    theory = getattr(import_module(f"{__package__}.{study.family}"), "theory", None)
     means: dict[str, float] = {}
     for name in results[0]:
         values = [value for value in columns(results, name) if isinstance(value, int | float)]
         if values:
             means[name] = sum(values) / len(values)
-    return theory(case.setup, means)
+    return theory(case.setup, means) if theory else {}
 
 
 def _rows(study: Study, case: Case, results: Sequence[Result]) -> list[Row]:

@@ -43,11 +43,6 @@ def run(setup: Mapping[str, Any], seed: str) -> dict[str, float]:
     return result.measures | {BROKEN: broken}
 
 
-def theory(setup: Mapping[str, Any], means: Mapping[str, float]) -> dict[str, float]:
-    """Return nothing: the expected values come from the study file."""
-    return {}
-
-
 def read_own(path: Path) -> Study:
     """Read a user-defined study, or one in the built-in format. Raises `ConfigError`."""
     document = read_document(path)

@@ -81,14 +81,10 @@ def _load(setup: Mapping[str, Any], seed: str) -> dict[str, Sample]:
     world = world_of(setup["n"], seed, ProtocolSettings(probing))
     world.run(_WARM_UP * _PERIOD)
     network = world.network
-
-    def counted() -> tuple[int, int]:
-        sent = sum(network.packets_sent)
-        return sent, sent - sum(network.fate.values())
-
-    before = counted()
+    sent_before, lost_before = sum(network.packets_sent), sum(network.fate.values())
     world.run(setup["periods"] * _PERIOD)
-    sent, heard = (now - then for now, then in zip(counted(), before))
+    sent = sum(network.packets_sent) - sent_before
+    heard = sent - (sum(network.fate.values()) - lost_before)
     whole = setup["n"] * setup["periods"]
     return {"sent": sent / whole, "received": heard / whole}
 
@@ -188,11 +184,10 @@ class Contacts:
             for number, (signer, address) in enumerate(zip(signers, self._addresses))
         ]  # fmt: skip
         self._interval = settings.membership.probe_interval
-        metas = tuple(read_meta(machine.own_meta) for machine in self._machines)
-        self._metas = metas
+        self._metas = tuple(read_meta(machine.own_meta) for machine in self._machines)
         for machine in self._machines:
             machine.start(0.0)
-            machine.acquaint(metas)
+            machine.acquaint(self._metas)
         self._infected: dict[int, None] = {}
         self._source = -1
         # Each member's clock advances by one period per probe, whenever that probe happens.
@@ -214,14 +209,14 @@ class Contacts:
         stranger = self._metas[number - 1]
         accusation = Gossip(standing_of(meta, 0, SUSPECT).pack(), (), ())
         nowhere = Address("192.0.2.1", 1)
-        self._deliver(number, self._machines[number].receive(accusation, stranger.peer, nowhere, 0.0), 0.0)
+        self._deliver(number, self._machines[number].receive(accusation, stranger.peer, nowhere, 0.0))
 
     def probe(self, number: int, now: float) -> list[int]:
         """Start a member's next period. Return the targets of all resulting pings, direct or indirect."""
         clock = self._clocks[number] = self._clocks[number] + self._interval
-        return self._deliver(number, self._machines[number].wake(clock), clock)
+        return self._deliver(number, self._machines[number].wake(clock))
 
-    def _deliver(self, number: int, effects: list[Effect | Notice], now: float) -> list[int]:
+    def _deliver(self, number: int, effects: list[Effect | Notice]) -> list[int]:
         asked: list[int] = []
         queue = deque([(number, effects)])
         while queue:
