@@ -231,13 +231,11 @@ def wait_command(
     kind: str,
     name: str | None,
     everything: bool,
-    origin: str | None,
-    newer_than: int | None,
-    version: int | None,
     delivered: bool,
     timeout: float,
     data: Path | None,
     as_json: bool,
+    **which: Any,
 ) -> None:
     """Wait until the newest obtainable version of NAME is on this node, and print its path.
 
@@ -246,7 +244,7 @@ def wait_command(
     known about the artifact.
     """
     if everything or name is None:
-        if not (everything and delivered) or (name, origin, newer_than, version) != (None,) * 4:
+        if not (everything and delivered) or any(one is not None for one in (name, *which.values())):
             raise UsageError("give a NAME, or --all --delivered without a name, origin or version")
         with local_client(data) as client:
             found = client.wait_for_all(kind, timeout=timeout)
@@ -258,15 +256,7 @@ def wait_command(
         emit({"artifacts": [one.as_dict() for one in found]}, as_json, lambda: paths, is_file=True)
         return
     with local_client(data) as client:
-        artifact = client.wait_for(
-            kind,
-            name,
-            origin=origin,
-            newer_than=newer_than,
-            version=version,
-            timeout=timeout,
-            delivered=delivered,
-        )
+        artifact = client.wait_for(kind, name, timeout=timeout, delivered=delivered, **which)
     if artifact.warning:
         note(f"warning: {artifact.warning}")
     if not artifact.path and not as_json:  # from a peer of 0.4.0 or older

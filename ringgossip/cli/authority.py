@@ -386,13 +386,8 @@ def _read_key_order(file: Path) -> bytes:
 
 
 def _print_rotation(waits_for: list[str], as_json: bool) -> None:
-    emit({"waits_for": waits_for}, as_json, lambda: _rotation_text(waits_for))
-
-
-def _rotation_text(waits_for: list[str]) -> str:
-    if not waits_for:
-        return "The new gossip key is being sent to all members; older keys stop working in about a minute."
-    return (
-        f"The new gossip key was sent, but is not used until these upgrade or leave: {', '.join(waits_for)}\n"
-        "Their release does not support key rotation."
-    )
+    text = "The new gossip key is being sent to all members; older keys stop working in about a minute."
+    if names := ", ".join(waits_for):
+        text = f"The new gossip key was sent, but is not used until these upgrade or leave: {names}\n"
+        text += "Their release does not support key rotation."
+    emit({"waits_for": waits_for}, as_json, lambda: text)

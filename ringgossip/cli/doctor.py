@@ -140,27 +140,19 @@ def check_credentials(config: PeerConfig, not_after: int = 0) -> list[Finding]:
     found = []
     theirs = (credentials.cluster, credentials.name)
     if theirs != (config.cluster, config.node):
-        found.append(
-            wrong(
-                "credentials",
-                f"{folder} belongs to {theirs[1]} of {theirs[0]}, the configuration to {config.node} of "
-                f"{config.cluster}",
-                "correct `node:` and `cluster:`, or copy the credentials of this node",
-            )
-        )
+        text = f"{folder} belongs to {theirs[1]} of {theirs[0]}"
+        text += f", the configuration to {config.node} of {config.cluster}"
+        do = "correct `node:` and `cluster:`, or copy the credentials of this node"
+        found.append(wrong("credentials", text, do))
     secrets = [folder / name for name in (NODE_KEY, GOSSIP_KEYS, AUTHORITY_KEY)]
     open_to_others = [path for path in secrets if path.exists() and path.stat().st_mode & 0o077]
     if open_to_others and not ignores_modes(folder):
         names = " ".join(map(str, open_to_others))
         found.append(wrong("credentials", "other users may read or change secrets", f"chmod 600 {names}"))
     if (folder / AUTHORITY_KEY).exists():
-        found.append(
-            wrong(
-                "credentials",
-                f"{folder / AUTHORITY_KEY} admits nodes to the cluster, and should not be stored on a node",
-                "keep it on a machine that is not rented, and delete it here",
-            )
-        )
+        text = f"{folder / AUTHORITY_KEY} admits nodes to the cluster, and should not be stored on a node"
+        do = "keep it on a machine that is not rented, and delete it here"
+        found.append(wrong("credentials", text, do))
     certificate = credentials.certificate
     known = bool(not_after) or certificate.grant is None
     not_after = not_after or certificate.not_after
@@ -681,16 +673,15 @@ def _ask_peer(data: Path | None) -> _PeerReport:
 
 
 def _check_machine(config: PeerConfig, status: Status | None) -> list[Finding]:
-    runs = status is not None
-    found = [
+    return [
         *check_variables(config, os.environ),
         *check_credentials(config, 0 if status is None else status.get("certificate_ends", 0)),
         *check_data(config),
         *check_updates(config),
         *check_disk(config),
         *check_mapping(config, os.environ),
+        *(check_port(config) if status is None else ()),
     ]
-    return found if runs else [*found, *check_port(config)]
 
 
 def _check_cluster(config: PeerConfig | None, report: _PeerReport) -> list[Finding]:
@@ -701,10 +692,8 @@ def _check_cluster(config: PeerConfig | None, report: _PeerReport) -> list[Findi
             return []  # The configuration errors must be fixed first.
         seeds = [] if config is None else [*check_seeds(config), *probe_bucket(config)]
         if config is not None and not config.data.exists():
-            return [
-                *seeds,
-                wrong("peer", f"none has run on {config.data} yet", "start it with `ringgossip peer`"),
-            ]
+            text = f"none has run on {config.data} yet"
+            return [*seeds, wrong("peer", text, "start it with `ringgossip peer`")]
         return [*seeds, failed("peer", silence, "see `ringgossip help problems`")]
     return [
         *check_peer(status),
@@ -735,8 +724,4 @@ def _text(found: list[Finding]) -> str:
         if finding.do:
             lines.append(f"{'':{width + 6}}do: {finding.do}")
     wrongs = sum(finding.ok is False for finding in found)
-    return "\n".join([*lines, "", _count(wrongs)])
-
-
-def _count(wrongs: int) -> str:
-    return "No problems found." if not wrongs else f"Problems to fix: {wrongs}."
+    return "\n".join([*lines, "", f"Problems to fix: {wrongs}." if wrongs else "No problems found."])

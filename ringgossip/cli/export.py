@@ -178,47 +178,24 @@ class Target:
     """An export target: its default file name, its source, and the user's next step."""
 
     file: str
-    source: str | Callable[[], str]  # a template in `kit/`, or a function that returns the text
     next: str
-
-
-def _dashboard() -> str:
-    return dashboard()
+    source: str | Callable[[], str] = ""  # a template in `kit/` (by default `file`), or a function
 
 
 TARGETS = {
     "systemd": Target(
         "ringgossip.service",
-        "ringgossip.service",
         "save it as /etc/systemd/system/ringgossip.service, stop a peer that you started by hand, then: "
         "systemctl daemon-reload && systemctl enable --now ringgossip",
     ),
-    "docker": Target(
-        "Dockerfile",
-        "Dockerfile",
-        "save it beside ringgossip's pyproject.toml, and build the image",
-    ),
-    "compose": Target(
-        "compose.yaml",
-        "compose.yaml",
-        "save it, then: RINGGOSSIP_JOIN=TOKEN docker compose up -d",
-    ),
-    "kubernetes": Target(
-        "kubernetes.yaml",
-        "kubernetes.yaml",
-        "its first lines say how to start it",
-    ),
-    "vast": Target(
-        "onstart.sh",
-        "rented.sh",
-        "its first lines say which variables it needs",
-    ),
+    "docker": Target("Dockerfile", "save it beside ringgossip's pyproject.toml, and build the image"),
+    "compose": Target("compose.yaml", "save it, then: RINGGOSSIP_JOIN=TOKEN docker compose up -d"),
+    "kubernetes": Target("kubernetes.yaml", "its first lines say how to start it"),
+    "vast": Target("onstart.sh", "its first lines say which variables it needs", "rented.sh"),
     "prometheus": Target(
-        "ringgossip.rules.yaml",
-        "alerts.yaml",
-        "its first lines say what to add to prometheus.yml",
+        "ringgossip.rules.yaml", "its first lines say what to add to prometheus.yml", "alerts.yaml"
     ),
-    "grafana": Target("ringgossip.json", _dashboard, "import it: Dashboards, New, Import"),
+    "grafana": Target("ringgossip.json", "import it: Dashboards, New, Import", dashboard),
 }
 
 
@@ -291,7 +268,8 @@ def export_command(
         "DRAIN": str(drain),
         "STOP": str(longest + _LEAVING),
     }
-    text = chosen.source() if callable(chosen.source) else _filled(_KIT / chosen.source, words)
+    source = chosen.source or chosen.file
+    text = source() if callable(source) else _filled(_KIT / source, words)
     place = None if output is None else _write(output / chosen.file if output.is_dir() else output, text)
     result = {"target": target, "file": chosen.file, "written": place, "text": text, "next": chosen.next}
     if output is None or as_json:

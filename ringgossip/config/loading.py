@@ -8,7 +8,7 @@ in the file are relative to its folder; those in the environment are relative to
 import os
 from collections.abc import Callable, Iterable, Mapping, Set
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -196,7 +196,7 @@ def _load_node(
     nullable = {name for each in top_keys().values() if each.default is None for name in each.names}
     given = {key: value for key, value in given.items() if value is not None or key in nullable}
     merged = {**given, **said}
-    theirs = _consolidation(path, document, merged, from_env)
+    translated, notices = _consolidation(path, document, merged, from_env)
     outside = dict.fromkeys(said, "the command line")
     for key, found in from_env.items():
         if merged.keys().isdisjoint(top_keys()[key].names) and (value := found.value) is not None:
@@ -215,8 +215,8 @@ def _load_node(
         problems.append(Problem(place or document.place_of(where), dotted(where), text))
     if settings is None or problems:
         raise ConfigError("\n".join([*str(refusal(str(path), problems)).splitlines(), *elsewhere]))
-    origins = _origins(path, document, outside, given) | theirs.origins
-    return replace(settings, origins=origins, notices=(*theirs.notices, *empty_matches(merged)))
+    origins = _origins(path, document, outside, given) | translated
+    return replace(settings, origins=origins, notices=(*notices, *empty_matches(merged)))
 
 
 def _build(
@@ -236,22 +236,14 @@ def _build(
         return None, [Mistake((), str(error))]
 
 
-@dataclass(frozen=True, slots=True)
-class _Translated:
-    """The sources and notices that result from translating `consolidation:` to `collect:`."""
-
-    origins: dict[str, str] = field(default_factory=dict)
-    notices: tuple[str, ...] = ()
-
-
 def _consolidation(
     path: Path, document: "Document", merged: dict[str, Any], from_env: Mapping[str, FromEnvironment]
-) -> _Translated:
-    """Translate `consolidation:` in `merged` to `collect:`. Keys of an explicit `collect:` win."""
+) -> tuple[dict[str, str], list[str]]:
+    """Translate `consolidation:` in `merged` to `collect:`, whose keys win. Return (sources, notices)."""
     from ringgossip.config.hosts_file import HostRules, collecting_rules, read_consolidation
 
     if "consolidation" not in merged:
-        return _Translated()
+        return {}, []
     del merged["consolidation"]
     node, role = (
         str(merged.get(key, from_env[key].text if key in from_env else usual))
@@ -272,7 +264,7 @@ def _consolidation(
             f"{path.name}: line {rules.lines['collect']}: consolidation.enabled: nodes of the role {role} do "
             "not collect games by it: write `collect: true` to collect on this node"
         )
-    return _Translated({each.key: f"{path.name}:{each.line}" for each in settings}, tuple(notices))
+    return {each.key: f"{path.name}:{each.line}" for each in settings}, notices
 
 
 def host_config(path: Path, document: "Document", node: str) -> PeerConfig:

@@ -199,9 +199,7 @@ class AutoSyncDaemon:
 
     def health_check(self) -> HealthCheckResult:
         """Return the local peer's health, even if another program started it; STOPPED if none runs."""
-        if self._running:
-            return self._facade.health_check()
-        if self._stopped or self._local.running() is None:
+        if not self._running and (self._stopped or self._local.running() is None):
             return HealthCheckResult(False, DaemonStatus.STOPPED, "the daemon was not started")
         return self._facade.health_check()
 

@@ -258,7 +258,14 @@ def sign_grant(
         with _authority(folder) as authority:
             authority.next_generation(token)
             now = time.time()
-            der = authority.sign_grant(token, prefix, key, now - EARLIER, now + validity, may, reads)
+            # The grant has no node name, so no release mistakes it for a node certificate.
+            subject = x509.Name([x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, token)])
+            issuer = _authority_name(authority.certificate.cluster)
+            builder = certificate_builder(subject, issuer, key, now - EARLIER, now + validity)
+            builder = builder.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
+            extension = x509.UnrecognizedExtension(EXTENSION, msgpack.packb([prefix]))
+            builder = builder.add_extension(extension, critical=False)
+            der = _with_rights(builder, may, reads).sign(authority.key, None).public_bytes(Encoding.DER)
             return Grant.parse(der), authority.certificate
     except OSError as error:
         raise CredentialsError(f"cannot make a token with {folder}: {error.strerror}") from error
@@ -313,25 +320,6 @@ class _Authority:
         """Return the order in DER. It holds the authority's key, so no node can authenticate with it."""
         unit = x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, RETIRED)
         return self._signed([*self._subject(node, generation), unit], self.key, start, end)
-
-    def sign_grant(
-        self,
-        token: str,
-        prefix: str,
-        key: Ed25519PrivateKey,
-        start: float,
-        end: float,
-        may: Rights,
-        reads: Rights,
-    ) -> bytes:
-        """Return the grant in DER. It has no node name, so no release mistakes it for a node certificate."""
-        subject = x509.Name([x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, token)])
-        issuer = _authority_name(self.certificate.cluster)
-        builder = certificate_builder(subject, issuer, key, start, end)
-        builder = builder.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
-        extension = x509.UnrecognizedExtension(EXTENSION, msgpack.packb([prefix]))
-        builder = builder.add_extension(extension, critical=False)
-        return _with_rights(builder, may, reads).sign(self.key, None).public_bytes(Encoding.DER)
 
     def _subject(self, node: str, generation: int) -> list[x509.NameAttribute[str]]:
         return [

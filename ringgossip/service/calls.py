@@ -1,6 +1,7 @@
 """The calls of the control socket: one for each verb in `api/verbs.py`, and `listen`."""
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
@@ -63,43 +64,32 @@ def only_argument(given: Mapping[str, Any], name: str, kind: type, default: obje
     return argument_type(kind).check(name, given.get(name, default))
 
 
-class _ProgressReporter:
-    """An async context manager that sends the latest progress periodically, and once more on success.
+@asynccontextmanager
+async def _reporting(talk: Conversation, quiet: bool) -> AsyncIterator[Callable[[str, int, int], None]]:
+    """Yield a progress callback; send the latest progress periodically, and once more on success.
 
     With `quiet` it sends nothing: in a program with busy threads, every line read costs a wait for the GIL.
     """
+    latest: dict[str, str | int] = {}
+    sent: dict[str, str | int] = {}
 
-    def __init__(self, talk: Conversation, quiet: bool = False) -> None:
-        self._talk = talk
-        self._quiet = quiet
-        self._latest: tuple[str, int, int] | None = None
-        self._sent: tuple[str, int, int] | None = None
+    async def send_latest() -> None:
+        if latest != sent:
+            sent.update(latest)
+            await talk.send({"progress": dict(sent)})
 
-    def _note(self, phase: str, done: int, total: int) -> None:
-        self._latest = (phase, done, total)
-
-    async def _send_latest(self) -> None:
-        if self._latest is not None and self._latest != self._sent:
-            self._sent = self._latest
-            await self._talk.send({"progress": dict(zip(("phase", "done", "total"), self._sent))})
-
-    async def _send_periodically(self) -> None:
+    async def send_periodically() -> None:
         while True:
             await trio.sleep(_PROGRESS_INTERVAL)
-            await self._send_latest()
+            await send_latest()
 
-    async def __aenter__(self) -> Callable[[str, int, int], None]:
-        self._nurseries = trio.open_nursery()
-        self._nursery = await self._nurseries.__aenter__()
-        if not self._quiet:
-            self._nursery.start_soon(self._send_periodically)
-        return self._note
-
-    async def __aexit__(self, *problem: Any) -> None:
-        self._nursery.cancel_scope.cancel()
-        await self._nurseries.__aexit__(*problem)
-        if problem[0] is None and not self._quiet:
-            await self._send_latest()
+    async with trio.open_nursery() as nursery:
+        if not quiet:
+            nursery.start_soon(send_periodically)
+        yield lambda phase, done, total: latest.update(phase=phase, done=done, total=total)
+        nursery.cancel_scope.cancel()
+    if not quiet:
+        await send_latest()
 
 
 async def _serve(verb: Verb, peer: "Peer", given: Mapping[str, Any], talk: Conversation) -> Any:
@@ -109,7 +99,7 @@ async def _serve(verb: Verb, peer: "Peer", given: Mapping[str, Any], talk: Conve
     arguments, keywords = verb.check(given)
     value = getattr(peer, verb.name)
     if verb.reports_progress:
-        async with _ProgressReporter(talk, quiet) as progress:
+        async with _reporting(talk, quiet) as progress:
             value = await value(*arguments, **keywords, progress=progress)
     elif verb.waits:
         value = await value(*arguments, **keywords)

@@ -13,6 +13,7 @@ import sys
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from importlib.resources import files
+from itertools import accumulate
 from typing import Any
 
 import trio
@@ -158,10 +159,7 @@ class PeerCollector(Collector):
             yield family
         lasted = HistogramMetricFamily("sync_duration_seconds", "Duration of downloads", labels=_LABELS)
         for kind, durations in sorted({**{kind: Durations() for kind in KINDS}, **tally.durations}.items()):
-            sum_so_far, buckets = 0, []
-            for bound, count in zip((*map(str, BUCKETS), "+Inf"), durations.counts, strict=True):
-                sum_so_far += count
-                buckets.append((bound, sum_so_far))
+            buckets = list(zip((*map(str, BUCKETS), "+Inf"), accumulate(durations.counts), strict=True))
             lasted.add_metric((kind, "", RECEIVED), buckets, durations.total)
         yield lasted
         waiting = GaugeMetricFamily(

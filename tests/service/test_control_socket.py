@@ -17,7 +17,7 @@ from waiting import TIMEOUT
 
 from ringgossip.config import PeerConfig
 from ringgossip.node.peer import Peer
-from ringgossip.service.calls import CALLS, HangUp, _ProgressReporter
+from ringgossip.service.calls import CALLS, HangUp, _reporting
 from ringgossip.service.control_socket import (
     MAX_CONNECTIONS,
     _Connection,
@@ -276,7 +276,7 @@ async def test_disconnect_during_progress_logs_no_error(caplog) -> None:
     talk = _Talk(_Connection(cast(trio.SocketStream, ours), trio.CancelScope(), Lines(MAX_REQUEST)))
 
     async def publish(peer: Peer, given: Any, talk: Any) -> None:
-        async with _ProgressReporter(talk) as note:
+        async with _reporting(talk, quiet=False) as note:
             await theirs.aclose()
             note("hash", 1, 2)
             await trio.sleep_forever()

@@ -11,25 +11,22 @@ import socket
 import subprocess
 import sys
 import time
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
-from types import TracebackType
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import ringgossip
 from ringgossip.cli.demo import reaper
 from ringgossip.client import Client
 from ringgossip.errors import OperationFailed, PeerGone, RinggossipError
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
 CLUSTER = "demo"
 _READY_SECONDS = 60.0  # Generous, because a machine busy with self-play starts five peers slowly.
 _POLL = 0.02
 
 
-def wait_until(true: "Callable[[], bool]", seconds: float, pause: float = _POLL) -> bool:
+def wait_until(true: Callable[[], bool], seconds: float, pause: float = _POLL) -> bool:
     """Poll `true` for up to `seconds`; return whether it became true."""
     end = time.monotonic() + seconds
     while not true():
@@ -184,7 +181,7 @@ class Cluster:
         for node in self.nodes:
             enroll(self.folder / "authority", node.name, node.folder / "credentials")
 
-    def start(self, ready: "Callable[[Node], None]") -> None:
+    def start(self, ready: Callable[[Node], None]) -> None:
         """Start the first peer, then the others with the first as their seed; call `ready` for each."""
         first, *others = self.nodes
         self._configure(first, [], status=self._status)
@@ -235,9 +232,7 @@ class Cluster:
     def __enter__(self) -> "Cluster":
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         processes = [node.process for node in self.nodes if node.process is not None] + self.others
         for process in processes:
             process.kill()

@@ -111,9 +111,9 @@ def read_committed(log: Path) -> list[tuple[int, int]]:
     return [(int(total), int(completed)) for total, completed in (line.split() for line in lines)]
 
 
-def _log(descriptor: int, database: sqlite3.Connection) -> None:
+def _log(file: BinaryIO, database: sqlite3.Connection) -> None:
     total, completed = count_committed(database)
-    os.write(descriptor, f"{total} {completed}\n".encode())
+    file.write(f"{total} {completed}\n".encode())
 
 
 def _move(rng: random.Random) -> str:
@@ -129,21 +129,18 @@ def write_games(
     """
     longest = 0.0
     end = time.monotonic() + seconds
-    descriptor = os.open(log, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o666)
-    try:
+    with log.open("ab", buffering=0) as file:
         while time.monotonic() < end:
             began = time.monotonic()
             add_games(database, 2, rng, moves)
-            _log(descriptor, database)
+            _log(file, database)
             add_games(database, 1, rng, moves, completed=False)
-            _log(descriptor, database)
+            _log(file, database)
             if rng.random() < 0.2:
                 finish_games(database)
-                _log(descriptor, database)
+                _log(file, database)
             longest = max(longest, time.monotonic() - began)
             time.sleep(pause)
-    finally:
-        os.close(descriptor)
     return longest
 
 

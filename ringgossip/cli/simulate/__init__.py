@@ -4,13 +4,13 @@ It runs one seed or many, shrinks a failing fault plan, or compares two runs. Wi
 random stories, and with `--truth` it reproduces published experiments.
 """
 
-import difflib
 import os
 from collections.abc import Mapping
+from contextlib import suppress
 from operator import attrgetter
 from pathlib import Path
 from shlex import quote
-from typing import TYPE_CHECKING, Any, get_args
+from typing import Any, get_args
 
 import click
 from click.core import ParameterSource
@@ -18,11 +18,9 @@ from click.core import ParameterSource
 import ringgossip
 from ringgossip.cli.options import json_option, unused_data_option
 from ringgossip.cli.output import emit, table
+from ringgossip.config.checks import did_you_mean
 from ringgossip.config.yaml_nodes import read_document
 from ringgossip.errors import UsageError
-
-if TYPE_CHECKING:
-    from ringgossip.simulation.stories.story import Story
 
 # --- installed stories ------------------------------------------------------------------------
 
@@ -39,8 +37,7 @@ def story_file(given: Path) -> Path:
     installed = FOLDER / f"{given}.yaml"
     if installed.is_file():
         return installed
-    close = difflib.get_close_matches(str(given), _names(), n=1)
-    hint = f"; did you mean {close[0]!r}?" if close else ""
+    hint = did_you_mean(str(given), _names())
     raise UsageError(
         f"there is no file and no story {str(given)!r}{hint} (`ringgossip simulate --list` names them)"
     )
@@ -97,14 +94,12 @@ def _seed_range(_: click.Context, __: click.Parameter, value: str | None) -> ran
     if value is None:
         return None
     first, dots, last = value.partition("..")
-    try:
+    with suppress(ValueError):
         low = int(first)
         high = int(last) if dots else low
-    except ValueError:
-        raise click.BadParameter(f"{value!r} is not a range of seeds: write for example 0..999") from None
-    if not 0 <= low <= high < 2**63 or high - low >= 10_000_000:
-        raise click.BadParameter(f"{value!r} is not a range of seeds: write for example 0..999")
-    return range(low, high + 1)
+        if 0 <= low <= high < 2**63 and high - low < 10_000_000:
+            return range(low, high + 1)
+    raise click.BadParameter(f"{value!r} is not a range of seeds: write for example 0..999")
 
 
 # Parameters that apply only to stories, not to --truth.
@@ -285,10 +280,8 @@ def simulate_command(
     from ringgossip.simulation.stories.schema import read_story, suppose
 
     _refuse_together(context)
-    _writable("report", report)
-    _writable("trace", trace)
-    _writable("csv", csv)
-    _writable("plot", plot)
+    for name in ("report", "trace", "csv", "plot"):
+        _writable(name, context.params[name])
     if story_path is None:
         from ringgossip.cli.simulate.explore import AGAIN
         from ringgossip.cli.simulate.explore import run as run_search
@@ -312,7 +305,7 @@ def simulate_command(
             measures=measures or USUAL, as_json=as_json, jobs=jobs, engine_name=engine,
             scheduler=scheduler, csv_path=csv, plot_path=plot,
         )  # fmt: skip
-    story: Story = read_story(file)
+    story = read_story(file)
     if nodes is not None:
         story = story.scaled(nodes)
     for each in supposed:

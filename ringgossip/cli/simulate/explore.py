@@ -68,9 +68,7 @@ def _text(batch: Batch, faults: list[dict[str, Any]], seconds: float) -> str:
     for seed in batch.differing:
         lines.append(f"DIFFERS seed {seed} gave two hashes: {AGAIN} --seed {seed} --trace FILE, twice")
     if faults or batch.differing:
-        return "\n".join(
-            [*lines, "", f"This failed in {len(batch.failed) + len(batch.differing)} seeds: see above."]
-        )
-    return "\n".join(
-        [*lines, "Every guarantee held in every seed" + ("." if batch.passed else " that is finished.")]
-    )
+        lines += ["", f"This failed in {len(batch.failed) + len(batch.differing)} seeds: see above."]
+    else:
+        lines.append("Every guarantee held in every seed" + ("." if batch.passed else " that is finished."))
+    return "\n".join(lines)

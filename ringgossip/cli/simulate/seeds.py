@@ -1,7 +1,6 @@
 """Run a story for one seed or many, and print its progress and result."""
 
 import sys
-import time
 from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
@@ -62,7 +61,7 @@ class RunProgress(Progress):
     def __init__(self) -> None:
         self._terminal = sys.stderr.isatty()
         self._pause = 0.25 if self._terminal else 30.0
-        self._began = time.monotonic()
+        self._began = monotonic()
         self._due = self._began + self._pause
 
     def __call__(self, phase: str, now: float, end: float) -> None:
@@ -70,7 +69,7 @@ class RunProgress(Progress):
 
     def say(self, said: str) -> None:
         """Print a progress line, unless the previous one is too recent."""
-        at = time.monotonic()
+        at = monotonic()
         if at < self._due:
             return
         self._due = at + self._pause
@@ -241,7 +240,10 @@ def run_text(run: Run, story: Story, replay: str) -> str:
         lines.append(f"Shrink:  {replay} --shrink")
     if not run.passed and run.crash is None:
         lines.append(f"Explain: {replay} --explain {run.failure}")
-    verdict = f"Every promise held{_but(run)}." if run.passed else "This failed: see BROKEN above."
+    left, but = run.outcome, ""
+    if left is not None and (left.lost or left.short):
+        but = f", but artifacts are lost: {len(left.lost)}, or have too few copies: {len(left.short)}"
+    verdict = f"Every promise held{but}." if run.passed else "This failed: see BROKEN above."
     lines += ["", f"hash {run.hash}", verdict]
     return "\n".join(lines)
 
@@ -300,13 +302,6 @@ def _upload_rows(timeline: Timeline) -> list[tuple[object, ...]]:
          "no limit" if use.limit is None else rate_text(use.limit), f"{given / total:.0%}")
         for use, given in found
     ]  # fmt: skip
-
-
-def _but(run: Run) -> str:
-    left = run.outcome
-    if left is None or not (left.lost or left.short):
-        return ""
-    return f", but artifacts are lost: {len(left.lost)}, or have too few copies: {len(left.short)}"
 
 
 def _outcome_lines(run: Run) -> list[str]:

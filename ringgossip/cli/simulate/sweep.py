@@ -221,14 +221,8 @@ def run(
                 progress=teller,
             )  # fmt: skip
         teller.finish()
-    wanted = set(product(range(len(cases)), seeds))
     # Report only the requested seeds: the CSV file may also hold rows for other seeds.
-    rows = [
-        row
-        for number, case in enumerate(cases)
-        for row in results.of(case.values)
-        if (number, int(row["seed"])) in wanted
-    ]
+    rows = [row for case in cases for row in results.of(case.values) if int(row["seed"]) in seeds]
     said = {
         "story": cases[0].story.name,
         "runs": [_plain(row, varied) for row in rows],
@@ -246,7 +240,7 @@ def run(
             f"a worker was killed (too little memory for {jobs} at a time?)" if stopped.broken else "stopped"
         )
         more = "repeat the command to resume" if csv_path is not None else "use --csv FILE to allow resuming"
-        note(f"{why}; {len(rows)} of {len(wanted)} runs are finished: {more}")
+        note(f"{why}; {len(rows)} of {len(cases) * len(seeds)} runs are finished: {more}")
     if plot_path is not None and rows:
         panels = {name: _curves(results, cases, list(varied), name) for name in measures}
         draw(plot_path, panels, next(iter(varied)), f"{cases[0].story.name}, {len(seeds)} seeds")

@@ -5,10 +5,10 @@ and `ringgossip peer --config distributed_hosts.yaml --node NAME` uses the same 
 printed is what runs. The exceptions are in `folders.py` and `bucket.py`.
 """
 
-import difflib
 from dataclasses import dataclass
 from typing import Any
 
+from ringgossip.config.checks import did_you_mean
 from ringgossip.config.hosts_file.bucket import bucket_notices, bucket_settings
 from ringgossip.config.hosts_file.folders import DEFAULT_PATH, suggest_deliver, suggest_share
 from ringgossip.config.hosts_file.rules import ClusterRules, HostRules, Notice, Setting
@@ -35,9 +35,7 @@ def rules_for(rules: ClusterRules, node: str) -> NodeRules:
     """Return the settings of `node`. Raises `ConfigError` if the file has no such host."""
     host = rules.hosts.get(node)
     if host is None:
-        close = difflib.get_close_matches(node, rules.hosts, n=1)
-        hint = f"; did you mean {close[0]!r}?" if close else ""
-        raise ConfigError(f"{rules.file}: hosts: there is no host {node!r}{hint}")
+        raise ConfigError(f"{rules.file}: hosts: there is no host {node!r}{did_you_mean(node, rules.hosts)}")
     writer = _Writer(rules, host)
     writer.write()
     notices = (*writer.notices, *bucket_notices(rules, host))
@@ -47,11 +45,7 @@ def rules_for(rules: ClusterRules, node: str) -> NodeRules:
 
 def _suggestions(rules: ClusterRules, host: HostRules) -> tuple[Setting, ...]:
     line = rules.lines.get(f"hosts.{host.name}.ringrift_path")
-    why = (
-        "from ringrift_path"
-        if line is not None
-        else f"the host has no ringrift_path: {DEFAULT_PATH} is assumed"
-    )
+    why = "from ringrift_path" if line else f"the host has no ringrift_path: {DEFAULT_PATH} is assumed"
     found = {"share": suggest_share(host), "deliver": suggest_deliver(rules, host)}
     return tuple(Setting(key, entries, line, why) for key, entries in found.items() if entries)
 

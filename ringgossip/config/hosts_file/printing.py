@@ -69,8 +69,6 @@ def _flow(value: Any) -> str:
         if tuple(value) == tuple(KINDS):
             return "all"
         return "[" + ", ".join(_flow(entry) for entry in value) + "]"
-    if value is None:
-        return "null"
-    if isinstance(value, bool):
-        return str(value).lower()
+    if value is None or isinstance(value, bool):
+        return json.dumps(value)
     return str(int(value)) if float(value).is_integer() else repr(value)

@@ -11,7 +11,7 @@ values, which are megabytes per second, are converted to bytes per second.
 import difflib
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ringgossip.config.bucket import check_url
 from ringgossip.config.checks import text, truth, unquoted
@@ -26,14 +26,11 @@ from ringgossip.config.hosts_file.rules import (
 )
 from ringgossip.config.settings import STATES
 from ringgossip.config.values import DEFAULT_PORT
+from ringgossip.config.yaml_nodes import Document, KeyPath, Problem, dotted, read_document, refusal
 from ringgossip.errors import ConfigError, UsageError
 from ringgossip.identity import Address, check_node_name
 from ringgossip.kinds import KINDS
 from ringgossip.strategies import strategy_words
-
-if TYPE_CHECKING:
-    from ringgossip.config.yaml_nodes import Document, KeyPath, Problem
-
 
 # In this file, "mbps" means megabytes per second.
 MEGABYTE = 1e6
@@ -116,12 +113,8 @@ def receives() -> tuple[str, ...]:
 def _excluded(value: Any) -> dict[str, tuple[str, ...]]:
     if not isinstance(value, list):
         raise ValueError("must be a list of host names or {name, receive_games, ...}")
-    return dict((entry, tuple(KINDS)) if isinstance(entry, str) else _barred(entry) for entry in value)
-
-
-def _barred(entry: Any) -> tuple[str, tuple[str, ...]]:
-    name, allowed = _entry(entry, "name")
-    return name, tuple(kind for kind in KINDS if kind not in allowed)
+    entries = ((entry, ()) if isinstance(entry, str) else _entry(entry, "name") for entry in value)
+    return {name: tuple(kind for kind in KINDS if kind not in allowed) for name, allowed in entries}
 
 
 def _external(value: Any) -> tuple[ExternalStorage, ...]:
@@ -228,17 +221,15 @@ def is_hosts_file(value: Any) -> bool:
     return isinstance(value, dict) and "node" not in value and any(key in value for key in sections)
 
 
-def read_hosts_file(path: Path, document: "Document | None" = None) -> ClusterRules:
+def read_hosts_file(path: Path, document: Document | None = None) -> ClusterRules:
     """Parse the file at `path`, or `document` if the caller has already read it.
 
     Raises `ConfigError` with one line per invalid value.
     """
-    from ringgossip.config.yaml_nodes import read_document
-
     return _Reader(path, document or read_document(path)).rules()
 
 
-def read_consolidation(path: Path, document: "Document", host: HostRules) -> ClusterRules:
+def read_consolidation(path: Path, document: Document, host: HostRules) -> ClusterRules:
     """Parse the `consolidation:` block of a node.yaml, as if in a hosts file that lists only `host`.
 
     Errors are added to `document.problems`.
@@ -249,7 +240,7 @@ def read_consolidation(path: Path, document: "Document", host: HostRules) -> Clu
 class _Reader:
     """Parses one document and collects its errors and notices."""
 
-    def __init__(self, path: Path, document: "Document") -> None:
+    def __init__(self, path: Path, document: Document) -> None:
         self._path = path
         self._document = document
         self._problems: list[Problem] = list(document.problems)
@@ -259,8 +250,6 @@ class _Reader:
         self._lines: dict[str, int] = {}
 
     def rules(self) -> ClusterRules:
-        from ringgossip.config.yaml_nodes import refusal
-
         top = self._document.value
         if not isinstance(top, dict):
             raise ConfigError(f"{self._path}:1:1: must be keys and values, like `hosts:`")
@@ -288,8 +277,6 @@ class _Reader:
         return self._rules(found | {"hosts": {host.name: host}})
 
     def _rules(self, found: dict[str, Any]) -> ClusterRules:
-        from ringgossip.config.yaml_nodes import dotted
-
         for key, (path, count, why) in self._silent.items():
             # Emit one notice per key, however many hosts have it.
             where = dotted(path) if count == 1 else f"{path[0]}.*.{key}"
@@ -364,7 +351,7 @@ class _Reader:
         self._nodes(s3.writers, (*block, "push_enabled_hosts"), hosts)
         return s3
 
-    def _mapping(self, path: "KeyPath") -> dict[str, Any]:
+    def _mapping(self, path: KeyPath) -> dict[str, Any]:
         value: Any = self._document.value
         for step in path:
             value = value.get(step)
@@ -400,9 +387,10 @@ class _Reader:
             elif value is not None:
                 found |= self._read(path, value, HOST[key], key)
                 self._lines[f"hosts.{name}.{key}"] = self._document.keys[path].line
+        role = "coordinator" if found.get("is_coordinator") else found.get("role", "selfplay")
         return HostRules(
             name=name,
-            role="coordinator" if found.get("is_coordinator") else self._role(name, found.get("role")),
+            role=self._role(name, role),
             state=self._state(name, found.get("status", "ready")),
             ephemeral=found.get("is_ephemeral", False),
             bandwidth=found.get("bandwidth_mbps"),
@@ -419,11 +407,8 @@ class _Reader:
             collects=found.get("consolidation_enabled"),
         )
 
-    def _role(self, name: str, word: str | None) -> str:
-        if word is None:
-            return "selfplay"
-        role = role_of(word)
-        if role is not None:
+    def _role(self, name: str, word: str) -> str:
+        if role := role_of(word):
             return role
         self._notice(("hosts", name, "role"), f"{word!r} is not a known role: the node counts as selfplay")
         return "selfplay"
@@ -487,9 +472,7 @@ class _Reader:
                 ("sync_routing",), f"resumes at {resume:g} % but stops above {stop:g} %: nothing could resume"
             )
 
-    def _nodes(
-        self, names: Iterable[str], path: "KeyPath", hosts: Mapping[str, HostRules]
-    ) -> tuple[str, ...]:
+    def _nodes(self, names: Iterable[str], path: KeyPath, hosts: Mapping[str, HostRules]) -> tuple[str, ...]:
         """Return the valid node names in `names`. Names that are not hosts of this file cause a notice."""
         good = []
         for name in names:
@@ -503,32 +486,28 @@ class _Reader:
 
     # --- errors and notices -----------------------------------------------------------------------
 
-    def _read(self, path: "KeyPath", value: Any, check: Check, field: str) -> dict[str, Any]:
+    def _read(self, path: KeyPath, value: Any, check: Check, field: str) -> dict[str, Any]:
         try:
             return {field: check(value)}
         except ValueError as error:
             self._problem(path, str(error))
             return {}
 
-    def _problem(self, path: "KeyPath", text: str) -> None:
-        from ringgossip.config.yaml_nodes import Problem, dotted
-
+    def _problem(self, path: KeyPath, text: str) -> None:
         self._problems.append(Problem(self._document.place_of(path), dotted(path), text))
 
-    def _line(self, path: "KeyPath") -> int:
+    def _line(self, path: KeyPath) -> int:
         place = self._document.keys.get(path)
         return place.line if place is not None else self._document.place_of(path).line
 
-    def _notice(self, path: "KeyPath", text: str) -> None:
-        from ringgossip.config.yaml_nodes import dotted
-
+    def _notice(self, path: KeyPath, text: str) -> None:
         self._notices.append(Notice(self._line(path), dotted(path), text))
 
-    def _unknown(self, path: "KeyPath", known: Any) -> None:
+    def _unknown(self, path: KeyPath, known: Any) -> None:
         close = difflib.get_close_matches(str(path[-1]), list(known), n=1, cutoff=0.75)
         hint = f"; did you mean {close[0]!r}?" if close else ""
         self._notice(path, f"means nothing here{hint}")
 
-    def _silence(self, key: str, path: "KeyPath", why: str) -> None:
+    def _silence(self, key: str, path: KeyPath, why: str) -> None:
         first, count, _ = self._silent.get(key, (path, 0, why))
         self._silent[key] = (first, count + 1, why)
