@@ -3,6 +3,7 @@
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -19,6 +20,7 @@ if TYPE_CHECKING:
 # --- metadata ---------------------------------------------------------------------------------
 
 
+copies_option = partial(click.option, "--copies", metavar="K", type=int, default=0, show_default=True)
 timeout_option = click.option(
     "--timeout", metavar="S", type=Seconds(), default=60.0, show_default=True, help="Such as 90 or 5m."
 )
@@ -144,14 +146,7 @@ def _table(found: "list[Artifact]", filtered: bool = False) -> str:
 @click.option("--quality", metavar="Q", type=float, help="Quality score, 0 to 1.")
 @click.option("--keep-versions", metavar="N", type=int, help="Holders keep the last N versions (default 1).")
 @click.option("--expires", metavar="TIME", help="Remove the replicas after TIME, such as 12h or 30d.")
-@click.option(
-    "--copies",
-    metavar="K",
-    type=int,
-    default=0,
-    show_default=True,
-    help="Wait until K other nodes hold a verified copy.",
-)
+@copies_option(help="Wait until K other nodes hold a verified copy.")
 @timeout_option
 @data_option
 @json_option

@@ -1,16 +1,14 @@
 """`ringgossip collected`: show the merged game databases, and the games added since a sequence number."""
 
+from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
 from ringgossip.cli.options import data_option, json_option, local_client
 from ringgossip.cli.output import emit, table
 from ringgossip.errors import OperationFailed, UsageError
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 
 @click.command("collected")
@@ -55,7 +53,7 @@ def collected_command(
     emit(shown, as_json, lambda: _text(shown, since is not None, len(collected["databases"])))
 
 
-def _text(shown: "Mapping[str, Any]", is_listed: bool, unfiltered: int) -> str:
+def _text(shown: Mapping[str, Any], is_listed: bool, unfiltered: int) -> str:
     if is_listed:
         rows = [tuple(game.values()) for game in shown["since"]]
         if not rows:

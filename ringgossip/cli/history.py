@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from ringgossip._base.text import bytes_text, nodes_text
-from ringgossip.cli.artifacts import receipt_text, timeout_option
+from ringgossip.cli.artifacts import copies_option, receipt_text, timeout_option
 from ringgossip.cli.options import KINDS_HELP, data_option, json_option, local_client
 from ringgossip.cli.output import count_only, emit, table
 
@@ -60,14 +60,7 @@ def _time(seconds: float | None) -> str:
 @click.argument("name")
 @click.option("--to", metavar="N", type=int, required=True, help="The version to roll back to.")
 @click.option("--origin", metavar="NODE", help="The author of version N, if several have that number.")
-@click.option(
-    "--copies",
-    metavar="K",
-    type=int,
-    default=0,
-    show_default=True,
-    help="Wait until K other nodes hold the new version.",
-)
+@copies_option(help="Wait until K other nodes hold the new version.")
 @timeout_option
 @data_option
 @json_option

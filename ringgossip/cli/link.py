@@ -7,6 +7,7 @@ copies bytes; the two peers authenticate each other as on any connection.
 import os
 import socket
 import threading
+from contextlib import suppress
 from pathlib import Path
 
 import click
@@ -44,22 +45,18 @@ def link_command(data: Path | None) -> None:
 
 
 def _copy_in(peer: socket.socket) -> None:
-    try:
+    with suppress(OSError):  # The peer closed the connection; `_copy_out` still forwards its last bytes.
         while data := os.read(0, _BLOCK):
             peer.sendall(data)
         peer.shutdown(socket.SHUT_WR)
-    except OSError:
-        pass  # The peer closed the connection; `_copy_out` still forwards its last bytes.
 
 
 def _copy_out(peer: socket.socket) -> None:
     """Copy the peer's bytes to standard output, and exit the process at end of stream."""
     buffer = memoryview(bytearray(_BLOCK))
-    try:
+    with suppress(OSError):
         while count := peer.recv_into(buffer):
             rest = buffer[:count]
             while rest:
                 rest = rest[os.write(1, rest) :]
-    except OSError:
-        pass
     os._exit(0)

@@ -9,35 +9,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from ringgossip.identity import PeerId
-from ringgossip.protocol.core import (
-    LINK,
-    Abandon,
-    AcceptBody,
-    ArchiveRecords,
-    BeginPartial,
-    CheckCopy,
-    CheckLocation,
-    CompareGames,
-    Drop,
-    Effect,
-    Evict,
-    Finalise,
-    FindPages,
-    Persist,
-    PersistCertificate,
-    PersistSpent,
-    Published,
-    Remember,
-    Reserve,
-    Send,
-    SendArchived,
-    SendChunk,
-    SendLocation,
-    SendPages,
-    SendPledges,
-    VerifyCopy,
-    VerifyRecords,
-)
+from ringgossip.protocol import core
+from ringgossip.protocol.core import LINK, AcceptBody, Effect, Published, Send, SendChunk, SendPages
 from ringgossip.protocol.peer import PeerCore
 from ringgossip.protocol.replicas.retention import pledge_answers
 from ringgossip.protocol.upload.compression import answers_to
@@ -52,7 +25,8 @@ _VERIFY_SECONDS = 0.00015  # The measured time to verify one Ed25519 signature.
 _READY_SECONDS = 0.0005
 _COMPARE_SECONDS = 0.5  # to compare two databases; long enough for something else to happen meanwhile
 
-Change = Finalise | Drop | Evict | Published  # A copy comes or goes, or one of our records is on disk.
+# A copy comes or goes, or one of our records is on disk.
+Change = core.Finalise | core.Drop | core.Evict | Published
 
 
 class DiskEffects:
@@ -68,7 +42,7 @@ class DiskEffects:
         core: Callable[[], PeerCore],
         give: Callable[..., None],
         before: Callable[[Change], None],
-        check_copy: Callable[[CheckLocation], str],
+        check_copy: Callable[[core.CheckLocation], str],
     ) -> None:
         """`core` returns the running core, and `give` delivers an input to it.
 
@@ -114,14 +88,14 @@ class DiskEffects:
 
     # --- the index --------------------------------------------------------------------------
 
-    def _verify_records(self, effect: VerifyRecords) -> None:
+    def _verify_records(self, effect: core.VerifyRecords) -> None:
         def answer(now: float) -> list[Effect]:
             reasons = tuple(self.signer.verify_record(record, der) for record, der in effect.records)
             return self._core().records_verified(effect.batch, reasons, now)
 
         self.later(_VERIFY_SECONDS * len(effect.records), answer)
 
-    def _persist(self, effect: Persist) -> None:
+    def _persist(self, effect: core.Persist) -> None:
         disk, record = self.disk, effect.record
         if effect.is_received or record.store != disk.store:
             disk.put_record(record, ours=False)
@@ -139,7 +113,7 @@ class DiskEffects:
 
         self.later(disk.times.write + disk.times.sync, answer)
 
-    def _archive(self, effect: ArchiveRecords) -> None:
+    def _archive(self, effect: core.ArchiveRecords) -> None:
         def answer(now: float) -> list[Effect]:
             if self.disk.write_error is not None:
                 return self._core().records_archived(None, now)
@@ -149,27 +123,27 @@ class DiskEffects:
 
         self.later(self.disk.times.sync, answer)
 
-    def _send_archived(self, effect: SendArchived) -> None:
+    def _send_archived(self, effect: core.SendArchived) -> None:
         def answer(now: float) -> list[Effect]:
             packed = tuple(record.packed for record in filter(None, map(self.disk.record, effect.hashes)))
             return [Send(effect.peer, Records(packed), LINK)] if packed else []
 
         self.later(self.disk.times.read, answer)
 
-    def _persist_certificate(self, effect: PersistCertificate) -> None:
+    def _persist_certificate(self, effect: core.PersistCertificate) -> None:
         self.disk.put_certificate(effect.certificate)
         self.sync_soon()
 
-    def _persist_spent(self, effect: PersistSpent) -> None:
+    def _persist_spent(self, effect: core.PersistSpent) -> None:
         self.disk.spent = effect.spent
 
-    def _remember(self, effect: Remember) -> None:
+    def _remember(self, effect: core.Remember) -> None:
         self.disk.put_flag(effect.key, effect.flag, effect.sequence)
         self.sync_soon()
 
     # --- partial downloads ------------------------------------------------------------------------
 
-    def _reserve(self, effect: Reserve) -> None:
+    def _reserve(self, effect: core.Reserve) -> None:
         disk, root = self.disk, effect.record.root
 
         def answer(now: float) -> list[Effect]:
@@ -180,7 +154,7 @@ class DiskEffects:
 
         self.later(_READY_SECONDS, answer)
 
-    def _find_pages(self, effect: FindPages) -> None:
+    def _find_pages(self, effect: core.FindPages) -> None:
         def answer(now: float) -> list[Effect]:
             found: dict[bytes, bytes] = {}
             for manifest in self.disk.manifests.values():
@@ -193,7 +167,7 @@ class DiskEffects:
 
         self.later(_READY_SECONDS, answer)
 
-    def _begin_partial(self, effect: BeginPartial) -> None:
+    def _begin_partial(self, effect: core.BeginPartial) -> None:
         disk, root = self.disk, effect.record.root
 
         def ready(now: float) -> list[Effect]:
@@ -212,7 +186,7 @@ class DiskEffects:
 
     # --- complete copies --------------------------------------------------------------------------
 
-    def _finalise(self, effect: Finalise) -> None:
+    def _finalise(self, effect: core.Finalise) -> None:
         record = effect.record
 
         def answer(now: float) -> list[Effect]:
@@ -225,23 +199,23 @@ class DiskEffects:
         # Three syncs: the file, its folder and the index.
         self.later(3 * self.disk.times.sync, answer)
 
-    def _drop(self, effect: Drop | Evict) -> None:
+    def _drop(self, effect: core.Drop | core.Evict) -> None:
         self._before(effect)
         disk, record = self.disk, effect.record
-        if isinstance(effect, Drop):
+        if isinstance(effect, core.Drop):
             disk.keep_spare(record, ours=record.signer == self.signer.certificate.peer_id)
         elif disk.write_error is None:
             disk.sync()  # The index commits in order, so an eviction is as durable as the removal.
         disk.drop(record)
 
-    def _check_copy(self, effect: CheckCopy) -> None:
+    def _check_copy(self, effect: core.CheckCopy) -> None:
         def answer(now: float) -> list[Effect]:
             intact = (effect.record.key, effect.record.sequence) in self.disk.holdings
             return self._core().copy_checked(effect.ticket, intact, now)
 
         self.later(_READY_SECONDS, answer)
 
-    def _compare_games(self, effect: CompareGames) -> None:
+    def _compare_games(self, effect: core.CompareGames) -> None:
         disk, record = self.disk, effect.record
 
         def answer(now: float) -> list[Effect]:
@@ -253,7 +227,7 @@ class DiskEffects:
 
         self.later(_COMPARE_SECONDS, answer)
 
-    def _verify_copy(self, effect: VerifyCopy) -> None:
+    def _verify_copy(self, effect: core.VerifyCopy) -> None:
         record = effect.record
 
         def answer(now: float) -> list[Effect]:
@@ -263,7 +237,7 @@ class DiskEffects:
 
         self.later(_READY_SECONDS + self.disk.times.transfer(record.size), answer)
 
-    def _send_pledges(self, effect: SendPledges) -> None:
+    def _send_pledges(self, effect: core.SendPledges) -> None:
         def answer(now: float) -> list[Effect]:
             held = [(record.key, record.sequence) in self.disk.holdings for _, record in effect.copies]
             effects = pledge_answers(effect, (there and not self.disk.unreadable for there in held))
@@ -275,7 +249,7 @@ class DiskEffects:
 
     # --- shared storage ---------------------------------------------------------------------------
 
-    def _send_location(self, effect: SendLocation) -> None:
+    def _send_location(self, effect: core.SendLocation) -> None:
         record = effect.record
         held = None if record is None else self.disk.holdings.get((record.key, record.sequence))
         # A shared disk has a folder for each node.
@@ -283,7 +257,7 @@ class DiskEffects:
         answer: list[Effect] = [Send(effect.peer, Placed(effect.entry, place), LINK)]
         self.later(_READY_SECONDS, lambda now: answer)
 
-    def _check_location(self, effect: CheckLocation) -> None:
+    def _check_location(self, effect: core.CheckLocation) -> None:
         record = effect.record
 
         def answer(now: float) -> list[Effect]:
@@ -295,26 +269,26 @@ class DiskEffects:
 
 
 _PERFORM: dict[type, Callable[[DiskEffects, Any], None]] = {
-    VerifyRecords: DiskEffects._verify_records,
-    Persist: DiskEffects._persist,
-    ArchiveRecords: DiskEffects._archive,
-    SendArchived: DiskEffects._send_archived,
-    PersistCertificate: DiskEffects._persist_certificate,
-    Remember: DiskEffects._remember,
-    PersistSpent: DiskEffects._persist_spent,
-    Reserve: DiskEffects._reserve,
-    FindPages: DiskEffects._find_pages,
-    BeginPartial: DiskEffects._begin_partial,
-    Abandon: lambda effects, effect: effects.disk.abandon(effect.root, effect.keep),
-    Finalise: DiskEffects._finalise,
-    Drop: DiskEffects._drop,
-    Evict: DiskEffects._drop,
-    CheckCopy: DiskEffects._check_copy,
-    CompareGames: DiskEffects._compare_games,
-    VerifyCopy: DiskEffects._verify_copy,
-    SendPledges: DiskEffects._send_pledges,
-    SendLocation: DiskEffects._send_location,
-    CheckLocation: DiskEffects._check_location,
+    core.VerifyRecords: DiskEffects._verify_records,
+    core.Persist: DiskEffects._persist,
+    core.ArchiveRecords: DiskEffects._archive,
+    core.SendArchived: DiskEffects._send_archived,
+    core.PersistCertificate: DiskEffects._persist_certificate,
+    core.Remember: DiskEffects._remember,
+    core.PersistSpent: DiskEffects._persist_spent,
+    core.Reserve: DiskEffects._reserve,
+    core.FindPages: DiskEffects._find_pages,
+    core.BeginPartial: DiskEffects._begin_partial,
+    core.Abandon: lambda effects, effect: effects.disk.abandon(effect.root, effect.keep),
+    core.Finalise: DiskEffects._finalise,
+    core.Drop: DiskEffects._drop,
+    core.Evict: DiskEffects._drop,
+    core.CheckCopy: DiskEffects._check_copy,
+    core.CompareGames: DiskEffects._compare_games,
+    core.VerifyCopy: DiskEffects._verify_copy,
+    core.SendPledges: DiskEffects._send_pledges,
+    core.SendLocation: DiskEffects._send_location,
+    core.CheckLocation: DiskEffects._check_location,
 }
 DISK_EFFECTS = tuple(_PERFORM)
 
@@ -415,10 +389,11 @@ class Bodies:
             del self._granted[key]
             missing = "it cannot be read" if disk.unreadable else "it is not there"
             reason = missing if hash_ is None else "the file was changed after it was published"
-            core = self._core()
-            effects = core.chunk_unreadable(effect.peer, effect.request, effect.root, effect.index, now)
+            effects = self._core().chunk_unreadable(
+                effect.peer, effect.request, effect.root, effect.index, now
+            )
             for record in disk.lose_root(effect.root) if damaged else ():
-                effects += core.copy_lost(record, reason, now)
+                effects += self._core().copy_lost(record, reason, now)
             return effects
         if disk.false_chunks and effect.index % 2 < 2 * disk.false_chunks:
             hash_ = bytes(32)
