@@ -30,6 +30,7 @@ from tests.search.drawing import draw
 from tests.search.expected import known_fault
 from tests.search.history import Finding
 from tests.search.playing import Play
+from tests.search.steps import Steps
 
 _HANG = 600  # real seconds for one story. A job that waits for another job blocks the whole process.
 LONG_RUN = 300  # stories, which must reach each of these situations
@@ -108,9 +109,18 @@ def _try(options: argparse.Namespace, end: float, source: int | Path) -> set[str
     return reached | {"played", *["failed"] * bool(findings)}
 
 
+def _story_file(path: Path) -> Path:
+    story = yaml.safe_load(path.read_text())
+    if not (isinstance(story, dict) and {"peers", "workload"} <= story.keys()):
+        raise argparse.ArgumentTypeError(f"{path} holds no story: only a run that fails prints one")
+    if unknown := [word for step in story["workload"] for word in step if not hasattr(Steps, word)]:
+        raise argparse.ArgumentTypeError(f"{path}: {unknown[0]} is not a step in tests/search/steps.py")
+    return path
+
+
 def _sources(text: str) -> list[int | Path]:
     if Path(text).is_file():
-        return [Path(text)]
+        return [_story_file(Path(text))]
     first, _, last = text.partition("..")
     if not (first.isdecimal() and (last or first).isdecimal() and int(first) <= int(last or first)):
         raise argparse.ArgumentTypeError(f"{text} is not a seed, a range such as 1..100, or a file")
@@ -149,6 +159,8 @@ def main(arguments: list[str]) -> int:
     else:
         with ProcessPoolExecutor(options.jobs, get_context("fork")) as pool:
             results = list(pool.map(attempt, sources))
+    if skipped := results.count(set()):
+        print(f"# skipped {skipped} of {len(sources)} stories: --seconds ran out")
     return summarize(Counter(name for reached in results for name in reached))
 
 

@@ -10,6 +10,11 @@ from pathlib import Path
 from ringgossip.bucket import restore
 
 _LABEL = re.compile(rb"<[a-z]:[\w./-]+:\d+>")
+MOVES = 6  # of each game; each holds the game's label
+_GAMES = f"""
+    SELECT CASE sum(instr(move_json, label) > 0) WHEN {MOVES} THEN label ELSE 'wrong moves' END
+    FROM games LEFT JOIN game_moves USING(game_id) GROUP BY games.game_id ORDER BY games.game_id
+"""
 
 
 def files_in(top: Path) -> Iterator[Path]:
@@ -24,7 +29,7 @@ def files_in(top: Path) -> Iterator[Path]:
 
 
 def content(path: Path, mode: str = "immutable=1") -> bytes:
-    """Return the bytes of a file, or the labels in a database's rows; nothing if the file is missing."""
+    """Return the bytes of a file, or the labels of a database's whole games; nothing if it is missing."""
     try:
         data = path.read_bytes()
     except FileNotFoundError:
@@ -33,7 +38,7 @@ def content(path: Path, mode: str = "immutable=1") -> bytes:
         return data
     try:
         with closing(sqlite3.connect(f"{path.as_uri()}?{mode}", uri=True)) as database:
-            return " ".join(label for (label,) in database.execute("SELECT label FROM games")).encode()
+            return " ".join(label for (label,) in database.execute(_GAMES)).encode()
     except sqlite3.Error as error:
         return str(error).encode()
 

@@ -13,7 +13,7 @@ from random import Random
 import trio
 
 from ringgossip.simulation.explore.drawing import LOG, POINTER, Data
-from tests.search.files import content, files_in, generation, labels, labels_in
+from tests.search.files import MOVES, content, files_in, generation, labels, labels_in
 from tests.search.history import History
 from tests.search.virtual_time import next_tick, touch
 
@@ -161,9 +161,9 @@ class Programs:
                 )
             for label in [self._label(path) for _ in range(keys["games"])]:
                 game = database.execute(
-                    "INSERT INTO games VALUES(NULL, 'hex8', 2, 'completed', 6, ?)", [label]
+                    "INSERT INTO games VALUES(NULL, 'hex8', 2, 'completed', ?, ?)", [MOVES, label]
                 )
-                moves = [(game.lastrowid, number, json.dumps({"to": label})) for number in range(6)]
+                moves = [(game.lastrowid, number, json.dumps({"to": label})) for number in range(MOVES)]
                 database.executemany("INSERT INTO game_moves VALUES(?, ?, ?)", moves)
         self._history.states.add(state := content(path, "mode=rw"))
         touch(path)

@@ -1,9 +1,12 @@
 """The search on real peers: its stored stories, and that its oracle notices planted faults."""
 
+import sqlite3
 from collections import Counter
+from contextlib import closing
 from pathlib import Path
 
 import pytest
+import trio
 import yaml
 
 from ringgossip.node.verbs.syncing import SyncVerbs
@@ -13,6 +16,9 @@ from ringgossip.simulation.explore.drawing import Data
 from tests.search.__main__ import LONG_RUN, SITUATIONS, main, play, summarize
 from tests.search.drawing import draw
 from tests.search.expected import EXPECTED
+from tests.search.files import labels_in
+from tests.search.history import History
+from tests.search.programs import Programs
 from tests.search.steps import Steps
 
 pytestmark = pytest.mark.linux
@@ -62,6 +68,38 @@ def test_delivery_that_silently_stops_is_found(monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr(Planner, "mark", lambda *_: None)
     findings, _ = play(stored("offloaded_name_is_reused"), 0)
     assert [finding[:3] for finding in findings] == [("not delivered", "b", "best.pth")]
+
+
+@pytest.mark.parametrize(
+    "damage",
+    [
+        "DELETE FROM game_moves",
+        "INSERT INTO game_moves SELECT * FROM game_moves",
+        "UPDATE game_moves SET move_json = ''",
+    ],
+)
+def test_game_with_wrong_moves_counts_as_missing(damage: str, tmp_path: Path) -> None:
+    trio.run(Programs("a", tmp_path, History()).save, path := tmp_path / "one.db", {"games": 2})
+    with closing(sqlite3.connect(path)) as database, database:
+        database.execute(f"{damage} WHERE game_id = 1")
+    assert labels_in(path) == {"<a:one.db:2>"}
+
+
+@pytest.mark.parametrize(
+    ("text", "cause"), [("# 1 stories, 0 failed", "no story"), ("{peers: [], workload: [svae: {}]}", "svae")]
+)
+def test_file_without_a_valid_story_is_refused(
+    text: str, cause: str, capsys: pytest.CaptureFixture[str], tmp_path: Path
+) -> None:
+    (tmp_path / "story.yaml").write_text(text)
+    with pytest.raises(SystemExit, match="2"):
+        main([str(tmp_path / "story.yaml")])
+    assert cause in capsys.readouterr().err
+
+
+def test_stories_without_time_are_counted_as_skipped(capsys: pytest.CaptureFixture[str]) -> None:
+    main(["1..3", "--seconds=-1"])
+    assert "skipped 3 of 3" in capsys.readouterr().out
 
 
 def test_every_step_is_drawn() -> None:
