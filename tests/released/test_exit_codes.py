@@ -1,5 +1,6 @@
 """Scripts act on the exit codes of `doctor`, `drain` and `status`, so the released codes stay."""
 
+import shutil
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -9,6 +10,8 @@ from cluster import Cluster, Node
 from contents import model, save
 from sandbox import Sandbox
 from waiting import TIMEOUT, until
+
+from ringgossip.identity.authority import create_cluster
 
 FULL_DISK = {"disk": {"floor_bytes": 2**60}}
 
@@ -64,6 +67,15 @@ def disk_is_below_its_floor(cluster: Cluster, run: Path) -> None:
     until(lambda: node.client.status()["status"] == "degraded")
 
 
+def gossip_key_is_refused(cluster: Cluster, run: Path) -> None:
+    cluster.node("b").start()
+    node = cluster.node("a")
+    create_cluster(other := run.with_name("other"), cluster.name)
+    shutil.copy(other / "gossip.keys", node.keys["credentials"])
+    node.start()
+    until(lambda: node.client.status()["status"] == "unhealthy")
+
+
 def peer_was_killed(cluster: Cluster, run: Path) -> None:
     cluster.node("a").start().kill()
 
@@ -76,6 +88,7 @@ TABLE = [
     (no_node_takes_the_checkpoint, 0, 1, 0),
     (command_of_a_delivery_fails, 1, 0, 0),
     (disk_is_below_its_floor, 1, 0, 0),
+    (gossip_key_is_refused, 1, 0, 1),
     (peer_was_killed, 1, 1, 1),
 ]
 
