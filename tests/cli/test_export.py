@@ -9,6 +9,7 @@ import signal
 import subprocess
 import sys
 import urllib.request
+import warnings
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -33,10 +34,12 @@ def exported(capsys: Captured, target: str, *options: str) -> str:
 
 
 def lint(text: str, path: Path, *command: str) -> None:
-    """Run a linter on the file, if it is installed."""
+    """Run a linter on the file, or warn that it is not installed."""
     path.write_text(text)
     linter = shutil.which(command[0], path=f"{Path(sys.executable).parent}:{os.environ['PATH']}")
-    if linter is not None:
+    if linter is None:
+        warnings.warn(f"skipped linting {path.name}: {command[0]} is not installed", stacklevel=2)
+    else:
         done = subprocess.run([linter, *command[1:], path], capture_output=True, text=True, timeout=60)
         assert done.returncode == 0, done.stdout + done.stderr
 
