@@ -10,7 +10,6 @@ from ringgossip.errors import ConfigError
 from ringgossip.protocol import reports
 from ringgossip.protocol.catalog.retention_rules import RetentionRules
 from ringgossip.protocol.replicas.expiry import Expiry
-from ringgossip.protocol.replicas.placement import Placement
 from ringgossip.protocol.replicas.survivors import Survivors
 from ringgossip.simulation import read_story, run_story
 
@@ -66,7 +65,8 @@ def expiry_at_half_the_lifetime(patch: Patch) -> None:
 
 
 def expiry_by_count_keeps_one_too_few(patch: Patch) -> None:
-    patch.setattr(Placement, "is_safe", lambda self, record: 2)
+    real = RetentionRules._count
+    patch.setattr(RetentionRules, "_count", lambda self, rule: real(self, rule) - 1)
 
 
 def expired_replicas_stay(patch: Patch) -> None:
