@@ -114,8 +114,7 @@ def why_shrunk(before: Record, record: Record) -> str | None:
     """Return why `record` may lack data that its predecessor has, or None if it safely replaces it."""
     if is_offloaded(before, record):
         return "the earlier file was offloaded"
-    is_log = KINDS[record.kind].appends
-    if before.root == record.root or (is_log and record.size >= before.size):
+    if before.root == record.root or (KINDS[record.kind].appends and record.size >= before.size):
         return None
     is_twin = before.sequence == record.sequence  # A restored data folder reuses sequences.
     if before.store != record.store or is_twin or is_forked(before, record):
@@ -124,8 +123,8 @@ def why_shrunk(before: Record, record: Record) -> str | None:
         # Authors of 0.3.0 publish a leftover over their own version from another data folder.
         if record.life.preexisting and record.life.saved_at < before.life.saved_at:
             return "its origin published an older file from another data folder"
-    if is_log:
-        return None  # Its own machine may truncate it.
+    if KINDS[record.kind].appends:
+        return None  # A log's own machine may truncate it.
     if before.metadata.get(EPOCH) != record.metadata.get(EPOCH):
         return "its file was truncated, replaced or rewritten" if record.is_jsonl else "it was begun again"
     # Fall back to the total count if the database does not mark games as completed.
