@@ -36,8 +36,9 @@ def test_send_budget_is_enforced_across_a_restart(cluster: Cluster, tmp_path: Pa
     spent = giver.client.status()["sync"]["budget"]
     assert spent == told[-1]["reason"].removeprefix("giver: ")
     assert giver.client.status()["problems"][0]["code"] == "budget_spent"
-    assert spent in taker.client.status()["verdict"]
-    for node in (giver, taker):
-        assert spent in node.client.explain(artifact.text, "taker")["sentence"]
+    assert spent in giver.client.explain(artifact.text, "taker")["sentence"]
+    # While the two reconnect, the download can be without a source for a moment.
+    until(lambda: spent in taker.client.status()["verdict"], "the budget in the verdict")
+    until(lambda: spent in taker.client.explain(artifact.text, "taker")["sentence"], "the budget in explain")
     assert taker.counter("chunk_bytes_received") == received
     assert not taker.holds(artifact)
