@@ -147,7 +147,7 @@ def test_changed_metadata_moves_no_chunk() -> None:
     assert world.settle(20.0) is not None, world.problems()
     assert world.counter("chunk_bytes_received") == moved
     (view,) = core(world, 1).query.artifacts()
-    assert (view.record.sequence, dict(view.metadata), view.complete) == (2, {"quality": 0.9}, True)
+    assert (view.record.sequence, dict(view.record.metadata), view.complete) == (2, {"quality": 0.9}, True)
 
 
 def test_a_version_with_fewer_games_is_kept_beside_its_predecessor() -> None:

@@ -11,7 +11,7 @@ from ringgossip.simulation.oracle import GUARANTEES
 from ringgossip.simulation.stories.schema import TASKS
 from ringgossip.simulation.sweep import Here, run_seed, sweep
 
-SEEDS = range(1, 181)
+SEEDS = (*range(1, 181), 265)  # Few stories lose a version; the last one does.
 
 
 @pytest.mark.slow
