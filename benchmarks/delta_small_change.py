@@ -20,6 +20,7 @@ daemon, 4 KiB blocks, `--inplace`) transfers the same change between the old and
 import argparse
 import contextlib
 import fcntl
+import importlib.util
 import os
 import random
 import shutil
@@ -260,7 +261,9 @@ def main() -> int:
     rounds, scale = options.rounds or (1 if options.quick else 3), 0.1 if options.quick else 1.0
     found: list[list[str]] = []
     for case in [*CASES, "first"]:
-        if options.only in (None, case):
+        if case == "model" and not importlib.util.find_spec("torch"):
+            print("skipped the model: install torch")
+        elif options.only in (None, case):
             with scratch(options.folder) as folder:
                 if case == "first":
                     found += measure_first(folder, rounds, scale)

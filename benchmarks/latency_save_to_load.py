@@ -25,7 +25,11 @@ from statistics import median
 from typing import Any
 from urllib.request import Request, urlopen
 
-import torch
+try:
+    import torch
+except ImportError:
+    print("skipped: install torch")
+    sys.exit(0)
 from _cluster import cluster, scratch, table
 
 import ringgossip
@@ -115,8 +119,9 @@ class Files(SimpleHTTPRequestHandler):
 def served(folder: Path) -> Iterator[str]:
     """Serve a folder over HTTP on loopback, from a separate process."""
     code = (
-        "import sys, functools, http.server, weights\n"
-        "handler = functools.partial(weights.Files, directory=sys.argv[1])\n"
+        "import sys, functools, http.server\n"
+        f"from {Path(__file__).stem} import Files\n"
+        "handler = functools.partial(Files, directory=sys.argv[1])\n"
         "server = http.server.ThreadingHTTPServer(('127.0.0.1', 0), handler)\n"
         "print(server.server_port, flush=True)\n"
         "server.serve_forever()"
