@@ -167,7 +167,10 @@ class Oracle:
         for path, inside in found.items():
             twins = [other.name for other in found if other != path and inside and found[other] == inside]
             if path.name not in existing and existing.intersection(twins):
-                yield Finding("delivered twice", machine.name, path.name, twins[0])
+                finding = Finding("delivered twice", machine.name, path.name, twins[0])
+                # Only its author knows why a mirror holds a name back.
+                if not any(one.is_mirror and is_reported(one, finding) for one in self.living):
+                    yield finding
         for author in self.living:
             rotated = [path for path, inside in found.items() if inside & author.rotated]
             if len(rotated) > _MAX_ROTATED and not author.peer.status()["problems"]:

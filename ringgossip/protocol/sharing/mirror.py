@@ -199,6 +199,11 @@ class Mirror:
             text = f"names deleted from {folder} stay in the cluster, because {why}"
             remedy = f"`ringgossip expire {shlex.quote(str(folder))}` deletes their last copies"
             yield problem("mirror_holds_back", f"{text}: {', '.join(names[:_SHOWN])}{more}", remedy)
+        gone = filter(None, map(self._listed, self._deleted if self._share.mirror else ()))
+        for record in [one for one in gone if one.life.last_offloaded and not one.life.offloaded][:_SHOWN]:
+            text = f"{record.name} is gone from {folder}, but stays because an earlier version was offloaded"
+            remedy = f"`ringgossip withdraw {shlex.quote(record.key.text)}` ends both versions"
+            yield problem("mirror_holds_back", text, remedy)
         piled = () if self._share.mirror else self.deleted()
         if (count := sum(not (one.series or one.expires_at) for one in piled)) >= _PILE:
             text = f"other nodes keep {count:,} checkpoints that were deleted from {folder}"
