@@ -14,6 +14,7 @@ from ringgossip.simulation.explore.drawing import Data
 from tests.search.files import number
 
 # A lifetime that is raised later than this many seconds before its end may have ended on other nodes.
+_SETTLING = 6.0  # seconds until a finished file is published
 _NOTICE = 8.0
 
 
@@ -40,6 +41,15 @@ class Item:
     rule_expires_at: float = math.inf  # by `retention:`
     series: list[Data] = field(default_factory=list)  # the `newest` rules that have applied to it
     vouchers: set[tuple[str, str]] = field(default_factory=set)  # (command, machine)
+
+    def may_be_newer(self, other: "Item") -> bool:
+        """Return whether this was saved later, or has a higher number and was found together with `other`."""
+        is_higher = any(
+            here == there and number(name) > number(its) > 0
+            for here, name in self.names
+            for there, its in other.names
+        )
+        return self.written_at >= other.saved_at - (_SETTLING if is_higher else 0)
 
 
 class History:
@@ -119,7 +129,7 @@ class History:
             later = {
                 (where, name)
                 for other in self.items.values()
-                if other.kind == item.kind and other.written_at >= item.saved_at
+                if other.kind == item.kind and other.may_be_newer(item)
                 for where, name in other.names - item.names
                 if fnmatch(name, rule.get("match", "*"))
                 if rule.get("authors") == "all" or where in dict(item.names)
