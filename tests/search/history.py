@@ -14,8 +14,8 @@ from ringgossip.simulation.explore.drawing import Data
 from tests.search.files import number
 
 # A lifetime that is raised later than this many seconds before its end may have ended on other nodes.
-_SETTLING = 6.0  # seconds until a finished file is published
 _NOTICE = 8.0
+_SETTLING = 6.0  # seconds until a finished file is published
 
 
 class Finding(NamedTuple):
