@@ -189,7 +189,7 @@ def _terminate(world: World, task: tasks.Terminate, index: int, generator: Rando
 
 
 def power_off(world: World, index: int) -> None:
-    """End a machine for good, without notice."""
+    """Remove a machine permanently, without notice."""
     world.gone[index] = None
     if world.nodes[index].running:
         world.crash(index, machine=True)
