@@ -1,10 +1,14 @@
-"""Read files as a user would. Each game, line and checkpoint holds a unique label: `<a:best.pth:7>`."""
+"""Read files as a user would. Each game, line and checkpoint holds a unique label: `<a:best.pth:7>`.
+
+A store's cleanup, the bucket's jobs and the helper processes run beside the reader, so any file in a data
+folder or in the bucket can vanish between being listed and being read.
+"""
 
 import os
 import re
 import sqlite3
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 
 from ringgossip.bucket import restore
@@ -26,6 +30,14 @@ def files_in(top: Path) -> Iterator[Path]:
         for name in names:
             if not name.startswith(".") and not name.endswith(("-wal", "-shm", "-journal")):
                 yield Path(folder, name)
+
+
+def bytes_in(top: Path) -> int:
+    total = 0
+    for path in files_in(top):
+        with suppress(FileNotFoundError):
+            total += path.lstat().st_size
+    return total
 
 
 def content(path: Path, mode: str = "immutable=1") -> bytes:
@@ -53,6 +65,15 @@ def labels_in(*tops: Path) -> set[str]:
 
 def labels_in_bucket(bucket: Path) -> set[str]:
     """Return what the manual's restore without ringgossip can get from a bucket."""
+    while True:
+        try:
+            return _restorable(bucket)
+        except FileNotFoundError as error:
+            if not Path(error.filename).is_relative_to(bucket):
+                raise
+
+
+def _restorable(bucket: Path) -> set[str]:
     found, scratch = labels_in(bucket / "files"), bucket.with_name("restored")
     for versions in restore.versions(bucket).values():
         for chain in (restore.chain_of(versions[start:]) for start in range(len(versions))):

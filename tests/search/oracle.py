@@ -16,7 +16,16 @@ from fnmatch import fnmatch
 from pathlib import Path
 
 from ringgossip.simulation.explore.drawing import POINTER, Data
-from tests.search.files import content, files_in, generation, labels, labels_in, labels_in_bucket, number
+from tests.search.files import (
+    bytes_in,
+    content,
+    files_in,
+    generation,
+    labels,
+    labels_in,
+    labels_in_bucket,
+    number,
+)
 from tests.search.history import Finding, History
 from tests.search.machine import Machine
 from tests.search.programs import CHECKPOINT, SERIES, SIDECAR
@@ -148,7 +157,8 @@ class Oracle:
                 if len(writers) == 1 and not is_reported(author, Finding("", "", path.name)):
                     due.append((path.parent.name, path.name, path))
         # A restored author's games may be an earlier epoch by now, which is kept but not delivered.
-        earlier = (path for one in self.living for path in one.data.glob("replicas/games/*/*@*"))
+        games = (path for one in self.living for path in files_in(one.data / "replicas/games"))
+        earlier = (path for path in games if "@" in path.name)
         delivered = labels_in(machine.inbox) | (labels_in(*earlier) - machine.listed_labels())
         for kind, name, path in due:
             rule = _rule(machine, kind, name)
@@ -214,7 +224,7 @@ class Oracle:
         if len(expired) > _MAX_EXPIRED:
             yield Finding("expired replicas stay", machine.name, min(expired), f"{len(expired)} of them")
         folders = ("replicas", "partial", "published", "snapshots", "sidecars", "saved", "damaged")
-        used = sum(path.lstat().st_size for name in folders for path in files_in(machine.data / name))
+        used = sum(bytes_in(machine.data / name) for name in folders)
         # Rules keep up to three versions, and the manual allows one more for a file that changes.
         allowed = 4 * sum(one.size for one in known if one.unlisted != "expired") + status["kept"]["bytes"]
         if used > allowed + _SPARE_BYTES:

@@ -1,5 +1,6 @@
 """The search on real peers: its stored stories, and that its oracle notices planted faults."""
 
+import os
 import sqlite3
 from collections import Counter
 from contextlib import closing
@@ -9,6 +10,7 @@ import pytest
 import trio
 import yaml
 
+from ringgossip.bucket import restore
 from ringgossip.node.verbs.syncing import SyncVerbs
 from ringgossip.protocol.delivering import Planner
 from ringgossip.results import DrainResult
@@ -16,7 +18,7 @@ from ringgossip.simulation.explore.drawing import Data
 from tests.search.__main__ import LONG_RUN, SITUATIONS, main, play, summarize
 from tests.search.drawing import draw
 from tests.search.expected import EXPECTED
-from tests.search.files import labels_in
+from tests.search.files import bytes_in, labels_in, labels_in_bucket
 from tests.search.history import History
 from tests.search.programs import Programs
 from tests.search.steps import Steps
@@ -83,6 +85,25 @@ def test_game_with_wrong_moves_counts_as_missing(damage: str, tmp_path: Path) ->
     with closing(sqlite3.connect(path)) as database, database:
         database.execute(f"{damage} WHERE game_id = 1")
     assert labels_in(path) == {"<a:one.db:2>"}
+
+
+def test_file_that_vanishes_after_its_listing_is_left_out(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    (tmp_path / "stays").write_text("<a:stays:1>")
+    monkeypatch.setattr(os, "walk", lambda top: [(top, [], ["vanished", "stays"])])
+    assert (bytes_in(tmp_path), labels_in(tmp_path)) == (11, {"<a:stays:1>"})
+
+
+def test_bucket_that_is_pruned_after_its_listing_is_listed_again(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    (files := tmp_path / "bucket/files").mkdir(parents=True)
+    (files / "stays").write_text("<a:stays:1>")
+    chain = [restore.Version(2, "new", "old", files / "patch"), restore.Version(1, "old", "", files / "base")]
+    listings = [{"games/a/one.db": chain}, {}]
+    monkeypatch.setattr(restore, "versions", lambda _: listings.pop(0))
+    assert labels_in_bucket(files.parent) == {"<a:stays:1>"} and not listings
 
 
 @pytest.mark.parametrize(
