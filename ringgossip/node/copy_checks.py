@@ -12,6 +12,7 @@ from ringgossip.collecting.faults import describe
 from ringgossip.content.kinds.jsonl import is_start_of_any
 from ringgossip.content.record import Record
 from ringgossip.errors import OperationFailed
+from ringgossip.kinds import KINDS
 from ringgossip.net.thread_pools import ThreadPools
 from ringgossip.node.disk_effects import DiskHost
 from ringgossip.protocol.core import CheckCopy, CompareGames, GameId
@@ -72,7 +73,7 @@ class CopyChecks:
                     return None  # It is being made whole; the next round tries again.
                 raise OperationFailed(f"version {each.sequence} is stored as a delta")
             paths.append(path)
-        if record.is_jsonl:  # The whole file is the only witness.
+        if record.is_jsonl or not KINDS[record.kind].has_games:  # The whole file is the only witness.
             is_start = await self._pools.copiers.call(
                 partial(is_start_of_any, paths[0], paths[1:], self.stop.is_set)
             )

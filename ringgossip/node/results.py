@@ -19,7 +19,7 @@ from ringgossip.problems import NOTE, Problem, verdict
 from ringgossip.protocol.breakers import BreakerView
 from ringgossip.protocol.membership.node_metadata import kinds_of, unknown_kinds
 from ringgossip.protocol.reachability import Heard, datagram_size
-from ringgossip.protocol.replicas.predecessors import Stays
+from ringgossip.protocol.replicas.predecessors import FORKED, Stays
 from ringgossip.protocol.reports import Amount, Arrival, NodeView, problems_of
 from ringgossip.protocol.requests.answers import DrainReport, Short, SyncReport, SyncRequest
 from ringgossip.protocol.views import ArtifactView, Found
@@ -370,6 +370,8 @@ def kept_to_json(core: "PeerCore") -> dict[str, Any]:
 def _why_kept(record: Record, stays: Stays) -> str:
     if not stays.witness:
         return stays.reason
+    if not KINDS[record.kind].has_games:
+        return FORKED
     if record.is_jsonl:
         return "no other version here begins with all its lines"
     return f"game {printable(stays.witness[0])[:100]} is in no other version here"

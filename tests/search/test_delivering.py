@@ -152,6 +152,29 @@ async def test_log_does_not_fall_back_to_its_beginning(start: Start, a, b, c) ->
     assert (a.work / "files/log").read_text() == "1\nother\n"
 
 
+@on(a={"share": [FILES]}, b={"deliver": [FILES]})
+async def test_longer_file_of_a_restored_machine_replaces_only_what_it_continues(start: Start, a, b) -> None:
+    await save(a, "files/forked", "files/continued", text="1\n")
+    await a.stop(cleanly=True)
+    backup = shutil.copytree(a.data, a.disk / "backup")
+    await start(a)
+    await save(a, "files/forked", "files/continued", text="1\n2\n")
+    await a.stop()
+    shutil.rmtree(a.data)
+    backup.rename(a.data)
+    await save(a, "files/forked", text="1\n3\n4\n")
+    await save(a, "files/continued", text="1\n2\n3\n")
+    for name in tree(a):
+        virtual_time.touch(a.work / name)
+    await start(a)
+    await rest()
+    await rest()
+    assert [(b.work / one).read_text() for one in tree(b)] == ["1\n2\n3\n", "1\n3\n4\n"]
+    [kept] = b.peer.status()["kept"]["versions"]
+    assert "/forked@" in kept["artifact"] and "restored" in kept["reason"]
+    assert (b.data / "replicas" / kept["artifact"]).read_text() == "1\n2\n"
+
+
 @on(a={"share": [MODELS]}, b={"share": [MODELS | {"settle_seconds": 0}], "deliver": [MODELS]})
 async def test_deliveries_are_not_published_after_their_folder_has_moved(start: Start, a, b) -> None:
     await save(a, "models/best", text="one")

@@ -114,7 +114,7 @@ def why_shrunk(before: Record, record: Record) -> str | None:
     """Return why `record` may lack data that its predecessor has, or None if it safely replaces it."""
     if is_offloaded(before, record):
         return "the earlier file was offloaded"
-    if before.root == record.root or (KINDS[record.kind].appends and record.size >= before.size):
+    if before.root == record.root:
         return None
     is_twin = before.sequence == record.sequence  # A restored data folder reuses sequences.
     if before.store != record.store or is_twin or is_forked(before, record):

@@ -1,7 +1,8 @@
 """Find the kept predecessors of databases (`NAME@N`) whose games are all in versions that stay here.
 
 A predecessor that stays has a witness: one game that no other version has. Later rounds look up only that
-game, and only in versions that are new, so a large database is not compared again with every version.
+game, and only in versions that are new, so a large database is not compared again with every version. JSON
+Lines and `files` are compared as bytes: such a predecessor goes if another version begins with it.
 
 A file that is rotated every hour leaves thousands of predecessors. To keep the work linear, each is compared
 only with its neighbours and the oldest, and only the newest few with every new version. Earlier epochs, and
@@ -19,6 +20,7 @@ from ringgossip.protocol.policy.persisted_flags import PersistedFlags
 from ringgossip.protocol.replicas.inventory import Inventory, Versions
 
 INTERVAL: Final = 10.0
+FORKED: Final = "a restored or replaced machine published other content under this name"
 _RETRY: Final = 600.0  # seconds until a comparison that failed is tried again
 _NEIGHBOURS: Final = 4  # on each side
 
@@ -131,20 +133,20 @@ class Predecessors:
             self._stays[record] = Stays(f"its author keeps {visible.life.versions} versions")
         elif self._is_outlived(record):
             yield self._removal(record, Cause.OUTLIVED, "it has expired")
-        elif not KINDS[record.kind].has_games:
-            self._stays[record] = Stays("a restored or replaced machine wrote a shorter file of this name")
+        elif record.life.offloaded or record.is_folder:
+            self._stays[record] = Stays(FORKED)
         elif new and self._now >= before.retry_at:
             found = (yield CompareGames(record, new, before.witness)) if before.witness else _Compared((), "")
             if found == ((), ""):
                 found = yield CompareGames(record, others, ())
             if found.problem:
-                reason = f"its games cannot be compared: {found.problem}"
+                reason = f"it cannot be compared: {found.problem}"
                 self._stays[record] = Stays(reason, retry_at=self._now + _RETRY)
             elif found.missing:
                 checked = frozenset(other.sequence for other in others)
                 self._stays[record] = Stays("", found.missing, checked)
             elif found.missing is not None:
-                reason = "each of its games is in another version here"
+                reason = "all that it holds is in another version here"
                 yield self._removal(record, Cause.CONTAINED, reason, others)
 
     def _removal(
