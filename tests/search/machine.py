@@ -2,6 +2,7 @@
 
 import json
 import socket
+from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from pathlib import Path
@@ -11,6 +12,7 @@ import trio
 
 from ringgossip._base.log import log
 from ringgossip.config import PeerConfig, load_config
+from ringgossip.events import ArtifactExpired
 from ringgossip.identity import Address
 from ringgossip.identity.authority import enroll
 from ringgossip.net.ports import Ports, open_tcp
@@ -70,6 +72,7 @@ class Machine:
         self.taken: set[str] = set()  # the labels that a program took out of the inbox
         self.rotated: set[str] = set()  # the labels of own checkpoints that made room for newer ones
         self.pinned: set[str] = set()  # the artifacts that were ever pinned here
+        self.expiries: Counter[str] = Counter()  # by artifact, as the peer's events reported them
         self.writing = trio.StrictFIFOLock()  # One program at a time changes `work`.
         self.operating = trio.StrictFIFOLock()  # One step at a time stops or starts the peer.
         self.ports = ReservedPorts()
@@ -129,6 +132,8 @@ class Machine:
                     async with peer.listen(opening=True) as events:
                         async for event in events:
                             log.info("%s: %s", self.name, event)
+                            if isinstance(event, ArtifactExpired):
+                                self.expiries[event.artifact] += 1
             finally:
                 self.peer = None
                 await self.jobs.close()

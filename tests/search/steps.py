@@ -280,9 +280,10 @@ class Steps:
     @_command
     async def wait_all(self, machine: Machine, keys: Data, peer: Peer) -> None:
         """Wait for all deliveries. Each name that stayed listed must be there, unless it was deleted here."""
-        before = {one.text for one in peer.artifacts("models")}
+        before, expiries = {one.text for one in peer.artifacts("models")}, machine.expiries.copy()
         await peer.wait_for_all("models", timeout=_TIMEOUT)
         self._reached["all was delivered"] += 1
+        before -= (machine.expiries - expiries).keys()  # A new run may have published such a name again.
         stayed = (one for one in peer.artifacts("models") if one.text in before and not one.newer_by)
         for name in (one.name.removesuffix("/") for one in stayed):
             is_deleted = machine.taken.intersection(self._history.named(name))
