@@ -211,10 +211,27 @@ def test_walk_is_cancelled_when_roots_agree_again() -> None:
     assert side.machine.agrees(A, root, 0.3) and not side.machine.agrees(A, b"not ours", 0.3)
 
 
-def test_equal_roots_do_not_vouch_for_an_optional_set() -> None:
+@pytest.mark.parametrize(
+    ("heard", "exchanges"),
+    [
+        ({0: "root"}, 0),
+        ({0: "same sets"}, 0),
+        ({0: "root", 0.1: "same sets"}, 1),
+        ({0: "same sets", 0.1: "root"}, 1),
+        ({0: "root", 0.1: "other sets", 3: "root"}, 0),
+        ({0: "root", 0.1: "other sets", 0.2: "same sets"}, 1),
+        ({0: "root", 3: "root"}, 1),  # The peer has no link.
+        ({0: "other sets", 11: "root"}, 1),  # The walk never ends.
+    ],
+)
+def test_first_comparison_waits_for_the_optional_sets(heard: dict[float, str], exchanges: int) -> None:
     catalog = Catalog(CLUSTER)
     machine = AntiEntropy(AntiEntropySettings(), catalog, Random(0), 0.0, lambda peer: ["files"])
-    machine.receive(SetRoots((("files", b"another!"),)), B, ON, 0.0)
-    assert machine.agrees(B, catalog.root, 0.0) and machine.awaits_sets
-    machine.receive(SetRoots((("files", catalog.added_root("files")),)), B, ON, 0.1)
-    assert not machine.awaits_sets
+    messages = {
+        "root": CatalogRoot(catalog.root),
+        "same sets": SetRoots((("files", catalog.added_root("files")),)),
+        "other sets": SetRoots((("files", b"another!"),)),
+    }
+    for now, name in heard.items():
+        machine.receive(messages[name], B, ON, now)
+    assert machine.exchanges == exchanges

@@ -175,6 +175,22 @@ async def test_longer_file_of_a_restored_machine_replaces_only_what_it_continues
     assert (b.data / "replicas" / kept["artifact"]).read_text() == "1\n2\n"
 
 
+@on(a={"share": [FILES | {"settle_seconds": 0}]}, b={"deliver": [FILES]})
+async def test_restored_log_is_a_leftover_although_the_catalog_roots_agree(start: Start, a, b) -> None:
+    await save(a, "files/log", text="1\n")
+    await a.stop(cleanly=True)
+    backup = shutil.copytree(a.disk, a.disk.with_name("backup"))
+    await start(a)
+    await save(a, "files/log", text="1\n2\n")
+    await a.stop(cleanly=True)
+    shutil.rmtree(a.disk)
+    backup.rename(a.disk)
+    await start(a)
+    await rest()
+    assert "is a leftover" in str(a.peer.status()["problems"])
+    assert (b.work / "files/log").read_text() == "1\n2\n"
+
+
 @on(a={"share": [MODELS]}, b={"share": [MODELS | {"settle_seconds": 0}], "deliver": [MODELS]})
 async def test_deliveries_are_not_published_after_their_folder_has_moved(start: Start, a, b) -> None:
     await save(a, "models/best", text="one")

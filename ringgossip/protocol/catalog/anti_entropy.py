@@ -41,6 +41,7 @@ from ringgossip.wire.messages import (
 
 _LIMIT = "comparisons of its catalog"
 FIRST_KIND = "models"
+_SET_ROOTS_TIMEOUT = 2.0  # seconds after the catalog root; only a linked peer sends them
 _FAR_BEHIND = 256  # records that one step of a walk finds missing
 _SENT_FIRST = 4000  # listed records; as many as may wait for their certificates at the receiver
 
@@ -93,7 +94,7 @@ class AntiEntropy:
         self._quota = PeerQuota(settings.units_each_second, settings.units_at_once)
         self.walks = 0
         self.exchanges = 0  # completed comparisons, including those where the roots matched
-        self.awaits_sets = False  # An optional set differs, and no walk has been counted since.
+        self._sets_due: float | None = None  # until when the first comparison waits for the optional sets
 
     # --- detecting differences --------------------------------------------------------------------
 
@@ -101,12 +102,20 @@ class AntiEntropy:
         """Count a completed comparison if the peer's catalog root still matches ours.
 
         Return False if the root differs or a difference is already recorded. This changes no deadline.
+        The root says nothing of logs, folders and token nodes, so the first comparison waits for their roots.
         """
         if root != self._catalog.root or peer in self._differs:
             return False
         self._agreed[peer] = now
-        self.exchanges += 1
+        if self._sets_due is None:
+            self._sets_due = now + _SET_ROOTS_TIMEOUT if self._shared(peer) else now
+        if self.exchanges or now >= self._sets_due:
+            self.exchanges += 1
         return True
+
+    def acquainted(self, now: float) -> None:
+        """Wait for no optional set: the members of a formed cluster have already compared them."""
+        self._sets_due = now
 
     def is_settled(self) -> bool:
         """Return whether a comparison has ended, and none is running or due for the optional sets."""
@@ -137,9 +146,12 @@ class AntiEntropy:
         shared = self._shared(peer)
         if all(set_ not in shared or root == self._catalog.added_root(set_) for set_, root in message.roots):
             self._apart.pop(peer, None)
-            self.awaits_sets = False
+            if not self._apart:
+                self._sets_due = now
+                if not self.exchanges and peer in self._agreed:
+                    self.agrees(peer, self._catalog.root, now)
             return []
-        self.awaits_sets = True
+        self._sets_due = now + self._settings.walk_timeout
         self._apart.setdefault(peer, now)
         return self.wake(now)
 
@@ -168,7 +180,7 @@ class AntiEntropy:
         if now >= self._credit_at and self.backlog.taken < self._credit_after:
             self._credit_at = now + 2.0
         elif now >= self._credit_at:
-            self._credit_at, self.awaits_sets = NEVER, False
+            self._credit_at = NEVER
             self.exchanges += 1
         if self._walking is not None:
             if now < self._walking.deadline:

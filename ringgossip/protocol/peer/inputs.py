@@ -196,6 +196,7 @@ class PeerCore:
         """Load these members as alive without a join, for simulations that start with a formed cluster."""
         m = self.machines
         m.membership.acquaint(metas)
+        m.anti_entropy.acquainted(now)
         m.membership.catalog_changed()
         m.rules.members_changed(now)
 

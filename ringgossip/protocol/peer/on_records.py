@@ -56,9 +56,7 @@ def heartbeat(m: Machines, notice: HeartbeatReceived, now: float) -> Out:
 
 def compared(m: Machines, out: Out, now: float) -> Out:
     """Release held publications after the first catalog exchange; judge again those that did not wait."""
-    # Equal roots say nothing of logs and folders. After a restart only old files are held, and they can wait.
-    is_early = m.authorship.ready and m.anti_entropy.awaits_sets
-    if m.anti_entropy.exchanges and not is_early and not m.authorship.informed:
+    if m.anti_entropy.exchanges and not m.authorship.informed:
         out = out + m.authorship.exchange_completed(now)
     if m.authorship.is_blind and m.knows_catalog():
         out = out + m.authorship.judge_again(now)

@@ -21,7 +21,7 @@ from ringgossip.protocol.requests.tasks import Pause, Task
 
 # For up to this many seconds after startup, a request first waits for a comparison of catalogs.
 FIRST_EXCHANGE: Final = 10.0
-# The Merkle roots of folders and of token nodes' records arrive within this time after the main root.
+# Other members' roots arrive within this time after the first, which may be from another newcomer.
 _OTHER_ROOTS: Final = 0.1
 
 
