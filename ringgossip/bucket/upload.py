@@ -332,7 +332,7 @@ def _is_begun_again(before: Record, record: Record) -> bool:
 
 def may_lack_games(job: Upload, tip: Record) -> bool:
     """Return whether the version of a job may lack games of the stored one, which must then be kept."""
-    if tip.root == job.record.root or (KINDS[tip.kind].appends and tip.sequence != job.record.sequence):
+    if tip.root == job.record.root:
         return False
     return tip.sequence in (job.record.sequence, *job.kept) or why_shrunk(tip, job.record) is not None
 

@@ -18,6 +18,7 @@ bytes alone.
 """
 
 import math
+import struct
 import sys
 from collections.abc import Callable, Mapping
 from dataclasses import field
@@ -51,6 +52,8 @@ from ringgossip.content.metadata import MAX_METADATA_BYTES, check_artifact_name,
 Scalar = str | int | float | bool | None
 
 MAX_RECORD_BYTES: Final = 1000
+_RUN: Final = struct.Struct(">QQ")
+_MAX_EARLIER_RUNS: Final = 8
 MAX_SEQUENCE: Final = 2**53 - 1  # The largest integer that JSON represents exactly.
 MAX_STAMP: Final = 2**48
 STORE_BYTES: Final = 8
@@ -131,11 +134,18 @@ class Life(NamedTuple):
     # Since 0.5.0:
     lifetime_from: int = 0  # `FROM_RULE` or `FROM_PUBLISHER`; 0: unknown
     offloaded: bool = False  # No later version replaces this one. Games have epochs instead.
-    # For games: the last sequence that the author knew after its latest restart, and when it went on from
-    # there, in Unix milliseconds. See `is_forked`.
+    # For live kinds: the last sequence that the author knew after its latest restart, and when it went on
+    # from there, in Unix milliseconds. See `is_forked`.
     resumed_from: int = 0
     resumed_at: int = 0
     last_offloaded: int = 0  # the latest earlier sequence that was offloaded for good, and has not ended
+    earlier_runs: bytes = b""  # `resumed_from` and `resumed_at` of the runs before, newest first
+
+    def resumed(self, last: int) -> "Life":
+        """Return the life of a run's first version, which follows the sequence `last`."""
+        runs = _RUN.pack(self.resumed_from, self.resumed_at) + self.earlier_runs if last else b""
+        runs = runs[: _MAX_EARLIER_RUNS * _RUN.size]
+        return self._replace(resumed_from=last, resumed_at=self.published_at, earlier_runs=runs)
 
     @property
     def is_offloaded_for_good(self) -> bool:
@@ -179,11 +189,15 @@ def series_id(kind: str, pattern: str) -> int:
     return int.from_bytes(hash_tagged(_SERIES_CONTEXT, f"{kind}/{pattern}".encode())[:7]) | 1
 
 
-def _encoded(life: Life) -> tuple[int, ...]:
+def _encoded(life: Life) -> tuple[int | bytes, ...]:
     length = len(life)
     while length > _FIRST_TERMS and life[length - 1] == NO_LIFE[length - 1]:
         length -= 1
     return life[:length]
+
+
+def _is_in_range(value: Any) -> bool:
+    return bool(len(value) % _RUN.size == 0 if type(value) is bytes else 0 <= value < 2**63)
 
 
 def _life(fields: tuple[Any, ...]) -> Life:
@@ -191,7 +205,7 @@ def _life(fields: tuple[Any, ...]) -> Life:
     if len(fields) <= _LIFE or type(fields[_LIFE]) is not tuple:
         return NO_LIFE
     values = fields[_LIFE][: len(NO_LIFE)]
-    valid = [type(value) is type(usual) and 0 <= value < 2**63 for value, usual in zip(values, NO_LIFE)]
+    valid = [type(value) is type(usual) and _is_in_range(value) for value, usual in zip(values, NO_LIFE)]
     if not all(valid):
         if not all(valid[:_FIRST_TERMS]):
             return NO_LIFE
@@ -292,8 +306,9 @@ def is_offloaded(record: Record, later: Record) -> bool:
 def is_forked(record: Record, later: Record) -> bool:
     """Return whether `later` continues a backup of its author's data folder from before `record`."""
     life = later.life
-    is_skipped = life.resumed_from < record.sequence <= later.sequence
-    return is_skipped and life.resumed_at not in (0, record.life.resumed_at)
+    runs = ((life.resumed_from, life.resumed_at), *_RUN.iter_unpack(life.earlier_runs))
+    run = next((began for last, began in runs if last < record.sequence <= later.sequence), 0)
+    return run not in (0, record.life.resumed_at)
 
 
 def outlasts_expiry(record: Record, newest: Record) -> bool:
@@ -334,6 +349,9 @@ def make_record(
             kind, origin, name, sequence, stamp, store, size, chunk_size, root, packed_metadata, signer,
         )  # fmt: skip
         extended = (*fields, withdrawn, _encoded(life))
+        while life.earlier_runs and _length(msgpack.packb(extended)) > MAX_RECORD_BYTES:
+            life = life._replace(earlier_runs=life.earlier_runs[: -_RUN.size])
+            extended = (*fields, withdrawn, _encoded(life))
         if _length(msgpack.packb(extended)) > MAX_RECORD_BYTES:
             # Drop these rather than refuse a name and metadata that fitted in 0.4.0.
             life = life._replace(lifetime_from=0, resumed_from=0, resumed_at=0, last_offloaded=0)

@@ -38,3 +38,17 @@ def test_full_record_drops_its_times_but_never_its_terms():
     assert record(TIMES, name, metadata).life == NO_LIFE
     with pytest.raises(UsageError, match="shorten them"):
         record(TIMES._replace(lifetime=60), name, metadata)
+
+
+def test_full_record_drops_its_oldest_runs_first():
+    life = TIMES
+    for sequence in range(20):
+        life = life.resumed(sequence)
+    assert record(life).life == life and len(life.earlier_runs) == 128
+    full = record(life, "d" * 100 + "/" + "n" * 150, {"note": "x" * 400}).life
+    assert full.resumed_from == 19
+    assert 0 < len(full.earlier_runs) < 128 and life.earlier_runs.startswith(full.earlier_runs)
+
+
+def test_malformed_runs_are_ignored():
+    assert unpack_record(record(TIMES._replace(earlier_runs=b"odd")).packed).life == TIMES

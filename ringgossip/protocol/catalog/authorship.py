@@ -273,7 +273,7 @@ class Authorship:
             return draft
         # Any start may follow a restore, and we may pass the lost sequences before we hear of them.
         last, self._resumed[key] = 0 if known is None else known.sequence, draft.life.published_at
-        return replace(draft, life=draft.life._replace(resumed_from=last, resumed_at=draft.life.published_at))
+        return replace(draft, life=draft.life.resumed(last))
 
     def _is_detached(self, known: Record) -> bool:
         """Return whether no file on this machine descends from our newest version."""

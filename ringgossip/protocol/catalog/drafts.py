@@ -27,7 +27,9 @@ def following(known: Record, draft: Draft, unlisted: Unlisted) -> Draft:
     before = known.life
     has_ended = unlisted in (Unlisted.WITHDRAWN, Unlisted.EXPIRED) and not before.renamed
     life = draft.life._replace(since=known.sequence if has_ended else before.since)
-    life = life._replace(resumed_from=before.resumed_from, resumed_at=before.resumed_at)
+    life = life._replace(
+        resumed_from=before.resumed_from, resumed_at=before.resumed_at, earlier_runs=before.earlier_runs
+    )
     if before.cutoff > life.cutoff and life.series in (0, before.series):
         life = life._replace(series=before.series, cutoff=before.cutoff, cutoff_count=before.cutoff_count)
     if not (draft.withdrawn or has_ended):
@@ -89,7 +91,8 @@ def with_epoch(known: Record | None, draft: Draft, sequence: int, is_source_gone
 
 def lacks_epoch(lost: Record, later: Record) -> bool:
     """Return whether a restored author has yet to begin an epoch after a version that it does not know."""
-    return is_forked(lost, later) and lost.metadata.get(EPOCH) == later.metadata.get(EPOCH)
+    is_same_epoch = KINDS[lost.kind].has_games and lost.metadata.get(EPOCH) == later.metadata.get(EPOCH)
+    return is_same_epoch and is_forked(lost, later)
 
 
 def is_leftover(life: Life, rival: Record) -> bool:
