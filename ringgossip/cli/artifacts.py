@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from ringgossip._base.text import bytes_text, nodes_text, printable, rate_text, seconds_text
+from ringgossip._base.text import bytes_text, count_text, nodes_text, printable, rate_text, seconds_text
 from ringgossip.cli.options import KINDS_HELP, Seconds, data_option, duration, json_option, local_client
 from ringgossip.cli.output import Bar, count_only, emit, note, table
 from ringgossip.errors import UsageError
@@ -403,9 +403,9 @@ def _not_covered_text(result: dict[str, Any]) -> str:
 
 def _copies_text(result: dict[str, Any], bucket_problem: str | None) -> str:
     took = seconds_text(result["duration_seconds"])
-    below = result["below"]
+    below, copied = result["below"], count_text(result["copied"], "artifact was", "artifacts were")
     if not below:
-        return f"Everything has enough copies; {result['copied']} artifacts were copied in {took}."
+        return f"Everything has enough copies; {copied} copied in {took}."
     rows = [[short["artifact"], short["copies"], short["wanted"]] for short in below[:50]]
     more = f"\nand {len(below) - 50} more" if len(below) > 50 else ""
     shown = table(["artifact", "copies elsewhere", "wanted"], rows)
@@ -418,7 +418,7 @@ def _copies_text(result: dict[str, Any], bucket_problem: str | None) -> str:
         f"{state}. Start a node that may receive them, raise --deadline, or {remedy}. "
         "Nodes that have drained do not count until they restart."
     )
-    summary = f"{result['copied']} artifacts were copied in {took}; {len(below)} have too few:"
+    summary = f"{copied} copied in {took}; {count_text(len(below), 'has', 'have')} too few:"
     return f"{summary}\n{shown}{more}\n{advice}"
 
 

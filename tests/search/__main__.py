@@ -141,7 +141,9 @@ def summarize(counts: Counter[str]) -> int:
 
 
 def main(arguments: list[str]) -> int:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    parser = argparse.ArgumentParser(
+        "python -m tests.search", description=__doc__, formatter_class=argparse.RawTextHelpFormatter
+    )
     parser.add_argument("stories", nargs="+", type=_sources, help="SEED, FIRST..LAST, or a story's file")
     parser.add_argument("--jobs", type=int, default=1, help="processes")
     parser.add_argument("--seconds", type=float, default=math.inf, help="begin no story after this time")

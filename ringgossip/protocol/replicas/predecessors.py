@@ -20,7 +20,8 @@ from ringgossip.protocol.policy.persisted_flags import PersistedFlags
 from ringgossip.protocol.replicas.inventory import Inventory, Versions
 
 INTERVAL: Final = 10.0
-FORKED: Final = "a restored or replaced machine published other content under this name"
+_REMEDY: Final = "`withdraw --up-to` on its author, and then `gc --force`, remove it"
+FORKED: Final = f"a restored or replaced machine published other content under this name; {_REMEDY}"
 _RETRY: Final = 600.0  # seconds until a comparison that failed is tried again
 _NEIGHBOURS: Final = 4  # on each side
 
@@ -34,9 +35,7 @@ class Stays(NamedTuple):
     retry_at: float = 0.0
 
 
-_OFFLOADED: Final = Stays(
-    "it was offloaded; `withdraw --up-to` on its author, and then `gc --force`, remove it"
-)
+_OFFLOADED: Final = Stays(f"it was offloaded; {_REMEDY}")
 
 
 class _Compared(NamedTuple):
