@@ -10,6 +10,7 @@ import trio
 
 from ringgossip.errors import OperationFailed, TimedOut
 from ringgossip.identity.authority import create_cluster
+from ringgossip.node.engine import Engine
 from tests.search import virtual_time
 from tests.search.history import History
 from tests.search.machine import Machine
@@ -197,9 +198,27 @@ async def test_deliveries_are_not_published_after_their_folder_has_moved(start: 
     shutil.copytree(b.work / "models", b.disk / "larger")
     shutil.rmtree(b.work / "models")
     (b.work / "models").symlink_to(b.disk / "larger")
+    await trio.sleep(90)  # The scanner follows the link before the next delivery does.
     await save(a, "models/best", text="two")
     await rest()
     assert (b.disk / "larger/best").read_text() == "two" and authors(a) == {"a"}
+
+
+@on(a={"share": [MODELS]}, b={})
+async def test_wait_returns_the_next_version_if_its_own_was_just_replaced(start: Start, a, b) -> None:
+    await save(a, "models/best", text="one")
+    request = Engine.request
+
+    async def overtaken(engine, asked):
+        patch.undo()
+        arrived = await request(engine, asked)
+        await save(a, "models/best", text="two")
+        return arrived
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Engine, "request", overtaken)
+        found = await b.peer.wait_for("models", "best")
+    assert (found.sequence, Path(found.path).read_text()) == (2, "two")
 
 
 @on(

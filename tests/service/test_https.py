@@ -373,7 +373,21 @@ async def test_https_traffic_counts_against_the_budget(config: Make, tmp_path: P
         assert status == 503 and b"the budget of this node is spent" in body
 
 
-async def test_custom_certificate_is_used_and_generated_one_keeps_its_key(config: Make) -> None:
+@pytest.mark.skipif(shutil.which("openssl") is None, reason="openssl is not installed")
+async def test_custom_certificate_is_not_replaced(config: Make) -> None:
+    settings = config(chunks=ANY)
+    folder = settings.data / "https"
+    async with open_peer(settings):
+        pass
+    theirs = ["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-subj", "/CN=localhost"]
+    theirs += ["-keyout", str(folder / "key.pem"), "-out", str(folder / "certificate.pem")]
+    await trio.run_process(theirs, stderr=subprocess.DEVNULL)
+    own = (folder / "certificate.pem").read_bytes()
+    async with open_peer(settings):
+        assert (folder / "certificate.pem").read_bytes() == own
+
+
+async def test_generated_certificate_keeps_its_key(config: Make) -> None:
     settings = config(chunks=ANY)
     folder = settings.data / "https"
     async with open_peer(settings):
@@ -381,13 +395,6 @@ async def test_custom_certificate_is_used_and_generated_one_keeps_its_key(config
     async with open_peer(config(chunks=ANY, advertise=(Address("gpu-1.example", 7946),))):
         assert (folder / "key.pem").read_bytes() == key
         assert (folder / "certificate.pem").read_bytes() != made
-    if shutil.which("openssl"):
-        theirs = ["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-subj", "/CN=localhost"]
-        theirs += ["-keyout", str(folder / "key.pem"), "-out", str(folder / "certificate.pem")]
-        await trio.run_process(theirs, stderr=subprocess.DEVNULL)
-        own = (folder / "certificate.pem").read_bytes()
-        async with open_peer(settings):
-            assert (folder / "certificate.pem").read_bytes() == own
     (folder / "token").write_text("short\n")
     with pytest.raises(CredentialsError, match=r"token .*16 or more"):
         async with open_peer(settings):
