@@ -168,3 +168,16 @@ def test_spot_that_wants_games_finishes_its_download_after_a_lasting_node():
           - publish: {by: a, kind: games, name: g.db, size: 4 MiB, games: 10, at: 30}
     """)
     assert ending.held("b") == ["a/g.db@1"]
+
+
+def test_drain_copies_requested_history_after_keep_evicted_the_newest():
+    ending = story(
+        "{name: a, keep: [{kind: models, seconds: 60}]}, {name: b}",
+        "publish: {by: w, kind: models, name: best, keep_versions: 3, at: 10}",
+        "publish: {by: w, kind: models, name: best, keep_versions: 3, at: 15}",
+        "wait: {by: a, kind: models, name: best, back: 1, at: 40}",
+        "drain: {peers: a, at: 150}",
+        more="faults: [{crash: {peer: b, at: 5, seconds: 20}}], safety: 180",
+    )
+    assert lacking(ending, "a") == [] and "w/best@2" not in ending.held("a")
+    assert sorted(ending.held("b")) == ["w/best@1", "w/best@2"]

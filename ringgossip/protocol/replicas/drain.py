@@ -190,6 +190,8 @@ class Drain:
         before = {item.record: item for item in run.items.get(key.hash, ())}
         items = run.items[key.hash] = []
         for record, reason in self._context.versions.reasons(key).items():
+            if reason is Reason.LEASED and self._context.versions.visible(key) is None:
+                reason = Reason.HISTORY  # It may have been, until `keep:` evicted the newest version.
             if reason is Reason.HISTORY and KINDS[key.kind].live:
                 continue  # Its successor has all its data.
             if reason not in (Reason.LEASED, Reason.PASSING):
