@@ -103,7 +103,7 @@ def test_flat_games_stay_with_their_first_living_author() -> None:
     world.crash(0)
     world.run(100.0)
     after = query.delivery(slot, entry, 200.0)
-    assert after.origin == "n1" and query.left_out(slot, after.key, 200.0) == []
+    assert after.origin == "n1" and query.left_out(slot, after.key, 200.0) == ["n0"]
 
 
 def test_version_hidden_by_an_expiry_is_not_delivered_while_its_successor_arrives() -> None:

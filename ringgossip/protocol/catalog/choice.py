@@ -175,13 +175,14 @@ class Choice:
         return [one for one in self.listed(slot) if one.origin != skipped and not is_bundle(one)]
 
     def left_out(self, slot: Slot, shown: ArtifactKey, now: float) -> list[str]:
-        """Return the living authors whose data is missing because `shown` has their path."""
+        """Return the authors whose data is missing because `shown` has their path."""
         if slot.kind == "models":  # A later model is meant to replace an earlier one.
             return []
         rivals = self.rivals(slot)
         roots = [one.root for one in rivals if one.key == shown]
         others = (one.origin for one in rivals if roots and one.root not in roots)
-        return sorted(author for author in others if self.is_living(author, now))
+        # A successor may take over any other file, but its games do not replace those of a node that is gone.
+        return sorted(one for one in others if KINDS[slot.kind].has_games or self.is_living(one, now))
 
     def _first_living(
         self, listed: list[Record], delivered: Entry | None, now: float, all_here: bool
