@@ -7,6 +7,8 @@ Copy the database's objects with any S3 tool, keeping their paths, then run this
     python3 copy/restore.py copy games/NODE/NAME restored.db      # the newest version that is intact
     python3 copy/restore.py copy games/NODE/NAME@17 restored.db   # the newest up to version 17
 
+A restored node reuses version numbers. The script then names the others, as `NAME@17/ROOT`.
+
 A base (`files/KIND/NODE/NAME@SEQUENCE/ROOT/NAME`) is an ordinary SQLite file. A patch
 (`patches/KIND/NODE/NAME@SEQUENCE/ROOT-PARENT.gz`) turns the content PARENT into the content ROOT. It holds
 `RGPATCH1`, the new size, and (offset, length, bytes) for the changed pages.
@@ -150,12 +152,14 @@ def main(arguments: "list[str]") -> "str | None":
         print("\n".join(databases(found)))
         return None
     name, _, limit = arguments[1].rpartition("@")
-    if not limit.isdecimal():
-        name, limit = arguments[1], ""
+    limit, _, root = limit.partition("/")
+    if not limit.isdecimal() or (root and arguments[1] in found):
+        name, limit, root = arguments[1], "", ""
     target, left = (
         Path(arguments[2]),
         [one for one in found.get(name, []) if one.sequence <= int(limit or 2**63)],
     )
+    left = [one for one in left if root in ("", one.root) or one.sequence < int(limit)]
     if target.exists():
         return f"{target} exists: name a new file"
     scratch = target.with_name(target.name + ".restoring")
@@ -168,6 +172,9 @@ def main(arguments: "list[str]") -> "str | None":
             if damaged is None:
                 scratch.rename(target)
                 print(f"restored version {left[0].sequence} of {name} to {target}")
+                same = {one.root for one in found[name] if one.sequence == left[0].sequence}
+                for other in sorted(same - {left[0].root}):
+                    print(f"other content has this number too: {name}@{left[0].sequence}/{other}")
                 return None
             left.remove(damaged)
     except OSError as error:

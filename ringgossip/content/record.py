@@ -141,6 +141,11 @@ class Life(NamedTuple):
     last_offloaded: int = 0  # the latest earlier sequence that was offloaded for good, and has not ended
     earlier_runs: bytes = b""  # `resumed_from` and `resumed_at` of the runs before, newest first
 
+    @property
+    def runs(self) -> list[tuple[int, ...]]:
+        """`resumed_from` and `resumed_at` of the author's latest runs, newest first."""
+        return [(self.resumed_from, self.resumed_at), *_RUN.iter_unpack(self.earlier_runs)]
+
     def resumed(self, last: int) -> "Life":
         """Return the life of a run's first version, which follows the sequence `last`."""
         runs = _RUN.pack(self.resumed_from, self.resumed_at) + self.earlier_runs if last else b""
@@ -305,9 +310,7 @@ def is_offloaded(record: Record, later: Record) -> bool:
 
 def is_forked(record: Record, later: Record) -> bool:
     """Return whether `later` continues a backup of its author's data folder from before `record`."""
-    life = later.life
-    runs = ((life.resumed_from, life.resumed_at), *_RUN.iter_unpack(life.earlier_runs))
-    run = next((began for last, began in runs if last < record.sequence <= later.sequence), 0)
+    run = next((began for last, began in later.life.runs if last < record.sequence <= later.sequence), 0)
     return run not in (0, record.life.resumed_at)
 
 

@@ -7,6 +7,7 @@ leaves games in the `-wal` file when the writer closes the database.
 
 import json
 import subprocess
+from collections import Counter
 from collections.abc import Iterable
 from contextlib import suppress
 from functools import partial
@@ -21,7 +22,7 @@ from ringgossip._base.log import log
 from ringgossip._base.processes import command
 from ringgossip.collecting.reading import FOLDER
 from ringgossip.config.settings import Collect
-from ringgossip.content.record import JSONL_EPOCH, Record
+from ringgossip.content.record import JSONL_EPOCH, Record, is_forked
 from ringgossip.errors import OperationFailed
 from ringgossip.node.engine import Engine
 
@@ -206,9 +207,13 @@ class Collector:
             ]
             return sorted(found, key=lambda record: (record.origin, record.name, -record.sequence))
 
-        return [(record.name, record) for record in listed(core.query.all_visible())] + [
-            (f"{record.name}@{record.sequence}", record) for record in listed(core.query.kept())
-        ]
+        found, kept = [(one.name, one) for one in listed(core.query.all_visible())], listed(core.query.kept())
+        twins = Counter((one.key, one.sequence) for one in kept)
+        for one in kept:  # A restored author reuses sequences, and progress is stored by name.
+            is_reused = twins[one.key, one.sequence] > 1 or is_forked(one, core.query.record(one.key) or one)
+            name = f"{one.name}.{one.hash[:8].hex()}" if is_reused else one.name
+            found.append((f"{name}@{one.sequence}", one))
+        return found
 
     def _sources(self) -> list[Row]:
         now = trio.current_time()

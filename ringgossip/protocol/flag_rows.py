@@ -144,18 +144,21 @@ def store_offer(node: str, key: ArtifactKey, sequence: int, priority: int = 0) -
     return Remember(key, _OFFER + node, sequence * _PRIORITIES + priority)
 
 
-def removed_versions(rows: FlagRows) -> dict[ArtifactKey, dict[int, int]]:
-    """Return the earlier versions that this node held and removed: artifact -> sequence -> reason."""
-    found: dict[ArtifactKey, dict[int, int]] = {}
+def removed_versions(rows: FlagRows) -> dict[ArtifactKey, dict[str, int]]:
+    """Return the earlier versions that this node held and removed: artifact -> version -> reason.
+
+    A version is `SEQUENCE HASH`, or only the sequence if an older release wrote the row.
+    """
+    found: dict[ArtifactKey, dict[str, int]] = {}
     for key, flag, reason in rows:
-        if flag.startswith(_REMOVED) and (sequence := flag.removeprefix(_REMOVED)).isdecimal():
-            found.setdefault(key, {})[int(sequence)] = reason
+        if flag.startswith(_REMOVED):
+            found.setdefault(key, {})[flag.removeprefix(_REMOVED)] = reason
     return found
 
 
-def store_removed(key: ArtifactKey, sequence: int, reason: int) -> Remember:
+def store_removed(key: ArtifactKey, version: str, reason: int) -> Remember:
     """Persist why this node removed an earlier version; reason 0 deletes the row."""
-    return Remember(key, f"{_REMOVED}{sequence}", reason)
+    return Remember(key, f"{_REMOVED}{version}", reason)
 
 
 def first_seen(rows: FlagRows) -> dict[ArtifactKey, int]:

@@ -29,7 +29,7 @@ def test_state_is_written_as_the_released_rows() -> None:
         flag_rows.store_ability(PEER, "fly", True),
         flag_rows.store_member(MemberRow.of(PEER, ADDRESSES, True), 20),
         flag_rows.store_offer("worker", KEY, 3, 2),
-        flag_rows.store_removed(KEY, 10, 2),
+        flag_rows.store_removed(KEY, "10", 2),
         flag_rows.store_first_seen(KEY, 5000),
         flag_rows.store_failed_tries(KEY, 4),
     ]
@@ -44,7 +44,7 @@ def test_each_reader_finds_only_its_own_rows() -> None:
     [(member, day)] = flag_rows.remembered_members(ROWS).items()
     assert (member.parse(), day) == ((PEER, ADDRESSES, True), 20)
     assert list(flag_rows.pending_offers(ROWS)) == [("worker", KEY, 3, 2)]
-    assert flag_rows.removed_versions(ROWS) == {KEY: {10: 2}}
+    assert flag_rows.removed_versions(ROWS) == {KEY: {"10": 2}}
     assert flag_rows.first_seen(ROWS) == {KEY: 5000}
     assert flag_rows.failed_tries(ROWS) == {KEY: 4}
 

@@ -1,11 +1,14 @@
 """What a machine published after its backup outlasts the restore, as real peers in virtual time."""
 
+import re
 import shutil
 
 import pytest
 import trio
 
-from tests.search.files import labels_in
+from ringgossip.bucket import restore
+from tests.search import virtual_time
+from tests.search.files import content, labels, labels_in
 from tests.search.machine import Machine
 from tests.search.test_delivering import Start, on, rest
 
@@ -101,4 +104,63 @@ def test_restarts_that_a_holder_missed_are_no_restore(tmp_path, runs):
         assert b.listed_labels() == labels_in(a.work)
         assert not list((b.data / "replicas").rglob("*@*"))
 
+    story(tmp_path)
+
+
+def test_holder_compares_games_that_are_older_than_every_run_in_the_record(tmp_path):
+    @on(a=AUTHOR, b={})
+    async def story(start: Start, a, b) -> None:
+        lost = await restore_after(start, a, 1)
+        await b.stop()
+        for _ in range(10):
+            await run_and_write(start, a)
+        await start(b)
+        await start(a)
+        await trio.sleep(60)
+        assert {one for one in lost if "games" in one} <= labels_in(b.data / "replicas")
+
+    story(tmp_path)
+
+
+@pytest.mark.parametrize("restores", [1, 2])
+def test_versions_with_one_sequence_are_all_kept_and_collected(tmp_path, capsys, restores):
+    @on(a=AUTHOR | BUCKET, b=BUCKET | {"collect": True})
+    async def story(start: Start, a, b) -> None:
+        await b.stop()
+        lost = await restore_after(start, a, 1)
+        backup = shutil.copytree(a.disk, tmp_path / "backup")
+        for _ in range(restores):
+            shutil.rmtree(a.disk)
+            shutil.copytree(backup, a.disk)
+            away = bucket.rename(tmp_path / "away")
+            await run_and_write(start, a)
+            away.rename(bucket)
+            await start(a)
+            await trio.sleep(90)
+            await a.stop(cleanly=True)
+        await run_and_write(start, a)
+        for _ in range(2):
+            await b.stop()
+            await start(b)
+            await trio.sleep(120)
+            assert labels_in(b.data / "replicas") == a.programs.labels
+            assert "disk" not in str([one["code"] for one in b.peer.status()["problems"]])
+        games = sorted(one for one in a.programs.labels if ".db" in one)
+        for _ in range(600):  # The collector is a process, so it needs real time.
+            collected = sorted(labels(content(b.data / "collected/hex8_2p.db", "mode=ro")))
+            if collected == games:
+                break
+            await virtual_time.real_sleep(0.1)
+            await trio.sleep(0.1)
+        assert collected == games
+
+        (restored := tmp_path / "restored").mkdir()
+        assert restore.main([str(bucket), "games/a/games.db@2", str(restored / "first")]) is None
+        others = re.findall(r"number too: (.*)", capsys.readouterr().out)
+        for number, name in enumerate(others):
+            assert restore.main([str(bucket), name, str(restored / str(number))]) is None
+        assert len({content(one) for one in restored.iterdir()}) == len(others) + 1
+        assert {one for one in lost if ".db" in one} <= labels_in(restored)
+
+    (bucket := tmp_path / "bucket").mkdir()
     story(tmp_path)

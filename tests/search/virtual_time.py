@@ -1,5 +1,6 @@
 """Virtual time for real peers: a clock that jumps while all tasks wait, and a stand-in for worker threads."""
 
+import math
 import os
 import time
 from collections import deque
@@ -37,10 +38,11 @@ class _VirtualClock(clock.Clock):
         threads = trio.to_thread.current_default_thread_limiter()
         while True:
             await wait_all_tasks_blocked()
-            if threads.borrowed_tokens:
+            idle = trio.lowlevel.current_statistics().seconds_to_next_deadline
+            if threads.borrowed_tokens or idle == math.inf:  # Without a deadline, a process is awaited.
                 time.sleep(0.002)
             else:
-                self.trio.jump(max(_MIN_JUMP, trio.lowlevel.current_statistics().seconds_to_next_deadline))
+                self.trio.jump(max(_MIN_JUMP, idle))
 
 
 def run(main: Callable[[], Awaitable[None]], offset: float) -> None:

@@ -65,6 +65,10 @@ def ability_to_keep(record: Record) -> str:
     return EPOCHS if _is_database(record) else OFFLOADS
 
 
+def _version(record: Record) -> str:
+    return f"{record.sequence} {record.root[:8].hex()}"  # A restored author reuses sequences.
+
+
 def _is_database(record: Record) -> bool:
     return KINDS[record.kind].has_games and not record.is_jsonl
 
@@ -233,11 +237,15 @@ class EarlierVersions:
 
     def wants(self, record: Record) -> bool:
         """Return whether an earlier version is neither here, nor was let go."""
-        return not self._is_covered(record) and record.sequence not in self._had.get(record.key, ())
+        return not self._is_covered(record) and not self._why_removed(record)
+
+    def _why_removed(self, record: Record) -> int | None:
+        had = self._had.get(record.key, {})
+        return had.get(_version(record)) or had.get(str(record.sequence))
 
     def _is_covered(self, record: Record) -> bool:
         """Return whether we hold a version, or its games in another one."""
-        if self._had.get(record.key, {}).get(record.sequence) == _REDUNDANT:
+        if self._why_removed(record) == _REDUNDANT:
             return True
         return any(
             one.root == record.root and not is_offloaded(record, one)
@@ -316,7 +324,7 @@ class EarlierVersions:
                     self._versions.expect_predecessor(record, is_replicated(record))
                     out += (
                         []
-                        if self._gives_way(key)
+                        if self._gives_way(record)
                         else self._history.fetch(record, now, lease=is_replicated(record))
                     )
                     break
@@ -329,9 +337,11 @@ class EarlierVersions:
         self._renew_at = now + _RENEW if self._fetching else NEVER
         return out
 
-    def _gives_way(self, key: ArtifactKey) -> bool:
-        """Return whether a newer model needs the artifact's one download first."""
-        newest = self._catalog.get(key)
+    def _gives_way(self, record: Record) -> bool:
+        """Return whether a newer version needs the artifact's one download first."""
+        key, newest = record.key, self._catalog.get(record.key)
+        if self._placement.held_sequence(key) == record.sequence:
+            return True  # It would overwrite the visible version, which has the same sequence.
         if newest is None or KINDS[key.kind].live or self._placement.held_sequence(key) >= newest.sequence:
             return False
         return self._placement.current(newest) == newest and bool(self._rules.wanting(newest))
@@ -345,9 +355,9 @@ class EarlierVersions:
             return []
         why = _REDUNDANT if removal.cause is Cause.CONTAINED else _EVICTED
         had = self._had.setdefault(record.key, {})
-        had[record.sequence] = why
+        had[_version(record)] = why
         oldest = [next(iter(had))] if len(had) > _MAX_PENDING else []
-        return [flag_rows.store_removed(record.key, record.sequence, why), *self._forget(record.key, oldest)]
+        return [flag_rows.store_removed(record.key, _version(record), why), *self._forget(record.key, oldest)]
 
     def ended(self, key: ArtifactKey) -> Out:
         """Forget an artifact that is no longer listed."""
@@ -355,10 +365,10 @@ class EarlierVersions:
         self._had.pop(key, None)
         return out
 
-    def _forget(self, key: ArtifactKey, sequences: list[int]) -> Out:
-        for sequence in sequences:
-            del self._had[key][sequence]
-        return [flag_rows.store_removed(key, sequence, 0) for sequence in sequences]
+    def _forget(self, key: ArtifactKey, versions: list[str]) -> Out:
+        for version in versions:
+            del self._had[key][version]
+        return [flag_rows.store_removed(key, version, 0) for version in versions]
 
     # --- time -------------------------------------------------------------------------------------
 

@@ -311,7 +311,13 @@ class Versions:
             return None
         if before != record and self._to_keep.get(record.key) == before:
             return "a version between the two had fewer games"
-        return why_shrunk(before, record)
+        reason, life = why_shrunk(before, record), record.life
+        is_untraceable = (
+            life.earlier_runs and before.sequence <= life.runs[-1][0] and before.root != record.root
+        )
+        if is_untraceable and KINDS[record.kind].has_games:
+            return reason or "its origin has restarted too often since to rule out a restore"
+        return reason
 
     def replaced_by(self, record: Record) -> list[Record]:
         """Return the versions that take no space of their own any more once this one is complete."""

@@ -2,6 +2,8 @@
 
 A withdrawal deletes nothing, but its author may then publish `run/log/0.txt` where `run/log` was a file, or
 the reverse. No author lists both at once, so the older name has ended, even if that news is still to come.
+
+A restored author reuses sequences, so a kept version also makes way for another one with its number.
 """
 
 import contextlib
@@ -31,6 +33,10 @@ def make_way(holdings: Holdings, record: Record) -> None:
         # Stamps order only the versions of one name. Both times are from the same author's clock.
         if held.life.published_at < record.life.published_at:
             _move(holdings, held, place)
+    numbered = f"{path.name}@{record.sequence}"
+    for place in holdings.table.versions(record.key):
+        if place.kind is PlaceKind.KEPT and place.path.name == numbered and place.root != record.root:
+            _move(holdings, max(place.records, key=lambda one: one.sequence, default=record), place)
 
 
 def _move(holdings: Holdings, record: Record, place: Place) -> None:
