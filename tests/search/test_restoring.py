@@ -10,7 +10,7 @@ from ringgossip.bucket import restore
 from tests.search import virtual_time
 from tests.search.files import content, labels, labels_in
 from tests.search.machine import Machine
-from tests.search.test_delivering import Start, on, rest
+from tests.search.test_delivering import Start, on, rest, save
 
 KINDS = ["files", "games"]
 PATHS = ("files/train.log", "games/games.jsonl", "games/games.db")
@@ -164,3 +164,12 @@ def test_versions_with_one_sequence_are_all_kept_and_collected(tmp_path, capsys,
 
     (bucket := tmp_path / "bucket").mkdir()
     story(tmp_path)
+
+
+@on(a=AUTHOR, b={})
+async def test_kept_version_goes_once_its_content_is_the_newest_again(start: Start, a, b) -> None:
+    for text in ('{"id": 1}\n', '{"id": 2}\n', '{"id": 1}\n'):
+        await save(a, "games/games.jsonl", text=text)
+        await trio.sleep(60)
+    assert [one["artifact"] for one in b.peer.status()["kept"]["versions"]] == ["games/a/games.jsonl@2"]
+    assert (b.data / "replicas/games/a/games.jsonl").read_text() == text

@@ -696,8 +696,6 @@ class Receiving:
         Returns the same as `_retire_visible`. After a crash before the index is updated, the file is found at
         the replica's path, verified and reused.
         """
-        # The newest version stands in for the predecessors, but the next one may replace it.
-        place.predecessors = {one for one in place.predecessors if one.life.offloaded}
         if place.listing is not None:
             return self._make_newest(record, place)
         path = self._layout.replica_path(*record.key)
