@@ -18,6 +18,7 @@ from pathlib import Path
 
 import pytest
 from facts import Saying
+from processes import processes_of
 from waiting import TIMEOUT, until
 
 import ringgossip
@@ -132,18 +133,6 @@ def demo(*options: str, folder: Path) -> "subprocess.Popen[str]":
         text=True,
         env=os.environ | {"PYTHONPATH": str(Path(ringgossip.__file__).parent.parent)},
     )
-
-
-def processes_of(folder: Path) -> list[int]:
-    """Return the processes whose command line names this folder."""
-    found = []
-    for path in Path("/proc").glob("[0-9]*/cmdline"):
-        try:
-            if str(folder).encode() in path.read_bytes():
-                found.append(int(path.parent.name))
-        except OSError:
-            continue
-    return found
 
 
 @pytest.fixture

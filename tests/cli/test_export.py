@@ -17,13 +17,12 @@ from typing import Any
 import pytest
 import yaml
 from cluster import free_port
-from peers import PeerProcess, make_cluster, write_config
+from peers import PeerProcess, make_cluster, pid_of_peer, write_config
 from waiting import TIMEOUT, until
 
 from ringgossip.cli import main
 from ringgossip.cli.export import TARGETS
 from ringgossip.client import Client
-from ringgossip.errors import PeerGone
 
 Captured = pytest.CaptureFixture[str]
 
@@ -208,15 +207,6 @@ def script(tmp_path: Path, capsys: Captured) -> Iterator[subprocess.Popen[bytes]
     if process.poll() is None:
         os.killpg(process.pid, signal.SIGKILL)
         process.wait()
-
-
-def pid_of_peer(data: Path, but: int = 0) -> int:
-    """Return the pid of the peer on this folder; 0 if none answers or the pid is `but`."""
-    try:
-        pid = int(Client(data).status()["pid"])
-    except PeerGone:
-        return 0
-    return pid if pid != but else 0
 
 
 @pytest.mark.skipif(shutil.which("ringgossip") is None, reason="the script needs the installed command")

@@ -16,6 +16,7 @@ import yaml
 from cluster import Cluster, Node
 from collected import make
 from manual import blocks
+from processes import children_of, read_proc
 from selfplay import moves_of
 from waiting import until
 
@@ -167,12 +168,10 @@ def test_a_collecting_process_that_is_killed_is_started_again(cluster: Cluster, 
     trainer = cluster.node("trainer", collect=True).start()
     trainer.client.publish("games", str(node.path))
     until(lambda: trainer.client.collected("hex8", 2).games == 1, "the first game")
-    tasks = Path(f"/proc/{trainer.pid}/task").glob("*/children")
-    children = [pid for task in tasks for pid in task.read_text().split()]
     [process] = [
-        pid for pid in children if b"collecting.process" in Path(f"/proc/{pid}/cmdline").read_bytes()
+        pid for pid in children_of(trainer.pid) if b"collecting.process" in read_proc(pid, "cmdline")
     ]
-    os.kill(int(process), signal.SIGKILL)
+    os.kill(process, signal.SIGKILL)
     node.play("g2", 2)
     trainer.client.publish("games", str(node.path))
     until(lambda: trainer.client.collected("hex8", 2).games == 2, "the second game")

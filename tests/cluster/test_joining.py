@@ -13,6 +13,7 @@ from cluster import Cluster, Node, each, everywhere, free_port, probe_rounds
 from facts import says
 from games import large_games
 from manual import blocks
+from processes import children_of, read_proc
 from releases import python_of
 from waiting import until
 
@@ -65,13 +66,6 @@ def command(*words: object) -> dict[str, object]:
     assert done.returncode == 0, done.stderr
     said: dict[str, object] = json.loads(done.stdout)
     return said
-
-
-def children_of(pid: int) -> list[int]:
-    found = []
-    for task in Path(f"/proc/{pid}/task").iterdir():
-        found += map(int, (task / "children").read_text().split())
-    return found
 
 
 def token_of(cluster: Cluster, *seeds: Node, **options: str) -> dict[str, object]:
@@ -175,7 +169,7 @@ def test_token_admits_machines_until_it_is_revoked(cluster: Cluster, tmp_path: P
     # The token reaches no child process and no log.
     children = children_of(machine.pid)
     assert children, "the one that reads databases"
-    assert not any(b"RINGGOSSIP_JOIN" in Path(f"/proc/{pid}/environ").read_bytes() for pid in children)
+    assert not any(b"RINGGOSSIP_JOIN" in read_proc(pid, "environ") for pid in children)
     for node in (machine, other):
         assert str(token["token"]) not in node.story("err") + node.story("out")
 

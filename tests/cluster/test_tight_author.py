@@ -1,6 +1,5 @@
 """Real peers whose author has little or no room for snapshots."""
 
-import os
 import sqlite3
 import subprocess
 import sys
@@ -11,6 +10,7 @@ from pathlib import Path
 import pytest
 from cluster import Cluster, Node, probe_rounds
 from games import large_games
+from processes import open_files
 from waiting import TIMEOUT, until
 
 from ringgossip.errors import TimedOut
@@ -29,7 +29,7 @@ def codes(node: Node) -> list[str]:
 
 
 def holds_deleted(node: Node, path: Path) -> bool:
-    return any(os.path.realpath(fd) == f"{path} (deleted)" for fd in Path(f"/proc/{node.pid}/fd").iterdir())
+    return bool(open_files(Path(f"{path} (deleted)"), node.pid))
 
 
 @pytest.mark.linux

@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from processes import open_files
 from selfplay import NEWEST, Selfplay, moves_of
 
 from ringgossip.collecting.games import Rules, Shape, index_rows, read_shape
@@ -232,10 +233,6 @@ def test_deleted_prefetched_source_does_not_block_others(tmp_path: Path) -> None
     assert set(games(folder)) == {"g0", "g2", "later"}
 
 
-def is_open(path: Path) -> bool:
-    return any(fd.resolve() == path.resolve() for fd in Path("/proc/self/fd").iterdir())
-
-
 def version_of(node: Selfplay, number: int) -> Source:
     """Copy the database to a new file for this version, like a snapshot."""
     return Source("node-1", "selfplay.db", number, shutil.copy(node.path, node.path.with_stem(f"v{number}")))
@@ -266,11 +263,11 @@ def test_a_comparison_goes_on_in_the_newer_version_and_closes_the_old_one(tmp_pa
     with Merger(folder, batch=2, newest=lambda _: newest) as merger:
         list(merger.merge(first))
         steps = merger.compare(first)
-        assert next(steps) == 2 and not is_open(first.path)
+        assert next(steps) == 2 and not open_files(first.path)
         with closing(node.open()) as database:
             database.execute("UPDATE games SET winner = 7")
         newest = version_of(node, 2)
-        assert next(steps) == 2 and not is_open(first.path)
+        assert next(steps) == 2 and not open_files(first.path)
         assert list(steps) == [2]
         list(merger.merge(newest))
         # The first two were compared before they changed.

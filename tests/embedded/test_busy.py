@@ -5,11 +5,13 @@ import random
 import signal
 import time
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
-from peers import PeerProcess, write_config
+from peers import PeerProcess, pid_of_peer, write_config
+from processes import processes_of
 from waiting import TIMEOUT, until
 
 import ringgossip
@@ -36,17 +38,18 @@ with ringgossip.run_in_thread(sys.argv[1]) as peer:
 """
 
 KEEN = """
-import sys, ringgossip
-done = 0
+import select, sys, ringgossip
+done = more = 0
 with ringgossip.run_in_thread(sys.argv[1]) as peer:
     print("runs", flush=True)
-    while done < 10:
+    while more < 10:  # Publish until the test writes a line, then ten more.
         try:
             peer.publish("models", sys.argv[2], name=f"{done}.pth")
             done += 1
+            more += bool(select.select([sys.stdin], [], [], 0)[0])
         except ringgossip.errors.PeerGone as error:
             assert "the next call starts it again" in str(error), error
-    print(len(peer.artifacts("models")))
+    print(done - len(peer.artifacts("models")), "lost")
 """
 
 
@@ -108,11 +111,13 @@ def test_a_peer_that_is_killed_again_and_again_loses_no_publication(
     model.write_bytes(b"weights")
     host = program(KEEN, node, model)
     assert host.hear() == "runs"
+    pid = 0
     for _ in range(3):
+        pid = until(partial(pid_of_peer, tmp_path / "data", but=pid), "the next peer")
         time.sleep(chance.random() / 20)
-        until(lambda: lock_holder(str(tmp_path / "data")))
-        os.kill(int(lock_holder(str(tmp_path / "data"))), signal.SIGKILL)
-    assert host.end() == (0, "10")
+        os.kill(pid, signal.SIGKILL)
+    host.go_on()
+    assert host.end() == (0, "0 lost")
 
 
 def test_programs_killed_at_any_instant_leave_no_process(
@@ -123,20 +128,9 @@ def test_programs_killed_at_any_instant_leave_no_process(
     for host in hosts:
         time.sleep(chance.random())
         host.process.kill()
-    until(lambda: not _serving(node))
-    assert not lock_holder(str(tmp_path / "data"))
-
-
-def _serving(node: Path) -> list[str]:
-    """Return the processes that were started for this node.yaml and still run."""
-    found = []
-    for process in Path("/proc").glob("[0-9]*"):
-        try:
-            if str(node).encode() in (process / "cmdline").read_bytes():
-                found.append(process.name)
-        except OSError:
-            pass  # It has just ended.
-    return found
+    until(lambda: not processes_of(node))
+    # An exiting process loses its command line before its locks.
+    until(lambda: not lock_holder(str(tmp_path / "data")))
 
 
 pytestmark = pytest.mark.skipif(not Path("/proc/self").exists(), reason="looks for processes in /proc")

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 from peers import PeerProcess, make_cluster, write_config
+from processes import children_of, read_proc
 from waiting import TIMEOUT, until
 
 import ringgossip
@@ -42,14 +43,9 @@ def token(seed: PeerProcess, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
 
 def secret_in_processes(token: str, pid: int) -> bool:
     """Return whether the token is in the environment or command line of the peer or its children."""
-    children = [
-        int(child)
-        for task in Path(f"/proc/{pid}/task").iterdir()
-        for child in (task / "children").read_text().split()
-    ]
     return any(
-        token.encode() in Path(f"/proc/{each}/{file}").read_bytes()
-        for each in (pid, *children)
+        token.encode() in read_proc(each, file)
+        for each in (pid, *children_of(pid))
         for file in ("environ", "cmdline")
     )
 

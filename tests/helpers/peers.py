@@ -15,6 +15,7 @@ from waiting import TIMEOUT, until
 
 import ringgossip
 from ringgossip.client import Client
+from ringgossip.errors import PeerGone
 from ringgossip.identity.authority import create_cluster, enroll
 
 CLUSTER = "ringrift"
@@ -25,6 +26,16 @@ def make_cluster(folder: Path, *names: str) -> None:
     create_cluster(folder / "authority", CLUSTER)
     for name in names:
         enroll(folder / "authority", name, folder / name)
+
+
+def pid_of_peer(data: Path, but: int = 0) -> int:
+    """Return the pid of the peer on this folder; 0 if none answers or the pid is `but`."""
+    try:
+        with Client(data) as client:
+            pid = int(client.status()["pid"])
+    except PeerGone:
+        return 0
+    return pid if pid != but else 0
 
 
 def write_config(folder: Path, name: str, **more: Any) -> Path:

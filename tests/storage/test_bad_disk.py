@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 from games import create_games_db
+from processes import open_files
 from stores import MIB, content, fill, manifest_of, publish, read_all, receive, record_of
 
 from ringgossip.errors import StoreError
@@ -28,10 +29,6 @@ def failing_once(call, number: int):  # type: ignore[no-untyped-def]
         return call(*arguments)
 
     return once
-
-
-def open_descriptors() -> int:
-    return len(list(Path("/proc/self/fd").iterdir()))
 
 
 @pytest.mark.parametrize("number", [errno.EIO, errno.ENOSPC])
@@ -88,12 +85,12 @@ def test_failed_begin_keeps_chunks_and_leaks_no_descriptor(
         store.abandon(manifest_of(older).root, keep=True)
         fill(store, record_of(manifest, sequence=2), manifest, data, only=[0, 1])
         store.abandon(record.root, keep=True)
-        before = open_descriptors()
+        before = len(open_files(tmp_path))
         for _ in range(5):
             monkeypatch.setattr(reuse.Reuse, "_by_hash", failing_once(lambda *_: None, errno.EIO))
             with pytest.raises((OSError, StoreError)):
                 store.begin_partial(record_of(manifest, sequence=2), manifest)
-        assert open_descriptors() == before
+        assert len(open_files(tmp_path)) == before
         record = record_of(manifest, sequence=2)
         assert fill(store, record, manifest, data) == [2, 3]
         store.finalise(record, False)

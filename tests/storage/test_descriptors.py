@@ -6,14 +6,11 @@ import resource
 from pathlib import Path
 
 import pytest
+from processes import open_files
 from stores import manifest_of, publish, record_of
 
 from ringgossip.errors import StoreError
 from ringgossip.storage.store import Store
-
-
-def open_descriptors() -> int:
-    return len(list(Path("/proc/self/fd").iterdir()))
 
 
 def test_hard_linked_partial_file_is_refused_and_closed(tmp_path: Path) -> None:
@@ -23,11 +20,11 @@ def test_hard_linked_partial_file_is_refused_and_closed(tmp_path: Path) -> None:
         part = tmp_path / "data" / "partial" / f"{record.root.hex()}.part"
         part.write_bytes(b"")
         os.link(part, tmp_path / "second name")
-        before = open_descriptors()
+        before = len(open_files(tmp_path))
         for _ in range(20):
             with pytest.raises(StoreError, match="not a file of ours"):
                 store.begin_partial(record, manifest)
-        assert open_descriptors() == before
+        assert len(open_files(tmp_path)) == before
 
 
 def test_clone_on_a_full_disk_is_refused_and_closed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -38,11 +35,11 @@ def test_clone_on_a_full_disk_is_refused_and_closed(tmp_path: Path, monkeypatch:
     source = tmp_path / "net.bin"
     source.write_bytes(b"weights" * 1000)
     with Store.open(tmp_path / "data") as store:
-        before = open_descriptors()
+        before = len(open_files(tmp_path))
         for _ in range(20):
             with pytest.raises(StoreError, match="disk is full"):
                 store.prepare("models", source, "net.bin", {})
-        assert open_descriptors() == before
+        assert len(open_files(tmp_path)) == before
         assert not list((tmp_path / "data" / "published").iterdir())
 
 

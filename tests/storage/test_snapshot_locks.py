@@ -14,6 +14,7 @@ from threading import Event
 
 import pytest
 from games import add_games, count_committed, create_games_db
+from processes import read_proc
 from waiting import until
 
 from ringgossip.content.kinds.games import verify_game_count
@@ -201,8 +202,5 @@ def test_helper_ignores_sigterm_and_sigint(tmp_path: Path, number: signal.Signal
 
 
 def running(pid: int) -> bool:
-    try:
-        # A zombie has exited but has not been reaped yet.
-        return ") Z " not in Path(f"/proc/{pid}/stat").read_text()
-    except FileNotFoundError:
-        return False
+    stat = read_proc(pid, "stat")
+    return bool(stat) and b") Z " not in stat  # A zombie has exited but has not been reaped yet.

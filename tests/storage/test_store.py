@@ -11,6 +11,7 @@ from threading import Event
 import pytest
 from facts import Saying, says
 from games import create_games_db
+from processes import open_files
 from stores import MIB, bits, content, fill, flip, manifest_of, publish, read_all, receive, record_of
 from waiting import TIMEOUT
 
@@ -117,11 +118,11 @@ def test_file_dropped_while_being_opened_is_closed(tmp_path: Path, monkeypatch) 
             store.drop(record)
             return handle
 
-        before = len(list(Path("/proc/self/fd").iterdir()))
+        before = len(open_files(tmp_path))
         monkeypatch.setattr(Place, "open", open_while_it_goes)
         with pytest.raises(ChunkMissing):
             store.read_chunk(record.root, 0)
-        assert len(list(Path("/proc/self/fd").iterdir())) == before
+        assert len(open_files(tmp_path)) == before
 
 
 def test_damaged_index_is_moved_aside_and_replicas_are_reverified(tmp_path: Path, told: list[str]) -> None:
