@@ -1,7 +1,9 @@
 """Every decoder either accepts its input or raises its declared error."""
 
 import contextlib
+from collections.abc import Iterator
 
+import msgpack
 import pytest
 from decoders import Decoder, decoders
 from hypothesis import given, settings
@@ -30,12 +32,19 @@ def damaged(sample: bytes, changes: list[tuple[int, bytes]], cut: int) -> bytes:
     return bytes(data[: max(0, len(data) - cut)])
 
 
+def mistyped(value: object) -> Iterator[object]:
+    """Yield copies of `value` with one part, or the whole, replaced by each type of msgpack."""
+    yield from (None, True, -1, 0.5, "text", b"bytes", [], {}, {"key": 1})
+    if isinstance(value, list):
+        for place, part in enumerate(value):
+            yield from ([*value[:place], other, *value[place + 1 :]] for other in mistyped(part))
+
+
 @pytest.mark.parametrize("name", NAMES)
 def test_decoder_accepts_samples_and_raises_only_its_error(table: dict[str, Decoder], name: str) -> None:
     if name not in table:
         pytest.skip("this Python has no zstd")
     decoder = table[name]
-    refused = []
 
     @settings(max_examples=150)
     @given(
@@ -47,9 +56,14 @@ def test_decoder_accepts_samples_and_raises_only_its_error(table: dict[str, Deco
     def read(sample: bytes, changes: list[tuple[int, bytes]], cut: int, instead: bytes | None) -> None:
         with contextlib.suppress(decoder.refuses_with):
             decoder.read(damaged(sample, changes, cut) if instead is None else instead)
-            return
-        refused.append(sample)
 
     for sample in decoder.samples:
         decoder.read(sample)
+        try:
+            fields = msgpack.unpackb(sample)
+        except ValueError:
+            fields = None  # Another format.
+        for wrong in mistyped(fields):
+            with contextlib.suppress(decoder.refuses_with):
+                decoder.read(msgpack.packb(wrong))
     read()

@@ -175,7 +175,7 @@ def read_token(text: str) -> Token:
         raise UsageError(f"this token was changed since it was made: {_AGAIN}")
     try:
         return _token(*msgpack.unpackb(body, use_list=False)[:5])
-    except (ValueError, TypeError, PeerMisbehaved, msgpack.UnpackException):
+    except (ValueError, TypeError, KeyError, PeerMisbehaved, msgpack.UnpackException):
         # `from None`, because the original exception may quote the token.
         raise UsageError("this token has invalid contents: make a new one with `ringgossip token`") from None
 
