@@ -33,10 +33,11 @@ settings.register_profile(
     "ringgossip",
     deadline=None,
     max_examples=50,
-    derandomize=bool(os.environ.get("CI")),
+    derandomize=True,
     suppress_health_check=[HealthCheck.too_slow, HealthCheck.function_scoped_fixture],
 )
 settings.load_profile("ringgossip")
+settings.register_profile("random", settings.get_profile("ringgossip"), derandomize=False)
 
 
 def pytest_configure(config: pytest.Config) -> None:

@@ -195,7 +195,8 @@ def test_helper_is_small_starts_lazily_and_serves_many_threads(tmp_path: Path) -
             )
         assert [snapshot.games_total for snapshot in taken] == list(range(8))
         status = Path(f"/proc/{helper.pid}/status").read_text()
-        assert int(status.split("VmRSS:")[1].split()[0]) < 40_000
+        # Not VmRSS, which includes shared libraries. Importing the peer would take 40 MB.
+        assert int(status.split("RssAnon:")[1].split()[0]) < 25_000
     assert helper.pid is None
     with pytest.raises(PeerGone):
         helper.fingerprint(sources[0])
