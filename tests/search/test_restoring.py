@@ -27,6 +27,7 @@ async def run_and_write(start: Start, author: Machine) -> None:
     await write(author)
     await start(author)
     await rest()
+    await author.peer.hand_over()  # As at SIGTERM: an upload may be waiting for its interval.
     await author.stop(cleanly=True)
 
 
