@@ -114,6 +114,10 @@ def test_a_peer_that_is_killed_again_and_again_loses_no_publication(
     pid = 0
     for _ in range(3):
         pid = until(partial(pid_of_peer, tmp_path / "data", but=pid), "the next peer")
+        with ringgossip.connect(tmp_path / "data") as client:
+            # Two more are listed only after the program got the receipt for one, which could then be lost.
+            goal = len(client.artifacts("models")) + 2
+            until(lambda goal=goal: len(client.artifacts("models")) >= goal, "its publications")
         time.sleep(chance.random() / 20)
         os.kill(pid, signal.SIGKILL)
     host.go_on()
