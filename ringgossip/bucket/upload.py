@@ -20,13 +20,13 @@ from ringgossip.bucket.download import Content, Download, local_manifest, requir
 from ringgossip.bucket.index import Damaged, Index
 from ringgossip.bucket.layout import Description, Form, Stored, short
 from ringgossip.bucket.patches import DigestCache, PatchWriter, page_digests
+from ringgossip.content.descent import Descent, descent
 from ringgossip.content.folders import TRAILER_BYTES, Listing, listing_start, read_listing
 from ringgossip.content.manifest import Manifest, changed_chunks
 from ringgossip.content.record import EPOCH, Record
 from ringgossip.errors import ArtifactRefused
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.bucket.jobs import Rebase, Upload, Uploaded
-from ringgossip.protocol.replicas.inventory import why_shrunk
 from ringgossip.protocol.replicas.replica_map import entry_of
 
 # A new base is due when restoring the patches would cost more than downloading it. Each patch costs its bytes
@@ -172,7 +172,8 @@ class Uploader:
             if _is_not_sqlite(
                 description.record
             ):  # Within an epoch, each version begins with the one before.
-                is_covered = why_shrunk(self._index.read(chain[-1])[0].record, description.record) is None
+                base = self._index.read(chain[-1])[0].record
+                is_covered = descent(base, description.record) is Descent.CONTINUES
             else:
                 is_covered = all(one.root in covered for one in chain)
             return description._replace(covers=(chain[-1].sequence, tip.sequence) * is_covered)
@@ -334,7 +335,7 @@ def may_lack_games(job: Upload, tip: Record) -> bool:
     """Return whether the version of a job may lack games of the stored one, which must then be kept."""
     if tip.root == job.record.root:
         return False
-    return tip.sequence in (job.record.sequence, *job.kept) or why_shrunk(tip, job.record) is not None
+    return tip.sequence in (job.record.sequence, *job.kept) or descent(tip, job.record).may_lack_data
 
 
 def _slices(chunk: Callable[[int], memoryview], step: int, ranges: list[tuple[int, int]]) -> Iterator[Bytes]:

@@ -135,7 +135,7 @@ class Life(NamedTuple):
     lifetime_from: int = 0  # `FROM_RULE` or `FROM_PUBLISHER`; 0: unknown
     offloaded: bool = False  # No later version replaces this one. Games have epochs instead.
     # For live kinds: the last sequence that the author knew after its latest restart, and when it went on
-    # from there, in Unix milliseconds. See `is_forked`.
+    # from there, in Unix milliseconds. See `content/descent.py`.
     resumed_from: int = 0
     resumed_at: int = 0
     last_offloaded: int = 0  # the latest earlier sequence that was offloaded for good, and has not ended
@@ -301,22 +301,6 @@ def publication_of(record: Record) -> tuple[bytes, int, int]:
     """Return what a version has in common with its amendments, and with a correction of its stamp."""
     published_at = record.life.published_at
     return record.root, 0 if published_at else record.stamp, published_at
-
-
-def is_offloaded(record: Record, later: Record) -> bool:
-    """Return whether a version was offloaded, and `later` does not stand in for it as an amendment does."""
-    return record.life.offloaded and not (later.life.offloaded and later.root == record.root)
-
-
-def is_forked(record: Record, later: Record) -> bool:
-    """Return whether `later` continues a backup of its author's data folder from before `record`."""
-    run = next((began for last, began in later.life.runs if last < record.sequence <= later.sequence), 0)
-    return run not in (0, record.life.resumed_at)
-
-
-def outlasts_expiry(record: Record, newest: Record) -> bool:
-    """Return whether a version was offloaded for good, so that a later file's expiry must not delete it."""
-    return record.life.is_offloaded_for_good and record.root != newest.root
 
 
 def make_record(

@@ -22,7 +22,8 @@ from ringgossip._base.log import log
 from ringgossip._base.processes import command
 from ringgossip.collecting.reading import FOLDER
 from ringgossip.config.settings import Collect
-from ringgossip.content.record import JSONL_EPOCH, Record, is_forked
+from ringgossip.content.descent import Descent, descent
+from ringgossip.content.record import JSONL_EPOCH, Record
 from ringgossip.errors import OperationFailed
 from ringgossip.node.engine import Engine
 
@@ -210,7 +211,9 @@ class Collector:
         found, kept = [(one.name, one) for one in listed(core.query.all_visible())], listed(core.query.kept())
         twins = Counter((one.key, one.sequence) for one in kept)
         for one in kept:  # A restored author reuses sequences, and progress is stored by name.
-            is_reused = twins[one.key, one.sequence] > 1 or is_forked(one, core.query.record(one.key) or one)
+            newest = core.query.record(one.key) or one
+            is_restored = descent(one, newest) in (Descent.FORKED, Descent.RESTORED)
+            is_reused = is_restored or twins[one.key, one.sequence] > 1
             name = f"{one.name}.{one.hash[:8].hex()}" if is_reused else one.name
             found.append((f"{name}@{one.sequence}", one))
         return found

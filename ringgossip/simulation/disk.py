@@ -11,11 +11,11 @@ from random import Random
 
 from ringgossip._base.bit_set import bits_of
 from ringgossip.content.archive import Entry
+from ringgossip.content.descent import descent, is_overtaken
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.protocol.core import KeyStep, Restored, Spent
 from ringgossip.protocol.policy.persisted_flags import ASKED, EVICTED
-from ringgossip.protocol.replicas.inventory import is_overtaken, why_shrunk
 
 # As in `storage/`: the minimum size at which a receiver keeps a spare (an old version used as a delta base),
 # and the fraction of the disk that spares must leave free.
@@ -227,7 +227,7 @@ class Disk:
         same = [one for one in self._by_key.get(key, {}).values() if one.record.root == record.root]
         if not record.withdrawn and (staged := self.unstage(record.root, record.name)) is not None:
             newest = self.holdings.get((key, self.newest(key)))
-            if newest is not None and not newest.of_user and why_shrunk(newest.record, record):
+            if newest is not None and not newest.of_user and descent(newest.record, record).may_lack_data:
                 newest.is_predecessor = True
             unlinked = staged[1] and self.user_files.get(staged[0]) != record.root
             self._hold(Holding(record, *staged, is_source=True, unlinked=unlinked))

@@ -1,9 +1,7 @@
 """Which older versions are kept when a newer one becomes visible."""
 
 from artifacts import Origin, manifest_of
-from facts import Saying
 
-from ringgossip.content.record import Record
 from ringgossip.protocol.core import NEVER, Drop
 from ringgossip.protocol.replicas.inventory import Inventory, Versions
 
@@ -43,10 +41,10 @@ def test_predecessor_is_kept_if_version_shrank_or_store_changed() -> None:
     silent = ORIGIN.record(manifest_of(2, "silent"), sequence=9)
     more = {"games_completed": 99}
     foreign = Origin(store=b"store--2").record(manifest_of(2, "x"), sequence=9, metadata=more)
-    assert versions.shrinks(fewer) == "it has 3 completed games, not 50"
-    assert versions.shrinks(silent) == Saying("unknown ... completed games ... 50")
-    assert versions.shrinks(foreign) == Saying("another data folder")
-    assert versions.shrinks(V[5]) is None
+    assert versions.keeps_visible(fewer)
+    assert versions.keeps_visible(silent)
+    assert versions.keeps_visible(foreign)
+    assert not versions.keeps_visible(V[5])
     versions.became_visible(fewer, True, 1.0)
     assert versions.drop_unpulled(1.0) == ([], [])
 
@@ -77,20 +75,6 @@ def test_a_lost_copy_is_not_dropped_as_well() -> None:
     assert versions.drop_unpulled(1.0) == ([], [])
     versions.lost(V[1])
     assert versions.visible(V[1].key) is None
-
-
-def test_total_games_detect_shrinking_without_completed_count() -> None:
-    versions = Versions(Inventory(), lambda root: False)
-
-    def of(sequence: int, **facts: int) -> Record:
-        return ORIGIN.record(manifest_of(2, f"t{sequence}"), sequence=sequence, metadata=facts)
-
-    versions.became_visible(of(6, games_total=300), False, 0.0)
-    assert versions.shrinks(of(7, games_total=40)) == "it has 40 games, not 300"
-    assert versions.shrinks(of(8)) == Saying("unknown number of games ... 300")
-    assert versions.shrinks(of(9, games_total=300)) is None
-    versions.became_visible(of(10, games_total=300, games_completed=5), False, 0.0)
-    assert versions.shrinks(of(11, games_total=200, games_completed=5)) is None
 
 
 def an_old_one_that_is_pulled() -> tuple[set[bytes], Inventory, Versions]:

@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 from stores import publish, read_all
 
+from ringgossip.content.descent import Descent, descent
 from ringgossip.content.kinds.jsonl import count_games, is_start_of_any, why_not_database
 from ringgossip.content.record import FILE_EPOCH, JSONL_EPOCH, Record
 from ringgossip.errors import ArtifactRefused, OperationFailed, SnapshotPostponed
-from ringgossip.protocol.replicas.inventory import why_shrunk
 from ringgossip.storage.files.openers import has_leases
 from ringgossip.storage.layout import Space
 from ringgossip.storage.published.originals import Original
@@ -139,7 +139,7 @@ def test_any_history_gives_exact_snapshots_and_keeps_what_a_version_drops(author
         has = read_all(author.store, record)
         assert has.rstrip(b"\n") == data[: data.rfind(b"\n")].rstrip(b"\n") or has == data
         assert record.metadata["games_total"] == sum(bool(line.strip()) for line in has.splitlines())
-        assert (why_shrunk(before, record) is None) == has.startswith(had)
+        assert (descent(before, record) is Descent.CONTINUES) == has.startswith(had)
         before, had = record, has
 
 
@@ -156,7 +156,7 @@ def test_files_end_at_any_byte_and_change_their_epoch_unless_they_grew(author: A
         author.append(rng.randbytes(rng.choice([0, 1, CHUNK, 3 * CHUNK + 5])))
         os.utime(author.path, ns=(step, step))
         record, data = author.publish(kind="files"), author.path.read_bytes()
-        assert read_all(author.store, record) == data and why_shrunk(before, record) is None
+        assert read_all(author.store, record) == data and descent(before, record) is Descent.CONTINUES
         assert (record.metadata[FILE_EPOCH] == before.metadata[FILE_EPOCH]) == data.startswith(had)
         before, had = record, data
 

@@ -10,6 +10,7 @@ Which versions are kept is read once per database, and again only on a sign that
 from itertools import islice
 from typing import Final
 
+from ringgossip.content.descent import descent
 from ringgossip.content.record import Record
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.bucket.contents import Contents
@@ -17,7 +18,6 @@ from ringgossip.protocol.bucket.discovery import Discovery
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import BucketRead, Out
 from ringgossip.protocol.replicas.earlier import EarlierVersions
-from ringgossip.protocol.replicas.inventory import why_shrunk
 from ringgossip.protocol.timers import Deadlines
 from ringgossip.wire.messages import Records
 
@@ -85,7 +85,9 @@ class KeptVersions:
         if not contents.is_source_of(newest.key):
             return []
         known = contents.kept_up_to(key_hash)
-        if known is None or (contents.sequence(newest.key) > known.sequence and why_shrunk(known, newest)):
+        if known is None or (
+            contents.sequence(newest.key) > known.sequence and descent(known, newest).may_lack_data
+        ):
             is_busy = len(contents.describing) >= _DESCRIBING or self._discovery.first_read.is_loading()
             self._deadlines.set(("", key_hash), now + (_BUSY if is_busy else _RECHECK))
             return [] if is_busy else self._discovery.describe(key_hash, now)

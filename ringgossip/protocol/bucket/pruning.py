@@ -8,7 +8,8 @@ later version. The newest chains always stay, so by induction every game remains
 from collections.abc import Collection, Sequence
 from typing import Final, NamedTuple
 
-from ringgossip.content.record import Record, is_offloaded, outlasts_expiry
+from ringgossip.content.descent import Descent, descent, outlasts_expiry
+from ringgossip.content.record import Record
 from ringgossip.kinds import KINDS
 
 MIN_BASES: Final = 2  # whole copies of an artifact that pruning leaves
@@ -43,7 +44,7 @@ def is_spared(record: Record, newest: Record, expired: bool) -> bool:
     """Return whether a version was offloaded and has not ended, so that its chain must stay."""
     if expired:
         return outlasts_expiry(record, newest)
-    return is_offloaded(record, newest) and record.sequence > newest.life.since
+    return descent(record, newest) is Descent.OFFLOADED and record.sequence > newest.life.since
 
 
 def removable(newest: Record, expired: bool, chains: Sequence[Chain], kept: Collection[int]) -> list[int]:

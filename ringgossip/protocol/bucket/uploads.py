@@ -20,6 +20,7 @@ from ringgossip._base.bounded import put_newest
 from ringgossip.config.bucket import Bucket
 from ringgossip.content.archive import Summary
 from ringgossip.content.catalog import Unlisted
+from ringgossip.content.descent import descent
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS, kinds_by_rank
@@ -34,7 +35,7 @@ from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, Out
 from ringgossip.protocol.membership.node_metadata import EPOCHS
 from ringgossip.protocol.replicas.earlier import is_replicated
-from ringgossip.protocol.replicas.inventory import Reason, why_shrunk
+from ringgossip.protocol.replicas.inventory import Reason
 from ringgossip.protocol.replicas.replica_map import entry_of, version_of
 from ringgossip.protocol.timers import Deadlines
 from ringgossip.wire.messages import HURRY, STORE, BucketWanted, EarlierOffer
@@ -260,7 +261,7 @@ class Uploads:
     def _kept(self, newest: Record) -> list[Record]:
         """Return the older versions that we hold, and that no later one replaces in the bucket."""
         held, visible = self._versions.predecessors_of(newest.key), self._versions.visible(newest.key)
-        held += [visible] if visible is not None and why_shrunk(visible, newest) else []
+        held += [visible] if visible is not None and descent(visible, newest).may_lack_data else []
         kept = list(filter(is_replicated, held))
         if self._rules.is_leaving and self._is_writer() and not KINDS[newest.kind].live:
             # Uploads skip superseded versions, so the history may exist only on nodes that are leaving.

@@ -23,6 +23,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 
 from ringgossip.content.catalog import Unlisted
+from ringgossip.content.descent import Descent, descent
 from ringgossip.content.order import is_older, mirror_series
 from ringgossip.content.record import NO_LIFE, ArtifactKey, Life, Record, make_record
 from ringgossip.content.sidecars import bundle_key, bundle_life, is_bundle
@@ -30,7 +31,7 @@ from ringgossip.errors import UsageError
 from ringgossip.identity.certificate import allows
 from ringgossip.kinds import KINDS
 from ringgossip.problems import Problem, problem
-from ringgossip.protocol.catalog.drafts import draft_of, following, is_leftover, lacks_epoch, with_epoch
+from ringgossip.protocol.catalog.drafts import draft_of, following, is_leftover, with_epoch
 from ringgossip.protocol.catalog.rollback import is_rollback, rollback_draft, was_rolled_back
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, Draft, Out, Persist, Published, PublishRefused
@@ -398,7 +399,7 @@ class Authorship:
     def has_passed(self, lost: Record) -> bool:
         """Return whether our newest version has passed one that a restore took from us, in the same epoch."""
         ours = self._catalog.get(lost.key) if lost.store == self._store else None
-        return ours is not None and lacks_epoch(lost, ours)
+        return ours is not None and descent(lost, ours) is Descent.FORKED
 
     def tied(self, rival: Record, now: float) -> Out:
         """Sign above a record of ours that this store never wrote, and that it has tied with or passed."""

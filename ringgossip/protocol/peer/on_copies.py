@@ -1,6 +1,7 @@
 """Reactions to copies: ours appearing and disappearing, and other peers' reports about theirs."""
 
 from ringgossip.config.settings import PRIORITIES
+from ringgossip.content.descent import descent_text
 from ringgossip.content.record import Record, unpack_record
 from ringgossip.events import (
     ArtifactCompleted,
@@ -50,24 +51,26 @@ def became_visible(m: Machines, record: Record, now: float) -> Out:
     m.history.arrived(record, now)
     m.earlier.arrived(record, now)
     m.shared_storage.forget(record.key)
-    shrank, before = m.versions.shrinks(record), m.versions.visible(record.key)
+    keeps_before = m.versions.keeps_visible(record)
+    before = m.versions.visible(record.key)
     if record.origin != m.name:
         m.rules.weights.saved(m.placement.sources(record), now)
-    replaced = m.versions.became_visible(record, shrank is not None, now)
+    replaced = m.versions.became_visible(record, keeps_before, now)
     out = m.replica_map.held(record, m.shared_storage.concerned(record), now)
     out += m.serving.root_completed(record.root, now)
     if replaced is not None:
         out += no_longer_held(m, replaced, now)
-    if shrank is not None and before is not None:
+    if keeps_before and before is not None:
         kept_as = f"{record.name}@{before.sequence}"
-        out.append(Tell(ArtifactShrank(record.key.text, record.sequence, kept_as, shrank)))
+        reason = descent_text(before, record) or "a version between the two had fewer games"
+        out.append(Tell(ArtifactShrank(record.key.text, record.sequence, kept_as, reason)))
     m.offers.here(record.key)
     m.bucket.uploads.changed(record, now)
     m.pending_fetches.check(record.key, now)
     m.bucket.kept.check(record, now)
     out += m.requests.held(m.me, record.key.hash, record.sequence, now)
     m.expiry.check(record, now)
-    if shrank is not None or record in m.inventory.as_predecessors or m.placement.is_irreplaceable(record):
+    if keeps_before or record in m.inventory.as_predecessors or m.placement.is_irreplaceable(record):
         m.earlier.changed(now)
     m.relaying.held(record, now)
     if record.origin == m.name and m.versions.visible(record.key) == record:

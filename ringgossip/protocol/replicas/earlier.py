@@ -11,12 +11,12 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from ringgossip.content.catalog import Unlisted
-from ringgossip.content.record import ArtifactKey, Record, is_offloaded
+from ringgossip.content.descent import Descent, descent
+from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
 from ringgossip.protocol import flag_rows
 from ringgossip.protocol.bucket.contents import BUCKET
-from ringgossip.protocol.catalog.drafts import lacks_epoch
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, Cause, Out, RemoveCopy
 from ringgossip.protocol.membership.node_metadata import EPOCHS, OFFLOADS
@@ -24,7 +24,6 @@ from ringgossip.protocol.policy.eligibility import Candidate
 from ringgossip.protocol.policy.wanting import rendezvous, wanted_kinds
 from ringgossip.protocol.replicas.guard import Guard
 from ringgossip.protocol.replicas.history import History
-from ringgossip.protocol.replicas.inventory import is_earlier_epoch, why_shrunk
 from ringgossip.protocol.replicas.replica_map import entry_of
 from ringgossip.protocol.replicas.retention import Retention
 from ringgossip.protocol.requests.answers import Short
@@ -200,12 +199,12 @@ class EarlierVersions:
         }
         self._offer_at, self._below = now + _INTERVAL if held else NEVER, []
         for record, newest in held:
-            if record.sequence == newest.sequence or lacks_epoch(record, newest):
+            if record.sequence == newest.sequence or descent(record, newest) is Descent.FORKED:
                 # Its author has a new or restored data folder, and must sign its newest version again.
                 origin = self._placement.living(filter(None, [self._membership.peer_named(record.origin)]))
                 for peer in origin:
                     out += [] if peer == self._me else self._unsent.say(peer, Records((record.packed,)))
-            if record.sequence < newest.sequence and is_earlier_epoch(record, newest):
+            if record.sequence < newest.sequence and descent(record, newest).is_separate:
                 others = self._placement.living(self._replica_map.holders(record))
                 if all(self._me <= peer for peer in others if self.is_capable(peer, record)):
                     self._below += self._shortage(record)
@@ -248,7 +247,7 @@ class EarlierVersions:
         if self._why_removed(record) == _REDUNDANT:
             return True
         return any(
-            one.root == record.root and not is_offloaded(record, one)
+            one.root == record.root and descent(record, one) is Descent.CONTINUES
             for one in self._versions.held(record.key)
         )
 
@@ -351,7 +350,7 @@ class EarlierVersions:
         record, newest = removal.record, self._catalog.get(removal.record.key)
         if newest is None or self._catalog.unlisted(newest) or not is_replicated(record):
             return []
-        if removal.cause is not Cause.CONTAINED and why_shrunk(record, newest) is None:
+        if removal.cause is not Cause.CONTAINED and descent(record, newest) is Descent.CONTINUES:
             return []
         why = _REDUNDANT if removal.cause is Cause.CONTAINED else _EVICTED
         had = self._had.setdefault(record.key, {})

@@ -29,14 +29,15 @@ from collections.abc import Callable, Collection, Iterable
 from typing import Final
 
 from ringgossip.content.catalog import Unlisted
+from ringgossip.content.descent import Descent, descent, outlasts_expiry
 from ringgossip.content.order import position
-from ringgossip.content.record import ArtifactKey, Record, outlasts_expiry
+from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.sidecars import is_bundle, subject_of
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import Cause, RemoveCopy
-from ringgossip.protocol.replicas.inventory import Reason, is_earlier_epoch, why_shrunk
+from ringgossip.protocol.replicas.inventory import Reason
 from ringgossip.protocol.replicas.replica_map import entry_of
 
 PINNED: Final = "it is pinned here"
@@ -212,9 +213,9 @@ class Guard:
             return False
         last = record
         if not record.is_jsonl:
-            if not is_earlier_epoch(record, newest) or outlasts_expiry(record, newest):
+            if not descent(record, newest).is_separate or outlasts_expiry(record, newest):
                 return False
-            epoch = (one for one in self._versions.held(record.key) if not is_earlier_epoch(record, one))
+            epoch = (one for one in self._versions.held(record.key) if not descent(record, one).is_separate)
             last = max([record, *epoch], key=lambda one: one.sequence)
         ends_at = newest.life._replace(published_at=last.life.published_at).expires_at
         return 0 < ends_at <= self._catalog.expired_until
@@ -224,7 +225,9 @@ class Guard:
         # The newest of the compared versions may have been superseded by one that has its games.
         compared, *others = removal.within
         visible = self._versions.visible(record.key)
-        has_newest = self._inventory.holds(compared) or (visible and why_shrunk(compared, visible) is None)
+        has_newest = self._inventory.holds(compared) or (
+            visible and descent(compared, visible) is Descent.CONTINUES
+        )
         return (
             ""
             if has_newest and all(map(self._inventory.holds, others))

@@ -12,9 +12,9 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 
 from ringgossip._base.bit_set import BitSet
-from ringgossip.content.record import EPOCH, ArtifactKey, Record, is_forked, is_offloaded, publication_of
+from ringgossip.content.descent import descent, is_overtaken
+from ringgossip.content.record import ArtifactKey, Record, publication_of
 from ringgossip.identity import PeerId
-from ringgossip.kinds import KINDS
 from ringgossip.protocol.core import NEVER, Drop, Effect, Finalise, Notice
 
 MAX_SUPERSEDED = 2
@@ -26,7 +26,7 @@ class Reason(Enum):
     """Why a version is held."""
 
     NEWEST = auto()
-    PREDECESSOR = auto()  # Its successor may lack some of its data: see `why_shrunk`.
+    PREDECESSOR = auto()  # Its successor may lack some of its data: see `content/descent.py`.
     # It is among the last `life.versions` versions that this peer received. An author's own publications are
     # not: they are the user's file, which the next version replaces.
     HISTORY = auto()
@@ -108,51 +108,6 @@ class Inventory:
         if whole is not None:
             return whole, None
         return self.partial.get(root)
-
-
-def why_shrunk(before: Record, record: Record) -> str | None:
-    """Return why `record` may lack data that its predecessor has, or None if it safely replaces it."""
-    if is_offloaded(before, record):
-        return "the earlier file was offloaded"
-    if before.root == record.root:
-        return None
-    is_twin = before.sequence == record.sequence  # A restored data folder reuses sequences.
-    if before.store != record.store or is_twin or is_forked(before, record):
-        if KINDS[record.kind].live or (is_twin and max(before.life.versions, record.life.versions) > 1):
-            return "its origin published it from another data folder"
-        # Authors of 0.3.0 publish a leftover over their own version from another data folder.
-        if record.life.preexisting and record.life.saved_at < before.life.saved_at:
-            return "its origin published an older file from another data folder"
-    if KINDS[record.kind].appends:
-        return None  # A log's own machine may truncate it.
-    if before.metadata.get(EPOCH) != record.metadata.get(EPOCH):
-        return "its file was truncated, replaced or rewritten" if record.is_jsonl else "it was begun again"
-    # Fall back to the total count if the database does not mark games as completed.
-    for fact, games in (("games_completed", "completed games"), ("games_total", "games")):
-        had, has = before.metadata.get(fact), record.metadata.get(fact)
-        if not isinstance(had, int):
-            continue
-        if isinstance(has, int) and has >= had:
-            return None
-        return f"it has {has if isinstance(has, int) else 'an unknown number of'} {games}, not {had}"
-    return None
-
-
-def is_earlier_epoch(record: Record, later: Record) -> bool:
-    """Return whether a file was begun again between two of its versions, so that both need copies."""
-    if record.root == later.root or not KINDS[record.kind].has_games:
-        return is_offloaded(record, later)
-    return record.metadata.get(EPOCH) != later.metadata.get(EPOCH) or is_forked(record, later)
-
-
-def is_overtaken(record: Record, later: Record) -> bool:
-    """Return whether an author's new data folder has begun an epoch after this version.
-
-    That author may publish while it is finalising the older version, so the store applies this rule too.
-    """
-    return (
-        later.sequence > record.sequence and later.store != record.store and is_earlier_epoch(record, later)
-    )
 
 
 class Versions:
@@ -245,13 +200,13 @@ class Versions:
     def finalising(self, record: Record) -> Finalise:
         """Return the effect that makes a complete download visible, or stores it as a predecessor."""
         is_late = self._is_late_predecessor(record, self._visible.get(record.key))
-        return Finalise(record, self.shrinks(record) is not None, is_late)
+        return Finalise(record, self.keeps_visible(record), is_late)
 
     def _is_late_predecessor(self, record: Record, visible: Record | None) -> bool:
         """Return whether a version arrives after a newer one, and must still be kept as a predecessor."""
         if visible is None or visible.sequence <= record.sequence:
             return False
-        was_overtaken = is_earlier_epoch(record, visible) and record not in self._leases
+        was_overtaken = descent(record, visible).is_separate and record not in self._leases
         return was_overtaken or is_overtaken(record, visible) or record in self._inventory.as_predecessors
 
     def retain(self, record: Record) -> None:
@@ -304,27 +259,19 @@ class Versions:
                 return None if passing and record not in self._history(record.key) else record
         return None
 
-    def shrinks(self, record: Record) -> str | None:
-        """Return why this version may lack data of the visible one, or None."""
+    def keeps_visible(self, record: Record) -> bool:
+        """Return whether the visible version stays as a predecessor when this one supersedes it."""
         before = self._visible.get(record.key)
-        if before is None or before.sequence > record.sequence:
-            return None
-        if before != record and self._to_keep.get(record.key) == before:
-            return "a version between the two had fewer games"
-        reason, life = why_shrunk(before, record), record.life
-        is_untraceable = (
-            life.earlier_runs and before.sequence <= life.runs[-1][0] and before.root != record.root
-        )
-        if is_untraceable and KINDS[record.kind].has_games:
-            return reason or "its origin has restarted too often since to rule out a restore"
-        return reason
+        if before is None or before == record or before.sequence > record.sequence:
+            return False
+        return self.is_to_keep(before) or descent(before, record).may_lack_data
 
     def replaced_by(self, record: Record) -> list[Record]:
         """Return the versions that take no space of their own any more once this one is complete."""
         if self._inventory.holds_content(record):
             return [record]
         before = self._visible.get(record.key)
-        if before is None or before.sequence > record.sequence or self.shrinks(record):
+        if before is None or before.sequence > record.sequence or self.keeps_visible(record):
             return []
         return [before, *self._history(record.key)][max(0, record.life.versions - 1) :]
 

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 
 from ringgossip.config.settings import PRIORITIES
 from ringgossip.content.catalog import Catalog
+from ringgossip.content.descent import Descent, descent
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
@@ -26,7 +27,7 @@ from ringgossip.protocol.policy.eligibility import Candidate, No, may_push
 from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.policy.wanting import is_spot
 from ringgossip.protocol.policy.weights import push_weight, sample
-from ringgossip.protocol.replicas.inventory import Versions, why_shrunk
+from ringgossip.protocol.replicas.inventory import Versions
 from ringgossip.protocol.replicas.replica_map import ReplicaMap, entry_of, version_of
 from ringgossip.wire.messages import News, Offer
 
@@ -91,7 +92,11 @@ class Placement:
             return {one.peer: (ours, False) for one in staying(self._replica_map.confirmed(record))}
         # A holder cannot know which games we have, so we name a version whose record shows that it has them.
         known = (record, self._catalog.get(record.key) or record, *self._older(record.key))
-        roots = {one.root for one in known if one.sequence >= record.sequence and not why_shrunk(record, one)}
+        roots = {
+            one.root
+            for one in known
+            if one.sequence >= record.sequence and descent(record, one) is Descent.CONTINUES
+        }
         return {
             one.peer: (entry, True)
             for entry, peers in sorted(self._replica_map.versions_of(record.key.hash).items())
@@ -115,7 +120,7 @@ class Placement:
         newest = self._catalog.get(record.key)
         if newest is None or newest is record or newest.sequence < record.sequence:
             return False
-        return why_shrunk(record, newest) is not None
+        return descent(record, newest).may_lack_data
 
     def confirmed(self, record: Record) -> list[PeerId]:
         """Return the other peers that hold this version, or a later one that has its data."""

@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from itertools import islice, takewhile
 
 from ringgossip.content.catalog import Catalog
+from ringgossip.content.descent import descent
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.events import ArtifactLost, VersionLost
 from ringgossip.identity import PeerId
@@ -23,7 +24,7 @@ from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, Out, Tell, WantChanged
 from ringgossip.protocol.policy.persisted_flags import PersistedFlags
 from ringgossip.protocol.replicas.history import History
-from ringgossip.protocol.replicas.inventory import Versions, why_shrunk
+from ringgossip.protocol.replicas.inventory import Versions
 from ringgossip.protocol.replicas.placement import Placement
 from ringgossip.protocol.replicas.repair import Repair
 from ringgossip.protocol.replicas.replica_map import entry_of, version_of
@@ -50,7 +51,7 @@ class Substitution:
     def substitute(self, record: Record) -> Record | None:
         """Return the version to download in place of a wanted one; None if there is nothing to get."""
         held = self._versions.visible(record.key)
-        if held is not None and held.sequence == record.sequence and why_shrunk(held, record):
+        if held is not None and held.sequence == record.sequence and descent(held, record).may_lack_data:
             return None  # It would overwrite our copy; `earlier.py` has its author renumber it.
         if record.key not in self._fallbacks or self._catalog.get(record.key) != record:
             return record

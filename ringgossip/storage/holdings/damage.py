@@ -12,8 +12,8 @@ from pathlib import Path
 from threading import RLock
 from typing import Final
 
+from ringgossip.content.descent import Descent, descent
 from ringgossip.content.record import ArtifactKey, Record
-from ringgossip.protocol.replicas.inventory import why_shrunk
 from ringgossip.storage.files import sqlite_files
 from ringgossip.storage.files.disk import ChunkChanged, Signature, remove, store_error
 from ringgossip.storage.files.folders import remove_all
@@ -31,7 +31,7 @@ def damaged_slot(damaged: Record, successor: Record) -> ArtifactKey | None:
     Returns None if the copy may be the last one of its data, and so must never be overwritten.
     """
     follows = damaged.store == successor.store and damaged.sequence <= successor.sequence
-    follows = follows and why_shrunk(damaged, successor) is None
+    follows = follows and descent(damaged, successor) is Descent.CONTINUES
     return damaged.key if follows else None
 
 

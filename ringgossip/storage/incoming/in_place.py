@@ -26,10 +26,10 @@ from typing import Final
 from ringgossip._base.bit_set import BitSet, bits_of, full_set, without
 from ringgossip._base.durable import sync_data, sync_file
 from ringgossip.content.chunks import chunk_count, hash_bytes
+from ringgossip.content.descent import descent
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record
 from ringgossip.errors import StoreError
-from ringgossip.protocol.replicas.inventory import why_shrunk
 from ringgossip.storage.files.disk import (
     Handle,
     Signature,
@@ -88,7 +88,7 @@ class InPlace:
             raise NotInPlace("other machines read it on shared storage; free some space")
         if before is None or place is None or place.kind is not PlaceKind.REPLICA or place.predecessors:
             raise NotInPlace(NEEDED)
-        if why_shrunk(before, record) or place.chunk_size != record.chunk_size:
+        if descent(before, record).may_lack_data or place.chunk_size != record.chunk_size:
             raise NotInPlace("the new version does not continue it; free some space")
         if record.life.versions > 1 or table.deltas_of(place.root):
             raise NotInPlace(NEEDED)

@@ -32,12 +32,12 @@ from ringgossip._base.durable import sync_file
 from ringgossip._base.log import log
 from ringgossip.content import planes
 from ringgossip.content.chunks import chunk_length, decompress, hash_bytes
+from ringgossip.content.descent import is_overtaken
 from ringgossip.content.kinds import check_arrival, jsonl
 from ringgossip.content.kinds.folders import check_arrived_folder
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record
 from ringgossip.errors import ArtifactRefused, PeerMisbehaved, StoreError
-from ringgossip.protocol.replicas.inventory import is_overtaken
 from ringgossip.storage.files.disk import (
     ChunkChanged,
     ChunkMissing,

@@ -23,6 +23,7 @@ from weakref import WeakValueDictionary
 
 from ringgossip._base.durable import sync_file
 from ringgossip.content.chunks import HASH_BYTES, hash_stream
+from ringgossip.content.descent import descent
 from ringgossip.content.folders import Listing, read_listing
 from ringgossip.content.kinds import Inspection, inspect_source
 from ringgossip.content.kinds.folders import inspect_folder
@@ -32,7 +33,6 @@ from ringgossip.content.metadata import is_folder_name, require_artifact_name, w
 from ringgossip.content.record import FILE_EPOCH, Record, Scalar, is_jsonl_name
 from ringgossip.errors import ArtifactRefused, StoreError
 from ringgossip.kinds import KINDS, Kind
-from ringgossip.protocol.replicas.inventory import why_shrunk
 from ringgossip.protocol.sharing.reading import AS_IT_IS, Evidence, Reading
 from ringgossip.storage.files.disk import (
     PASSING,
@@ -246,7 +246,7 @@ class Publishing:
         before = self.holdings.table.before(record) if place is not None else None
         held = None if before is None else self.holdings.table.version(before)
         can_stay = held is not None and held.kind is not PlaceKind.USER
-        kept = before if before is not None and can_stay and why_shrunk(before, record) else None
+        kept = before if before is not None and can_stay and descent(before, record).may_lack_data else None
 
         def work(database: sqlite3.Connection) -> None:
             if kept is not None:

@@ -1,0 +1,163 @@
+"""Descent: whether a later version of an artifact has all that an earlier one had, judged by their records.
+
+Holders, the bucket and the collector all call `descent`. A later version replaces an earlier one only if the
+answer is `CONTINUES`. Otherwise the earlier one stays as a *predecessor*: until a comparison of the files
+shows that it is redundant, or until the user ends it. `protocol/replicas/copies.py` has the other half of the
+rules that delete: how many copies must exist elsewhere before a node gives up its own.
+
+- A finished file, such as a model, is meant to be replaced by its next version, whatever that contains.
+- A log (the kind `files`) may be truncated by its own machine, but not by a restored or replaced one.
+- Games must never be lost. An *epoch* is the run of versions that continue one file; a file that is begun
+  again under its old name starts a new one.
+"""
+
+from enum import Enum, auto
+from typing import NamedTuple
+
+from ringgossip.content.record import EPOCH, Record
+from ringgossip.kinds import KINDS
+
+
+class Descent(Enum):
+    """How a later version relates to an earlier one."""
+
+    CONTINUES = auto()  # The later version replaces the earlier one.
+    OFFLOADED = auto()  # The author deleted the earlier file, and relies on the cluster to keep it.
+    NEW_EPOCH = auto()  # The file of games was begun again.
+    FORKED = auto()  # The games continue a backup from before the earlier version, unknown to their author.
+    RESTORED = auto()  # The same, after the author has noticed it and begun a new epoch.
+    OTHER_FOLDER = auto()  # It comes from another data folder, which may never have had the earlier version.
+    OLDER_FILE = auto()  # Another data folder found a file at its start that predates the earlier version.
+    FEWER_GAMES = auto()
+    UNKNOWN = auto()  # The author has restarted too often since to rule out a restore.
+
+    @property
+    def may_lack_data(self) -> bool:
+        """Whether the earlier version must be kept."""
+        return self is not Descent.CONTINUES
+
+    @property
+    def is_separate(self) -> bool:
+        """Whether the versions are separate files of one name, so that each needs its own copies."""
+        return self in (Descent.OFFLOADED, Descent.NEW_EPOCH, Descent.FORKED, Descent.RESTORED)
+
+
+def descent(earlier: Record, later: Record) -> Descent:
+    """Return how `later` relates to `earlier`. Both are versions of one artifact."""
+    is_same_content = earlier.root == later.root
+    # An amendment, such as a pin, carries the mark of an offload on.
+    if earlier.life.offloaded and not (is_same_content and later.life.offloaded):
+        return Descent.OFFLOADED
+    if is_same_content:
+        return Descent.CONTINUES
+    kind = KINDS[later.kind]
+    if kind.has_games:
+        return _descent_of_games(earlier, later)
+    if kind.live:
+        return Descent.OTHER_FOLDER if _is_from_other_folder(earlier, later) else Descent.CONTINUES
+    return _descent_of_finished_file(earlier, later)
+
+
+def _descent_of_games(earlier: Record, later: Record) -> Descent:
+    is_new_epoch = _is_new_epoch(earlier, later)
+    if _continues_backup(earlier, later):
+        return Descent.RESTORED if is_new_epoch else Descent.FORKED
+    if is_new_epoch:
+        return Descent.NEW_EPOCH
+    if _is_from_other_folder(earlier, later):
+        return Descent.OTHER_FOLDER
+    if _lost_games(earlier, later):
+        return Descent.FEWER_GAMES
+    oldest_known_restart, _ = later.life.runs[-1]
+    if later.life.earlier_runs and earlier.sequence <= oldest_known_restart:
+        return Descent.UNKNOWN
+    return Descent.CONTINUES
+
+
+def _descent_of_finished_file(earlier: Record, later: Record) -> Descent:
+    keeps_history = max(earlier.life.versions, later.life.versions) > 1
+    if keeps_history and earlier.sequence == later.sequence:
+        return Descent.OTHER_FOLDER
+    # Authors of 0.3.0 publish a leftover over their own version from another data folder.
+    is_leftover = later.life.preexisting and later.life.saved_at < earlier.life.saved_at
+    if is_leftover and _is_from_other_folder(earlier, later):
+        return Descent.OLDER_FILE
+    if _lost_games(earlier, later):
+        return Descent.FEWER_GAMES  # A publisher may count games in the metadata of any kind.
+    return Descent.CONTINUES
+
+
+def _is_new_epoch(earlier: Record, later: Record) -> bool:
+    return earlier.metadata.get(EPOCH) != later.metadata.get(EPOCH)
+
+
+def _is_from_other_folder(earlier: Record, later: Record) -> bool:
+    """Return whether the author's data folder was replaced or restored between the two versions."""
+    reuses_sequence = earlier.sequence == later.sequence
+    return earlier.store != later.store or reuses_sequence or _continues_backup(earlier, later)
+
+
+def _continues_backup(earlier: Record, later: Record) -> bool:
+    """Return whether the history of `later` got the sequence of `earlier` from another run of the author."""
+    for resumed_from, resumed_at in later.life.runs:
+        if resumed_from < earlier.sequence <= later.sequence:
+            return resumed_at not in (0, earlier.life.resumed_at)  # Before 0.5.0, runs have no time.
+    return False
+
+
+class _LostGames(NamedTuple):
+    label: str
+    had: int
+    has: int | None  # None: the later record has no count
+
+
+def _lost_games(earlier: Record, later: Record) -> _LostGames | None:
+    """Compare the numbers of completed games, or of all games if the database marks none as completed."""
+    for fact, label in (("games_completed", "completed games"), ("games_total", "games")):
+        had = earlier.metadata.get(fact)
+        if not isinstance(had, int):
+            continue
+        has = later.metadata.get(fact)
+        if not isinstance(has, int):
+            return _LostGames(label, had, None)
+        return _LostGames(label, had, has) if has < had else None
+    return None
+
+
+# --- what follows from the answer -----------------------------------------------------------------
+
+
+def outlasts_expiry(earlier: Record, expired: Record) -> bool:
+    """Return whether a version was offloaded for good, and the record that expired is of a later file."""
+    return earlier.life.is_offloaded_for_good and earlier.root != expired.root
+
+
+def is_overtaken(arriving: Record, held: Record) -> bool:
+    """Return whether a download must be kept as a predecessor, because a new data folder has passed it.
+
+    That author may publish while it is finalising the older version, so the store applies this rule too.
+    """
+    is_from_new_folder = held.sequence > arriving.sequence and held.store != arriving.store
+    return is_from_new_folder and descent(arriving, held).is_separate
+
+
+def descent_text(earlier: Record, later: Record) -> str:
+    """Return, for people, why `later` may lack data of `earlier`; empty if it continues it."""
+    match descent(earlier, later):
+        case Descent.CONTINUES:
+            return ""
+        case Descent.OFFLOADED:
+            return "the earlier file was offloaded"
+        case Descent.NEW_EPOCH if not _is_from_other_folder(earlier, later):
+            return "its file was truncated, replaced or rewritten" if later.is_jsonl else "it was begun again"
+        case Descent.OLDER_FILE:
+            return "its origin published an older file from another data folder"
+        case Descent.FEWER_GAMES:
+            lost = _lost_games(earlier, later)
+            assert lost is not None
+            count = "an unknown number of" if lost.has is None else lost.has
+            return f"it has {count} {lost.label}, not {lost.had}"
+        case Descent.UNKNOWN:
+            return "its origin has restarted too often since to rule out a restore"
+        case _:
+            return "its origin published it from another data folder"
