@@ -90,19 +90,26 @@ class _LinkState:
     needed_until: float = -NEVER
 
 
-@dataclass(eq=False, repr=False)
 class Dialing:
     """The state machine that dials peers and tracks the current link to each."""
 
-    _settings: LinkSettings
-    _me: PeerId
-    _rng: Draw
-    _addresses: Callable[[PeerId], Sequence[Address]]
-    # when the peer's circuit breaker next allows a dial
-    _held_until: Callable[[PeerId, float], float] = lambda peer, now: -NEVER
-    _tried: Callable[[PeerId, float], None] = lambda peer, now: None
-
-    def __post_init__(self) -> None:
+    def __init__(
+        self,
+        *,
+        settings: LinkSettings,
+        me: PeerId,
+        rng: Draw,
+        addresses: Callable[[PeerId], Sequence[Address]],
+        # when the peer's circuit breaker next allows a dial
+        held_until: Callable[[PeerId, float], float] = lambda peer, now: -NEVER,
+        tried: Callable[[PeerId, float], None] = lambda peer, now: None,
+    ) -> None:
+        self._settings = settings
+        self._me = me
+        self._rng = rng
+        self._addresses = addresses
+        self._held_until = held_until
+        self._tried = tried
         self._lines: dict[PeerId, _LinkState] = {}
         self._links: dict[LinkId, PeerId] = {}
         self._next: float | None = NEVER  # cached next deadline; None if it must be recomputed
@@ -304,6 +311,7 @@ class Overlay:
 
     def __init__(
         self,
+        *,
         settings: LinkSettings,
         me: PeerId,
         rng: Draw,

@@ -27,6 +27,7 @@ class KeyRotation:
 
     def __init__(
         self,
+        *,
         signer: Signer,
         kept: tuple[bytes, KeyStep],
         links: Callable[[], Sequence[PeerId]],

@@ -62,7 +62,7 @@ def datagram_size(heard: Heard) -> int | None:
 class Reachability:
     """The state machine that requests dial-backs, and performs them for other members."""
 
-    def __init__(self, me: PeerId, membership: Membership, dialing: Dialing, rng: Draw) -> None:
+    def __init__(self, *, me: PeerId, membership: Membership, dialing: Dialing, rng: Draw) -> None:
         self._me = me
         self._membership = membership
         self._dialing = dialing

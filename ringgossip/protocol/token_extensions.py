@@ -23,6 +23,7 @@ class TokenExtensions:
 
     def __init__(
         self,
+        *,
         signer: Signer,
         flags: flag_rows.FlagRows,
         links: Callable[[], Sequence[PeerId]],

@@ -60,18 +60,20 @@ class MembersCore:
         self.counters: dict[str, int] = {}
         self._hello = (boot, nonce)
         self.membership = Membership(
-            cluster,
-            signer,
-            facts,
-            seeds,
-            boot,
-            nonce,
-            settings.membership,
-            settings.gossip,
-            rng,
-            certificates,
+            cluster=cluster,
+            signer=signer,
+            facts=facts,
+            seeds=seeds,
+            boot=boot,
+            nonce=nonce,
+            settings=settings.membership,
+            gossip=settings.gossip,
+            rng=rng,
+            certificates=certificates,
         )
-        self.dialing = Dialing(settings.links, self.membership.me, rng, self.membership.addresses)
+        self.dialing = Dialing(
+            settings=settings.links, me=self.membership.me, rng=rng, addresses=self.membership.addresses
+        )
         self.query = MemberQueries(self.membership)
 
     # --- driver inputs: see `protocol.peer` -------------------------------------------------------

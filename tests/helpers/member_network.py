@@ -104,10 +104,18 @@ class Lab:
         self.certificates: dict[PeerId, NodeCertificate] = {}
         self.catalog_root = NO_ROOT
         self.machine = Membership(
-            CLUSTER, FreeSigner(certificate("alice")), said, (), boot, b"alice...",
-            settings.membership, settings.gossip, Random(7), self.certificates.get,
+            cluster=CLUSTER,
+            signer=FreeSigner(certificate("alice")),
+            facts=said,
+            seeds=(),
+            boot=boot,
+            nonce=b"alice...",
+            settings=settings.membership,
+            gossip=settings.gossip,
+            rng=Random(7),
+            certificates=self.certificates.get,
             catalog_root=lambda: self.catalog_root,
-        )  # fmt: skip
+        )
         self.metas: dict[str, NodeMetadata] = {}
         self.machine.start(0.0)
         for name in names:
@@ -230,10 +238,17 @@ class MemberNetwork:
         node.__dict__["facts"], node.__dict__["seeds"] = facts, seeds
         rng = Random(f"{node.number} {node.boot} {self.rng.getrandbits(32)}")
         return Membership(
-            CLUSTER, FreeSigner(node.certificate), facts, seeds, node.boot, node.nonce,
-            self.settings.membership, self.settings.gossip, rng,
-            node.certificates.get,
-        )  # fmt: skip
+            cluster=CLUSTER,
+            signer=FreeSigner(node.certificate),
+            facts=facts,
+            seeds=seeds,
+            boot=node.boot,
+            nonce=node.nonce,
+            settings=self.settings.membership,
+            gossip=self.settings.gossip,
+            rng=rng,
+            certificates=node.certificates.get,
+        )
 
     def start(self, node: Node) -> None:
         self._perform(node, node.machine.start(self.now))

@@ -62,17 +62,17 @@ class Puller:
             ME, rng, settings=RuleSettings(bandwidth=Bandwidth(receive_bytes_per_second=rate))
         )
         self.transfer = Transfer(
-            DownloadSettings(**settings),
-            ME,
-            self.inventory,
-            self.rules,
-            breakers or Breakers(BreakerSettings(), rng, lambda peer: peer.hex()[:2]),
-            rng,
-            lambda record: list(self.known.get(record.root) or [ORIGIN]),
-            lambda record: Finalise(record, False),
-            lambda peer: peer.hex()[:2],
-            suspected.__contains__,
-            self.now,
+            settings=DownloadSettings(**settings),
+            me=ME,
+            inventory=self.inventory,
+            rules=self.rules,
+            breakers=breakers or Breakers(BreakerSettings(), rng, lambda peer: peer.hex()[:2]),
+            rng=rng,
+            holders=lambda record: list(self.known.get(record.root) or [ORIGIN]),
+            finalising=lambda record: Finalise(record, False),
+            name_of=lambda peer: peer.hex()[:2],
+            suspected=suspected.__contains__,
+            now=self.now,
         )
         self.log: list[Effect | Notice] = []
         self.finished: list[Record] = []

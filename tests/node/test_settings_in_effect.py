@@ -114,7 +114,9 @@ def test_gossip_interval_sets_the_anti_entropy_rate(tmp_path: Path) -> None:
     asked = {}
     for seconds in ("2", "30"):
         config = configured(tmp_path, RINGGOSSIP_GOSSIP_INTERVAL_SECONDS=seconds)
-        machine = AntiEntropy(settings_of(config).anti_entropy, Catalog("ringrift"), Random(1), 0.0)
+        machine = AntiEntropy(
+            settings=settings_of(config).anti_entropy, catalog=Catalog("ringrift"), rng=Random(1), now=0.0
+        )
         machine.link_opened(A, 0.0)
         times = []
         while machine.next_wakeup() < 120.0:

@@ -37,7 +37,9 @@ class Side:
             self.catalog.add_certificate(ORIGINS[number].signer.certificate)
         for number in records:
             self.catalog.admit(RECORDS[number])
-        self.machine = AntiEntropy(AntiEntropySettings(), self.catalog, Random(seed), 0.0)
+        self.machine = AntiEntropy(
+            settings=AntiEntropySettings(), catalog=self.catalog, rng=Random(seed), now=0.0
+        )
         self.late: list[bytes] = []
 
     def take(self, message: Certificates | Records) -> None:
@@ -169,7 +171,7 @@ def test_differing_roots_are_exchanged_once() -> None:
 def test_walk_requests_are_rate_limited_per_member() -> None:
     side = Side(1, list(range(len(RECORDS))), [0, 1, 2])
     settings = AntiEntropySettings(units_each_second=100.0, units_at_once=5000.0)
-    machine = AntiEntropy(settings, side.catalog, Random(1), 0.0)
+    machine = AntiEntropy(settings=settings, catalog=side.catalog, rng=Random(1), now=0.0)
     steps = DigestStep(1, "games", 1, True, False, 0, 0, 0, 4, b"", b"", bytes(16 * 4))
     wanted = RecordsWanted("games", RECORDS[1].key.hash)
 
@@ -226,7 +228,9 @@ def test_walk_is_cancelled_when_roots_agree_again() -> None:
 )
 def test_first_comparison_waits_for_the_optional_sets(heard: dict[float, str], exchanges: int) -> None:
     catalog = Catalog(CLUSTER)
-    machine = AntiEntropy(AntiEntropySettings(), catalog, Random(0), 0.0, lambda peer: ["files"])
+    machine = AntiEntropy(
+        settings=AntiEntropySettings(), catalog=catalog, rng=Random(0), now=0.0, shared=lambda peer: ["files"]
+    )
     messages = {
         "root": CatalogRoot(catalog.root),
         "same sets": SetRoots((("files", catalog.added_root("files")),)),

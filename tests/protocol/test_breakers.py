@@ -305,12 +305,12 @@ def test_trial_is_always_allowed_within_eleven_minutes(
 def test_open_breaker_delays_dialing_until_the_trial() -> None:
     machine = breakers()
     dialing = Dialing(
-        LinkSettings(),
-        CAROL,
-        Random(1),
-        lambda whom: (Address("127.0.0.1", 1),),
-        lambda whom, now: machine.held_until(whom, BY_DIALLING, now),
-        lambda whom, now: machine.tried(whom, BY_DIALLING, now),
+        settings=LinkSettings(),
+        me=CAROL,
+        rng=Random(1),
+        addresses=lambda whom: (Address("127.0.0.1", 1),),
+        held_until=lambda whom, now: machine.held_until(whom, BY_DIALLING, now),
+        tried=lambda whom, now: machine.tried(whom, BY_DIALLING, now),
     )
     fail(machine, 5, 0.0)
     until = machine.held_until(BOB, BY_DIALLING, 0.0)

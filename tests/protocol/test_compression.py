@@ -34,7 +34,9 @@ RECORD = Origin().record(NEW)
 def serving(rate: float | None = None, **more) -> Serving:
     inventory = Inventory()
     inventory.add(RECORD)
-    machine = Serving(UploadSettings(), inventory, Random(1), 0.0, rate=rate, **more)
+    machine = Serving(
+        settings=UploadSettings(), inventory=inventory, rng=Random(1), now=0.0, rate=rate, **more
+    )
     machine.link_opened(A, 0.0)
     return machine
 

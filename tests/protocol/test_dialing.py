@@ -19,10 +19,10 @@ FIRST, SECOND = Address("127.0.0.1", 1), Address("127.0.0.1", 2)
 
 def dialing(me: PeerId = ME, **settings: float) -> Dialing:
     return Dialing(
-        LinkSettings(**settings),  # type: ignore[arg-type]
-        me,
-        Random(1),
-        lambda whom: (FIRST, SECOND),
+        settings=LinkSettings(**settings),  # type: ignore[arg-type]
+        me=me,
+        rng=Random(1),
+        addresses=lambda whom: (FIRST, SECOND),
     )
 
 

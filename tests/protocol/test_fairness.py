@@ -76,7 +76,7 @@ def serving(**more: object) -> Serving:
     inventory.add(GAMES)
     inventory.add(MODEL)
     settings = UploadSettings(ahead_least=1, ahead_seconds=0.0)
-    return Serving(settings, inventory, Random(1), 0.0, rate=UPLINK, **more)  # type: ignore[arg-type]
+    return Serving(settings=settings, inventory=inventory, rng=Random(1), now=0.0, rate=UPLINK, **more)  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("words", [("low", "normal"), ("normal", "critical"), ("background", "high")])

@@ -490,9 +490,17 @@ def test_seeds_are_dialled_and_tried_again_within_a_second() -> None:
 
     own, seed = Address("alice.example", 7946), Address("seed.example", 7946)
     machine = Membership(
-        CLUSTER, FreeSigner(certificate("alice")), MemberFacts((own,)), (seed,), 1000, b"alice...",
-        MembershipSettings(), GossipSettings(), Random(1), lambda peer: None,
-    )  # fmt: skip
+        cluster=CLUSTER,
+        signer=FreeSigner(certificate("alice")),
+        facts=MemberFacts((own,)),
+        seeds=(seed,),
+        boot=1000,
+        nonce=b"alice...",
+        settings=MembershipSettings(),
+        gossip=GossipSettings(),
+        rng=Random(1),
+        certificates=lambda peer: None,
+    )
     dial, knock = machine.start(0.0)
     assert dial == Dial(seed, None)
     assert isinstance(knock, Send) and knock.to == seed and knock.lane is DATAGRAM

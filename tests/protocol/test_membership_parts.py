@@ -197,7 +197,7 @@ def test_oversized_metadata_is_still_gossiped() -> None:
     hosts = [f"{number}.{'w' * 20}.{'x' * 60}.{'y' * 60}.{'z' * 60}" for number in range(5)]
     meta = card_of("gpu", addresses=tuple(Address(host, 7946) for host in hosts))
     assert MAX_DATAGRAM_PLAINTEXT < len(meta.packed) <= MAX_META_BYTES
-    broadcaster = Broadcaster(table_of(3), standing_of(card_of("me"), 0, ALIVE), factor=3)
+    broadcaster = Broadcaster(member_table=table_of(3), me=standing_of(card_of("me"), 0, ALIVE), factor=3)
     broadcaster.introduce(meta, b"c" * 250)
     told = broadcaster.gossip()
     assert told is not None and told.metas == (meta.packed,)

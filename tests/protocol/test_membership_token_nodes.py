@@ -30,7 +30,7 @@ def digest_in(message: Any) -> int:
 @pytest.fixture
 def broadcaster() -> Broadcaster:
     member_table = table_of(NEW, OLD, SPOT)
-    return Broadcaster(member_table, member_table.by_key[NEW.key], 4)
+    return Broadcaster(member_table=member_table, me=member_table.by_key[NEW.key], factor=4)
 
 
 def test_digest_covers_only_members_the_recipient_can_see(broadcaster: Broadcaster) -> None:

@@ -19,7 +19,15 @@ MANY = [PeerId(hash_bytes(str(number).encode())[:16]) for number in range(200)]
 
 
 def neighbours(me: PeerId, alive: list[PeerId], linked: set[PeerId]) -> Overlay:
-    return Overlay(LinkSettings(), me, Random(me), lambda: alive, linked.__contains__, 0.0, BOOT)
+    return Overlay(
+        settings=LinkSettings(),
+        me=me,
+        rng=Random(me),
+        alive=lambda: alive,
+        linked=linked.__contains__,
+        now=0.0,
+        boot=BOOT,
+    )
 
 
 def test_a_small_cluster_is_a_full_mesh_within_seconds() -> None:

@@ -26,7 +26,9 @@ def holder(content: Manifest) -> Serving:
     """Return a holder of `content` that is linked to all peers. Only `OLD` does not support referrals."""
     inventory = Inventory()
     inventory.add(Origin().record(content, "m.pth", "models"))
-    machine = Serving(UploadSettings(), inventory, Random(1), 0.0, refers=lambda who: who != OLD)
+    machine = Serving(
+        settings=UploadSettings(), inventory=inventory, rng=Random(1), now=0.0, refers=lambda who: who != OLD
+    )
     for one in PEERS:
         machine.link_opened(one, 0.0)
     return machine
@@ -131,7 +133,14 @@ def test_fast_origin_uploads_two_copies_and_peers_contact_few_others(monkeypatch
     ("came", "goes_back"), [([0], True), ([2], False), ([2, 2], True), ([2, 30, 2], False)]
 )
 def test_downloader_returns_to_holder_after_no_or_repeatedly_slow_progress(came, goes_back):
-    search = HolderSearch(DownloadSettings(), OLD, Random(1), lambda _: (), lambda _: (), {})
+    search = HolderSearch(
+        settings=DownloadSettings(),
+        me=OLD,
+        rng=Random(1),
+        holders=lambda _: (),
+        pullers=lambda _: (),
+        sources={},
+    )
     pull = Pull(Origin().record(manifest_of(100), "m.pth", "models"), 0, 0.0)
     pull.begin(0, 0, 0.0)
     search.ask_others(pull, PEERS[0], PEERS[1:3], 0.0)

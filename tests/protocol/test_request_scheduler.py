@@ -5,20 +5,20 @@ from artifacts import Origin, manifest_of, peer
 from ringgossip.protocol.core import NEVER
 from ringgossip.protocol.download.pull import ALL, Phase, Pull
 from ringgossip.protocol.download.request_scheduler import LateChunks, find_late_chunks
-from ringgossip.protocol.download.sources import Ask, Source
+from ringgossip.protocol.download.sources import Ask, ChunkSource
 
 COUNT = 20
 SEED, BOB, CAROL = peer(1), peer(2), peer(3)
 PAUSE, OVERDUE_FACTOR, ASKED_OF = 1.0, 5.0, 3
 
 
-def a_pull(*asked: tuple[float, dict[int, float]]) -> tuple[Pull, list[Source]]:
+def a_pull(*asked: tuple[float, dict[int, float]]) -> tuple[Pull, list[ChunkSource]]:
     """Return a pull and a source per (request time, {chunk: time its body began, or NEVER})."""
     pull = Pull(Origin().record(manifest_of(8)), 1, started_at=0.0, phase=Phase.PREPARING)
     pull.begin(0, 0, 0.0)
     sources = []
     for number, (when, begun) in enumerate(asked):
-        source = Source(peer(number))
+        source = ChunkSource(peer(number))
         source.asked(Ask(number, pull.root, {index: pull.length(index) for index in begun}, when), when)
         source.asks[number].begun = {index: at for index, at in begun.items() if at < NEVER}
         pull.take(list(begun))
@@ -26,7 +26,7 @@ def a_pull(*asked: tuple[float, dict[int, float]]) -> tuple[Pull, list[Source]]:
     return pull, sources
 
 
-def late(pull: Pull, sources: list[Source], now: float) -> LateChunks:
+def late(pull: Pull, sources: list[ChunkSource], now: float) -> LateChunks:
     return find_late_chunks(pull, sources, now, PAUSE, OVERDUE_FACTOR, ASKED_OF)
 
 

@@ -23,11 +23,11 @@ ANSWERED = {"feedback": True, "once": False, "lose_interest": 4}
 
 def rumors(linked: bool = True, answered: bool = False, **settings: float) -> Rumors:
     return Rumors(
-        RumorSettings(**(ANSWERED if answered else {}) | settings),  # type: ignore[arg-type]
-        Random(1),
-        lambda count: PEERS[:count],
-        lambda whom: linked or SOMEWHERE,
-        lambda: 6,
+        settings=RumorSettings(**(ANSWERED if answered else {}) | settings),  # type: ignore[arg-type]
+        rng=Random(1),
+        partners=lambda count: PEERS[:count],
+        route=lambda whom: linked or SOMEWHERE,
+        members=lambda: 6,
     )
 
 

@@ -37,7 +37,9 @@ def serving(*records: Record, rate: float | None = None, **settings: float) -> S
     inventory = Inventory()
     for record in records:
         inventory.add(record)
-    machine = Serving(UploadSettings(**settings), inventory, Random(1), 0.0, rate=rate)  # type: ignore[arg-type]
+    machine = Serving(
+        settings=UploadSettings(**settings), inventory=inventory, rng=Random(1), now=0.0, rate=rate
+    )  # type: ignore[arg-type]
     for one in (A, B, C):
         machine.link_opened(one, 0.0)
     return machine
@@ -191,7 +193,7 @@ def test_request_beyond_the_queue_limit_gets_busy() -> None:
 def test_missing_chunks_are_refused_and_the_rest_served() -> None:
     inventory = Inventory()
     inventory.partial[RECORD.root] = (RECORD, BitSet.of(100, 0b110))
-    machine = Serving(UploadSettings(), inventory, Random(1), 0.0)
+    machine = Serving(settings=UploadSettings(), inventory=inventory, rng=Random(1), now=0.0)
     machine.link_opened(A, 0.0)
     out = hear(machine, A, GetChunks(1, RECORD.root, (1, 3, 2, 100, 2**62)))
     assert serve(machine, out, 9) == [(A, 1), (A, 2)]
@@ -226,7 +228,7 @@ def test_page_requests_go_to_the_store_and_are_rate_limited() -> None:
 def test_downloading_peer_serves_the_manifest() -> None:
     inventory = Inventory()
     inventory.partial[RECORD.root] = (RECORD, BitSet(100))
-    machine = Serving(UploadSettings(), inventory, Random(1), 0.0)
+    machine = Serving(settings=UploadSettings(), inventory=inventory, rng=Random(1), now=0.0)
     machine.link_opened(A, 0.0)
     nothing_yet = Send(A, Have(RECORD.root, 1, 0, bytes(13)), LINK)
     assert hear(machine, A, Interest(RECORD.root, True)) == [nothing_yet]
@@ -236,7 +238,7 @@ def test_downloading_peer_serves_the_manifest() -> None:
 def test_progress_goes_only_to_interested_peers() -> None:
     inventory = Inventory()
     inventory.partial[RECORD.root] = (RECORD, BitSet(100))
-    machine = Serving(UploadSettings(), inventory, Random(1), 0.0)
+    machine = Serving(settings=UploadSettings(), inventory=inventory, rng=Random(1), now=0.0)
     for one in (A, B):
         machine.link_opened(one, 0.0)
     hear(machine, A, Interest(RECORD.root, True))
@@ -267,7 +269,7 @@ def test_lost_version_is_refused_and_announced() -> None:
 def test_queued_chunk_of_abandoned_download_is_refused() -> None:
     inventory = Inventory()
     inventory.partial[RECORD.root] = (RECORD, BitSet.of(100, 0b1111))
-    machine = Serving(UploadSettings(), inventory, Random(1), 0.0)
+    machine = Serving(settings=UploadSettings(), inventory=inventory, rng=Random(1), now=0.0)
     machine.link_opened(A, 0.0)
     hear(machine, A, GetChunks(1, RECORD.root, (0, 2)))
     del inventory.partial[RECORD.root]
@@ -286,7 +288,7 @@ def test_a_bitmap_too_large_for_one_message_comes_in_parts() -> None:
     inventory = Inventory()
     huge = ORIGIN.record(manifest_of(1), size=8_000_000 * 4096, chunk_size=4096)
     inventory.partial[huge.root] = (huge, BitSet.of(8_000_000, 1 << 7_999_999))
-    machine = Serving(UploadSettings(), inventory, Random(1), 0.0)
+    machine = Serving(settings=UploadSettings(), inventory=inventory, rng=Random(1), now=0.0)
     machine.link_opened(A, 0.0)
     out = hear(machine, A, Interest(huge.root, True))
     parts = [effect.message for effect in out if isinstance(effect, Send)]

@@ -3,13 +3,13 @@
 from artifacts import peer
 
 from ringgossip.protocol.core import NEVER
-from ringgossip.protocol.download.sources import FORGIVEN_AFTER, Ask, Source
+from ringgossip.protocol.download.sources import FORGIVEN_AFTER, Ask, ChunkSource
 
 MIB = 2**20
 
 
 def test_window_follows_rate_with_a_minimum_of_two_chunks() -> None:
-    source = Source(peer(1))
+    source = ChunkSource(peer(1))
     assert source.window(65536, 0.25, 16 * MIB, 0.0) == 2 * MIB, "nothing is known yet"
     source.meter.rate = 100_000.0
     assert source.window(65536, 0.25, 16 * MIB, 0.0) == 2 * 65536
@@ -19,7 +19,7 @@ def test_window_follows_rate_with_a_minimum_of_two_chunks() -> None:
 
 
 def test_rate_is_smoothed_over_a_tenth_of_a_second() -> None:
-    source = Source(peer(1))
+    source = ChunkSource(peer(1))
     source.asked(Ask(1, b"", dict.fromkeys(range(100), MIB), 0.0), 0.0)
     for step in range(1, 21):
         source.received(MIB, step * 0.01)
@@ -27,7 +27,7 @@ def test_rate_is_smoothed_over_a_tenth_of_a_second() -> None:
 
 
 def test_released_chunks_are_not_outstanding_but_still_accepted() -> None:
-    source = Source(peer(1))
+    source = ChunkSource(peer(1))
     ask = Ask(1, b"", {1: 10, 2: 20}, 0.0)
     source.asked(ask, 0.0)
     assert source.stalled_at(10.0) == 10.0
@@ -40,7 +40,7 @@ def test_released_chunks_are_not_outstanding_but_still_accepted() -> None:
 
 
 def test_a_wrong_chunk_is_forgiven_after_many_good_ones() -> None:
-    source = Source(peer(1))
+    source = ChunkSource(peer(1))
     source.lied(0.0)
     assert source.rank(0.0) == (1, 0)
     for _ in range(FORGIVEN_AFTER):
@@ -49,7 +49,7 @@ def test_a_wrong_chunk_is_forgiven_after_many_good_ones() -> None:
 
 
 def test_a_long_link_gets_a_window_of_several_bandwidth_delay_products() -> None:
-    source = Source(bytes(16), rtt=0.1)
+    source = ChunkSource(bytes(16), rtt=0.1)
     assert source.window(MIB, 0.25, 16 * MIB, 0.0) == 8 * MIB, "slow start must not wait for requests"
     source.asked(Ask(1, bytes(32), {0: MIB}, 0.0), 0.0)
     source.meter.rate = 100 * MIB

@@ -34,7 +34,14 @@ def test_every_chunk_has_one_importer_and_a_loss_moves_only_its_stripes(count: i
 def test_large_cluster_keeps_links_to_the_whole_zone_and_follows_a_move() -> None:
     zone = set(PEERS[1:21])
     overlay = Overlay(
-        LinkSettings(), PEERS[0], Random(1), lambda: PEERS, lambda _: False, 0, 0, zone.__contains__
+        settings=LinkSettings(),
+        me=PEERS[0],
+        rng=Random(1),
+        alive=lambda: PEERS,
+        linked=lambda _: False,
+        now=0,
+        boot=0,
+        is_inside=zone.__contains__,
     )
     assert zone < set(overlay.chosen())
     zone.clear()

@@ -18,7 +18,7 @@ from ringgossip.protocol.catalog.rumors import Rumors
 from ringgossip.protocol.core import NEVER, Drop, Finalise, SendChunk
 from ringgossip.protocol.download.pull import Phase, Pull
 from ringgossip.protocol.download.request_scheduler import RequestScheduler
-from ringgossip.protocol.download.sources import Source
+from ringgossip.protocol.download.sources import ChunkSource
 from ringgossip.protocol.membership.failure_detector import Suspicion
 from ringgossip.protocol.membership.local_node import LocalNode
 from ringgossip.protocol.membership.member_table import Standing
@@ -235,7 +235,7 @@ def eligibility_not_asked(patch: pytest.MonkeyPatch) -> None:
 def budget_ignored(patch: pytest.MonkeyPatch) -> None:
     """Requests ignore both the in-flight budget and the per-link window."""
     patch.setattr(RequestScheduler, "_limit", lambda scheduler, *_: scheduler._settings.request_chunks)
-    patch.setattr(Source, "window", lambda *_: 2**40)
+    patch.setattr(ChunkSource, "window", lambda *_: 2**40)
 
 
 def copy_not_synced(patch: pytest.MonkeyPatch) -> None:

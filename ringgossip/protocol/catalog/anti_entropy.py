@@ -64,6 +64,7 @@ class AntiEntropy:
 
     def __init__(
         self,
+        *,
         settings: AntiEntropySettings,
         catalog: Catalog,
         rng: Draw,

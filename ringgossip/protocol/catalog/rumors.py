@@ -78,7 +78,6 @@ class _Batch:
         return self._datagrams
 
 
-@dataclass(eq=False, repr=False)
 class Rumors:
     """The state machine that spreads new records.
 
@@ -87,15 +86,24 @@ class Rumors:
     supports that set.
     """
 
-    _settings: RumorSettings
-    _rng: Draw
-    _partners: Callable[[int], list[PeerId]]
-    _route: Callable[[PeerId], Address | bool | None]
-    _members: Callable[[], int] = lambda: 0
-    _knows: Callable[[PeerId, str], bool] = lambda peer, set_: True
-    _set_of: Callable[[Record], str] = lambda record: record.kind
-
-    def __post_init__(self) -> None:
+    def __init__(
+        self,
+        *,
+        settings: RumorSettings,
+        rng: Draw,
+        partners: Callable[[int], list[PeerId]],
+        route: Callable[[PeerId], Address | bool | None],
+        members: Callable[[], int] = lambda: 0,
+        knows: Callable[[PeerId, str], bool] = lambda peer, set_: True,
+        set_of: Callable[[Record], str] = lambda record: record.kind,
+    ) -> None:
+        self._settings = settings
+        self._rng = rng
+        self._partners = partners
+        self._route = route
+        self._members = members
+        self._knows = knows
+        self._set_of = set_of
         self._hot: dict[bytes, _Rumor] = {}  # first 8 bytes of the record hash -> rumor
         self._next_round = NEVER
         self._forwarded = 0

@@ -10,8 +10,6 @@
 Content that is invalid for its kind is never retried.
 """
 
-from dataclasses import dataclass
-
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.events import ArtifactRejected
 from ringgossip.identity import PeerId
@@ -27,19 +25,27 @@ from ringgossip.protocol.settings import DownloadSettings
 _ENOUGH_HOLDERS = 8  # With this many known holders, a version no longer counts as scarce.
 
 
-@dataclass(eq=False, repr=False)
 class Backlog:
     """Holds the waiting versions, and moves them between the queue and `unserved`."""
 
-    _settings: DownloadSettings
-    _rules: Rules
-    _supply: Supply
-    queue: DownloadQueue
-    backoff: RetryBackoff
-    quotas: Quotas
-    deferrals: Deferrals
-
-    def __post_init__(self) -> None:
+    def __init__(
+        self,
+        *,
+        settings: DownloadSettings,
+        rules: Rules,
+        supply: Supply,
+        queue: DownloadQueue,
+        backoff: RetryBackoff,
+        quotas: Quotas,
+        deferrals: Deferrals,
+    ) -> None:
+        self._settings = settings
+        self._rules = rules
+        self._supply = supply
+        self.queue = queue
+        self.backoff = backoff
+        self.quotas = quotas
+        self.deferrals = deferrals
         self.unserved = Unserved()
         self.invalid: dict[bytes, str] = {}  # record hash -> why its content was rejected
 

@@ -18,7 +18,13 @@ class Bodies:
     """Handles the chunks that arrive, and accounts for their bytes."""
 
     def __init__(
-        self, slots: Slots, supply: Supply, lifecycle: Lifecycle, phases: Phases, scheduler: RequestScheduler
+        self,
+        *,
+        slots: Slots,
+        supply: Supply,
+        lifecycle: Lifecycle,
+        phases: Phases,
+        scheduler: RequestScheduler,
     ) -> None:
         self._slots = slots
         self._supply = supply

@@ -37,6 +37,7 @@ class Deferrals:
 
     def __init__(
         self,
+        *,
         settings: DownloadSettings,
         rules: Rules,
         zones: Zones,

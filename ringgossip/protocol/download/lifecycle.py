@@ -10,7 +10,6 @@
 """
 
 from collections.abc import Callable
-from dataclasses import dataclass
 
 from ringgossip.content.record import Record
 from ringgossip.events import TransferStalled
@@ -31,21 +30,31 @@ from ringgossip.protocol.settings import DownloadSettings
 STALLED = 30.0  # seconds without progress until a download is reported as stalled
 
 
-@dataclass(eq=False, repr=False)
 class Lifecycle:
     """Moves versions from the backlog into slots, and back."""
 
-    _settings: DownloadSettings
-    _inventory: Inventory
-    _rules: Rules
-    _slots: Slots
-    _supply: Supply
-    _backlog: Backlog
-    _scheduler: RequestScheduler
-    _search: HolderSearch
-    _finalising: Callable[[Record], Finalise]
-
-    def __post_init__(self) -> None:
+    def __init__(
+        self,
+        *,
+        settings: DownloadSettings,
+        inventory: Inventory,
+        rules: Rules,
+        slots: Slots,
+        supply: Supply,
+        backlog: Backlog,
+        scheduler: RequestScheduler,
+        search: HolderSearch,
+        finalising: Callable[[Record], Finalise],
+    ) -> None:
+        self._settings = settings
+        self._inventory = inventory
+        self._rules = rules
+        self._slots = slots
+        self._supply = supply
+        self._backlog = backlog
+        self._scheduler = scheduler
+        self._search = search
+        self._finalising = finalising
         self._kinds = kinds_by_rank()
 
     # --- starting ---------------------------------------------------------------------------------

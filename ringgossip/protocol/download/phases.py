@@ -5,7 +5,6 @@ are copied. When peers or the bucket have supplied the rest, the version is fina
 """
 
 from collections.abc import Callable
-from dataclasses import dataclass
 
 from ringgossip.content.manifest import Manifest, ManifestBuilder
 from ringgossip.content.record import Record
@@ -20,17 +19,27 @@ from ringgossip.protocol.download.sources import HolderSearch
 from ringgossip.protocol.replicas.inventory import Inventory
 
 
-@dataclass(eq=False, repr=False)
 class Phases:
     """Takes each active download from one `Phase` to the next."""
 
-    _inventory: Inventory
-    _slots: Slots
-    _backlog: Backlog
-    _lifecycle: Lifecycle
-    _scheduler: RequestScheduler
-    _search: HolderSearch
-    _finalising: Callable[[Record], Finalise]
+    def __init__(
+        self,
+        *,
+        inventory: Inventory,
+        slots: Slots,
+        backlog: Backlog,
+        lifecycle: Lifecycle,
+        scheduler: RequestScheduler,
+        search: HolderSearch,
+        finalising: Callable[[Record], Finalise],
+    ) -> None:
+        self._inventory = inventory
+        self._slots = slots
+        self._backlog = backlog
+        self._lifecycle = lifecycle
+        self._scheduler = scheduler
+        self._search = search
+        self._finalising = finalising
 
     def reserved(
         self, root: bytes, manifest: Manifest | None, now: float, base: Manifest | None = None

@@ -14,7 +14,7 @@ from ringgossip.protocol.download.supply import NO_HOLDER, Supply
 class Progress:
     """Read-only questions about active and waiting downloads."""
 
-    def __init__(self, slots: Slots, supply: Supply, backlog: Backlog) -> None:
+    def __init__(self, *, slots: Slots, supply: Supply, backlog: Backlog) -> None:
         self._slots = slots
         self._supply = supply
         self._backlog = backlog

@@ -1,7 +1,5 @@
 """What holders say about a download: the chunks that they have, manifest pages, and refusals."""
 
-from dataclasses import dataclass
-
 from ringgossip._base.bit_set import full_set
 from ringgossip.content.manifest import changed_page
 from ringgossip.identity import Address, PeerId
@@ -11,24 +9,34 @@ from ringgossip.protocol.download.phases import Phases
 from ringgossip.protocol.download.pull import ALL, Pull
 from ringgossip.protocol.download.request_scheduler import RequestScheduler
 from ringgossip.protocol.download.slots import Slots
-from ringgossip.protocol.download.sources import HolderSearch, Source
+from ringgossip.protocol.download.sources import ChunkSource, HolderSearch
 from ringgossip.protocol.download.supply import Supply
 from ringgossip.wire.messages import EXCLUDED_FROM, Busy, Have, HaveMore, Message, NoChunks, Page
 
 _WITHHELD = 60.0  # seconds until a peer that excludes us from a kind is asked for it again
 
 
-@dataclass(eq=False, repr=False)
 class Replies:
     """Handles every message from a holder except chunks."""
 
-    _slots: Slots
-    _supply: Supply
-    _lifecycle: Lifecycle
-    _phases: Phases
-    _scheduler: RequestScheduler
-    _search: HolderSearch
-    _rng: Draw
+    def __init__(
+        self,
+        *,
+        slots: Slots,
+        supply: Supply,
+        lifecycle: Lifecycle,
+        phases: Phases,
+        scheduler: RequestScheduler,
+        search: HolderSearch,
+        rng: Draw,
+    ) -> None:
+        self._slots = slots
+        self._supply = supply
+        self._lifecycle = lifecycle
+        self._phases = phases
+        self._scheduler = scheduler
+        self._search = search
+        self._rng = rng
 
     def receive(self, message: Message, sender: PeerId, source: Address | LinkId, now: float) -> Out:
         """Handle a message from a holder."""
@@ -65,7 +73,7 @@ class Replies:
         pull.search_at = now
         return self._search.add_holders(pull, now)
 
-    def _heard_have(self, giver: Source, message: Have, now: float) -> Out:
+    def _heard_have(self, giver: ChunkSource, message: Have, now: float) -> Out:
         pull = self._slots.by_root.get(message.root)
         if pull is None:
             return []
@@ -81,7 +89,7 @@ class Replies:
             pull.hear_some(giver.peer, chunks & full_set(pull.count))
         return self._has_more(giver, pull, now)
 
-    def _has_more(self, source: Source, pull: Pull, now: float) -> Out:
+    def _has_more(self, source: ChunkSource, pull: Pull, now: float) -> Out:
         """Send requests to a source that has announced more chunks.
 
         If every chunk is already requested, it can only get hedges, so other sources need no rescheduling.
@@ -89,7 +97,7 @@ class Replies:
         self._scheduler.schedule_hedge_scan(pull, now)
         return self._scheduler.refill(source, now, alone=pull.verified and not pull.needed)
 
-    def _heard_page(self, giver: Source, message: Page, now: float) -> Out:
+    def _heard_page(self, giver: ChunkSource, message: Page, now: float) -> Out:
         ask = giver.asks.get(message.request)
         place = (message.level, message.index)
         if ask is None or place not in ask.pages:
@@ -115,7 +123,7 @@ class Replies:
         pull.last_progress = now
         return out + self._phases.manifest_progress(pull, now, searched=message.level == 0)
 
-    def _heard_busy(self, giver: Source, message: Busy, now: float) -> Out:
+    def _heard_busy(self, giver: ChunkSource, message: Busy, now: float) -> Out:
         ask = giver.asks.get(message.request)
         if ask is None:
             return self._scheduler.answered(giver) + self._scheduler.fill(now)
@@ -139,7 +147,7 @@ class Replies:
         )
         return [] if others or pull.asked else self._supply.report_stall(pull)
 
-    def _heard_no(self, giver: Source, message: NoChunks, now: float) -> Out:
+    def _heard_no(self, giver: ChunkSource, message: NoChunks, now: float) -> Out:
         ask = giver.asks.get(message.request)
         pull = self._slots.by_root.get(message.root)
         if ask is not None and ask.root == message.root:

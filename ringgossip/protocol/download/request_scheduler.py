@@ -27,7 +27,7 @@ from ringgossip.protocol.breakers import Breakers
 from ringgossip.protocol.core import BY_ASKING, LINK, NEVER, Draw, Out, RouteFailed, RouteWorked, Send
 from ringgossip.protocol.download.chunk_picker import pick
 from ringgossip.protocol.download.pull import ALL, ASKING, MAX_PARTIAL_SOURCES, Phase, Pull
-from ringgossip.protocol.download.sources import Ask, Source
+from ringgossip.protocol.download.sources import Ask, ChunkSource
 from ringgossip.protocol.download.zones import Zones
 from ringgossip.protocol.lag import Lag
 from ringgossip.protocol.policy.rules import Rules
@@ -54,6 +54,7 @@ class RequestScheduler:
 
     def __init__(
         self,
+        *,
         settings: DownloadSettings,
         me: PeerId,
         rules: Rules,
@@ -76,10 +77,10 @@ class RequestScheduler:
         self._boost_at = now
         self._bucket = TokenBucket(rules.settings.bandwidth.receive_bytes_per_second, now, LATE)
         self._fairness = DownloadFairness()
-        self.sources: dict[PeerId, Source] = {}
-        self.zones = Zones(settings, me, rules, self.sources, suspected)
+        self.sources: dict[PeerId, ChunkSource] = {}
+        self.zones = Zones(settings=settings, me=me, rules=rules, sources=self.sources, suspected=suspected)
         # Every source with open requests or in a pause after `Busy`. In a large cluster these are few.
-        self.engaged: dict[PeerId, Source] = {}
+        self.engaged: dict[PeerId, ChunkSource] = {}
         self._strikes: dict[PeerId, int] = {}  # disconnected peer -> number of wrong chunks it sent
         self._limits: dict[ArtifactKey, TokenBucket] = {}  # per-artifact rate limits set by the user
         self._request = 0
@@ -96,9 +97,9 @@ class RequestScheduler:
     def link_opened(self, peer: PeerId, now: float) -> None:
         """Add a newly linked peer as a source."""
         limit = TokenBucket(self._rules.limit_of(peer).rate, now, LATE)
-        self.sources[peer] = Source(peer, self._strikes.pop(peer, 0), bucket=limit)
+        self.sources[peer] = ChunkSource(peer, self._strikes.pop(peer, 0), bucket=limit)
 
-    def link_broken(self, peer: PeerId) -> Source | None:
+    def link_broken(self, peer: PeerId) -> ChunkSource | None:
         """Remove and return a source; its outstanding requests become available to other sources."""
         source = self.sources.pop(peer, None)
         self.engaged.pop(peer, None)
@@ -149,7 +150,7 @@ class RequestScheduler:
 
     # --- requesting -------------------------------------------------------------------------------
 
-    def give_back(self, source: Source, ask: Ask) -> None:
+    def give_back(self, source: ChunkSource, ask: Ask) -> None:
         """Abandon a request, so that its chunks can be requested from other sources."""
         self.refund(source, ask.root, sum(ask.waiting.values()))
         items = source.forget(ask)
@@ -163,7 +164,7 @@ class RequestScheduler:
         else:
             pull.give_back(items)
 
-    def refused(self, source: Source, ask: Ask) -> None:
+    def refused(self, source: ChunkSource, ask: Ask) -> None:
         """Handle a `Busy` reply: the request's chunks can be requested from other sources.
 
         The source's byte budget can run out in the middle of a request, and the refusal overtakes the chunks
@@ -179,17 +180,17 @@ class RequestScheduler:
         source.release(ask, items)
         return pull.give_back(items)
 
-    def refund(self, source: Source, root: bytes, unused: int) -> None:
+    def refund(self, source: ChunkSource, root: bytes, unused: int) -> None:
         """Return `unused` requested bytes that will not arrive to every rate limit that counted them."""
         for bucket in self._limits_on(source, root):
             bucket.refund(unused)
 
-    def charge(self, source: Source, root: bytes, came: int, now: float) -> None:
+    def charge(self, source: ChunkSource, root: bytes, came: int, now: float) -> None:
         """Charge the rate limits for requested bytes, or for refunded bytes that arrived anyway."""
         for bucket in self._limits_on(source, root):
             bucket.take(came, now)
 
-    def _limits_on(self, source: Source, root: bytes) -> list[TokenBucket]:
+    def _limits_on(self, source: ChunkSource, root: bytes) -> list[TokenBucket]:
         pull = self._pulls.get(root)
         own = self._limits.get(pull.record.key) if pull is not None else None
         return [self._bucket, source.bucket, *([] if own is None else [own])]
@@ -258,7 +259,7 @@ class RequestScheduler:
         """Return whether sources compete for our bandwidth or in-flight budget."""
         return self._short or self._bucket.rate is not None
 
-    def _fill_thin(self, ready: list[Source], pulls: list[Pull], now: float) -> Out:
+    def _fill_thin(self, ready: list[ChunkSource], pulls: list[Pull], now: float) -> Out:
         """Send requests one at a time, each to the source that is next in fair order."""
         out: Out = []
         while self._may_ask(now):
@@ -272,7 +273,7 @@ class RequestScheduler:
                 break
         return out
 
-    def refill(self, source: Source | None, now: float, alone: bool = False) -> Out:
+    def refill(self, source: ChunkSource | None, now: float, alone: bool = False) -> Out:
         """Send more requests to this source, when nothing has changed for the others.
 
         If sources compete for our bandwidth, run a full fair round instead, unless `alone` is set.
@@ -293,7 +294,7 @@ class RequestScheduler:
             out += asked
         return out
 
-    def _is_ready(self, source: Source, now: float) -> bool:
+    def _is_ready(self, source: ChunkSource, now: float) -> bool:
         """Return whether a source may get requests, at least critical ones."""
         source.suspected = self._suspected(source.peer)
         source.held_until = self._breakers.held_until(source.peer, BY_ASKING, now)
@@ -301,7 +302,7 @@ class RequestScheduler:
             self.ask_at = min(self.ask_at, source.held_until)
         return source.may_be_asked_critically(now)
 
-    def _note_asked(self, source: Source, now: float) -> None:
+    def _note_asked(self, source: ChunkSource, now: float) -> None:
         """Record a request to this source; for a half-open breaker, it is the single trial."""
         self.engaged[source.peer] = source
         if source.rtt >= LOCAL_RTT or self._rules.is_outside(source.peer):
@@ -316,7 +317,7 @@ class RequestScheduler:
             return False
         return True
 
-    def _ask(self, source: Source, pulls: list[Pull], now: float) -> Out:
+    def _ask(self, source: ChunkSource, pulls: list[Pull], now: float) -> Out:
         """Send one more request to this source, or nothing."""
         settings = self._settings
         if source.chunks >= settings.most_chunks or now < source.held_until:
@@ -351,7 +352,7 @@ class RequestScheduler:
         return []
 
     def _choose(
-        self, source: Source, pull: Pull, holding: int, own: TokenBucket | None, now: float
+        self, source: ChunkSource, pull: Pull, holding: int, own: TokenBucket | None, now: float
     ) -> list[int]:
         """Return the chunks to request from this source: unrequested ones, or else overdue ones."""
         settings = self._settings
@@ -400,7 +401,7 @@ class RequestScheduler:
         self._working[pull.root] = found
         return found
 
-    def _owed_first(self, source: Source, pull: Pull) -> int:
+    def _owed_first(self, source: ChunkSource, pull: Pull) -> int:
         """Return this source's outstanding bytes of equal or higher urgency; it sends those first."""
         if len(self._pulls) == 1:
             return source.outstanding
@@ -426,7 +427,7 @@ class RequestScheduler:
         most = min(self._settings.batch, window // 2, self._bucket.level(now))
         return min(self._settings.request_chunks, max(1, int(most) // chunk_size), room // chunk_size)
 
-    def _hedge(self, source: Source, pull: Pull, holding: int, limit: int, now: float) -> list[int]:
+    def _hedge(self, source: ChunkSource, pull: Pull, holding: int, limit: int, now: float) -> list[int]:
         """Choose chunks to hedge on this idle source, because other sources may have long queues.
 
         A chunk that has not begun is requested from a few sources. The first to deliver a byte sends it, and
@@ -496,7 +497,7 @@ class RequestScheduler:
         """
         return max(least, 2 * (pull.usual or self._settings.very_late)) + self._lag.extra_timeout
 
-    def _send_ask(self, source: Source, pull: Pull, indices: list[int], now: float) -> Out:
+    def _send_ask(self, source: ChunkSource, pull: Pull, indices: list[int], now: float) -> Out:
         self._request = self._request % (2**32 - 1) + 1
         waiting = {index: pull.length(index) for index in indices}
         priority = self._rules.priority_of(pull.record)
@@ -520,7 +521,7 @@ class RequestScheduler:
         wanted = GetChunks(self._request, pull.root, tuple(indices), word, compressed, bases, referred)
         return [Send(source.peer, wanted, LINK)]
 
-    def _ask_pages(self, source: Source, pull: Pull, holding: int, now: float) -> Out:
+    def _ask_pages(self, source: ChunkSource, pull: Pull, holding: int, now: float) -> Out:
         if not pull.takes_pages_from(source.peer):
             return []
         if pull.builder is None or len(pull.pages_asked) >= 64:
@@ -546,7 +547,7 @@ class RequestScheduler:
 
     # --- responses and timeouts -------------------------------------------------------------------
 
-    def answered(self, source: Source) -> Out:
+    def answered(self, source: ChunkSource) -> Out:
         """Record that a source answered a request."""
         source.answered_once = True
         has_failures = self._breakers.has_failures(source.peer, BY_ASKING)
@@ -563,7 +564,7 @@ class RequestScheduler:
                     out.append(Send(source.peer, CancelChunks(ask.request, (index,)), LINK))
         return out
 
-    def begins(self, source: Source, ask: Ask, index: int, pull: Pull, now: float) -> Out:
+    def begins(self, source: ChunkSource, ask: Ask, index: int, pull: Pull, now: float) -> Out:
         """Handle a chunk's first byte: cancel the other requests for it that have not begun."""
         ask.begun[index] = now
         pull.waited(now - ask.asked_at)
@@ -592,7 +593,7 @@ class RequestScheduler:
         if source is not None and ask is not None and source.answered(ask, index) and pull is not None:
             pull.give_back([index])
 
-    def silent(self, source: Source, now: float) -> Out:
+    def silent(self, source: ChunkSource, now: float) -> Out:
         """Handle a source's timeout: release those of its requests that other holders can serve.
 
         Its responses are still accepted, however late: on a slow downlink every source seems silent, and data
@@ -634,7 +635,7 @@ class RequestScheduler:
 
 
 def leave_to_better(
-    candidates: int, pull: Pull, source: Source, sources: Mapping[PeerId, Source], now: float
+    candidates: int, pull: Pull, source: ChunkSource, sources: Mapping[PeerId, ChunkSource], now: float
 ) -> int:
     """If this source is slow or misbehaved, remove the candidates that a better source has."""
     mine = source.rank(now)
@@ -671,7 +672,7 @@ class LateChunks:
 
 
 def find_late_chunks(
-    pull: Pull, sources: Iterable[Source], now: float, queued_for: float, timeout: float, asked_of: int
+    pull: Pull, sources: Iterable[ChunkSource], now: float, queued_for: float, timeout: float, asked_of: int
 ) -> LateChunks:
     """Find the chunks to hedge.
 
@@ -714,9 +715,9 @@ class DownloadFairness:
     def __init__(self) -> None:
         self._reached = 0.0  # virtual time of the source that was served last
 
-    def in_turn(self, ready: Sequence[Source], pulls: Sequence[Pull], now: float) -> list[Source]:
+    def in_turn(self, ready: Sequence[ChunkSource], pulls: Sequence[Pull], now: float) -> list[ChunkSource]:
         """Return the ready sources in the order to use them. `pulls` must be sorted by urgency."""
-        places: list[tuple[tuple[int, int], float, float, Source]] = []
+        places: list[tuple[tuple[int, int], float, float, ChunkSource]] = []
         overtaken = len(pulls) > 1 and pulls[0].rank > pulls[1].rank
         # Most downloads have nothing left to request; skip them.
         asking = [
@@ -735,12 +736,12 @@ class DownloadFairness:
             self._reached = places[0][2]
         return [source for *_, source in places]
 
-    def asked(self, source: Source, pull: Pull, amount: int) -> None:
+    def asked(self, source: ChunkSource, pull: Pull, amount: int) -> None:
         """Charge a source for `amount` requested bytes of a download."""
         source.taken += amount / pull.urgency
 
 
-def _gives(source: Source, pull: Pull) -> bool:
+def _gives(source: ChunkSource, pull: Pull) -> bool:
     """Return whether a source has anything of this download that is not requested yet."""
     holding = pull.holders.get(source.peer)
     if holding is None or pull.phase is Phase.MANIFEST:

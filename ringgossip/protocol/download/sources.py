@@ -54,7 +54,7 @@ class Ask:
 
 
 @dataclass(slots=True, eq=False)  # Identity comparison keeps the frequent list searches fast.
-class Source:
+class ChunkSource:
     """A linked peer as a source of chunks."""
 
     peer: PeerId
@@ -205,12 +205,13 @@ class HolderSearch:
 
     def __init__(
         self,
+        *,
         settings: DownloadSettings,
         me: PeerId,
         rng: Draw,
         holders: Callable[[Record], Iterable[PeerId]],
         pullers: Callable[[Record], Iterable[PeerId]],
-        sources: Mapping[PeerId, Source],
+        sources: Mapping[PeerId, ChunkSource],
         review: Callable[[Pull, float], list[PeerId]] = lambda pull, now: [],
         is_inside: Callable[[PeerId], bool] = lambda peer: False,
         lag: Lag | None = None,

@@ -1,7 +1,6 @@
 """Who could serve a version now, peers or the bucket, and why a download gets nothing."""
 
 from collections.abc import Callable, Collection, Iterable, Mapping
-from dataclasses import dataclass
 from typing import Protocol
 
 from ringgossip._base.text import names_text
@@ -11,7 +10,7 @@ from ringgossip.identity import PeerId
 from ringgossip.protocol.breakers import Breakers
 from ringgossip.protocol.core import BY_ASKING, BY_DIALLING, Out, Tell
 from ringgossip.protocol.download.pull import Pull
-from ringgossip.protocol.download.sources import Source
+from ringgossip.protocol.download.sources import ChunkSource
 from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.replicas.inventory import Inventory
 
@@ -31,22 +30,34 @@ class BucketSource(Protocol):
         """Decide soon whether to fetch this artifact."""
 
 
-@dataclass(eq=False, repr=False)
 class Supply:
     """Answers questions about the sources of a version. It has no state of its own.
 
     `_sources` are the linked peers. `Transfer` describes the callbacks.
     """
 
-    _inventory: Inventory
-    _rules: Rules
-    _breakers: Breakers
-    _sources: Mapping[PeerId, Source]
-    _bucket: BucketSource | None
-    holders: Callable[[Record], Iterable[PeerId]]
-    confirmed: Callable[[PeerId, Record], bool]
-    alive: Callable[[PeerId], bool]
-    name_of: Callable[[PeerId], str]
+    def __init__(
+        self,
+        *,
+        inventory: Inventory,
+        rules: Rules,
+        breakers: Breakers,
+        sources: Mapping[PeerId, ChunkSource],
+        bucket: BucketSource | None,
+        holders: Callable[[Record], Iterable[PeerId]],
+        confirmed: Callable[[PeerId, Record], bool],
+        alive: Callable[[PeerId], bool],
+        name_of: Callable[[PeerId], str],
+    ) -> None:
+        self._inventory = inventory
+        self._rules = rules
+        self._breakers = breakers
+        self._sources = sources
+        self._bucket = bucket
+        self.holders = holders
+        self.confirmed = confirmed
+        self.alive = alive
+        self.name_of = name_of
 
     def is_linked(self, peer: PeerId) -> bool:
         """Return whether we have a link to the peer."""

@@ -48,6 +48,7 @@ class Transfer:
 
     def __init__(
         self,
+        *,
         settings: DownloadSettings,
         me: PeerId,
         inventory: Inventory,
@@ -82,35 +83,90 @@ class Transfer:
         backoff = RetryBackoff(settings.retry, settings.longest_retry, rng, tries or {})
         self._slots = slots = Slots(settings, queue)
         self.scheduler = scheduler = RequestScheduler(
-            settings, me, rules, breakers, suspected, rng, now, slots.by_root, lag
+            settings=settings,
+            me=me,
+            rules=rules,
+            breakers=breakers,
+            suspected=suspected,
+            rng=rng,
+            now=now,
+            pulls=slots.by_root,
+            lag=lag,
         )
         self._search = search = HolderSearch(
-            settings,
-            me,
-            rng,
-            holders,
-            rules.pullers,
-            scheduler.sources,
-            scheduler.zones.review,
-            rules.is_inside,
-            lag,
+            settings=settings,
+            me=me,
+            rng=rng,
+            holders=holders,
+            pullers=rules.pullers,
+            sources=scheduler.sources,
+            review=scheduler.zones.review,
+            is_inside=rules.is_inside,
+            lag=lag,
         )
         self._supply = supply = Supply(
-            inventory, rules, breakers, scheduler.sources, bucket, holders, confirmed, alive, name_of
+            inventory=inventory,
+            rules=rules,
+            breakers=breakers,
+            sources=scheduler.sources,
+            bucket=bucket,
+            holders=holders,
+            confirmed=confirmed,
+            alive=alive,
+            name_of=name_of,
         )
         self.quotas = quotas or Quotas(rules)
         self._deferrals = deferrals = Deferrals(
-            settings, rules, scheduler.zones, queue, slots.by_root, holders
+            settings=settings,
+            rules=rules,
+            zones=scheduler.zones,
+            queue=queue,
+            pulls=slots.by_root,
+            holders=holders,
         )
-        self.backlog = backlog = Backlog(settings, rules, supply, queue, backoff, self.quotas, deferrals)
+        self.backlog = backlog = Backlog(
+            settings=settings,
+            rules=rules,
+            supply=supply,
+            queue=queue,
+            backoff=backoff,
+            quotas=self.quotas,
+            deferrals=deferrals,
+        )
         self.unserved = backlog.unserved
         self._lifecycle = lifecycle = Lifecycle(
-            settings, inventory, rules, slots, supply, backlog, scheduler, search, finalising
+            settings=settings,
+            inventory=inventory,
+            rules=rules,
+            slots=slots,
+            supply=supply,
+            backlog=backlog,
+            scheduler=scheduler,
+            search=search,
+            finalising=finalising,
         )
-        self.phases = phases = Phases(inventory, slots, backlog, lifecycle, scheduler, search, finalising)
-        self.replies = Replies(slots, supply, lifecycle, phases, scheduler, search, rng)
-        self.bodies = Bodies(slots, supply, lifecycle, phases, scheduler)
-        self.progress = Progress(slots, supply, backlog)
+        self.phases = phases = Phases(
+            inventory=inventory,
+            slots=slots,
+            backlog=backlog,
+            lifecycle=lifecycle,
+            scheduler=scheduler,
+            search=search,
+            finalising=finalising,
+        )
+        self.replies = Replies(
+            slots=slots,
+            supply=supply,
+            lifecycle=lifecycle,
+            phases=phases,
+            scheduler=scheduler,
+            search=search,
+            rng=rng,
+        )
+        self.bodies = Bodies(
+            slots=slots, supply=supply, lifecycle=lifecycle, phases=phases, scheduler=scheduler
+        )
+        self.progress = Progress(slots=slots, supply=supply, backlog=backlog)
 
     # --- what we want -------------------------------------------------------------------------------
 

@@ -13,7 +13,6 @@ used. A critical download, such as that of a drain, uses any source from the sta
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
 from typing import Final
 
 from ringgossip._base.bit_set import full_set
@@ -22,7 +21,7 @@ from ringgossip.identity import PeerId
 from ringgossip.protocol.connections import nearest
 from ringgossip.protocol.core import NEVER
 from ringgossip.protocol.download.pull import ALL, Pull, Stripes
-from ringgossip.protocol.download.sources import Source
+from ringgossip.protocol.download.sources import ChunkSource
 from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.policy.wanting import rendezvous
 from ringgossip.protocol.settings import DownloadSettings
@@ -36,17 +35,23 @@ _FAIR_PART: Final = 0.25  # of the rate from outside
 _ASSUMED_RATE: Final = 4e6  # bytes per second from outside, until that is measured
 
 
-@dataclass(eq=False, repr=False)
 class Zones:
     """Decides which chunks may come from other zones, and tracks which neighbours can be relied on."""
 
-    _settings: DownloadSettings
-    _me: PeerId
-    _rules: Rules
-    _sources: Mapping[PeerId, Source]
-    _suspected: Callable[[PeerId], bool]
-
-    def __post_init__(self) -> None:
+    def __init__(
+        self,
+        *,
+        settings: DownloadSettings,
+        me: PeerId,
+        rules: Rules,
+        sources: Mapping[PeerId, ChunkSource],
+        suspected: Callable[[PeerId], bool],
+    ) -> None:
+        self._settings = settings
+        self._me = me
+        self._rules = rules
+        self._sources = sources
+        self._suspected = suspected
         self.received: Counter[int] = Counter()  # bytes by the rank of their download; the caller adds them
 
     # --- neighbours -------------------------------------------------------------------------------

@@ -116,19 +116,27 @@ class _Probe:
     direct: bool = True  # whether a failure counts against our local health
 
 
-@dataclass(eq=False, repr=False)
 class Prober:
     """Runs this node's probes, and indirect probes on behalf of other members."""
 
-    _settings: MembershipSettings
-    _member_table: MemberTable
-    _routes: Routes
-    _broadcaster: Broadcaster
-    _health: LocalHealth
-    _deadlines: Deadlines
-    _rng: Draw
-
-    def __post_init__(self) -> None:
+    def __init__(
+        self,
+        *,
+        settings: MembershipSettings,
+        member_table: MemberTable,
+        routes: Routes,
+        broadcaster: Broadcaster,
+        health: LocalHealth,
+        deadlines: Deadlines,
+        rng: Draw,
+    ) -> None:
+        self._settings = settings
+        self._member_table = member_table
+        self._routes = routes
+        self._broadcaster = broadcaster
+        self._health = health
+        self._deadlines = deadlines
+        self._rng = rng
         self._probe: _Probe | None = None
         self._started = -NEVER
         self._period_ends = NEVER

@@ -11,7 +11,6 @@ Source: SWIM (Das et al. 2002), section 4.1.
 """
 
 from collections.abc import Callable
-from dataclasses import dataclass
 from math import ceil, log10
 from struct import Struct
 from typing import Generic, TypeVar
@@ -113,6 +112,7 @@ class Broadcaster:
 
     def __init__(
         self,
+        *,
         member_table: MemberTable,
         me: Standing,
         factor: int,
@@ -273,18 +273,25 @@ def _supports_tokens(to: Standing | None) -> bool:
     return to is not None and to.meta.hears_of_joined
 
 
-@dataclass(eq=False, repr=False)
 class Gossiper:
     """Runs gossip rounds while broadcasts are queued."""
 
-    _settings: GossipSettings
-    _member_table: MemberTable
-    _routes: Routes
-    _broadcaster: Broadcaster
-    _rng: Draw
-    _choose: Choose | None = None
-
-    def __post_init__(self) -> None:
+    def __init__(
+        self,
+        *,
+        settings: GossipSettings,
+        member_table: MemberTable,
+        routes: Routes,
+        broadcaster: Broadcaster,
+        rng: Draw,
+        choose: Choose | None = None,
+    ) -> None:
+        self._settings = settings
+        self._member_table = member_table
+        self._routes = routes
+        self._broadcaster = broadcaster
+        self._rng = rng
+        self._choose = choose
         self._started = 0.0
         self._last = -NEVER
         self._rounds = 0

@@ -10,7 +10,6 @@ would outbid each other forever, so a node stops when it is outbid by a nonce th
 """
 
 from collections.abc import Callable
-from dataclasses import dataclass
 
 from ringgossip.events import ClonedIdentity
 from ringgossip.identity import Address
@@ -39,19 +38,27 @@ from ringgossip.wire.messages import Ping
 _CHALLENGE_SECONDS = 1.0
 
 
-@dataclass(eq=False, repr=False)
 class LocalNode:
     """This node's own entry in the member table."""
 
-    _cluster: str
-    _signer: Signer
-    _member_table: MemberTable
-    _broadcaster: Broadcaster
-    _health: LocalHealth
-    _deadlines: Deadlines
-    _next_number: Callable[[], int]
-
-    def __post_init__(self) -> None:
+    def __init__(
+        self,
+        *,
+        cluster: str,
+        signer: Signer,
+        member_table: MemberTable,
+        broadcaster: Broadcaster,
+        health: LocalHealth,
+        deadlines: Deadlines,
+        next_number: Callable[[], int],
+    ) -> None:
+        self._cluster = cluster
+        self._signer = signer
+        self._member_table = member_table
+        self._broadcaster = broadcaster
+        self._health = health
+        self._deadlines = deadlines
+        self._next_number = next_number
         self._rival: NodeMetadata | None = None  # newer metadata with our key that we did not create
         self._outbid: bytes | None = None  # nonce of the last `_rival` whose boot number we exceeded
         self.dirty = False  # set when this node's state changes or a broadcast is queued

@@ -5,7 +5,6 @@ the broadcast, and notifies the application and the other state machines.
 """
 
 from collections.abc import Callable
-from dataclasses import dataclass
 
 from ringgossip._base.bounded import put_newest
 from ringgossip._base.frozen import frozen
@@ -77,24 +76,36 @@ class Origin:
     spread: bool = True
 
 
-@dataclass(eq=False, repr=False)
 class MemberStates:
     """Applies updates and metadata about other members to the member table."""
 
-    _cluster: str
-    _signer: Signer
-    _member_table: MemberTable
-    _routes: Routes
-    _broadcaster: Broadcaster
-    _deadlines: Deadlines
-    _settings: MembershipSettings
-    _certificates: Callable[[PeerId], NodeCertificate | None]
-    _rng: Draw
-    # returns the certificate that revoked the given one, or None if it is valid
-    ended: Callable[[NodeCertificate], NodeCertificate | None]
-    _extended: Callable[[NodeCertificate], NodeCertificate]
-
-    def __post_init__(self) -> None:
+    def __init__(
+        self,
+        *,
+        cluster: str,
+        signer: Signer,
+        member_table: MemberTable,
+        routes: Routes,
+        broadcaster: Broadcaster,
+        deadlines: Deadlines,
+        settings: MembershipSettings,
+        certificates: Callable[[PeerId], NodeCertificate | None],
+        rng: Draw,
+        # returns the certificate that revoked the given one, or None if it is valid
+        ended: Callable[[NodeCertificate], NodeCertificate | None],
+        extended: Callable[[NodeCertificate], NodeCertificate],
+    ) -> None:
+        self._cluster = cluster
+        self._signer = signer
+        self._member_table = member_table
+        self._routes = routes
+        self._broadcaster = broadcaster
+        self._deadlines = deadlines
+        self._settings = settings
+        self._certificates = certificates
+        self._rng = rng
+        self.ended = ended
+        self._extended = extended
         self._suspicions: dict[bytes, Suspicion] = {}
         # Members whose name another node took over: member key -> the new owner's generation.
         self._superseded: dict[bytes, int] = {}

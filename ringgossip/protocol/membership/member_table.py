@@ -301,6 +301,7 @@ class Rollout:
 
     def __init__(
         self,
+        *,
         ability: str,
         catalog: Catalog,
         members: Callable[[], Iterable[Member]],

@@ -84,6 +84,7 @@ class Membership:
 
     def __init__(
         self,
+        *,
         cluster: str,
         signer: Signer,
         facts: MemberFacts,
@@ -120,27 +121,70 @@ class Membership:
         self._deadlines = Deadlines()
         self._health = LocalHealth(settings.worst_health)
         self._broadcaster = Broadcaster(
-            self._member_table, me, gossip.retransmit, settings.buddy, gossip.heard_too, catalog_root
+            member_table=self._member_table,
+            me=me,
+            factor=gossip.retransmit,
+            buddy=settings.buddy,
+            heard_too=gossip.heard_too,
+            root=catalog_root,
         )
         self._prober = Prober(
-            settings, self._member_table, self._routes, self._broadcaster, self._health, self._deadlines, rng
+            settings=settings,
+            member_table=self._member_table,
+            routes=self._routes,
+            broadcaster=self._broadcaster,
+            health=self._health,
+            deadlines=self._deadlines,
+            rng=rng,
         )
         self._states = MemberStates(
-            cluster, signer, self._member_table, self._routes, self._broadcaster, self._deadlines, settings,
-            certificates, rng, ended, extended,
-        )  # fmt: skip
+            cluster=cluster,
+            signer=signer,
+            member_table=self._member_table,
+            routes=self._routes,
+            broadcaster=self._broadcaster,
+            deadlines=self._deadlines,
+            settings=settings,
+            certificates=certificates,
+            rng=rng,
+            ended=ended,
+            extended=extended,
+        )
         self._local_node = LocalNode(
-            cluster, signer, self._member_table, self._broadcaster, self._health, self._deadlines,
-            self._prober.next_number,
-        )  # fmt: skip
+            cluster=cluster,
+            signer=signer,
+            member_table=self._member_table,
+            broadcaster=self._broadcaster,
+            health=self._health,
+            deadlines=self._deadlines,
+            next_number=self._prober.next_number,
+        )
         self._seeds = Seeds(facts.addresses, settings, rng)
         self._seeds.replace(CONFIGURED, seeds, NEVER)
         self._push_pull = PushPull(
-            settings, self._member_table, self._routes, self._broadcaster, self._states, self._local_node
+            settings=settings,
+            member_table=self._member_table,
+            routes=self._routes,
+            broadcaster=self._broadcaster,
+            states=self._states,
+            local_node=self._local_node,
         )
-        self._gossiper = Gossiper(gossip, self._member_table, self._routes, self._broadcaster, rng, choose)
+        self._gossiper = Gossiper(
+            settings=gossip,
+            member_table=self._member_table,
+            routes=self._routes,
+            broadcaster=self._broadcaster,
+            rng=rng,
+            choose=choose,
+        )
         self._reconnecting = Reconnecting(
-            settings, self._member_table, self._routes, self._broadcaster, self._prober, self._deadlines, rng
+            settings=settings,
+            member_table=self._member_table,
+            routes=self._routes,
+            broadcaster=self._broadcaster,
+            prober=self._prober,
+            deadlines=self._deadlines,
+            rng=rng,
         )
         self._expiry = Expiry(self._member_table, self._routes, self._states)
         self._closed = False

@@ -146,18 +146,25 @@ def pack_metas(found: Iterable[tuple[Standing, bytes, bytes]], room: int) -> Ite
         yield Cards(tuple(metas), tuple(certificates), b"".join(states))
 
 
-@dataclass(eq=False, repr=False)
 class PushPull:
     """Handles received state updates, metadata and member lists."""
 
-    _settings: MembershipSettings
-    _member_table: MemberTable
-    _routes: Routes
-    _broadcaster: Broadcaster
-    _states: MemberStates
-    _local_node: LocalNode
-
-    def __post_init__(self) -> None:
+    def __init__(
+        self,
+        *,
+        settings: MembershipSettings,
+        member_table: MemberTable,
+        routes: Routes,
+        broadcaster: Broadcaster,
+        states: MemberStates,
+        local_node: LocalNode,
+    ) -> None:
+        self._settings = settings
+        self._member_table = member_table
+        self._routes = routes
+        self._broadcaster = broadcaster
+        self._states = states
+        self._local_node = local_node
         self._table = self._member_table.by_key
         self._asked: dict[bytes, float] = {}
         self._differs_since = NEVER
@@ -452,22 +459,30 @@ _LINK_SHARE = 0.25  # fraction of retries that also dial a link, in case datagra
 _REVISIT = ("revisit", 0)
 
 
-@dataclass(eq=False, repr=False)
 class Reconnecting:
     """Pings dead members in turn, most recent death first, so that partitions heal.
 
     The ping carries the "dead" update, which a member that is still running refutes.
     """
 
-    _settings: MembershipSettings
-    _member_table: MemberTable
-    _routes: Routes
-    _broadcaster: Broadcaster
-    _prober: Prober
-    _deadlines: Deadlines
-    _rng: Draw
-
-    def __post_init__(self) -> None:
+    def __init__(
+        self,
+        *,
+        settings: MembershipSettings,
+        member_table: MemberTable,
+        routes: Routes,
+        broadcaster: Broadcaster,
+        prober: Prober,
+        deadlines: Deadlines,
+        rng: Draw,
+    ) -> None:
+        self._settings = settings
+        self._member_table = member_table
+        self._routes = routes
+        self._broadcaster = broadcaster
+        self._prober = prober
+        self._deadlines = deadlines
+        self._rng = rng
         self._dead: list[bytes] = []
 
     def add(self, key: bytes, now: float) -> None:

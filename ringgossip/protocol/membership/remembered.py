@@ -51,6 +51,7 @@ class RememberedMembers:
 
     def __init__(
         self,
+        *,
         membership: Membership,
         is_revoked: Callable[[PeerId], bool],
         wall: Callable[[float], float],

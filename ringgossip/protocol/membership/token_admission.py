@@ -21,7 +21,7 @@ class TokenAdmission:
     """Decides whether a token node may join the member table, and whether it may link."""
 
     def __init__(
-        self, catalog: Catalog, linked: Callable[[], Sequence[PeerId]], max_links: int, at_once: int
+        self, *, catalog: Catalog, linked: Callable[[], Sequence[PeerId]], max_links: int, at_once: int
     ) -> None:
         """`at_once` is the number of nodes per token that are admitted without delay."""
         self._catalog = catalog

@@ -128,7 +128,10 @@ class Machines:
         self.flags = flags = PersistedFlags(restored.flags)
 
         self.extensions = TokenExtensions(
-            signer, restored.flags, lambda: self.dialing.peers(), self.knows_extensions
+            signer=signer,
+            flags=restored.flags,
+            links=lambda: self.dialing.peers(),
+            supports=self.knows_extensions,
         )
 
         # Membership and policy. They depend on each other, so some callbacks are late-bound through `self`.
@@ -154,51 +157,58 @@ class Machines:
             choose=choose,
         )
         self.membership = membership = Membership(
-            cluster,
-            signer,
-            rules.facts(),
-            seeds,
-            boot,
-            nonce,
-            settings.membership,
-            settings.gossip,
-            rng,
-            catalog.certificate,
-            catalog.ended,
-            self.extensions.extended,
-            lambda: catalog.root,
-            choose,
+            cluster=cluster,
+            signer=signer,
+            facts=rules.facts(),
+            seeds=seeds,
+            boot=boot,
+            nonce=nonce,
+            settings=settings.membership,
+            gossip=settings.gossip,
+            rng=rng,
+            certificates=catalog.certificate,
+            ended=catalog.ended,
+            extended=self.extensions.extended,
+            catalog_root=lambda: catalog.root,
+            choose=choose,
         )
 
         # The state machines that open and maintain links to other peers.
         self.breakers = breakers = Breakers(settings.breakers, rng, membership.name_of)
         self.dialing = dialing = Dialing(
-            settings.links,
-            self.me,
-            rng,
-            membership.addresses,
-            self._not_dialled_until,
-            lambda peer, now: breakers.tried(peer, BY_DIALLING, now),
+            settings=settings.links,
+            me=self.me,
+            rng=rng,
+            addresses=membership.addresses,
+            held_until=self._not_dialled_until,
+            tried=lambda peer, now: breakers.tried(peer, BY_DIALLING, now),
         )
         self.overlay = Overlay(
-            settings.links, self.me, rng, membership.alive, dialing.linked, now, boot, rules.is_inside
+            settings=settings.links,
+            me=self.me,
+            rng=rng,
+            alive=membership.alive,
+            linked=dialing.linked,
+            now=now,
+            boot=boot,
+            is_inside=rules.is_inside,
         )
         unsent = self.unsent = Unsent(dialing.linked)
-        self.reachability = Reachability(self.me, membership, dialing, rng)
+        self.reachability = Reachability(me=self.me, membership=membership, dialing=dialing, rng=rng)
         self.clock = ClusterClock(signer.certificate.grant is None, membership, dialing)
 
         # Local and remote copies.
         self.serving = serving = Serving(
-            settings.upload,
-            inventory,
-            rng,
-            now,
-            lambda peer: rules.limit_of(peer).rate,
-            rules.weights.partner,
-            settings.rules.budget,
-            restored.spent,
-            settings.rules.bandwidth.send_bytes_per_second,
-            rules.refers,
+            settings=settings.upload,
+            inventory=inventory,
+            rng=rng,
+            now=now,
+            limit_of=lambda peer: rules.limit_of(peer).rate,
+            weight_of=rules.weights.partner,
+            budget=settings.rules.budget,
+            spent=restored.spent,
+            rate=settings.rules.bandwidth.send_bytes_per_second,
+            refers=rules.refers,
             reader_of=self._reader_on_link,
             accepts_planes=rules.accepts_planes,
             is_inside=rules.is_inside,
@@ -215,24 +225,24 @@ class Machines:
         self.quotas = Quotas(rules, versions.replaced_by)
         self.pending_fetches = PendingFetches(placement.bucket)
         self.transfer = transfer = Transfer(
-            settings.download,
-            self.me,
-            inventory,
-            rules,
-            breakers,
-            rng,
-            placement.sources,
-            versions.finalising,
-            membership.name_of,
-            membership.suspected,
-            now,
-            flag_rows.failed_tries(restored.flags),
-            lambda peer: peer in membership.alive(),
-            replica_map.has_copy,
-            self.quotas,
-            Substitution(catalog, flags, versions, placement).substitute,
-            self.pending_fetches,
-            membership.lag,
+            settings=settings.download,
+            me=self.me,
+            inventory=inventory,
+            rules=rules,
+            breakers=breakers,
+            rng=rng,
+            holders=placement.sources,
+            finalising=versions.finalising,
+            name_of=membership.name_of,
+            suspected=membership.suspected,
+            now=now,
+            tries=flag_rows.failed_tries(restored.flags),
+            alive=lambda peer: peer in membership.alive(),
+            confirmed=replica_map.has_copy,
+            quotas=self.quotas,
+            substitute=Substitution(catalog, flags, versions, placement).substitute,
+            bucket=self.pending_fetches,
+            lag=membership.lag,
         )
         self.context = Context(
             cluster, self.me, name, signer, boot, now, settings, rng,
@@ -250,21 +260,21 @@ class Machines:
     def _build_catalog(self, context: Context, restored: Restored) -> None:
         """Construct the machines that spread and publish records."""
         self.rumors = Rumors(
-            self.settings.rumors,
-            context.rng,
-            self.rules.partners,
-            self._route,
-            lambda: len(self.membership.alive()),
-            self.knows_set,
-            self.catalog.set_of,
+            settings=self.settings.rumors,
+            rng=context.rng,
+            partners=self.rules.partners,
+            route=self._route,
+            members=lambda: len(self.membership.alive()),
+            knows=self.knows_set,
+            set_of=self.catalog.set_of,
         )
         self.anti_entropy = AntiEntropy(
-            self.settings.anti_entropy,
-            self.catalog,
-            context.rng,
-            self.started_at,
-            self._shared_sets,
-            lambda: self.admission.waiting(),
+            settings=self.settings.anti_entropy,
+            catalog=self.catalog,
+            rng=context.rng,
+            now=self.started_at,
+            shared=self._shared_sets,
+            unverified=lambda: self.admission.waiting(),
         )
         self.history: History = History(context, self.placement.bucket)
         self.admission = Admission(
@@ -342,14 +352,19 @@ class Machines:
         self.explainer = Explainer(context, self.shared_storage)
         self.fetching = Fetching(context, self.shared_storage)
         self.pending_offers = PendingOffers(restored.flags)
-        self.offers = Offers(context, self.authorship, self.fetching, self.pending_offers)
+        self.offers = Offers(
+            context=context,
+            authorship=self.authorship,
+            fetching=self.fetching,
+            pending_offers=self.pending_offers,
+        )
         self.requests = Requests(context, self.fetching, self.pending_offers)
         self.pushes = Pushes(self.name, self.settings.replicas.spread_within)
         self.token_admission = TokenAdmission(
-            self.catalog,
-            self.dialing.peers,
-            self.settings.links.most_links,
-            self.settings.membership.joined_at_once,
+            catalog=self.catalog,
+            linked=self.dialing.peers,
+            max_links=self.settings.links.most_links,
+            at_once=self.settings.membership.joined_at_once,
         )
         self.signals = Signals(context, self.anti_entropy, self.requests)
         self.reports = Reports(
@@ -363,20 +378,28 @@ class Machines:
     def _build_upkeep(self, context: Context, restored: Restored) -> None:
         """Construct the machines that keep gossip keys, known members and rollouts across restarts."""
         self.key_rotation = KeyRotation(
-            self.signer,
-            restored.keys,
-            self.dialing.peers,
-            self._hears_keys,
-            self.too_old_for_keys,
-            self.started_at,
+            signer=self.signer,
+            kept=restored.keys,
+            links=self.dialing.peers,
+            hears=self._hears_keys,
+            deaf=self.too_old_for_keys,
+            now=self.started_at,
         )
 
         self.remembered: RememberedMembers = RememberedMembers(
-            self.membership, self._is_revoked, self.clock.wall, restored.flags, self.started_at
+            membership=self.membership,
+            is_revoked=self._is_revoked,
+            wall=self.clock.wall,
+            flags=restored.flags,
+            now=self.started_at,
         )
 
         self.name_hiding = Rollout(
-            SHOWS_ITSELF, self.catalog, self.membership.members, restored.flags, self.extensions.extended
+            ability=SHOWS_ITSELF,
+            catalog=self.catalog,
+            members=self.membership.members,
+            flags=restored.flags,
+            extended=self.extensions.extended,
         )
 
     def _schedule(self) -> Schedule:
@@ -389,7 +412,13 @@ class Machines:
             self.remembered, self.predecessors, self.stragglers, self.earlier, self.archiving, self.drain,
         )  # fmt: skip
         of_transfers = (self.breakers, self.dialing, self.serving, self.transfer, self.survivors, self.bucket)
-        return Schedule(self.membership, timed, of_transfers, self.versions.next_wakeup, self.tasks)
+        return Schedule(
+            membership=self.membership,
+            timed=timed,
+            of_transfers=of_transfers,
+            extra=self.versions.next_wakeup,
+            tasks=self.tasks,
+        )
 
     def _restore(self, restored: Restored) -> None:
         """Load the state that was restored from disk."""

@@ -28,6 +28,7 @@ class Schedule:
 
     def __init__(
         self,
+        *,
         membership: Machine,
         timed: Sequence[Machine],
         of_transfers: Sequence[Machine],

@@ -143,7 +143,7 @@ class Offers:
     """The state machine that sends pending offers and answers incoming ones."""
 
     def __init__(
-        self, context: Context, authorship: Authorship, fetching: Fetching, pending_offers: PendingOffers
+        self, *, context: Context, authorship: Authorship, fetching: Fetching, pending_offers: PendingOffers
     ) -> None:
         self._name = context.name
         self._catalog = context.catalog

@@ -45,7 +45,6 @@ class _Spread:
     is_exported: bool = False  # A chunk went to another zone.
 
 
-@dataclass(eq=False, repr=False)
 class Referrals:
     """Tracks which chunks were recently sent to which peers, and decides on redirects.
 
@@ -53,12 +52,18 @@ class Referrals:
     peer is in our zone, or in another.
     """
 
-    _understands: Callable[[PeerId], bool]
-    _linked: Callable[[PeerId], bool]
-    _is_inside: Callable[[PeerId], bool]
-    _is_outside: Callable[[PeerId], bool]
-
-    def __post_init__(self) -> None:
+    def __init__(
+        self,
+        *,
+        understands: Callable[[PeerId], bool],
+        linked: Callable[[PeerId], bool],
+        is_inside: Callable[[PeerId], bool],
+        is_outside: Callable[[PeerId], bool],
+    ) -> None:
+        self._understands = understands
+        self._linked = linked
+        self._is_inside = is_inside
+        self._is_outside = is_outside
         self._spreads: dict[bytes, _Spread] = {}
 
     def given(self, peer: PeerId, wanted: Wanted, record: Record, complete: bool, now: float) -> None:

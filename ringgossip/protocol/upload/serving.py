@@ -146,6 +146,7 @@ class Serving:
 
     def __init__(
         self,
+        *,
         settings: UploadSettings,
         inventory: Inventory,
         rng: Draw,
@@ -185,7 +186,12 @@ class Serving:
         self._is_outside = is_outside
         self._abroad: dict[PeerId, Requester] = {}  # requesters in other zones with granted chunks
         self._progress = Progress(settings.progress_interval, self._lag, inventory.elsewhere)
-        self._referrals = Referrals(refers, self._requesters.__contains__, is_inside, is_outside)
+        self._referrals = Referrals(
+            understands=refers,
+            linked=self._requesters.__contains__,
+            is_inside=is_inside,
+            is_outside=is_outside,
+        )
         # Content to send first during a drain: root -> negative priority, lowest first.
         self._draining: dict[bytes, int] = {}
         self._grant_at = NEVER

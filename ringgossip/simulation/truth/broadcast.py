@@ -78,7 +78,9 @@ class _Peer:
         self.up, self.down = up, down
         self.inventory = Inventory()
         rng = Random(f"{seed}/{number}")
-        self.serving = Serving(UploadSettings(ahead_least=1), self.inventory, rng, 0.0)
+        self.serving = Serving(
+            settings=UploadSettings(ahead_least=1), inventory=self.inventory, rng=rng, now=0.0
+        )
         rules = Rules(
             RuleSettings(),
             ReplicaSettings(),
@@ -95,17 +97,17 @@ class _Peer:
             0.0,
         )
         self.transfer = Transfer(
-            DownloadSettings(),
-            self.id,
-            self.inventory,
-            rules,
-            Breakers(BreakerSettings(), rng, lambda peer: ""),
-            rng,
-            lambda record: (swarm.peers[0].id,),
-            lambda record: Finalise(record, False),
-            lambda peer: "",
-            lambda peer: False,
-            0.0,
+            settings=DownloadSettings(),
+            me=self.id,
+            inventory=self.inventory,
+            rules=rules,
+            breakers=Breakers(BreakerSettings(), rng, lambda peer: ""),
+            rng=rng,
+            holders=lambda record: (swarm.peers[0].id,),
+            finalising=lambda record: Finalise(record, False),
+            name_of=lambda peer: "",
+            suspected=lambda peer: False,
+            now=0.0,
         )
         self.queue: deque[SendChunk] = deque()
         self.sending = False

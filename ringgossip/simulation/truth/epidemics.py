@@ -77,10 +77,10 @@ class Sites:
 
     def _learn(self, site: int) -> None:
         machine = Rumors(
-            self._settings,
-            self._rng,
-            lambda count: [self._peers[self._another(site)] for _ in range(count)],
-            lambda peer: True,
+            settings=self._settings,
+            rng=self._rng,
+            partners=lambda count: [self._peers[self._another(site)] for _ in range(count)],
+            route=lambda peer: True,
         )
         self._machines[site] = self._active[site] = machine
         self._callers.append(site)

@@ -178,11 +178,19 @@ class Contacts:
         certificates = {signer.certificate.peer_id: signer.certificate for signer in signers}
         self._machines = [
             Membership(
-                _CLUSTER, signer, MemberFacts((address,)), (), _BOOT, number.to_bytes(8, "big"),
-                settings.membership, settings.gossip, Random(rng.getrandbits(64)), certificates.get,
+                cluster=_CLUSTER,
+                signer=signer,
+                facts=MemberFacts((address,)),
+                seeds=(),
+                boot=_BOOT,
+                nonce=number.to_bytes(8, "big"),
+                settings=settings.membership,
+                gossip=settings.gossip,
+                rng=Random(rng.getrandbits(64)),
+                certificates=certificates.get,
             )
             for number, (signer, address) in enumerate(zip(signers, self._addresses))
-        ]  # fmt: skip
+        ]
         self._interval = settings.membership.probe_interval
         self._metas = tuple(read_meta(machine.own_meta) for machine in self._machines)
         for machine in self._machines:
