@@ -18,7 +18,7 @@ import pytest
 from ringgossip.content.chunks import hash_stream
 from ringgossip.content.manifest import changed_chunks
 from ringgossip.storage.files.disk import Signature
-from ringgossip.storage.snapshots import changes, following, process, source
+from ringgossip.storage.snapshots import changes, following, methods, process, source
 from ringgossip.storage.snapshots.file_events import file_events
 from ringgossip.storage.snapshots.helper import PassVoided
 
@@ -130,8 +130,8 @@ class Live:
 
 @pytest.fixture
 def live(tmp_path, monkeypatch):
-    monkeypatch.setattr(source, "FREE_SECONDS", float("inf"))
-    monkeypatch.setattr(source, "_QUIET_WITHIN", float("inf"))
+    monkeypatch.setattr(methods, "FREE_SECONDS", float("inf"))
+    monkeypatch.setattr(methods, "_QUIET_WITHIN", float("inf"))
     with closing(Live(tmp_path / "run" / "live", monkeypatch)) as live:
         yield live
 

@@ -2,7 +2,6 @@
 
 import os
 import sqlite3
-import struct
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
@@ -15,6 +14,7 @@ from ringgossip.errors import StoreError
 from ringgossip.storage.files.disk import NoRoom, copy_range, prefetch, read_at, write_at, write_changed
 from ringgossip.storage.snapshots.counting import GameCounter, ReadPage
 from ringgossip.storage.snapshots.reader import reading
+from ringgossip.storage.snapshots.wal import Generation
 
 # The new snapshot is a sparse file with the changed chunks at their original offsets. The other chunks are
 # read from an earlier full snapshot, the base, which is kept as long as it is needed (`storage/holdings/`).
@@ -43,9 +43,6 @@ _MAX_SHARE_PER_VERSION: Final = 0.1
 # Beyond this, or a quarter of its room, an overlay leaves changed chunks in the user's file too.
 _MAX_OVERLAY_BYTES: Final = 256 << 20
 READERS: Final = 2
-_FRAME: Final = struct.Struct(">II")  # page number; for a commit, the database size in pages
-_WAL_HEADER_BYTES: Final = 32
-_FRAME_HEADER_BYTES: Final = 24
 _STEP_BYTES: Final = 1 << 20
 _CHECK_STEPS: Final = 8
 _UNKNOWN: Final = bytes(HASH_BYTES)  # until `settle` hashes the chunk
@@ -152,7 +149,7 @@ class Gathering:
             results = [readers.submit(self._gather, file, new.fileno(), size, part, check) for part in parts]
             try:
                 with reading(source, wal) as reader, wal.open("rb", buffering=0) as frames:
-                    self.examine(reader, _page_reader(file, wal, frames.fileno(), page_size))
+                    self.examine(reader, _page_reader(file, Generation(frames.fileno()), page_size))
             finally:
                 for result in results:
                     result.result()
@@ -160,6 +157,11 @@ class Gathering:
                 if not self.overlay and self.room is None:
                     self.whole = not self.base or self._complete_file(file, new.fileno(), size)
                 self.resumable = True
+
+    def forget_target(self) -> None:
+        """Note that another method overwrites the target."""
+        self.there = b""
+        self.resumable = False
 
     def _require_room(self, source: Path) -> None:
         if self._is_full():
@@ -259,21 +261,14 @@ class Gathering:
             list(readers.map(hash_share, range(READERS)))
 
 
-def _page_reader(file: int, wal: Path, frames: int, page_size: int) -> ReadPage:
-    """Return a function that reads pages as of the last commit in `wal`, which is open as `frames`."""
-    committed: dict[int, int] = {}  # offset in the database -> offset in the WAL
-    pending: dict[int, int] = {}
-    for number, (start, _, is_commit) in enumerate(wal_pages(wal)):
-        pending[start] = _WAL_HEADER_BYTES + number * (_FRAME_HEADER_BYTES + page_size) + _FRAME_HEADER_BYTES
-        if is_commit:
-            committed |= pending
-            pending = {}
+def _page_reader(file: int, wal: Generation, page_size: int) -> ReadPage:
+    """Return a function that reads pages as of our copy of the WAL, which ends with a commit."""
+    latest = {frame.page: number for number, frame in enumerate(wal.frames())}
 
     def read(page: int, length: int) -> bytes:
-        start = max(0, page - 1) * page_size
-        return os.pread(
-            frames if start in committed else file, min(length, page_size), committed.get(start, start)
-        )
+        if page in latest:
+            return wal.read_page(latest[page])[:length]
+        return os.pread(file, min(length, page_size), max(0, page - 1) * page_size)
 
     return read
 
@@ -313,11 +308,7 @@ def wal_pages(wal: Path) -> Iterator[tuple[int, int, int]]:
     The database size is 0 except in a commit frame. Uncommitted frames are included.
     """
     with wal.open("rb", buffering=0) as file:
-        page_size = int.from_bytes(file.read(_WAL_HEADER_BYTES)[8:12], "big")
-        if not page_size:
-            return
-        frame_bytes = _FRAME_HEADER_BYTES + page_size
-        end = os.fstat(file.fileno()).st_size - frame_bytes + 1
-        for at in range(_WAL_HEADER_BYTES, end, frame_bytes):
-            page, pages_after_commit = _FRAME.unpack(os.pread(file.fileno(), _FRAME.size, at))
-            yield max(0, page - 1) * page_size, page_size, pages_after_commit * page_size
+        generation = Generation(file.fileno())
+        page_size = generation.page_size
+        for frame in generation.frames():
+            yield max(0, frame.page - 1) * page_size, page_size, frame.database_pages * page_size

@@ -21,7 +21,6 @@ import select
 import signal
 import socket
 import sqlite3
-import struct
 import subprocess
 import time
 from collections.abc import Callable
@@ -31,6 +30,7 @@ from typing import Final
 
 from ringgossip._base.processes import command
 from ringgossip.storage.snapshots.locks import NO_CHECKPOINT, NO_RESET, try_lock, unlock
+from ringgossip.storage.snapshots.wal import CheckpointProgress, read_progress
 
 HEARTBEAT_SECONDS: Final = 0.1
 _RELEASE_SECONDS: Final = 0.7  # without a heartbeat. SQLite may then sleep 0.1 s more.
@@ -39,7 +39,6 @@ _MAX_MESSAGE: Final = 1 << 16
 # A writer that never pauses commits again before the locks have changed, so its WAL would grow without end.
 # After this many checkpoints without a reset, nothing is locked until the reset.
 _MAX_CHECKPOINTS: Final = 3
-_INDEX: Final = struct.Struct("=16xI12x8s56xI4x4I")  # frames, salts, checkpointed frames, read marks 1 to 4
 
 
 class Hold:
@@ -64,8 +63,10 @@ class Hold:
             raise
         self._socket.setblocking(False)
         self.index, self.snapshot_index = self._descriptors  # of the `-shm`, with separate locks
-        self._salts, self._checkpoints, self._heartbeat_at = b"", set[int](), 0.0
-        self._locked_for: bytes | None = None  # the state of the `-shm` that the locks suit
+        self._salts = b""
+        self._checkpoints: set[int] = set()  # where those of this generation ended
+        self._heartbeat_at = 0.0
+        self._locked_for: CheckpointProgress | None = None  # the state of the `-shm` that the locks suit
 
     def step(self, catch_up: Callable[[int], None]) -> None:
         """Change the locks if the WAL's state has changed. Call this at least every `HEARTBEAT_SECONDS`."""
@@ -79,15 +80,16 @@ class Hold:
                 self._heartbeat_at = 0.0
                 unlock(self.index)
                 return
-        state = os.pread(self.index, _INDEX.size, 0)
-        if state != self._locked_for and len(state) == _INDEX.size:
+        state = read_progress(self.index)
+        if state is not None and state != self._locked_for:
             self._locked_for = state if self._change_locks(state, catch_up) else None
 
-    def _change_locks(self, state: bytes, catch_up: Callable[[int], None]) -> bool:
+    def _change_locks(self, state: CheckpointProgress, catch_up: Callable[[int], None]) -> bool:
         """Take the next lock, read the WAL, and only then release the others; return False to be retried."""
-        frames, salts, checkpointed, *marks = _INDEX.unpack(state)
+        frames, salts, checkpointed, marks = state
         if salts != self._salts:
-            self._salts, self._checkpoints = salts, set()
+            self._salts = salts
+            self._checkpoints = set()
         if 0 < checkpointed < frames and len(self._checkpoints) < _MAX_CHECKPOINTS:
             self._checkpoints.add(checkpointed)
         # A checkpoint stops at the mark of a locked slot, so take the highest. Unused slots have 2**32 - 1.

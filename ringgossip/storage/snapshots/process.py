@@ -37,7 +37,7 @@ from ringgossip.storage.snapshots.hash_lists import HashLists
 from ringgossip.storage.snapshots.samples import Sample, file_identity, is_begun_again, take_sample
 from ringgossip.storage.snapshots.source import copy_database, fingerprint, is_in_wal_mode, real_path
 from ringgossip.storage.snapshots.standalone import make_standalone
-from ringgossip.storage.snapshots.tracking import length_in_use
+from ringgossip.storage.snapshots.wal import Generation
 
 # A forked child of the peer can keep our stdin open after the peer dies, so also poll the parent pid.
 PARENT_CHECK_SECONDS = 5.0
@@ -219,7 +219,7 @@ def _reserve(source: Path, target: Path, renewed: bool, room: int | None) -> int
 def _wal_length(source: Path) -> int:
     try:
         with Path(f"{source}-wal").open("rb", buffering=0) as wal:
-            return length_in_use(wal.fileno())
+            return Generation(wal.fileno()).length_in_use()
     except OSError:
         return 0  # The copy reports a WAL that exists but cannot be read.
 

@@ -35,7 +35,6 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
-from enum import IntEnum, auto
 from io import FileIO
 from pathlib import Path
 from typing import Final
@@ -45,6 +44,7 @@ from ringgossip.content.kinds.games import HEADER_BYTES
 from ringgossip.content.kinds.jsonl import why_not_database
 from ringgossip.errors import ArtifactRefused, RinggossipError, SnapshotPostponed
 from ringgossip.storage.files.disk import NoRoom, Signature, copy_range, read_at, store_error
+from ringgossip.storage.snapshots import wal
 from ringgossip.storage.snapshots.changes import Gathering
 from ringgossip.storage.snapshots.helper import PassVoided
 from ringgossip.storage.snapshots.locks import (
@@ -56,32 +56,27 @@ from ringgossip.storage.snapshots.locks import (
     try_lock,
     unlock,
 )
+from ringgossip.storage.snapshots.methods import (
+    FREE_ATTEMPTS,
+    Locking,
+    LockOut,
+    Method,
+    Tracking,
+    choose_locking,
+    choose_method,
+)
 from ringgossip.storage.snapshots.reader import can_read
 from ringgossip.storage.snapshots.standalone import recover
-from ringgossip.storage.snapshots.tracking import WalTracker, length_in_use
+from ringgossip.storage.snapshots.tracking import WalTracker
 
 # Longer than the granularity of file timestamps (at most 10 ms), so a later write changes the mtime.
 STILL_SECONDS: Final = 0.02
-# Limits on the lock-free attempts, in number and in total time.
-FREE_ATTEMPTS: Final = 10
-FREE_SECONDS: Final = 10.0
 BETWEEN_TWO_SECONDS: Final = 0.2  # how long to wait for a moment when no program has a WAL database open
 STEP_BYTES: Final = 1 << 20
-WAL_HEADER_BYTES: Final = 32
-WAL_INDEX_HEADER_BYTES: Final = 48
 
-# A tracked database is locked against writers only if it was not still for a moment in this many seconds.
-_QUIET_WITHIN: Final = 1.0
-_YIELD_SECONDS: Final = 0.5
 _COMPARED_PER_SECOND: Final = 10**9  # bytes; an estimate, for two files in the page cache
-
-
-class _Lock(IntEnum):
-    """What an attempt locks out."""
-
-    NOTHING = auto()
-    CHECKPOINTS = auto()
-    WRITERS = auto()
+# After this many misses during one snapshot, the tracker is of no use for it.
+_MAX_MISSES: Final = {Tracking.FROM_NOW: 2, Tracking.COMPLETE: 3}
 
 
 class Again(Exception):
@@ -161,7 +156,7 @@ def fingerprint(source: Path) -> bytes:
     except (OSError, Again) as problem:
         raise ArtifactRefused(f"{source} cannot be read: {getattr(problem, 'strerror', problem)}") from None
     # Ignore the journals' ctime: SQLite running as root changes it even when it only reads.
-    for suffix, length in (("-wal", WAL_HEADER_BYTES), ("-shm", WAL_INDEX_HEADER_BYTES)):
+    for suffix, length in (("-wal", wal.HEADER_BYTES), ("-shm", wal.INDEX_HEADER_BYTES)):
         try:
             beside = Path(f"{source}{suffix}")
             found = beside.stat()
@@ -190,146 +185,244 @@ def copy_database(
     be blocked for more than `max_stall` seconds or blocks us for more than `lock_timeout`, and `StoreError`
     on a disk error.
     """
-    opener = open_index or (lambda: os.open(f"{source}-shm", os.O_RDONLY | os.O_CLOEXEC))
-    return _Copying(source, destination, max_stall, lock_timeout, gathering, tracker, opener).run()
+    return _Copying(
+        source=source,
+        destination=destination,
+        max_stall=max_stall,
+        lock_timeout=lock_timeout,
+        gathering=gathering,
+        tracker=tracker,
+        open_index=open_index or (lambda: os.open(f"{source}-shm", os.O_RDONLY | os.O_CLOEXEC)),
+    ).run()
 
 
-@dataclass(slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _OpenDatabase:
+    """The database during one attempt."""
+
+    path: Path
+    fd: int
+    index: int | None  # a descriptor of its `-shm`
+    wal_mode: bool
+    signature: Signature
+    opened_at: float
+    is_locked: bool  # against writers, at least at first
+    blocks_writers: bool  # until the attempt ends
+    max_stall: float
+
+    def check(self, done: int, total: int) -> None:
+        """Raise if the attempt, which has `done` this much of its `total` work, cannot succeed."""
+        if self.blocks_writers:
+            elapsed = time.monotonic() - self.opened_at
+            _refuse_long_stall(self.path, self.wal_mode, elapsed, done / total, self.max_stall)
+        elif Signature.of(_stat(self.path)) != self.signature:  # by path, to detect a replaced file
+            raise Again("is written continuously by other programs")
+
+    def require_unchanged(self) -> None:
+        # Reopen: a network file system revalidates its cached attributes only on open.
+        with _opened(self.path) as file:
+            if Signature.of(_stat(file.fileno())) != self.signature:
+                raise Again("is written continuously by other programs")
+
+
 class _Copying:
     """The attempts at one copy."""
 
-    source: Path
-    destination: Path
-    max_stall: float
-    lock_timeout: float
-    gathering: Gathering | None
-    tracker: WalTracker | None
-    open_index: Callable[[], int]
-    _waited: float = 0.0
+    def __init__(
+        self,
+        *,
+        source: Path,
+        destination: Path,
+        max_stall: float,
+        lock_timeout: float,
+        gathering: Gathering | None,
+        tracker: WalTracker | None,
+        open_index: Callable[[], int],
+    ) -> None:
+        self._source = source
+        self._destination = destination
+        self._max_stall = max_stall
+        self._lock_timeout = lock_timeout
+        self._gathering = gathering
+        self._tracker = tracker
+        self._open_index = open_index
+        self._earlier_misses = 0 if tracker is None else tracker.misses
+        self._waited = 0.0
 
     def run(self) -> Copied:
-        gathering, tracker = self.gathering, self.tracker
-        started, attempts, misses = time.monotonic(), 0, 0 if tracker is None else tracker.misses
+        started = time.monotonic()
+        failures = 0
         while True:
-            elapsed, wal_mode = time.monotonic() - started, is_in_wal_mode(self.source)
-            is_last = attempts >= FREE_ATTEMPTS or elapsed > FREE_SECONDS
-            lock, yield_after, is_cheap = _Lock.WRITERS if is_last else _Lock.CHECKPOINTS, None, False
-            if gathering and tracker and wal_mode and not (tracker.unwatched or tracker.lost) and can_read():
-                is_cheap = bool(gathering.resumable or gathering.before)
-                is_cheap = is_cheap and tracker.knows_changes(gathering.resumable)
-                is_last = attempts >= FREE_ATTEMPTS and elapsed > FREE_SECONDS
-                if tracker.misses - misses < (3 if is_cheap else 2):
-                    lock = _Lock.CHECKPOINTS if attempts else _Lock.NOTHING
-                    if is_cheap and attempts >= FREE_ATTEMPTS and elapsed > _QUIET_WITHIN:
-                        lock = _Lock.WRITERS
-                    yield_after = self.max_stall if is_last else min(self.max_stall, _YIELD_SECONDS)
-                elif self.source.stat().st_size > self.max_stall * _COMPARED_PER_SECOND:
-                    raise PassVoided(f"{self.source} loses its WAL faster than it can be read")
-            began = time.monotonic() - self._waited
+            wal_mode = is_in_wal_mode(self._source)
+            tracking = self._tracking(wal_mode)
+            elapsed = time.monotonic() - started
+            locking = choose_locking(tracking, failures=failures, elapsed=elapsed, max_stall=self._max_stall)
+            began = self._working_time()
             try:
-                return self._attempt(wal_mode, lock, yield_after, is_cheap)
+                return self._attempt(wal_mode, tracking, locking)
+            except OSError as problem:
+                what = f"{self._source} cannot be copied to {self._destination.parent}"
+                raise store_error(problem, what) from None
             except Again as again:
-                attempts += 1
-                if yield_after is not None and not is_cheap and gathering is not None and gathering.resumable:
-                    started += time.monotonic() - self._waited - began  # A pass may take minutes.
-                if (is_last or (lock is _Lock.WRITERS and yield_after is None)) and (
-                    time.monotonic() - started > self.lock_timeout
-                ):
-                    raise SnapshotPostponed(f"{self.source} {again}") from None
+                failures += 1
+                if tracking is Tracking.FROM_NOW and self._gathering and self._gathering.resumable:
+                    started += self._working_time() - began  # A pass may take minutes, and was not in vain.
+                if locking.is_last_resort and time.monotonic() - started > self._lock_timeout:
+                    raise SnapshotPostponed(f"{self._source} {again}") from None
 
-    def _attempt(self, wal_mode: bool, lock: _Lock, yield_after: float | None, is_cheap: bool) -> Copied:
-        """Try once. `yield_after` is None unless the changed pages are tracked."""
-        source, destination, gathering, tracker = self.source, self.destination, self.gathering, self.tracker
-        suffix, is_tracked = "-wal" if wal_mode else "-journal", yield_after is not None
-        beside = Path(f"{destination}{suffix}")
-        must_gather = gathering is not None and gathering.room is not None  # A full copy does not fit.
-        if must_gather and not can_read():
-            raise NoRoom(f"no room for a snapshot of {source}: free as much space as it takes")
+    def _tracking(self, wal_mode: bool) -> Tracking:
+        """Return what the next attempt can expect of the tracker. Raises `PassVoided` if none can succeed."""
+        gathering = self._gathering
+        tracker = self._tracker
+        if gathering is None or tracker is None or not tracker.is_watching:
+            return Tracking.NONE
+        if self._method(wal_mode, blocks_writers=False) is not Method.CHANGED_PAGES:
+            return Tracking.NONE
+        has_hashes = gathering.resumable or bool(gathering.before)
+        is_complete = has_hashes and tracker.knows_changes(gathering.resumable)
+        tracking = Tracking.COMPLETE if is_complete else Tracking.FROM_NOW
+        if tracker.misses - self._earlier_misses < _MAX_MISSES[tracking]:
+            return tracking
+        if self._source.stat().st_size > self._max_stall * _COMPARED_PER_SECOND:
+            raise PassVoided(f"{self._source} loses its WAL faster than it can be read")
+        return Tracking.NONE  # It is small enough for a locked comparison.
+
+    def _method(self, wal_mode: bool, blocks_writers: bool) -> Method:
+        return choose_method(
+            wants_changes=self._gathering is not None,
+            wal_mode=wal_mode,
+            blocks_writers=blocks_writers,
+            copy_fits=self._gathering is None or self._gathering.room is None,
+            can_query=can_read(),
+        )
+
+    def _attempt(self, wal_mode: bool, tracking: Tracking, locking: Locking) -> Copied:
+        """Try once; raise `Again` if a writer interferes."""
+        suffix = "-wal" if wal_mode else "-journal"
+        journal = Path(f"{self._destination}{suffix}")
         try:
             with ExitStack() as held:
-                index = self._index(held, lock) if wal_mode else None
-                compares = lock is _Lock.WRITERS and not is_tracked
-                if gathering is not None and (compares or not wal_mode or not can_read()):
-                    # The destination is overwritten below, so forget what it holds.
-                    gathering.there, gathering.resumable = b"", False
-                if compares and not must_gather:
-                    # Pre-copy without the lock, so that only differences are written while it is held.
-                    with _opened(source) as file:
-                        _copy_main(file.fileno(), destination, lambda *_: None)
-                locked = _locked(source, wal_mode, held, self.lock_timeout) if lock is _Lock.WRITERS else None
-                stalls, since = compares and locked is not None, time.monotonic()
-                if yield_after is not None and lock is not _Lock.NOTHING:
-                    held.enter_context(_yielding(index, locked, yield_after))
-                file = locked or held.enter_context(_opened(source))
-                before = Signature.of(_stat(file.fileno()))
-                if (os.pread(file.fileno(), 1, 19) == b"\2") != wal_mode:
-                    raise Again("changes its journal mode")
-
-                def check(done: int, total: int) -> None:
-                    if stalls:
-                        elapsed = time.monotonic() - since
-                        _refuse_long_stall(source, wal_mode, elapsed, done / total, self.max_stall)
-                    elif Signature.of(_stat(source)) != before:  # by path, to detect a replaced file
-                        raise Again("is written continuously by other programs")
-
-                if not stalls:
-                    # A tracked file is on a local disk, so its times are from our clock.
-                    tick, age = _timestamp_tick(before), time.time() - before.ctime / 1e9
-                    if tick or not is_tracked or age < STILL_SECONDS:
-                        self._sleep(tick + STILL_SECONDS)
-                    if not wal_mode and lock_owner(file.fileno(), SHARED) is not None:
-                        # The lock holder may have written part of a transaction.
-                        raise Again("is locked by another program")
-                if is_cheap or not is_tracked:  # A tracked pass is of use even if it is disturbed.
-                    check(0, 1)
-                if tracker is not None:
-                    tracker.begin(index)
-                to_recover = _copy_journal(Path(f"{source}{suffix}"), beside)
-                if must_gather and not wal_mode:
-                    # SQLite zeroes the header of a journal that it keeps after a commit.
-                    if any(_read_start(beside, 1)):
-                        raise Again("has an unfinished transaction in its journal: open it once with SQLite")
-                    os.truncate(beside, 0)
-                    to_recover = False
-                if must_gather and (stalls or not wal_mode):
-                    tracker = None
-                gathered = must_gather or (gathering is not None and wal_mode and not stalls and can_read())
-                if gathered and gathering is not None:
-                    try:
-                        pages = None if tracker is None else tracker.changed(index, gathering.resumable)
-                        _gather(source, file.fileno(), beside, destination, pages, check, gathering, tracker)
-                    except NoRoom:
-                        raise
-                    except (RinggossipError, sqlite3.Error):
-                        check(1, 1)  # A concurrent write can cause any error; retry in that case.
-                        raise
-                else:
-                    _copy_main(file.fileno(), destination, check)
-                stall = 0.0 if locked is None else min(time.monotonic() - since, yield_after or math.inf)
-                # Reopen: a network file system revalidates its cached attributes only on open.
-                with _opened(source) as now:
-                    if Signature.of(_stat(now.fileno())) != before:
-                        raise Again("is written continuously by other programs")
-            if to_recover:
-                recover(source, destination, beside if wal_mode else None)
-        except OSError as problem:
-            raise store_error(problem, f"{source} cannot be copied to {destination.parent}") from None
+                index = self._index(held, locking.lock_out) if wal_mode else None
+                self._prepare(self._method(wal_mode, locking.blocks_writers))
+                database = self._open(held, index, wal_mode, locking)
+                self._begin(database, tracking)
+                needs_recovery = _copy_journal(Path(f"{self._source}{suffix}"), journal)
+                # Choose again, because a WAL database that stays open cannot be locked.
+                method = self._method(wal_mode, database.blocks_writers)
+                match method:
+                    case Method.CHANGED_PAGES:
+                        self._gather(database, journal, self._tracker)
+                    case Method.ALL_CHUNKS:
+                        if not wal_mode:
+                            _require_no_transaction(journal)
+                            os.truncate(journal, 0)
+                            needs_recovery = False
+                        self._gather(database, journal, None)
+                    case _:
+                        _copy_main(database.fd, self._destination, database.check)
+                locked_for = time.monotonic() - database.opened_at if database.is_locked else 0.0
+                database.require_unchanged()
+            if needs_recovery:
+                recover(self._source, self._destination, journal if wal_mode else None)
         finally:
-            beside.unlink(missing_ok=True)
-        return Copied("wal" if wal_mode else "rollback", stall, gathered, self._waited)
+            journal.unlink(missing_ok=True)
+        return Copied(
+            journal_mode="wal" if wal_mode else "rollback",
+            writer_stall=min(locked_for, locking.yield_after or math.inf),
+            gathered=method in (Method.CHANGED_PAGES, Method.ALL_CHUNKS),
+            waited=self._waited,
+        )
 
-    def _index(self, held: ExitStack, lock: _Lock) -> int | None:
+    def _prepare(self, method: Method) -> None:
+        """Do the part of a method that comes before writers are locked out."""
+        if method is Method.NO_ROOM:
+            raise NoRoom(f"no room for a snapshot of {self._source}: free as much space as it takes")
+        if method is not Method.CHANGED_PAGES and self._gathering is not None:
+            self._gathering.forget_target()
+        if method is Method.LOCKED_COMPARISON:
+            with _opened(self._source) as file:
+                _copy_main(file.fileno(), self._destination, lambda *_: None)
+
+    def _open(self, held: ExitStack, index: int | None, wal_mode: bool, locking: Locking) -> _OpenDatabase:
+        """Open and lock the main file until `held` is closed."""
+        locked = None
+        if locking.lock_out is LockOut.WRITERS:
+            locked = _locked(self._source, wal_mode, held, self._lock_timeout)
+        opened_at = time.monotonic()
+        if locking.yield_after is not None and locking.lock_out is not LockOut.NOTHING:
+            held.enter_context(_yielding(index, locked, locking.yield_after))
+        file = locked or held.enter_context(_opened(self._source))
+        signature = Signature.of(_stat(file.fileno()))
+        if (os.pread(file.fileno(), 1, 19) == b"\2") != wal_mode:
+            raise Again("changes its journal mode")
+        return _OpenDatabase(
+            path=self._source,
+            fd=file.fileno(),
+            index=index,
+            wal_mode=wal_mode,
+            signature=signature,
+            opened_at=opened_at,
+            is_locked=locked is not None,
+            blocks_writers=locked is not None and locking.blocks_writers,
+            max_stall=self._max_stall,
+        )
+
+    def _begin(self, database: _OpenDatabase, tracking: Tracking) -> None:
+        """Make sure that each write from now on is noticed, by the file's times and by the tracker."""
+        if not database.blocks_writers:
+            tick = _timestamp_tick(database.signature)
+            age = time.time() - database.signature.ctime / 1e9
+            # Only a tracked file is known to be on a local disk, with times from our clock.
+            if tick or tracking is Tracking.NONE or age < STILL_SECONDS:
+                self._sleep(tick + STILL_SECONDS)
+            if not database.wal_mode and lock_owner(database.fd, SHARED) is not None:
+                raise Again("is locked by another program")  # It may have written part of a transaction.
+        if tracking is not Tracking.FROM_NOW:
+            database.check(0, 1)
+        if self._tracker is not None:
+            self._tracker.begin(database.index)
+
+    def _gather(self, database: _OpenDatabase, journal: Path, tracker: WalTracker | None) -> None:
+        """Make one pass. A write aborts it only if `tracker` cannot name the changed pages."""
+        gathering = self._gathering
+        assert gathering is not None
+
+        def check_unless_followed(done: int, total: int) -> None:
+            if tracker is None or not tracker.is_following:
+                database.check(done, total)
+
+        pages = None if tracker is None else tracker.changed(database.index, gathering.resumable)
+        try:
+            gathering.gather(
+                self._source, database.fd, journal, self._destination, pages, check_unless_followed
+            )
+        except NoRoom:
+            raise
+        except (RinggossipError, sqlite3.Error):
+            database.check(1, 1)  # A concurrent write can cause any error; retry in that case.
+            raise
+        finally:
+            if tracker is not None and gathering.resumable:
+                tracker.finish_pass()
+        database.check(1, 1)
+        if tracker is not None and not gathering.passes_audit():
+            tracker.miss()
+            raise Again("was written without its WAL")
+
+    def _index(self, held: ExitStack, lock_out: LockOut) -> int | None:
         """Return a descriptor of the `-shm`, with which checkpoints are locked out until `held` is closed.
 
         Returns None if the `-shm` is missing or unreadable; the caller relies on `stat` to detect writes.
         """
         try:
-            index = self.open_index()
+            index = self._open_index()
         except OSError:
             return None
         held.callback(os.close, index)
         held.callback(unlock, index)
-        if lock is not _Lock.NOTHING and not try_lock(index, NO_CHECKPOINT):
+        if lock_out is LockOut.NOTHING:
+            return index
+        if not try_lock(index, NO_CHECKPOINT):
             self._sleep(STILL_SECONDS)
             raise Again("is in the middle of a long checkpoint")
         return index
@@ -337,6 +430,10 @@ class _Copying:
     def _sleep(self, seconds: float) -> None:
         self._waited += seconds
         time.sleep(seconds)
+
+    def _working_time(self) -> float:
+        """Read a clock that stands still during `_sleep`."""
+        return time.monotonic() - self._waited
 
 
 @contextmanager
@@ -354,7 +451,8 @@ def _yielding(index: int | None, locked: FileIO | None, seconds: float) -> Itera
         if locked is not None:
             unlock(locked.fileno())
 
-    (watcher := threading.Thread(target=watch)).start()
+    watcher = threading.Thread(target=watch)
+    watcher.start()
     try:
         yield
     finally:
@@ -362,31 +460,10 @@ def _yielding(index: int | None, locked: FileIO | None, seconds: float) -> Itera
         watcher.join()
 
 
-def _gather(
-    source: Path,
-    file: int,
-    wal: Path,
-    destination: Path,
-    pages: set[int] | None,
-    check: Callable[[int, int], None],
-    gathering: Gathering,
-    tracker: WalTracker | None,
-) -> None:
-    """Make one pass. A write to `source` aborts it only if the tracker cannot name the changed pages."""
-
-    def check_unless_followed(done: int, total: int) -> None:
-        if tracker is None or not tracker.is_following:
-            check(done, total)
-
-    try:
-        gathering.gather(source, file, wal, destination, pages, check_unless_followed)
-    finally:
-        if tracker is not None and gathering.resumable:
-            tracker.finish_pass()
-    check(1, 1)
-    if tracker is not None and not gathering.passes_audit():
-        tracker.miss()
-        raise Again("was written without its WAL")
+def _require_no_transaction(journal: Path) -> None:
+    # SQLite zeroes the header of a journal that it keeps after a commit.
+    if any(_read_start(journal, 1)):
+        raise Again("has an unfinished transaction in its journal: open it once with SQLite")
 
 
 def _timestamp_tick(signature: Signature) -> float:
@@ -481,16 +558,16 @@ def _copy_journal(side: Path, copy: Path) -> bool:
             ) from None
         with file:
             for _attempt in range(FREE_ATTEMPTS):
-                header = os.pread(file.fileno(), WAL_HEADER_BYTES, 0)
+                header = os.pread(file.fileno(), wal.HEADER_BYTES, 0)
                 if not header:
                     return False
                 os.ftruncate(writing.fileno(), 0)
                 length = os.fstat(file.fileno()).st_size
                 if side.name.endswith("-wal"):
-                    length = min(length, length_in_use(file.fileno()))
+                    length = min(length, wal.Generation(file.fileno()).length_in_use())
                 copy_range(file.fileno(), 0, length, writing.fileno(), 0)
                 # A reset rewrites the header or truncates the file, so an equal header means one generation.
-                if os.pread(file.fileno(), WAL_HEADER_BYTES, 0) == header:
+                if os.pread(file.fileno(), wal.HEADER_BYTES, 0) == header:
                     return True
     raise Again("resets its WAL faster than it can be copied")
 

@@ -23,64 +23,23 @@ Source: SQLite, "WAL-mode File Format", sections 2.1, 2.2 and 4.
 
 import os
 import re
-import struct
 import time
+from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
 from ringgossip.storage.snapshots.file_events import FileEvent, Watch, file_events
+from ringgossip.storage.snapshots.wal import Frame, Generation, Position, read_position
 
 # Sequences of `FileEvent`. The event of a reset may still be on its way after the first.
 _CHECKPOINTED: Final = re.compile("^[^W]*W[^D]*D")
 _RESET_AFTERWARDS: Final = re.compile("^[^W]*W[^D]*D[^W]*W")
 _COPIED_OVER: Final = "KDK"
 
-HEADER_BYTES: Final = 48  # the WAL-index header, stored twice at the start of the `-shm`
-_HEADER: Final = struct.Struct("=IIIBBHII8s8s8s")
-_WAL_HEADER_BYTES: Final = 32
-_SALTED_FRAME: Final = struct.Struct(">II8s")  # page number, database size after a commit, salts
-_FRAME_HEADER_BYTES: Final = 24
 _ATTEMPTS: Final = 10  # of a read that a concurrent write has spoiled
 _MAX_FRAMES: Final = 1 << 18  # With more frames, reading the whole database is as fast.
-
-
-@dataclass(frozen=True, slots=True)
-class Position:
-    """The end of the WAL: `frames` frames are committed in the generation identified by `salts`."""
-
-    transactions: int  # counted since the first connection opened the database
-    salts: bytes
-    frames: int
-    page_size: int
-
-    @property
-    def resets(self) -> int:
-        return int.from_bytes(self.salts[:4], "big")
-
-
-def read_position(index: int) -> Position | None:
-    """Read the end of the WAL from the open `-shm`; None if its header is being written or invalid."""
-    for _attempt in range(_ATTEMPTS):
-        found = os.pread(index, 2 * HEADER_BYTES, 0)
-        first = found[:HEADER_BYTES]
-        if len(found) == 2 * HEADER_BYTES and first == found[HEADER_BYTES:]:
-            break
-    else:
-        return None
-    _, _, transactions, is_made, _, page_size, frames, _, _, salts, checksum = _HEADER.unpack(first)
-    if not is_made or _checksum(first[:-8]) != checksum:
-        return None
-    return Position(transactions, salts, frames, 65536 if page_size == 1 else page_size)
-
-
-def _checksum(data: bytes) -> bytes:
-    one = two = 0
-    for first, second in struct.iter_unpack("=II", data):
-        one = (one + first + two) & 0xFFFFFFFF
-        two = (two + second + one) & 0xFFFFFFFF
-    return struct.pack("=II", one, two)
 
 
 @dataclass(slots=True)
@@ -104,6 +63,11 @@ class _Wal:
     committed: Position | None = None  # in that generation; later frames may be rolled back and overwritten
     events: str = ""  # since it was last read
 
+    def close(self) -> None:
+        if self.fd is not None:
+            os.close(self.fd)
+            self.fd = None
+
 
 class WalTracker:
     """Tracks the changed pages of one database. Thread-safe.
@@ -113,19 +77,22 @@ class WalTracker:
     """
 
     def __init__(self, database: Path) -> None:
-        self._database, self._path = database, Path(f"{database}-wal")
+        self._database = database
+        self._path = Path(f"{database}-wal")
         self._file = database.stat()
         self._last_events: str = FileEvent.DATABASE_CLOSED  # the last three, without repetitions
         self._source = file_events()
         self._watch: Watch | None = None
         self.unwatched = ""  # why events are unavailable
         self.lost = False  # The file was replaced or its events broke off: it needs a new tracker.
-        self.started_at, self.event_at = time.monotonic(), 0.0  # `event_at`: when events were last applied
+        self.started_at = time.monotonic()
+        self.event_at = 0.0  # when events were last applied
         self._misses = 0  # before the current attempt
         self._wal: _Wal | None = _Wal()  # None while the database has none
         self._fresh = Changes()  # since the current attempt at a snapshot began
         # Until then, from the beginning of the last snapshot, and from that of the last complete pass.
-        self._since_snapshot, self._since_pass = Changes(missed=True), Changes(missed=True)
+        self._since_snapshot = Changes(missed=True)
+        self._since_pass = Changes(missed=True)
         with self._source.lock:
             try:
                 self._watch = self._source.watch(database)
@@ -138,7 +105,8 @@ class WalTracker:
             self.catch_up(index)
             self._since_snapshot.add(self._fresh)
             self._since_pass.add(self._fresh)
-            self._misses, self._fresh = self.misses, Changes()
+            self._misses = self.misses
+            self._fresh = Changes()
 
     def changed(self, index: int | None, since_pass: bool = False) -> set[int] | None:
         """Return all pages that may differ from the last snapshot or pass in a WAL copied since `begin`."""
@@ -155,7 +123,8 @@ class WalTracker:
     def finish(self) -> None:
         """Mark the snapshot as complete, making it the reference for the next one."""
         with self._source.lock:
-            self._since_snapshot, self._since_pass = Changes(), Changes(missed=True)
+            self._since_snapshot = Changes()
+            self._since_pass = Changes(missed=True)
 
     def miss(self) -> None:
         """Note that a page has changed without our notice."""
@@ -170,6 +139,11 @@ class WalTracker:
     def misses(self) -> int:
         """The number of misses; those between two attempts count as one."""
         return self._misses + self._fresh.missed
+
+    @property
+    def is_watching(self) -> bool:
+        """Whether events are available."""
+        return self._watch is not None
 
     @property
     def is_following(self) -> bool:
@@ -191,7 +165,9 @@ class WalTracker:
             self._forget_wal()
             if self._watch is not None:
                 self._source.unwatch(self._watch)
-            self._watch, self.lost, self._fresh.missed = None, True, True
+            self._watch = None
+            self.lost = True
+            self._fresh.missed = True
 
     def catch_up(self, index: int | None) -> None:
         """Record the pages written since the last call; set `missed` if they cannot be determined."""
@@ -203,7 +179,11 @@ class WalTracker:
                     self._apply_events()
                     if self.lost:
                         break
-                    if self._wal is None or (self._catch(self._wal) and self._read(self._wal, index)):
+                    if self._wal is None:
+                        return
+                    if not self._catch(self._wal):
+                        continue
+                    if self._read(self._wal, index):
                         return
             except OSError:
                 self.close()
@@ -217,33 +197,38 @@ class WalTracker:
     def _apply_events(self) -> None:
         self._source.read()
         if self._watch is None:
-            if self._wal is not None and self._wal.fd is not None:
-                os.close(self._wal.fd)  # It may be another file now; the salts will show that.
-                self._wal.fd = None
+            if self._wal is not None:
+                self._wal.close()  # It may be another file now; the salts will show that.
             return
-        events, self._watch.events = self._watch.events, []
+        events = self._watch.events
+        self._watch.events = []
         if events:
             self.event_at = time.monotonic()
         for event in events:
             if event is FileEvent.LOST:
                 self.close()
                 return
-            if not self._last_events.endswith(event):
-                self._last_events = self._last_events[-2:] + event
-                self._fresh.missed |= self._last_events == _COPIED_OVER
-            if event in (FileEvent.WAL_CREATED, FileEvent.WAL_DELETED):
-                if self._wal is not None:
-                    self._read(self._wal, None, deleted=True)
-                self._forget_wal()
-                self._wal = _Wal() if event is FileEvent.WAL_CREATED else None
-            elif self._wal is not None:
-                self._wal.events += event
-            elif event is FileEvent.DATABASE_WRITTEN:
-                self._fresh.missed = True
+            self._apply(event)
+
+    def _apply(self, event: FileEvent) -> None:
+        if not self._last_events.endswith(event):
+            self._last_events = self._last_events[-2:] + event
+            if self._last_events == _COPIED_OVER:
+                self.miss()
+        if event in (FileEvent.WAL_CREATED, FileEvent.WAL_DELETED):
+            if self._wal is not None:
+                self._read(self._wal, None, deleted=True)
+            self._forget_wal()
+            if event is FileEvent.WAL_CREATED:
+                self._wal = _Wal()
+        elif self._wal is not None:
+            self._wal.events += event
+        elif event is FileEvent.DATABASE_WRITTEN:
+            self.miss()  # It was written without a WAL.
 
     def _forget_wal(self) -> None:
-        if self._wal is not None and self._wal.fd is not None:
-            os.close(self._wal.fd)
+        if self._wal is not None:
+            self._wal.close()
         self._wal = None
 
     def _catch(self, wal: _Wal) -> bool:
@@ -253,87 +238,80 @@ class WalTracker:
                 wal.fd = os.open(self._path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
             pending = self._pending()
             if FileEvent.WAL_DELETED in pending or FileEvent.WAL_CREATED in pending:
-                if wal.fd is not None:
-                    os.close(wal.fd)  # It may be a later WAL.
-                wal.fd = None
+                wal.close()  # It may be a later WAL.
                 return False
         return True
 
     def _read(self, wal: _Wal, index: int | None, deleted: bool = False) -> bool:
         """Record the new frames of a WAL; return False if it was reset meanwhile."""
         if wal.fd is None:
-            self._fresh.missed |= self._watch is None or FileEvent.DATABASE_WRITTEN in wal.events
+            if self._watch is None or FileEvent.DATABASE_WRITTEN in wal.events:
+                self.miss()
             wal.events = ""
             return True
-        now = None if index is None else read_position(index)
-        header = os.pread(wal.fd, _WAL_HEADER_BYTES, 0)
-        salts, page_size = header[16:24], int.from_bytes(header[8:12], "big")
-        if now is not None and now.salts != salts:
-            now = None  # For example, a program in exclusive locking mode does not update the `-shm`.
-        is_same = bool(salts) and salts == wal.salts
-        first = wal.committed.frames if is_same and wal.committed is not None else 0
-        sizes = self._note(wal.fd, first, salts, page_size) if salts else []
-        if os.pread(wal.fd, _WAL_HEADER_BYTES, 0) != header:
-            self._fresh.missed |= deleted
+
+        end = None if index is None else read_position(index)
+        generation = Generation(wal.fd)
+        if end is not None and end.salts != generation.salts:
+            end = None  # For example, a program in exclusive locking mode does not update the `-shm`.
+        is_same = bool(generation.salts) and generation.salts == wal.salts
+        known = wal.committed if is_same else None
+        commits = self._note(generation.frames(known.frames if known else 0))
+        if not generation.is_current():
+            if deleted:
+                self.miss()  # There is no next attempt.
             return False
+
         if not is_same:
-            events = wal.events + ("" if deleted else self._pending().partition(FileEvent.WAL_DELETED)[0])
-            # A frame is written after its generation's header, so the event of that reset is queued by now.
-            risk = _RESET_AFTERWARDS if sizes or deleted else _CHECKPOINTED
-            if self._watch is None:
-                self._fresh.missed = True
-            elif risk.match(events):
-                self._fresh.missed |= not self._read_survivors(wal, now, sizes, events)
-            wal.committed = None
-        wal.salts, wal.committed, wal.events = salts, now or wal.committed, ""
+            self._judge_reset(wal, generation, end, commits, deleted)
+        wal.salts = generation.salts
+        wal.committed = end or known
+        wal.events = ""
         return True
 
-    def _read_survivors(self, wal: _Wal, now: Position | None, sizes: list[int], events: str) -> bool:
+    def _judge_reset(
+        self, wal: _Wal, generation: Generation, end: Position | None, commits: list[bool], deleted: bool
+    ) -> None:
+        """Note a miss unless all frames that came before this new generation are known."""
+        if self._watch is None:
+            self.miss()
+            return
+        events = wal.events
+        if not deleted:
+            events += self._pending().partition(FileEvent.WAL_DELETED)[0]
+        # A frame is written after its generation's header, so the event of that reset is queued by now.
+        risk = _RESET_AFTERWARDS if commits or deleted else _CHECKPOINTED
+        if not risk.match(events):
+            return
+        if wal.committed is None or end is None or FileEvent.INDEX_RESIZED in events:
+            self.miss()  # The transaction counter is unknown, or a recovery has restarted it.
+            return
+        if not self._read_survivors(generation, wal.committed, end, commits):
+            self.miss()
+
+    def _read_survivors(
+        self, generation: Generation, before: Position, end: Position, commits: list[bool]
+    ) -> bool:
         """Record the rest of the previous generation; return whether all of it was still there.
 
         The new generation overwrites the old from its start, and `journal_size_limit` may cut off its end.
-        SQLite's transaction counter reveals the latter, unless a recovery has restarted that counter.
+        SQLite's transaction counter reveals the latter.
         """
-        before = wal.committed
-        if before is None or now is None or wal.fd is None or FileEvent.INDEX_RESIZED in events:
+        if not before.frames or end.resets != (before.resets + 1) % 2**32:
             return False
-        if not before.frames or now.resets != (before.resets + 1) % 2**32:
+        survivors = self._note(generation.frames(before.frames, salts=before.salts))
+        last_seen = next(generation.frames(before.frames - 1, salts=before.salts), None)
+        if last_seen is None:
             return False
-        rest = self._note(wal.fd, before.frames, before.salts, before.page_size)
-        last_seen = _read_frame(wal.fd, before.frames - 1, before.page_size)
-        if last_seen is None or last_seen[2] != before.salts:
-            return False
-        commits = sum(map(bool, rest + sizes[: now.frames]))
-        return commits == (now.transactions - before.transactions) % 2**32
+        return sum(survivors + commits[: end.frames]) == (end.transactions - before.transactions) % 2**32
 
-    def _note(self, wal: int, first: int, salts: bytes, page_size: int) -> list[int]:
-        """Record a generation's frames from `first` on; return their database sizes, 0 except in a commit."""
-        sizes: list[int] = []
-        while (frame := _read_frame(wal, first + len(sizes), page_size)) and frame[2] == salts:
-            if len(sizes) == _MAX_FRAMES:
-                self._fresh.missed = True
+    def _note(self, frames: Iterable[Frame]) -> list[bool]:
+        """Record the pages of these frames; return for each frame whether it is a commit."""
+        commits: list[bool] = []
+        for frame in frames:
+            if len(commits) == _MAX_FRAMES:
+                self.miss()
                 break
-            self._fresh.pages.add(frame[0])
-            sizes.append(frame[1])
-        return sizes
-
-
-def _read_frame(wal: int, number: int, page_size: int) -> tuple[int, int, bytes] | None:
-    """Return a frame's page number, size after commit and salts; None past the last complete frame."""
-    at = _WAL_HEADER_BYTES + number * (_FRAME_HEADER_BYTES + page_size)
-    header = os.pread(wal, _SALTED_FRAME.size, at)  # A writer may truncate the file at any time.
-    if len(header) < _SALTED_FRAME.size or os.fstat(wal).st_size < at + _FRAME_HEADER_BYTES + page_size:
-        return None
-    page, size, salts = _SALTED_FRAME.unpack(header)
-    return page, size, salts
-
-
-def length_in_use(wal: int) -> int:
-    """Return the length in bytes of the WAL's current generation, up to its last commit."""
-    header = os.pread(wal, _WAL_HEADER_BYTES, 0)
-    page_size = int.from_bytes(header[8:12], "big")
-    number = committed = 0
-    while page_size and (frame := _read_frame(wal, number, page_size)) and frame[2] == header[16:24]:
-        number += 1
-        committed = number if frame[1] else committed
-    return _WAL_HEADER_BYTES + committed * (_FRAME_HEADER_BYTES + page_size)
+            self._fresh.pages.add(frame.page)
+            commits.append(frame.is_commit)
+        return commits

@@ -1,0 +1,88 @@
+"""Choose how to read a live database: what an attempt locks, and how it copies. No I/O; `source.py` acts."""
+
+from dataclasses import dataclass
+from enum import Enum, auto
+from typing import Final
+
+# Limits on the attempts that do not block writers, in number and in total time.
+FREE_ATTEMPTS: Final = 10
+FREE_SECONDS: Final = 10.0
+# A tracked database is locked against writers only if it was not still for a moment in this many seconds.
+_QUIET_WITHIN: Final = 1.0
+_YIELD_SECONDS: Final = 0.5
+
+
+class Tracking(Enum):
+    """What is known about the pages that change."""
+
+    NONE = auto()  # Any write voids an attempt.
+    FROM_NOW = auto()  # One pass is needed, and stays of use if a write disturbs it.
+    COMPLETE = auto()  # All changes since the last snapshot or pass are known.
+
+
+class LockOut(Enum):
+    """What an attempt locks out."""
+
+    NOTHING = auto()
+    CHECKPOINTS = auto()
+    WRITERS = auto()
+
+
+@dataclass(frozen=True, slots=True)
+class Locking:
+    """The locks of one attempt."""
+
+    lock_out: LockOut
+    yield_after: float | None = None  # They are released once a program has waited for this many seconds.
+    is_last_resort: bool = False  # No later attempt has a better chance.
+
+    @property
+    def blocks_writers(self) -> bool:
+        """Whether writers wait until the copy ends."""
+        return self.lock_out is LockOut.WRITERS and self.yield_after is None
+
+
+def choose_locking(tracking: Tracking, *, failures: int, elapsed: float, max_stall: float) -> Locking:
+    """Return the weakest locks that may succeed, after `failures` attempts in `elapsed` seconds."""
+    is_out_of_attempts = failures >= FREE_ATTEMPTS
+    is_out_of_time = elapsed > FREE_SECONDS
+    if tracking is Tracking.NONE:
+        if is_out_of_attempts or is_out_of_time:
+            return Locking(LockOut.WRITERS, is_last_resort=True)
+        return Locking(LockOut.CHECKPOINTS)
+
+    if not failures:
+        lock_out = LockOut.NOTHING  # A write costs only its own pages.
+    elif tracking is Tracking.COMPLETE and is_out_of_attempts and elapsed > _QUIET_WITHIN:
+        lock_out = LockOut.WRITERS  # The writer never pauses, and little is left to read.
+    else:
+        lock_out = LockOut.CHECKPOINTS
+    if is_out_of_attempts and is_out_of_time:
+        return Locking(lock_out, max_stall, is_last_resort=True)
+    return Locking(lock_out, min(max_stall, _YIELD_SECONDS))
+
+
+class Method(Enum):
+    """How an attempt fills its destination."""
+
+    CHANGED_PAGES = auto()  # Read what the tracker names, or all after a miss; write the chunks that differ.
+    ALL_CHUNKS = auto()  # Read everything; write the chunks that differ.
+    FULL_COPY = auto()
+    LOCKED_COMPARISON = auto()  # Make a full copy, then correct it while writers are blocked.
+    NO_ROOM = auto()
+
+
+def choose_method(
+    *, wants_changes: bool, wal_mode: bool, blocks_writers: bool, copy_fits: bool, can_query: bool
+) -> Method:
+    """Return the cheapest method that works.
+
+    `wants_changes`: the caller can use less than a full copy. `can_query`: games can be counted without one.
+    """
+    if wants_changes and can_query and wal_mode and not blocks_writers:
+        return Method.CHANGED_PAGES
+    if not copy_fits:
+        return Method.ALL_CHUNKS if can_query else Method.NO_ROOM
+    if blocks_writers:
+        return Method.LOCKED_COMPARISON  # Comparing is faster than hashing, so the stall is shorter.
+    return Method.FULL_COPY
