@@ -50,10 +50,20 @@ def rules_of(
     """Return one peer's `Rules` in isolation."""
     known = members or {}
     return Rules(
-        settings or RuleSettings(), timing or ReplicaSettings(), MemberFacts(()),
-        me, "p0", rng, catalog or Catalog("c"), PersistedFlags(),
-        known.get, lambda: tuple(known), lambda key: 0, lambda record, asked: False, 0.0,
-    )  # fmt: skip
+        settings=settings or RuleSettings(),
+        timing=timing or ReplicaSettings(),
+        facts=MemberFacts(()),
+        me=me,
+        name="p0",
+        rng=rng,
+        catalog=catalog or Catalog("c"),
+        flags=PersistedFlags(),
+        member=known.get,
+        alive=lambda: tuple(known),
+        held_sequence=lambda key: 0,
+        is_unreadable=lambda record, asked: False,
+        now=0.0,
+    )
 
 
 def linked(world: World) -> bool:

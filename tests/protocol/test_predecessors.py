@@ -19,7 +19,11 @@ class Holder:
         self.versions = Versions(self.inventory, lambda root: False)
         self.games: dict[Record, set[int]] = {}
         self.predecessors = Predecessors(
-            PersistedFlags(), self.inventory, self.versions, lambda one: one.sequence <= self.expired_up_to, 0
+            flags=PersistedFlags(),
+            inventory=self.inventory,
+            versions=self.versions,
+            is_outlived=lambda one: one.sequence <= self.expired_up_to,
+            now=0,
         )
 
     def add(self, *games: int) -> None:

@@ -17,6 +17,7 @@ from ringgossip.protocol.bucket.discovery import SCAN_INTERVAL, Discovery
 from ringgossip.protocol.bucket.jobs import Audit, Cause, Failed
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, BucketChanged, Out
+from ringgossip.protocol.replicas.copies import Holder
 from ringgossip.protocol.replicas.replica_map import entry_of
 
 _SECONDS_PER_REQUEST: Final = SCAN_INTERVAL / 3  # 18 requests an hour
@@ -69,11 +70,17 @@ class Auditor:
         while self._for_drain and len(self._draining) < _DRAIN_AUDITS and self._access.reading.works:
             held = self._for_drain.popleft()
             if placement.unsecured.get(held):
-                if contents.serves(held) and not contents.confirms(held) and held not in self._draining:
+                if (
+                    contents.evidence(held, is_exact=True) is Holder.BUCKET_READABLE
+                    and held not in self._draining
+                ):
                     self._draining.add(held)  # No later version stands in for this one.
                     out += self._access.run(Audit(held), now)
                 continue
-            if held not in placement.unsecured or not contents.has(held) or contents.is_confirmed(held):
+            if (
+                held not in placement.unsecured
+                or contents.evidence(held, is_exact=False) is not Holder.BUCKET_READABLE
+            ):
                 continue
             key, entry = held.key, contents.newest[held.key.hash]
             known = (held, self._catalog.get(key), *contents.records(key))

@@ -14,6 +14,7 @@ from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.bucket.jobs import StoredVersions
 from ringgossip.protocol.bucket.key_holders import KeyHolders
+from ringgossip.protocol.replicas.copies import Holder
 from ringgossip.protocol.replicas.replica_map import entry_of, fingerprint, version_of
 
 BUCKET: Final = PeerId(bytes(16))  # the bucket in a list of holders
@@ -96,18 +97,12 @@ class Contents:
         return version_of(self.newest.get(key.hash, b""))[0]
 
     def has(self, record: Record) -> bool:
-        """Return whether the bucket has this version or a later one, so that it counts as a copy."""
+        """Return whether the bucket has this version or a later one."""
         entry = self.newest.get(record.key.hash) if self.newest else None
         if entry is None or entry == entry_of(record):
             return entry is not None
         newest, sequence = self._catalog.get(record.key), version_of(entry)[0]
         return newest is not None and record.sequence < sequence <= newest.sequence - newest.withdrawn
-
-    def is_confirmed(self, record: Record) -> bool:
-        """Like `has`, for a drain: a live member can read the bucket, and if we can, an audit has passed."""
-        if not self.has(record) or not self.key_holders.can_read(record.kind):
-            return False
-        return not self.key_holders.reads_here(record.kind) or self.newest[record.key.hash] in self.audited
 
     def has_exactly(self, record: Record) -> bool:
         """Return whether the bucket has this very version."""
@@ -118,10 +113,19 @@ class Contents:
         described = self._described.get(record.key.hash)
         return described is not None and record in described.records
 
-    def confirms(self, record: Record) -> bool:
-        """Like `is_confirmed`, for this very version."""
-        is_ours_to_audit = self.key_holders.reads_here(record.kind)
-        return self.serves(record) and (not is_ours_to_audit or entry_of(record) in self.audited)
+    def evidence(self, record: Record, *, is_exact: bool) -> Holder:
+        """Return how sure the bucket's copy of a version is; `NONE` if there is none.
+
+        Unless `is_exact`, a later version stands in for it. `replicas/copies.py` says what suffices.
+        """
+        if not (self.has_exactly(record) if is_exact else self.has(record)):
+            return Holder.NONE
+        if not self.key_holders.can_read(record.kind):
+            return Holder.BUCKET_LISTED
+        entry = entry_of(record) if is_exact else self.newest[record.key.hash]
+        if self.key_holders.reads_here(record.kind) and entry not in self.audited:
+            return Holder.BUCKET_READABLE
+        return Holder.BUCKET_TRUSTED if self.key_holders.is_trusted(record.kind) else Holder.BUCKET_AUDITED
 
     def records(self, key: ArtifactKey) -> tuple[Record, ...]:
         """Return the known records of an artifact's stored versions."""

@@ -136,21 +136,21 @@ class Machines:
 
         # Membership and policy. They depend on each other, so some callbacks are late-bound through `self`.
         self.rules = rules = Rules(
-            settings.rules,
-            settings.replicas,
-            facts,
-            self.me,
-            name,
-            rng,
-            catalog,
-            flags,
-            lambda peer: self.membership.member(peer),
-            lambda: self.membership.alive(),
-            lambda key: self.placement.held_sequence(key),
-            lambda record, asked: self.shared_storage.is_unreadable(record, asked),
-            now,
-            restored.disk,
-            flag_rows.is_disk_stopped(restored.flags),
+            settings=settings.rules,
+            timing=settings.replicas,
+            facts=facts,
+            me=self.me,
+            name=name,
+            rng=rng,
+            catalog=catalog,
+            flags=flags,
+            member=lambda peer: self.membership.member(peer),
+            alive=lambda: self.membership.alive(),
+            held_sequence=lambda key: self.placement.held_sequence(key),
+            is_unreadable=lambda record, asked: self.shared_storage.is_unreadable(record, asked),
+            now=now,
+            disk=restored.disk,
+            disk_had_stopped=flag_rows.is_disk_stopped(restored.flags),
             is_spared=lambda peer, record: self.placement.is_spared(peer, record),
             would_evict=lambda record: self.keep.would_evict(record),
             is_needed=lambda record: self.needs.is_needed(record),
@@ -219,9 +219,17 @@ class Machines:
         self.versions = versions = Versions(inventory, serving.is_pulled, restored.store)
         self.replica_map = replica_map = ReplicaMap(inventory, rng, settings.replicas.compare_interval)
         self.placement = placement = Placement(
-            name, catalog, membership, dialing, unsent, rules, versions, replica_map, rng,
-            lambda key: self.history.known(key).values(),
-        )  # fmt: skip
+            name=name,
+            catalog=catalog,
+            membership=membership,
+            dialing=dialing,
+            unsent=unsent,
+            rules=rules,
+            versions=versions,
+            replica_map=replica_map,
+            rng=rng,
+            older=lambda key: self.history.known(key).values(),
+        )
         self.quotas = Quotas(rules, versions.replaced_by)
         self.pending_fetches = PendingFetches(placement.bucket)
         self.transfer = transfer = Transfer(
@@ -296,28 +304,32 @@ class Machines:
         """Construct the machines that repair, retain and verify copies, and the bucket."""
         self.shared_storage = SharedStorage(context)
         self.keep = KeepRules(context)
-        self.guard = Guard(context, self._has_compared)
-        self.expiry = Expiry(context, self.guard, self._has_compared)
+        self.guard = Guard(context, caught_up=self._has_compared)
+        self.expiry = Expiry(context, guard=self.guard, caught_up=self._has_compared)
         self.predecessors = Predecessors(
-            self.flags, self.inventory, self.versions, self.guard.is_outlived, self.started_at
+            flags=self.flags,
+            inventory=self.inventory,
+            versions=self.versions,
+            is_outlived=self.guard.is_outlived,
+            now=self.started_at,
         )
         self.stragglers = Stragglers(self.catalog, self.transfer, self.guard)
         self.series = Series(self.catalog)
         self.retention_rules: RetentionRules = RetentionRules(context, self.series, self.authorship)
-        self.retention = Retention(context, self.keep, self.guard, lambda: self.needs)
+        self.retention = Retention(context, keep=self.keep, guard=self.guard, needs=lambda: self.needs)
         self.earlier: EarlierVersions = EarlierVersions(
-            context, self.history, self.guard, self.retention, restored.flags
+            context, history=self.history, guard=self.guard, retention=self.retention, flags=restored.flags
         )
         self.repair = Repair(context)
         self.unsent_versions = UnsentVersions(context, lambda: not self.remembered.all_failed())
         self.drain = Drain(
             context,
-            self.guard,
-            self.history,
-            self.earlier,
-            self.repair,
-            self.unsent_versions,
-            lambda: self.bucket.uploads.is_uploading(),
+            guard=self.guard,
+            history=self.history,
+            earlier=self.earlier,
+            repair=self.repair,
+            unsent=self.unsent_versions,
+            is_uploading=lambda: self.bucket.uploads.is_uploading(),
         )
         self.verification = Verification(context, self.retention)
         self.survivors = Survivors(context, self.history, self.repair)

@@ -121,6 +121,7 @@ class Queries(MemberQueries):
 
         # Copies in the cluster.
         self.confirmed_holders = m.replica_map.confirmed  # holders of this version or a later one
+        self.is_backup_copy = m.rules.is_backup_copy
         self.is_safe = m.placement.is_safe
         self.other_holders = m.guard.other_holders
         self.lost = m.survivors.lost

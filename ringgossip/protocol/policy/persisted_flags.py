@@ -65,6 +65,10 @@ class PersistedFlags:
         urgency = [] if priority == "normal" else self._put(URGENCY, record.key, level)
         return [*self._put(ASKED, record.key, record.sequence), *urgency, *self._forget(EVICTED, record.key)]
 
+    def was_asked(self, key: ArtifactKey) -> bool:
+        """Return whether any version of an artifact was requested here."""
+        return key in self._tables[ASKED]
+
     def expect(self, key: ArtifactKey, sequence: int) -> list[Effect | Notice]:
         """Record a request for a version that is not published yet; an empty origin matches any."""
         return self._put(EXPECTED, key, sequence)

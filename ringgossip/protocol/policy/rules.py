@@ -70,6 +70,7 @@ class Rules:
 
     def __init__(
         self,
+        *,
         settings: RuleSettings,
         timing: ReplicaSettings,
         facts: MemberFacts,
@@ -85,7 +86,6 @@ class Rules:
         now: float,
         disk: DiskUse | None = None,
         disk_had_stopped: bool = False,
-        *,
         is_spared: Callable[[PeerId, Record], bool] = lambda peer, record: False,
         would_evict: Callable[[Record], bool] = lambda record: False,
         is_needed: Callable[[Record], bool] = lambda record: False,
@@ -467,6 +467,12 @@ class Rules:
         """Return whether our role, `want:` or filters select a version, regardless of all other rules."""
         me = self.myself()
         return record.kind in wanted_kinds(me) or first_match(me.filters, record) is not None
+
+    def is_backup_copy(self, record: Record) -> bool:
+        """Return whether we would hold a version only for others: no user or rule here wants it."""
+        if record.origin == self._name or self.takes(record) or self._is_needed(record):
+            return False
+        return not self._flags.is_pinned(record.key) and not self._flags.was_asked(record.key)
 
     def wanting_of(self, peer: PeerId, record: Record, asked: bool = False) -> Wanted | Verdict:
         """Return why a member wants a version, or why not, using only what all peers know."""

@@ -4,16 +4,15 @@
   that answer a request for a pledge. Of two nodes that drain at once, at most one can count the other, and
   then the other's drain covers that copy.
 - It covers the versions held at its start and our later publications, unless they have ended.
-- Our own versions need their target number of copies. Any other needs one, whose holder repairs the rest. The
-  confirmed bucket is enough for both, so that the last nodes can leave too.
+- `copies.py` says how many copies each of them needs.
 - Few offers are in flight, so that a slow uplink carries the most endangered data first.
 - Every stop is a drain, by default an `own_only` one: it covers our own versions, and one copy is enough. A
   stop has no second try, so it also waits for an expected receiver of what is unsent.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Hashable, Iterable
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, NamedTuple
 
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.events import DrainCompleted
@@ -25,11 +24,18 @@ from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, BucketVersionsNeeded, DrainAnswered, Out, Tell
 from ringgossip.protocol.policy.eligibility import Candidate
 from ringgossip.protocol.policy.weights import endangerment, quality_of
+from ringgossip.protocol.replicas.copies import (
+    Copy,
+    Purpose,
+    are_enough,
+    useful_domains,
+)
 from ringgossip.protocol.replicas.earlier import EarlierVersions, is_replicated
 from ringgossip.protocol.replicas.guard import Guard
 from ringgossip.protocol.replicas.handover import Handover
 from ringgossip.protocol.replicas.history import History
 from ringgossip.protocol.replicas.inventory import Reason
+from ringgossip.protocol.replicas.placement import StandIn
 from ringgossip.protocol.replicas.repair import Repair
 from ringgossip.protocol.replicas.replica_map import entries_of, entry_of, parts_of
 from ringgossip.protocol.replicas.unsent import UnsentVersions
@@ -44,6 +50,13 @@ _TICK: Final = 0.5  # seconds between checks of the members that we rely on, and
 _BATCH: Final = 1000  # artifacts counted per input
 
 
+class _Question(NamedTuple):
+    """Our last request for one holder's pledge."""
+
+    entry: bytes
+    overdue_at: float
+
+
 @dataclass(slots=True, eq=False)
 class _Item:
     """A version that the drain covers."""
@@ -54,7 +67,7 @@ class _Item:
     copies: int = 0  # the failure domains that have confirmed it
     expected: int = 0  # the same, with the holders whose answer is not overdue
     expected_at_first: int | None = None
-    asked: dict[PeerId, tuple[bytes, float]] = field(default_factory=dict)  # -> the last entry, and when
+    asked: dict[PeerId, _Question] = field(default_factory=dict)
     answers: dict[PeerId, bool] = field(default_factory=dict)  # Silence counts as a refusal.
     tried: dict[PeerId, bool] = field(default_factory=dict)  # this round's offers -> whether declined
     offered_at: float = -NEVER
@@ -90,6 +103,7 @@ class Drain:
     def __init__(
         self,
         context: Context,
+        *,
         guard: Guard,
         history: History,
         earlier: EarlierVersions,
@@ -150,7 +164,7 @@ class Drain:
         """Handle a holder's answer."""
         for entry in entries_of(message.entries):
             for item in self._run.items.get(entry[:32], ()) if self._run else ():
-                if sender in item.asked and item.asked[sender][0] == entry:
+                if sender in item.asked and item.asked[sender].entry == entry:
                     item.answers[sender] = message.granted
                     self.changed(entry[:32], now)
 
@@ -242,75 +256,114 @@ class Drain:
         is_kept = self._context.versions.reason(record) is Reason.PREDECESSOR
         return max(1 if is_kept else 0, self._rules.settings.copies_of(record.kind), pushed)
 
+    def _purpose(self, run: _Run, record: Record) -> Purpose:
+        if run.own_only:
+            return Purpose.STOP
+        return Purpose.DRAIN_OWN if self._is_own(record) else Purpose.DRAIN_HELD
+
+    def _are_enough(self, run: _Run, item: _Item, copies: list[Copy]) -> bool:
+        return are_enough(self._purpose(run, item.record), copies, target=self._wanted(item.record))
+
+    def _domains(self, run: _Run, item: _Item, copies: list[Copy]) -> set[Hashable]:
+        return useful_domains(self._purpose(run, item.record), copies)
+
     def _count(self, run: _Run, item: _Item, now: float) -> None:
-        """Count the confirmed copies of a version, and decide whether it needs questions or offers."""
-        record, placement, was_in_window = item.record, self._placement, item in run.window
+        """Count the copies of a version, and decide whether it needs questions or offers.
+
+        Of its *possible* copies, the *expected* ones exist, and the *confirmed* ones are also pledged.
+        """
+        was_in_window = item in run.window
         self._settle(run, item)
-        if not self._is_covered(item) or (run.own_only and placement.is_backed_up(record)):
+        if not self._is_covered(item):
             return
-        bucket, needed = (
-            placement.bucket,
-            self._wanted(record) if self._is_own(record) and not run.own_only else 1,
-        )
-        sure = placement.staying(peer for peer, is_granted in item.answers.items() if is_granted)
-        run.relied_on |= {one.peer: None for one in sure}
-        places: dict[object, None] = {one.place: None for one in sure}
-        if bucket.confirms(record) if item.is_exact else bucket.is_confirmed(record):
-            places[BUCKET] = None
-            if bucket.key_holders.is_trusted(record.kind):
-                needed = 1
-            elif not sure:
-                needed = self._wanted(record)  # A token node's word is only one of the copies.
-        item.copies = len(places)
+        confirmed = self._confirmed(run, item)
+        if self._are_enough(run, item, confirmed):
+            return
+        run.short[item] = None
+
+        stand_ins = self._stand_ins(item)
+        expected = self._ask(run, item, stand_ins, confirmed, now)
+        possible = self._domains(run, item, expected)
+        item.expected = len(possible)
+        if item.expected_at_first is None:
+            is_unaudited = BUCKET not in possible and self._placement.bucket.serves(item.record)
+            item.expected_at_first = item.expected + is_unaudited
+        if not self._are_enough(run, item, expected):
+            self._placement.unsecured[item.record] = item.is_exact
+            possible |= self._possible(item, stand_ins)
+
+        if item.copies < len(possible) or self._awaits_receiver(run, item, possible):
+            run.pending[item] = None
+        if item.expected < len(possible):
+            run.to_offer[item] = None
+            if was_in_window:
+                run.window[item] = None
+        run.recount.set(("", item.record.key.hash), now + self._settings.drain_patience)
+
+    def _confirmed(self, run: _Run, item: _Item) -> list[Copy]:
+        """Return the pledged copies and the bucket's, and note them in the item and the run."""
+        record = item.record
+        holders = self._placement.staying(peer for peer, is_granted in item.answers.items() if is_granted)
+        run.relied_on |= {holder.peer: None for holder in holders}
+        copies = self._placement.on_nodes(record, holders)
+        copies.append(Copy(BUCKET, self._placement.bucket.evidence(record, is_exact=item.is_exact)))
+        item.copies = len(self._domains(run, item, copies))
         if item.expected_at_first is not None and item.copies > item.expected_at_first:
             run.copied.add(record)
-        if item.copies >= needed:
-            return
-        holders = self._ask(run, item, places, needed, now)
-        item.expected, run.short[item] = len(places), None
-        if item.expected_at_first is None:
-            item.expected_at_first = len(places | ({BUCKET: None} if bucket.serves(record) else {}))
-        if item.expected < needed:
-            placement.unsecured[record] = item.is_exact
-            places |= {one.place: None for one in (*holders, *self._receivers(item))}
-            places |= {BUCKET: None} if bucket.takes(record.kind) or bucket.serves(record) else {}
-        is_stranded = run.is_stop and not places and record.key in self._unsent
-        is_awaited = bucket.is_probed or (is_stranded and self._unsent.expects_receiver(record.kind))
-        if item.copies < len(places) or is_awaited:
-            run.pending[item] = None
-        if item.expected < len(places):
-            run.to_offer[item] = None
-            run.window |= {item: None} if was_in_window else {}
-        run.recount.set(("", record.key.hash), now + self._settings.drain_patience)
+        return copies
+
+    def _stand_ins(self, item: _Item) -> dict[PeerId, StandIn]:
+        """Return the members to ask for a pledge."""
+        record = item.record
+        stand_ins = self._placement.stand_ins(record, item.is_exact)
+        origin = self._context.membership.peer_named(record.origin)
+        if origin is not None and not item.is_exact and origin not in item.answers:
+            # We may not have heard yet what the author holds.
+            stand_ins.setdefault(origin, StandIn(entry_of(record), is_exact=KINDS[record.kind].has_games))
+        return stand_ins
+
+    def _possible(self, item: _Item, holders: Iterable[PeerId]) -> set[Hashable]:
+        """Return the failure domains that have a version or could get it."""
+        members = (*self._placement.staying(holders), *self._receivers(item))
+        domains: set[Hashable] = {member.place for member in members}
+        bucket = self._placement.bucket
+        if bucket.takes(item.record.kind) or bucket.serves(item.record):
+            domains.add(BUCKET)
+        return domains
+
+    def _awaits_receiver(self, run: _Run, item: _Item, possible: set[Hashable]) -> bool:
+        """Return whether a receiver may yet appear that is worth waiting for."""
+        if self._placement.bucket.is_probed:
+            return True
+        is_stranded = run.is_stop and not possible and item.record.key in self._unsent
+        return is_stranded and self._unsent.expects_receiver(item.record.kind)
 
     def _ask(
-        self, run: _Run, item: _Item, places: dict[object, None], needed: int, now: float
-    ) -> list[Candidate]:
-        """Ask as many holders as needed, or all once one has failed; return all of them.
+        self, run: _Run, item: _Item, stand_ins: dict[PeerId, StandIn], confirmed: list[Copy], now: float
+    ) -> list[Copy]:
+        """Ask as many holders as needed, or all once one has failed; return the expected copies."""
+        linked = self._context.dialing.linked
+        holders = self._placement.staying(peer for peer in stand_ins if not item.answers.get(peer))
+        holders.sort(
+            key=lambda holder: (holder.peer not in item.asked, not linked(holder.peer), holder.ephemeral)
+        )
+        expected = list(confirmed)
+        for holder in holders:
+            peer = holder.peer
+            if peer not in item.asked:
+                if all(item.answers.values()) and self._are_enough(run, item, expected):
+                    continue
+                self._put_question(run, item, peer, stand_ins[peer], now)
+            elif now >= item.asked[peer].overdue_at:
+                item.answers[peer] = False
+                self._put_question(run, item, peer, stand_ins[peer], now)
+            if peer not in item.answers:
+                expected += self._placement.on_nodes(item.record, [holder])
+        return expected
 
-        Adds to `places` those that are expected to confirm.
-        """
-        linked, overdue = self._context.dialing.linked, now - self._settings.drain_patience + 1e-6
-        entries = self._placement.stand_ins(item.record, item.is_exact)
-        origin = self._context.membership.peer_named(item.record.origin)
-        if origin is not None and not (item.is_exact or origin in item.answers):
-            # We may not have heard yet what the author holds.
-            entries.setdefault(origin, (entry_of(item.record), KINDS[item.record.kind].has_games))
-        holders = self._placement.staying(entries)
-        holders.sort(key=lambda one: (one.peer not in item.asked, not linked(one.peer), one.ephemeral))
-        for one in (one for one in holders if not item.answers.get(one.peer)):
-            if one.peer in item.asked:
-                if is_due := item.asked[one.peer][1] <= overdue:
-                    item.answers[one.peer] = False
-            elif not (is_due := len(places) < needed or not all(item.answers.values())):
-                continue
-            if is_due:
-                entry, is_exact = entries[one.peer]
-                item.asked[one.peer] = entry, now
-                run.questions.setdefault((one.peer, is_exact), []).append(entry)
-            if one.peer not in item.answers:
-                places[one.place] = None
-        return holders
+    def _put_question(self, run: _Run, item: _Item, peer: PeerId, stand_in: StandIn, now: float) -> None:
+        item.asked[peer] = _Question(stand_in.entry, now + self._settings.drain_patience)
+        run.questions.setdefault((peer, stand_in.is_exact), []).append(stand_in.entry)
 
     def _forget_departed(self, run: _Run, now: float) -> None:
         """Discard the answers of members that have since begun to leave, died, or lost their link."""

@@ -83,6 +83,7 @@ class EarlierVersions:
     def __init__(
         self,
         context: Context,
+        *,
         history: History,
         guard: Guard,
         retention: Retention,

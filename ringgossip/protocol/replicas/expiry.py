@@ -32,7 +32,7 @@ _BATCH: Final = 200  # replicas removed per sweep
 class Expiry:
     """The state machine for expiry by age and for the removal of expired replicas."""
 
-    def __init__(self, context: Context, guard: Guard, caught_up: Callable[[], bool]) -> None:
+    def __init__(self, context: Context, *, guard: Guard, caught_up: Callable[[], bool]) -> None:
         self._catalog = context.catalog
         self._clock = context.clock
         self._inventory = context.inventory

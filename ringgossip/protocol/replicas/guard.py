@@ -6,15 +6,14 @@ that it is carried out, so whatever happened since the proposal counts. A propos
 | cause | the copy may go if |
 |---|---|
 | `EXPIRED` | its artifact is expired, and our catalog has been compared since the start |
-| `KEEP` | `copies` other disks have pledged it, or its author has ended it |
+| `KEEP` | enough other disks have pledged it, or its author has ended it |
 | `GC` | its artifact has ended, and another disk has pledged it; or it is a superseded model |
 | `FORCED_GC` | its artifact has ended |
 | `SOURCE_DELETED` | the version is safe, and another disk has pledged it |
 | `CONTAINED` | it is a predecessor whose games are all in versions that are still here |
 | `OUTLIVED` | it is an earlier epoch whose last version is older than the artifact's lifetime |
 
-- A pledge is for the same content, or for a later version that has all its games. A lasting node needs one
-  from a lasting node, unless the bucket has the version.
+- `copies.py` says how many pledges are enough, and from whom.
 - An offloaded version stays when a later file of its name expires or is renamed.
 - `keep:` leaves the last lasting copy outside the author's zone.
 - After an expiry by count, the newest checkpoint of a series that we hold stays, and so does one that a peer
@@ -25,11 +24,11 @@ that we have pledged, goes only by an expiry or by force. `inventory.py` has the
 superseded version stays.
 """
 
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Iterable
 from typing import Final
 
 from ringgossip.content.catalog import Unlisted
-from ringgossip.content.descent import Descent, descent, outlasts_expiry
+from ringgossip.content.descent import descent, outlasts_expiry
 from ringgossip.content.order import position
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.sidecars import is_bundle, subject_of
@@ -37,9 +36,12 @@ from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import Cause, RemoveCopy
+from ringgossip.protocol.replicas.copies import READABLE_BUCKET, Purpose, Shortfall, shortfall
 from ringgossip.protocol.replicas.inventory import Reason
 from ringgossip.protocol.replicas.replica_map import entry_of
 
+NOT_HERE: Final = "it is not here"
+NOT_CONTAINED: Final = "a version with its games is gone"
 PINNED: Final = "it is pinned here"
 LISTED: Final = "it is listed again"
 RELIED_ON: Final = "another node relies on this copy for a few minutes"
@@ -53,13 +55,14 @@ RENAMED: Final = "its file was renamed, and `versions` keeps the history"
 OFFLOADED: Final = "it was offloaded, and only a later file of its name has ended"
 UNREAD: Final = "the collector has yet to read it"
 
+_SUPERSEDED: Final = "superseded"  # how a kept model has ended, beside the words of `Unlisted`
 _MAX_PLEDGES: Final = 100_000
 
 
 class Guard:
     """Judges removals, and remembers what this peer has promised about its copies."""
 
-    def __init__(self, context: Context, caught_up: Callable[[], bool]) -> None:
+    def __init__(self, context: Context, *, caught_up: Callable[[], bool]) -> None:
         self._catalog = context.catalog
         self._rules = context.rules
         self._flags = context.flags
@@ -84,6 +87,9 @@ class Guard:
         pledges[entry_of(record)] = until
         return True
 
+    def _is_pledged(self, record: Record, now: float) -> bool:
+        return self._pledges.get(entry_of(record), now) > now
+
     def collector_read(self, records: Iterable[Record]) -> None:
         """Set the versions that the local collector has read."""
         self._collected = dict.fromkeys(records)
@@ -101,42 +107,120 @@ class Guard:
         """Return why a copy must stay; empty if it may go."""
         record, cause = removal.record, removal.cause
         if not self._inventory.holds(record):
-            return "it is not here"
-        ended = self.ended(record)
-        if cause in (Cause.GC, Cause.FORCED_GC, Cause.EXPIRED) and not ended:
+            return NOT_HERE
+        if cause in (Cause.GC, Cause.FORCED_GC, Cause.EXPIRED) and not self.ended(record):
             return LISTED
         if self._flags.is_pinned(record.key) and cause is not Cause.SOURCE_DELETED:
             return PINNED
-        if cause is Cause.FORCED_GC:
-            return ""
-        if cause in (Cause.EXPIRED, Cause.GC) and self._outlasts_its_name(record):
+        match cause:
+            case Cause.FORCED_GC:
+                return ""
+            case Cause.EXPIRED:
+                return self._outlasts_end(record) or self._expiry_obstacle(record)
+            case Cause.OUTLIVED:
+                return "" if self.is_outlived(record) else LISTED
+            case Cause.GC:
+                return self._outlasts_end(record) or self._gc_obstacle(removal, now)
+            case Cause.CONTAINED:
+                return self._relied_on(record, now) or self._predecessor_obstacle(removal)
+            case Cause.KEEP:
+                return self._in_use(record, now) or self._eviction_obstacle(removal)
+            case Cause.SOURCE_DELETED:
+                return self._in_use(record, now) or self._deleted_source_obstacle(removal)
+
+    def _relied_on(self, record: Record, now: float) -> str:
+        return RELIED_ON if self._is_pledged(record, now) or self._is_pulled(record.root) else ""
+
+    def _in_use(self, record: Record, now: float) -> str:
+        return self._relied_on(record, now) or (UNREAD if self._awaits_collector(record) else "")
+
+    def _outlasts_end(self, record: Record) -> str:
+        """Return why a copy stays although its artifact has ended."""
+        if self._outlasts_its_name(record):
             return OFFLOADED
-        if cause in (Cause.EXPIRED, Cause.GC) and self.is_last_of_series(record):
-            return LAST_OF_SERIES
-        if cause is Cause.GC and self._is_history_of_renamed(record):
+        return LAST_OF_SERIES if self.is_last_of_series(record) else ""
+
+    def _expiry_obstacle(self, record: Record) -> str:
+        # A newer version may have been published while this peer was down.
+        if self.ended(record) is not Unlisted.EXPIRED or not self._caught_up():
+            return LISTED
+        newest = self._catalog.get(record.key)
+        if newest is None or not self._catalog.is_counted_out(newest):
+            return ""
+        if is_bundle(record):
+            subject = record.key._replace(name=subject_of(record.name))
+            is_coming = any(partial.key == subject for partial, _ in self._inventory.partial.values())
+            return WITH_SUBJECT if is_coming or self._versions.visible(subject) else ""
+        return RELIED_ON if self._is_pulled(record.root) or record in self._inventory.retained else ""
+
+    def _gc_obstacle(self, removal: RemoveCopy, now: float) -> str:
+        record = removal.record
+        if self._is_history_of_renamed(record):
             return RENAMED
-        if cause is Cause.EXPIRED:
-            # A newer version may have been published while this peer was down.
-            return (
-                self._expiry_obstacle(record) if ended is Unlisted.EXPIRED and self._caught_up() else LISTED
-            )
-        if cause is Cause.OUTLIVED:
-            return "" if self.is_outlived(record) else LISTED
-        if self._pledges.get(entry_of(record), now) > now or self._is_pulled(record.root):
+        if self._relied_on(record, now):
             return RELIED_ON
-        if cause is Cause.CONTAINED:
-            return self._predecessor_obstacle(removal)
-        if cause is not Cause.GC and self._awaits_collector(record):
-            return UNREAD
-        return self._too_few_pledges(record, cause, removal.holders)
+        if self.ended(record) == _SUPERSEDED:
+            return ""
+        return self._missing_pledges(Purpose.RELEASE, removal)
+
+    def _predecessor_obstacle(self, removal: RemoveCopy) -> str:
+        newest, *others = removal.within
+        if not all(map(self._inventory.holds, others)):
+            return NOT_CONTAINED
+        if self._inventory.holds(newest):
+            return ""
+        # It may have been superseded since the comparison, by a version that has its games.
+        visible = self._versions.visible(newest.key)
+        return NOT_CONTAINED if visible is None or descent(newest, visible).may_lack_data else ""
+
+    def _eviction_obstacle(self, removal: RemoveCopy) -> str:
+        record = removal.record
+        if self._is_given_up(record) and not record.life.offloaded:
+            return ""
+        missing = self._missing_pledges(Purpose.EVICTION, removal)
+        if missing in (NO_HOLDER, TOO_FEW):
+            return missing
+        staying = [holder.peer for holder in self._placement.staying(removal.holders)]
+        return LAST_OUTSIDE if self._placement.is_last_outside(record, staying) else missing
+
+    def _is_given_up(self, record: Record) -> bool:
+        """Return whether the author has ended a version. Retiring a node says nothing about its data."""
+        newest = self._catalog.get(record.key)
+        is_withdrawn = newest is not None and newest.withdrawn
+        return is_withdrawn or self.ended(record) not in (Unlisted.NO, Unlisted.RETIRED, _SUPERSEDED)
+
+    def _deleted_source_obstacle(self, removal: RemoveCopy) -> str:
+        if not self._placement.is_safe(removal.record):
+            return TOO_FEW
+        is_live = KINDS[removal.record.kind].live
+        return self._missing_pledges(Purpose.RELEASE if is_live else Purpose.DELETED_FILE, removal)
+
+    def _missing_pledges(self, purpose: Purpose, removal: RemoveCopy) -> str:
+        record = removal.record
+        holders = self._placement.staying(removal.holders)
+        match shortfall(
+            purpose,
+            self._placement.with_bucket(record, holders),
+            target=self._rules.settings.copies_of(record.kind),
+            is_ephemeral=self._rules.myself().ephemeral,
+        ):
+            case Shortfall.TOO_FEW:
+                return TOO_FEW if holders else NO_HOLDER
+            case Shortfall.ONLY_EPHEMERAL:
+                return ONLY_EPHEMERAL
+            case Shortfall.NONE:
+                return ""
+
+    # --- files that change in place ---------------------------------------------------------------
 
     def may_be_overlay(self, record: Record, uploads: bool, now: float) -> bool:
         """Return whether our version may rely on the user's file. `uploads`: we write to the bucket."""
         if self._versions.visible(record.key) != record or self._flags.is_pinned(record.key):
             return False
-        if self._pledges.get(entry_of(record), now) > now:
+        if self._is_pledged(record, now):
             return False
-        if uploads and self._placement.bucket.takes(record.kind) and not self._placement.is_backed_up(record):
+        is_ours_to_upload = uploads and self._placement.bucket.takes(record.kind)
+        if is_ours_to_upload and not self._placement.in_bucket(record) & READABLE_BUCKET:
             return False
         return any(map(self._placement.is_lasting, self.other_holders(record)))
 
@@ -146,21 +230,25 @@ class Guard:
             return ""
         if self._flags.is_pinned(key) or record.life.pinned:
             return "it is pinned; unpin it, or free some space"
-        if self._pledges.get(entry_of(record), now) > now:
+        if self._is_pledged(record, now):
             return f"{RELIED_ON}; wait, or free some space"
         if self._versions.is_leased(record):
             return "a program requested this very version in the last minutes; wait, or free some space"
         return ""
 
+    # --- what has ended, and what still matters ---------------------------------------------------
+
     def ended(self, record: Record) -> str:
         """Return one word that says how a copy has ended; empty if it has not."""
         newest = self._catalog.get(record.key)
-        if newest is None or newest is record or self._catalog.unlisted(newest):
-            return "" if newest is None else self._catalog.unlisted(newest)
-        if self._versions.reason(record) is not Reason.PREDECESSOR:
+        if newest is None:
+            return ""
+        if unlisted := self._catalog.unlisted(newest):
+            return unlisted
+        if newest is record or self._versions.reason(record) is not Reason.PREDECESSOR:
             return ""
         if not KINDS[record.kind].live and not record.life.offloaded:
-            return "superseded"
+            return _SUPERSEDED
         return Unlisted.WITHDRAWN if record.sequence <= newest.life.since else ""
 
     def is_last_of_series(self, record: Record) -> bool:
@@ -172,19 +260,19 @@ class Guard:
             return False  # It has expired by age as well, or has another name now.
         if is_bundle(record) or self._versions.is_ours(record) or not self._rules.takes(record):
             return False
-        for other in self._inventory.of_series(record.series):
-            if other.key == record.key:
-                if other.sequence > record.sequence:
-                    return False
-            elif not is_bundle(other):
-                # What its author has published since, and still lists, replaces it whatever the files' times.
-                is_since = (
-                    other.origin == record.origin and other.life.published_at > record.life.published_at
-                )
-                is_current = is_since and not (other.life.pinned or self._catalog.is_unlisted(other.key))
-                if is_current or position(other) > position(record):
-                    return False
-        return True
+        return not any(self._succeeds(other, record) for other in self._inventory.of_series(record.series))
+
+    def _succeeds(self, other: Record, record: Record) -> bool:
+        """Return whether `other` comes after `record` in their series."""
+        if other.key == record.key:
+            return other.sequence > record.sequence
+        if is_bundle(other):
+            return False
+        # What its author has published since, and still lists, replaces it whatever the files' times.
+        is_since = other.origin == record.origin and other.life.published_at > record.life.published_at
+        if is_since and not other.life.pinned and not self._catalog.is_unlisted(other.key):
+            return True
+        return position(other) > position(record)
 
     def _outlasts_its_name(self, record: Record) -> bool:
         newest = self._catalog.get(record.key)
@@ -196,16 +284,6 @@ class Guard:
         newest = self._catalog.get(record.key)
         return newest is not None and self._catalog.is_renamed(newest) and record.life.versions > 1
 
-    def _expiry_obstacle(self, record: Record) -> str:
-        newest = self._catalog.get(record.key)
-        if newest is None or not self._catalog.is_counted_out(newest):
-            return ""
-        if is_bundle(record):
-            subject = record.key._replace(name=subject_of(record.name))
-            is_coming = any(one.key == subject for one, _ in self._inventory.partial.values())
-            return WITH_SUBJECT if is_coming or self._versions.visible(subject) else ""
-        return RELIED_ON if self._is_pulled(record.root) or record in self._inventory.retained else ""
-
     def is_outlived(self, record: Record) -> bool:
         """Return whether an earlier epoch, or an earlier JSON Lines file, has passed the lifetime."""
         newest = self._catalog.get(record.key)
@@ -215,46 +293,12 @@ class Guard:
         if not record.is_jsonl:
             if not descent(record, newest).is_separate or outlasts_expiry(record, newest):
                 return False
-            epoch = (one for one in self._versions.held(record.key) if not descent(record, one).is_separate)
-            last = max([record, *epoch], key=lambda one: one.sequence)
+            epoch = (
+                held for held in self._versions.held(record.key) if not descent(record, held).is_separate
+            )
+            last = max([record, *epoch], key=lambda held: held.sequence)
         ends_at = newest.life._replace(published_at=last.life.published_at).expires_at
         return 0 < ends_at <= self._catalog.expired_until
-
-    def _predecessor_obstacle(self, removal: RemoveCopy) -> str:
-        record = removal.record
-        # The newest of the compared versions may have been superseded by one that has its games.
-        compared, *others = removal.within
-        visible = self._versions.visible(record.key)
-        has_newest = self._inventory.holds(compared) or (
-            visible and descent(compared, visible) is Descent.CONTINUES
-        )
-        return (
-            ""
-            if has_newest and all(map(self._inventory.holds, others))
-            else "a version with its games is gone"
-        )
-
-    def _too_few_pledges(self, record: Record, cause: Cause, holders: Collection[PeerId]) -> str:
-        newest, ended = self._catalog.get(record.key), self.ended(record)
-        if cause is Cause.GC and ended == "superseded":
-            return ""
-        # Ending a node's credentials says nothing about the value of its data.
-        is_given_up = newest is not None and (newest.withdrawn or ended not in ("", "retired", "superseded"))
-        if cause is Cause.KEEP and is_given_up and not record.life.offloaded:
-            return ""
-        if not (holders := [one.peer for one in self._placement.staying(holders)]):
-            return NO_HOLDER
-        if cause is Cause.KEEP and not self._placement.enough(record, holders):
-            return TOO_FEW
-        if cause is Cause.KEEP and self._placement.is_last_outside(record, holders):
-            return LAST_OUTSIDE
-        if cause is Cause.SOURCE_DELETED:
-            if not self._placement.is_safe(record):
-                return TOO_FEW
-            if not KINDS[record.kind].live:
-                return ""  # The user has deleted a finished file, and expects its space back.
-        is_lasting = any(map(self._placement.is_lasting, holders)) or self._placement.in_bucket(record)
-        return "" if is_lasting or self._rules.myself().ephemeral else ONLY_EPHEMERAL
 
     def needs_exact(self, record: Record) -> bool:
         """Return whether only this very version, and no later one, can stand in for our copy."""
@@ -267,7 +311,7 @@ class Guard:
         Beside the newest versions, these are what would be lost with this machine.
         """
         outdated = filter(self._placement.is_irreplaceable, self._versions.all_visible())
-        pairs = ((one, self._catalog.get(one.key)) for one in (*self._versions.predecessors(), *outdated))
+        pairs = ((held, self._catalog.get(held.key)) for held in (*self._versions.predecessors(), *outdated))
         return [
             (record, newest)
             for record, newest in pairs

@@ -1,15 +1,11 @@
-"""Count the copies of a version, compute how many are wanted, and choose peers to offer another one to.
+"""Find the copies of a version, compute how many are wanted, and choose peers to offer another one to.
 
-Copies are counted per failure domain (`place`): peers in one storage group share a disk and count once.
-Neither our own failure domain nor the origin's counts (see `policy.wanting`). A "spot" is an ephemeral node
-that repair spares from holding games once a non-ephemeral ("lasting") node has them.
-
-Whatever gives up a copy (`drain`, `keep:`, `gc`, `offload`, expiry by count) counts only `staying` holders.
-Repair also counts leaving and recently lost ones, because it deletes nothing.
+`copies.py` decides whether they are enough. A candidate's `place` is its failure domain. A "spot" is an
+ephemeral node that repair spares from holding games once a non-ephemeral ("lasting") node has them.
 """
 
-from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from collections.abc import Callable, Hashable, Iterable
+from typing import NamedTuple
 
 from ringgossip.config.settings import PRIORITIES
 from ringgossip.content.catalog import Catalog
@@ -27,31 +23,54 @@ from ringgossip.protocol.policy.eligibility import Candidate, No, may_push
 from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.policy.wanting import is_spot
 from ringgossip.protocol.policy.weights import push_weight, sample
+from ringgossip.protocol.replicas.copies import (
+    Copy,
+    Holder,
+    Purpose,
+    are_enough,
+    useful_domains,
+)
 from ringgossip.protocol.replicas.inventory import Versions
 from ringgossip.protocol.replicas.replica_map import ReplicaMap, entry_of, version_of
 from ringgossip.wire.messages import News, Offer
 
 
-@dataclass(eq=False, repr=False)
+class StandIn(NamedTuple):
+    """What to ask a holder to pledge in place of our copy."""
+
+    entry: bytes
+    is_exact: bool  # No later version will do.
+
+
 class Placement:
-    """This peer's view of all copies, its own and those of other peers.
+    """This peer's view of all copies, its own and those of other peers."""
 
-    `_older` returns the known records of an artifact's history.
-    """
-
-    _name: str
-    _catalog: Catalog
-    _membership: Membership
-    _dialing: Dialing
-    _unsent: Unsent
-    _rules: Rules
-    _versions: Versions
-    _replica_map: ReplicaMap
-    _rng: Draw
-    _older: Callable[[ArtifactKey], Iterable[Record]]
-
-    def __post_init__(self) -> None:
-        self._me = self._membership.me
+    def __init__(
+        self,
+        *,
+        name: str,
+        catalog: Catalog,
+        membership: Membership,
+        dialing: Dialing,
+        unsent: Unsent,
+        rules: Rules,
+        versions: Versions,
+        replica_map: ReplicaMap,
+        rng: Draw,
+        older: Callable[[ArtifactKey], Iterable[Record]],
+    ) -> None:
+        """`older` returns the known records of an artifact's history."""
+        self._name = name
+        self._catalog = catalog
+        self._membership = membership
+        self._dialing = dialing
+        self._unsent = unsent
+        self._rules = rules
+        self._versions = versions
+        self._replica_map = replica_map
+        self._rng = rng
+        self._older = older
+        self._me = membership.me
         # The bucket counts as one lasting copy.
         self.bucket = Contents(self._catalog, KeyHolders(self._membership, self._rules))
         self.draining = False  # In a drain, an ephemeral holder is better than none.
@@ -76,32 +95,26 @@ class Placement:
         """Return those of these peers that we may rely on: alive, not leaving, and on another disk."""
         mine = self._rules.myself().place
         candidates = filter(None, map(self._rules.candidate, self.living(peers)))
-        return [one for one in candidates if not one.leaving and one.place != mine]
+        return [member for member in candidates if not member.leaving and member.place != mine]
 
-    def stand_ins(self, record: Record, is_exact: bool) -> dict[PeerId, tuple[bytes, bool]]:
-        """Return the staying members whose copies could stand in for ours.
-
-        Each comes with the `entries` and `exact` of the request for its pledge.
-        """
-        ours, staying = entry_of(record), self.staying
+    def stand_ins(self, record: Record, is_exact: bool) -> dict[PeerId, StandIn]:
+        """Return the staying members whose copies could stand in for ours."""
+        ours = StandIn(entry_of(record), is_exact)
         if is_exact:
             # An author holds an earlier version only until it can let go of it.
-            holders = staying(self._replica_map.holders(record))
-            return {one.peer: (ours, True) for one in holders if one.name != record.origin}
+            holders = self.staying(self._replica_map.holders(record))
+            return {holder.peer: ours for holder in holders if holder.name != record.origin}
         if not KINDS[record.kind].has_games:
-            return {one.peer: (ours, False) for one in staying(self._replica_map.confirmed(record))}
+            return {holder.peer: ours for holder in self.staying(self._replica_map.confirmed(record))}
         # A holder cannot know which games we have, so we name a version whose record shows that it has them.
         known = (record, self._catalog.get(record.key) or record, *self._older(record.key))
-        roots = {
-            one.root
-            for one in known
-            if one.sequence >= record.sequence and descent(record, one) is Descent.CONTINUES
-        }
+        same_or_newer = (later for later in known if later.sequence >= record.sequence)
+        roots = {later.root for later in same_or_newer if descent(record, later) is Descent.CONTINUES}
         return {
-            one.peer: (entry, True)
+            holder.peer: StandIn(entry, is_exact=True)
             for entry, peers in sorted(self._replica_map.versions_of(record.key.hash).items())
             if version_of(entry)[1] in roots
-            for one in staying(peers)
+            for holder in self.staying(peers)
         }
 
     def held_sequence(self, key: ArtifactKey) -> int:
@@ -127,13 +140,9 @@ class Placement:
         exact = self.is_irreplaceable(record)
         return self._replica_map.holders(record) if exact else self._replica_map.confirmed(record)
 
-    def in_bucket(self, record: Record) -> bool:
-        """Return whether the bucket has this version, or a later one that has its data."""
-        return self.bucket.has_exactly(record) if self.is_irreplaceable(record) else self.bucket.has(record)
-
-    def is_backed_up(self, record: Record) -> bool:
-        """Like `in_bucket`, for giving up a copy: a living member must be able to read the bucket."""
-        return self.in_bucket(record) and self.bucket.key_holders.can_read(record.kind)
+    def in_bucket(self, record: Record) -> Holder:
+        """Return the evidence that the bucket has this version, or a later one that has its data."""
+        return self.bucket.evidence(record, is_exact=self.is_irreplaceable(record))
 
     def holders(self, record: Record) -> list[PeerId]:
         """Like `confirmed`, including this peer."""
@@ -159,20 +168,28 @@ class Placement:
 
     # --- counting copies --------------------------------------------------------------------------
 
-    def _places(self, record: Record) -> dict[object, None]:
-        """Return the failure domains whose copies count for repair."""
-        places: dict[object, None] = {BUCKET: None} if self.bucket.has(record) else {}
-        there = self._membership.alive()
-        for peer in self._replica_map.confirmed(record):
-            candidate = self._rules.candidate(peer)
-            # Count a recently lost peer too: it usually comes back.
-            if candidate is not None and (peer in there or self._rules.is_remembered(peer)):
-                places[candidate.place] = None
-        places.pop(self._rules.myself().place, None)
+    def on_nodes(self, record: Record, holders: Iterable[Candidate]) -> list[Copy]:
+        """Describe the copies that these members have of a version."""
         origin = self._origin(record)
-        if origin is not None:
-            places.pop(origin.place, None)
-        return places
+        return [Copy(holder.place, _as_holder(holder, origin)) for holder in holders]
+
+    def with_bucket(self, record: Record, holders: Iterable[Candidate]) -> list[Copy]:
+        """Like `on_nodes`, with the bucket's copy."""
+        return [*self.on_nodes(record, holders), Copy(BUCKET, self.in_bucket(record))]
+
+    def _places(self, record: Record) -> set[Hashable]:
+        """Return the other failure domains whose copies count for repair."""
+        alive = self._membership.alive()
+        # Count a recently lost peer too: it usually comes back.
+        peers = (
+            peer
+            for peer in self._replica_map.confirmed(record)
+            if peer in alive or self._rules.is_remembered(peer)
+        )
+        copies = self.on_nodes(record, filter(None, map(self._rules.candidate, peers)))
+        if self.bucket.has(record):
+            copies.append(Copy(BUCKET, Holder.BUCKET_LISTED))
+        return useful_domains(Purpose.REPAIR, copies) - {self._rules.myself().place}
 
     def _origin(self, record: Record) -> Candidate | None:
         home = self._membership.peer_named(record.origin)
@@ -187,16 +204,13 @@ class Placement:
         candidate = self._rules.candidate(peer)
         return candidate is not None and not candidate.ephemeral
 
-    def is_safe(self, record: Record) -> bool:
-        """Return whether one lasting or any two staying nodes hold this or a later version.
-
-        Copies on the author's disk do not count, and nodes that share a disk count once.
-        """
-        origin, peers = self._origin(record), self.holders(record)
-        ours = [self._rules.myself()] if self._me in peers and not self._rules.is_leaving else []
-        holders = [one for one in (*self.staying(peers), *ours) if not origin or one.place != origin.place]
-        is_spread = len({one.place for one in holders}) >= 2
-        return is_spread or any(not one.ephemeral for one in holders) or self.is_backed_up(record)
+    def is_safe(self, record: Record, purpose: Purpose = Purpose.EXPIRY) -> bool:
+        """Return whether the announced copies of a version are enough for it to replace something else."""
+        holders = self.staying(self.confirmed(record))
+        holds_replica = record.origin != self._name and self.held_sequence(record.key) >= record.sequence
+        if holds_replica and not self._rules.is_leaving:
+            holders.append(self._rules.myself())
+        return are_enough(purpose, self.with_bucket(record, holders))
 
     def wanted(self, record: Record) -> int:
         """Return the target number of copies in other failure domains."""
@@ -226,10 +240,9 @@ class Placement:
     def attainable(self, record: Record) -> int:
         """Return how many of the wanted copies are possible with the members that are alive now."""
         places = self._places(record)
-        for candidate in self.receivers(record):
-            places[candidate.place] = None
+        places.update(receiver.place for receiver in self.receivers(record))
         if self.bucket.takes(record.kind) or self.bucket.serves(record):
-            places[BUCKET] = None
+            places.add(BUCKET)
         return min(self.wanted(record), len(places))
 
     def knows_others(self) -> bool:
@@ -252,29 +265,23 @@ class Placement:
                 places[candidate.place] = None
         return len(places) + self.bucket.takes(kind)
 
-    def enough(self, record: Record, holders: Iterable[PeerId]) -> bool:
-        """Return whether these holders cover enough failure domains for our copy to be evicted."""
-        origin = self._origin(record)
-        mine = [self._rules.myself().place, *([] if origin is None else [origin.place])]
-        candidates = [self._rules.candidate(peer) for peer in holders]
-        places = [candidate.place for candidate in candidates if candidate and candidate.place not in mine]
-        return len(dict.fromkeys(places)) >= max(1, self._rules.settings.copies_of(record.kind))
-
     def is_last_outside(self, record: Record, holders: Iterable[PeerId]) -> bool:
         """Return whether ours is the only lasting copy outside the author's zone, given the other holders."""
         me = self._rules.myself()
         if not me.zone or me.ephemeral or not self._rules.settings.copies_of(record.kind):
             return False
-        others = [one for one in map(self._rules.candidate, holders) if one is not None]
+        others = [member for member in map(self._rules.candidate, holders) if member is not None]
         zone = self._home_zone(record, others)
-        return me.is_outside(zone) and not any(one.is_outside(zone) and not one.ephemeral for one in others)
+        return me.is_outside(zone) and not any(
+            member.is_outside(zone) and not member.ephemeral for member in others
+        )
 
     def _home_zone(self, record: Record, others: Iterable[Candidate]) -> str:
         """Return the author's zone, given the other holders."""
         if (origin := self._origin(record)) is not None:
             return origin.zone
         # The author is long gone, and its zone forgotten. Assume the zone that all other holders are in.
-        zones = {one.zone for one in others if one.zone and not one.ephemeral}
+        zones = {member.zone for member in others if member.zone and not member.ephemeral}
         return zones.pop() if len(zones) == 1 else ""
 
     def successors(self, record: Record) -> list[PeerId]:
@@ -287,12 +294,15 @@ class Placement:
             return []
         others = self.staying(self.confirmed(record))
         zone = self._home_zone(record, others)
-        outside = (one for one in others if one.is_outside(zone))
-        if not me.is_outside(zone) or any(me.ephemeral or not one.ephemeral for one in outside):
+        outside = (member for member in others if member.is_outside(zone))
+        if not me.is_outside(zone) or any(me.ephemeral or not member.ephemeral for member in outside):
             return []
-        lasting = self.staying(one.peer for one in self.receivers(record) if not one.ephemeral)
+        lasting = self.staying(member.peer for member in self.receivers(record) if not member.ephemeral)
         chosen = self._rules.pullers(record)
-        return sorted((one.peer for one in lasting if one.is_outside(zone)), key=lambda it: it not in chosen)
+        return sorted(
+            (member.peer for member in lasting if member.is_outside(zone)),
+            key=lambda peer: peer not in chosen,
+        )
 
     def is_responsible_for(self, record: Record) -> bool:
         """Return whether this peer is responsible for repairing this version's copy count."""
@@ -335,7 +345,11 @@ class Placement:
         """Offer a version to the chosen spots that repair skips, because a caller waits for `copies`."""
         census = self._rules.census_of(record)
         chosen = census.holders(record.key.hash, record.origin)
-        alive = [one.peer for one in chosen if one.peer in self._membership.alive() and one.peer != self._me]
+        alive = [
+            member.peer
+            for member in chosen
+            if member.peer in self._membership.alive() and member.peer != self._me
+        ]
         spots = [peer for peer in alive if peer not in tried and self._is_spot(peer, record.kind)]
         out: Out = []
         for peer in spots[: max(0, copies - len(alive) + len(spots))]:
@@ -354,7 +368,8 @@ class Placement:
         alive = self._membership.alive()
         holders = (peer for peer in self.holders(record) if peer in alive or self._rules.is_remembered(peer))
         if any(
-            one is not None and one.is_outside(origin.zone) for one in map(self._rules.candidate, holders)
+            member is not None and member.is_outside(origin.zone)
+            for member in map(self._rules.candidate, holders)
         ):
             return []
         if self._rules.plan(record.kind).interval == NEVER or not self.is_responsible_for(record):
@@ -362,7 +377,9 @@ class Placement:
         if self._rules.census_of(record).is_confined(origin.zone):
             return []  # Spares a cluster with one zone the search below, for every version in every cycle.
         return [
-            one.peer for one in self.receivers(record) if one.is_outside(origin.zone) and not one.ephemeral
+            member.peer
+            for member in self.receivers(record)
+            if member.is_outside(origin.zone) and not member.ephemeral
         ]
 
     def offer_outside(self, record: Record, insist: bool) -> Out:
@@ -407,7 +424,7 @@ class Placement:
                 break
             if pool[peer].place in places:
                 continue
-            places[pool[peer].place] = None
+            places.add(pool[peer].place)
             tried[peer] = None
             count -= 1
             out += self.offer_to(peer, record, insist, priority)
@@ -415,6 +432,14 @@ class Placement:
 
     def in_order_of_offers(self, record: Record, receivers: Iterable[Candidate]) -> list[PeerId]:
         """Draw an order by weight: leaving and ephemeral peers last, and in each group chosen ones first."""
-        pool, chosen = {one.peer: one for one in receivers}, self._rules.pullers(record)
-        order = sample({peer: push_weight(one).value for peer, one in pool.items()}, len(pool), self._rng)
+        pool, chosen = {member.peer: member for member in receivers}, self._rules.pullers(record)
+        order = sample(
+            {peer: push_weight(member).value for peer, member in pool.items()}, len(pool), self._rng
+        )
         return sorted(order, key=lambda peer: (pool[peer].leaving, pool[peer].ephemeral, peer not in chosen))
+
+
+def _as_holder(member: Candidate, origin: Candidate | None) -> Holder:
+    if origin is not None and member.place == origin.place:
+        return Holder.EPHEMERAL_AUTHOR if member.ephemeral else Holder.LASTING_AUTHOR
+    return Holder.EPHEMERAL if member.ephemeral else Holder.LASTING

@@ -52,6 +52,7 @@ class Predecessors:
 
     def __init__(
         self,
+        *,
         flags: PersistedFlags,
         inventory: Inventory,
         versions: Versions,

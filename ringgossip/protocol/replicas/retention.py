@@ -50,7 +50,7 @@ class Retention:
     """The state machine that evicts local copies and grants pledges to other peers."""
 
     def __init__(
-        self, context: Context, keep: KeepRules, guard: Guard, needs: Callable[[], DeliveryNeeds]
+        self, context: Context, *, keep: KeepRules, guard: Guard, needs: Callable[[], DeliveryNeeds]
     ) -> None:
         self._needs = needs
         self._settings = context.settings.replicas

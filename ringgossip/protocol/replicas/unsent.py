@@ -63,7 +63,7 @@ class UnsentVersions:
 
     def _is_sent(self, record: Record) -> bool:
         if self._context.versions.reason(record) is Reason.PREDECESSOR:
-            return bool(self._placement.confirmed(record)) or self._placement.in_bucket(record)
+            return bool(self._placement.confirmed(record) or self._placement.in_bucket(record))
         return bool(self._context.replica_map.confirmed(record)) or self._placement.bucket.has(record)
 
     def artifacts(self) -> dict[ArtifactKey, float]:

@@ -17,6 +17,7 @@ from ringgossip.content.record import ArtifactKey, Record, without_epoch
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.catalog.authorship import LEFTOVER_STAMP
 from ringgossip.protocol.peer import PeerCore
+from ringgossip.protocol.replicas.copies import Purpose
 from ringgossip.protocol.sharing.mirror import Mirror
 from ringgossip.protocol.sharing.renames import Renames
 from ringgossip.protocol.sharing.settling import Seen, Settling, Source
@@ -148,11 +149,10 @@ class ShareRecords:
         return [problem("leftover_file", line, "`ringgossip publish` it to make it count") for line in lines]
 
     def renamed_away(self, renames: Renames) -> Iterator[tuple[ArtifactKey, str]]:
-        """Yield (old key, new name), once, when another node holds the content under the new name.
+        """Yield (old key, new name), once, when a staying node holds the content under the new name.
 
         A name with an earlier offloaded version stays, because only listed names are repaired.
         """
-        core = self._core
         for old, new in renames.pending.items():
             before, after = self._record(old), self._record(new)
             if before is None or self._query.unlisted(before) or before.life.last_offloaded:
@@ -160,7 +160,7 @@ class ShareRecords:
             elif self._share.mirror:
                 continue  # `Mirror` lets it expire.
             elif after is not None and after.root == before.root and not self._query.unlisted(after):
-                alive = core.query.alive()
-                if any(peer in alive for peer in core.query.confirmed_holders(after) if peer != core.me):
-                    renames.forget(old)
-                    yield before.key, new
+                if not self._query.is_safe(after, Purpose.DELETED_FILE):
+                    continue
+                renames.forget(old)
+                yield before.key, new

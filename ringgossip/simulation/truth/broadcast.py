@@ -82,19 +82,19 @@ class _Peer:
             settings=UploadSettings(ahead_least=1), inventory=self.inventory, rng=rng, now=0.0
         )
         rules = Rules(
-            RuleSettings(),
-            ReplicaSettings(),
-            MemberFacts(()),
-            self.id,
-            "",
-            rng,
-            Catalog("truth"),
-            PersistedFlags(),
-            lambda peer: None,
-            tuple,
-            lambda key: 0,
-            lambda record, asked: False,
-            0.0,
+            settings=RuleSettings(),
+            timing=ReplicaSettings(),
+            facts=MemberFacts(()),
+            me=self.id,
+            name="",
+            rng=rng,
+            catalog=Catalog("truth"),
+            flags=PersistedFlags(),
+            member=lambda peer: None,
+            alive=tuple,
+            held_sequence=lambda key: 0,
+            is_unreadable=lambda record, asked: False,
+            now=0.0,
         )
         self.transfer = Transfer(
             settings=DownloadSettings(),

@@ -9,8 +9,14 @@ from typing import Final
 from ringgossip.content.record import NO_LIFE, ArtifactKey, Life, Record
 from ringgossip.errors import OperationFailed, TimedOut
 from ringgossip.kinds import KINDS
-from ringgossip.protocol.bucket.contents import BUCKET_NAME
+from ringgossip.protocol.bucket.contents import BUCKET, BUCKET_NAME
 from ringgossip.protocol.peer.machines import Machines
+from ringgossip.protocol.replicas.copies import (
+    Copy,
+    Holder,
+    Purpose,
+    are_enough,
+)
 from ringgossip.protocol.replicas.verification import Check
 from ringgossip.protocol.requests.answers import OffloadRequest
 from ringgossip.protocol.requests.tasks import Pause, Task
@@ -23,15 +29,16 @@ def plan(m: Machines, key: ArtifactKey, copies: int, force: bool) -> list[str]:
     before = m.catalog.get(key)
     _require_lasting(m, key, NO_LIFE if before is None or before.withdrawn else before.life, force)
     eligible = m.verification.eligible(key.kind, before)
-    disks = len({each.place for each in eligible})
+    disks = len({node.place for node in eligible})
     # The bucket is read back only if it is needed, because that download may cost money.
     bucket = disks < copies and m.placement.bucket.takes_offload(key.kind)
-    if (disks := disks + bucket) < copies:
+    disks += bucket
+    if disks < copies:
         raise OperationFailed(
             f"{key.text} is not offloaded: it needs {copies} lasting nodes with separate disks, and {disks} "
             f"can take {key.kind} now (not drained ones, nor 0.2.0 and older); start more, or lower --copies"
         )
-    return sorted([each.name for each in eligible] + [BUCKET_NAME] * bucket)
+    return sorted([node.name for node in eligible] + [BUCKET_NAME] * bucket)
 
 
 def offload(m: Machines, request: OffloadRequest) -> Task[list[str]]:
@@ -46,9 +53,13 @@ def offload(m: Machines, request: OffloadRequest) -> Task[list[str]]:
             now = m.tasks.now
             if m.catalog.get(key) != record:
                 raise OperationFailed(f"{key.text} changed meanwhile: offload it again")
-            holders = [holder.name for holder in m.verification.verified(check)]
-            holders += [BUCKET_NAME] * (bucket and m.bucket.is_verified(record, now))
-            if len(holders) >= copies:
+            nodes = m.verification.verified(check)
+            holders = [node.name for node in nodes]
+            verified = m.placement.on_nodes(record, nodes)
+            if bucket and m.bucket.is_verified(record, now):
+                holders.append(BUCKET_NAME)
+                verified.append(Copy(BUCKET, Holder.BUCKET_TRUSTED))
+            if are_enough(Purpose.OFFLOAD, verified, target=copies):
                 if KINDS[key.kind].has_games and not m.flags.is_detached(key):
                     # The next file of this name starts a new epoch.
                     yield Pause(m.flags.detach(key, record.sequence), now)

@@ -1,0 +1,128 @@
+"""The copies that each purpose needs elsewhere, as one table: `NEEDS`.
+
+A copy is of the version itself, or of a later one that continues it (`content/descent.py`). Copies are
+counted by failure domain, so the nodes of one storage group count once.
+
+The caller supplies the evidence. Whatever gives up data counts only nodes that are alive, not leaving, and on
+another disk. A stop, a drain and the removal of a copy also wait for each holder's pledge, and `offload` for
+its hash of the file. Repair deletes nothing, so it counts leaving and recently lost holders too.
+
+Enough copies are necessary, but not sufficient: `guard.py` lists what else keeps a copy, such as a pin.
+"""
+
+from collections.abc import Collection, Hashable, Iterable
+from enum import Enum, Flag, auto
+from typing import Final, NamedTuple
+
+
+class Holder(Flag):
+    """What holds a copy. Each copy has exactly one of these; their unions are the table's entries."""
+
+    NONE = 0
+    LASTING_AUTHOR = auto()  # The author, or a node that shares its disk.
+    EPHEMERAL_AUTHOR = auto()
+    LASTING = auto()
+    EPHEMERAL = auto()
+    # The bucket, with ever stronger evidence:
+    BUCKET_LISTED = auto()  # It lists the version.
+    BUCKET_READABLE = auto()  # A live member has the keys to read it.
+    BUCKET_AUDITED = auto()  # If this node has keys, it has just found all objects of the version.
+    BUCKET_TRUSTED = auto()  # That member is this node or an enrolled one, not merely a token node.
+
+
+AUDITED_BUCKET: Final = Holder.BUCKET_AUDITED | Holder.BUCKET_TRUSTED
+READABLE_BUCKET: Final = Holder.BUCKET_READABLE | AUDITED_BUCKET
+ANY_BUCKET: Final = Holder.BUCKET_LISTED | READABLE_BUCKET
+LASTING_REPLICA: Final = Holder.LASTING
+REPLICA: Final = LASTING_REPLICA | Holder.EPHEMERAL
+ANY_NODE: Final = REPLICA | Holder.LASTING_AUTHOR | Holder.EPHEMERAL_AUTHOR
+DURABLE: Final = LASTING_REPLICA | Holder.LASTING_AUTHOR | READABLE_BUCKET
+
+
+class Copy(NamedTuple):
+    """One copy of a version."""
+
+    domain: Hashable
+    holder: Holder
+
+
+class Purpose(Enum):
+    """Why copies are counted."""
+
+    STOP = auto()
+    DRAIN_OWN = auto()  # of a version that this node published
+    DRAIN_HELD = auto()  # of a version that it holds for another node
+    OFFLOAD = auto()
+    EVICTION = auto()  # by `keep:`
+    RELEASE = auto()  # `gc` removes an ended version, or an author the snapshot of a deleted live file.
+    DELETED_FILE = auto()  # An author lets go of a finished file that the user deleted or renamed.
+    EXPIRY = auto()  # A checkpoint ends its predecessors, by `newest` or in a mirror.
+    REPAIR = auto()
+
+
+TARGET: Final = None  # in place of a number: `copies` of node.yaml, or `--copies` of `offload`
+
+
+class Need(NamedTuple):
+    """One row of the table: `domains` copies on `counted` holders, or a single one that is `enough_alone`."""
+
+    domains: int | None
+    counted: Holder
+    enough_alone: Holder = Holder.NONE
+    keeps_durable: bool = False  # If ours is a lasting node, one of the other copies must be `DURABLE`.
+
+
+NEEDS: Final = {
+    # A stop has seconds, and its machine usually comes back.
+    Purpose.STOP: Need(1, ANY_NODE | READABLE_BUCKET),
+    # The bucket alone is enough, so that the last nodes of a cluster can leave too.
+    Purpose.DRAIN_OWN: Need(TARGET, ANY_NODE | AUDITED_BUCKET, enough_alone=Holder.BUCKET_TRUSTED),
+    # Any other holder repairs the rest.
+    Purpose.DRAIN_HELD: Need(TARGET, AUDITED_BUCKET, enough_alone=ANY_NODE | Holder.BUCKET_TRUSTED),
+    # The user's file is deleted afterwards.
+    Purpose.OFFLOAD: Need(TARGET, LASTING_REPLICA | Holder.BUCKET_TRUSTED),
+    # With fewer, repair would bring the copy back.
+    Purpose.EVICTION: Need(TARGET, REPLICA, keeps_durable=True),
+    Purpose.RELEASE: Need(1, ANY_NODE, keeps_durable=True),
+    # The user expects the space back.
+    Purpose.DELETED_FILE: Need(1, ANY_NODE),
+    # The successor must survive the loss of its author, and of one spot instance.
+    Purpose.EXPIRY: Need(2, REPLICA, enough_alone=LASTING_REPLICA | READABLE_BUCKET),
+    Purpose.REPAIR: Need(TARGET, REPLICA | ANY_BUCKET),
+}
+
+
+class Shortfall(Enum):
+    """What a version's copies lack for a purpose."""
+
+    NONE = auto()
+    TOO_FEW = auto()
+    ONLY_EPHEMERAL = auto()
+
+
+def useful_domains(purpose: Purpose, copies: Iterable[Copy]) -> set[Hashable]:
+    """Return the failure domains whose copies are of any use for a purpose."""
+    need = NEEDS[purpose]
+    useful = need.counted | need.enough_alone
+    return {copy.domain for copy in copies if copy.holder & useful}
+
+
+def shortfall(
+    purpose: Purpose, copies: Collection[Copy], *, target: int = 1, is_ephemeral: bool = False
+) -> Shortfall:
+    """Apply the table. `target` is the value of `TARGET`, and `is_ephemeral` describes this node."""
+    need = NEEDS[purpose]
+    if any(copy.holder & need.enough_alone for copy in copies):
+        return Shortfall.NONE
+    domains = need.domains or max(1, target)  # Even with `copies: 0`, the last copy stays.
+    if len(useful_domains(purpose, copies)) < domains:
+        return Shortfall.TOO_FEW
+    needs_durable = need.keeps_durable and not is_ephemeral
+    if needs_durable and not any(copy.holder & DURABLE for copy in copies):
+        return Shortfall.ONLY_EPHEMERAL
+    return Shortfall.NONE
+
+
+def are_enough(purpose: Purpose, copies: Collection[Copy], *, target: int = 1) -> bool:
+    """Return whether there is no `shortfall`."""
+    return shortfall(purpose, copies, target=target) is Shortfall.NONE
