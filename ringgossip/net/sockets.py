@@ -11,6 +11,7 @@ from typing import Protocol
 
 import trio
 
+from ringgossip._base.bounded import put_newest
 from ringgossip.identity import Address
 from ringgossip.net.tcp import limit_mss
 from ringgossip.net.thread_pools import Workers
@@ -144,10 +145,7 @@ class Resolver:
     def _answered(self, host: str, answer: str | OSError, asked: float) -> None:
         now = trio.current_time()
         kept = KEPT if isinstance(answer, str) else KEPT_FAILURE + FAILURE_FACTOR * (now - asked)
-        self._known.pop(host, None)
-        self._known[host] = (now + kept, answer)
-        if len(self._known) > MAX_NAMES:
-            self._known.popitem(last=False)
+        put_newest(self._known, host, (now + kept, answer), MAX_NAMES)
         for then in self._waiting.pop(host, ()):
             then(answer)
 

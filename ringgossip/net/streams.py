@@ -16,6 +16,7 @@ from typing import Protocol
 
 import trio
 
+from ringgossip._base.bounded import put_newest
 from ringgossip.config.settings import MAX_STREAMS_PER_PEER, Streams
 from ringgossip.errors import PeerMisbehaved
 from ringgossip.identity import PeerId
@@ -197,9 +198,9 @@ class LinkStreams:
         if isinstance(message, StreamsWanted):
             self.open(message.count)
         elif isinstance(message, BodyLane):
-            self.offers[message.token] = message.dialler_key + message.acceptor_key
-            if len(self.offers) > MAX_STREAMS_PER_PEER:
-                del self.offers[next(iter(self.offers))]
+            put_newest(
+                self.offers, message.token, message.dialler_key + message.acceptor_key, MAX_STREAMS_PER_PEER
+            )
         elif (channel := self.channel) is not None:
             length, delay = channel.acknowledged(message.numbers, now)
             if channel.stripes and self in self._budget.senders:

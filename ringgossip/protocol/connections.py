@@ -380,23 +380,27 @@ class Overlay:
         self._seen = {peer: self._seen.get(peer, now) for peer in missing}
         self._asked = {peer: at for peer, at in self._asked.items() if peer in self._seen}
         self._old = {peer: None for peer in self._old if peer in self._seen}
-        # The peer with the smaller id dials; the other dials only if the link is still missing later.
-        due = [
-            peer
-            for peer in missing
-            if now >= self._asked.get(peer, -NEVER) + AGAIN
-            and (self._me < peer or now >= self._seen[peer] + self._settings.look_interval)
-        ]
+        due = [peer for peer in missing if self._is_our_turn(peer, now)]
         due.sort(key=lambda peer: (self._asked.get(peer, -NEVER), distance(self._me, peer)))
+        if old := [peer for peer in due if peer in self._old]:
+            due = old
+            at_once = AT_ONCE_OLD
+            pace = PACE
+        else:
+            at_once = AT_ONCE
+            pace = PACE * max(1.0, len(due) / MANY)
         under_way = sum(now < at + SLOW_DIAL for at in self._asked.values())
-        old = [peer for peer in due if peer in self._old]
-        due = old or due
-        begun = due[: max(0, (AT_ONCE_OLD if old else AT_ONCE) - under_way)]
+        begun = due[: max(0, at_once - under_way)]
         self._asked.update(dict.fromkeys(begun, now))
-        busy = 1.0 if old else max(1.0, len(due) / MANY)
-        wait = PACE * busy if len(begun) < len(due) else self._settings.look_interval
+        wait = pace if len(begun) < len(due) else self._settings.look_interval
         self._next = now + wait * (0.75 + 0.5 * self._rng.random())
         return [NeedLink(peer) for peer in begun]
+
+    def _is_our_turn(self, peer: PeerId, now: float) -> bool:
+        """Return whether to dial. The smaller id dials first; the other only if the link stays missing."""
+        if now < self._asked.get(peer, -NEVER) + AGAIN:
+            return False
+        return self._me < peer or now >= self._seen[peer] + self._settings.look_interval
 
     def next_wakeup(self) -> float:
         """Return the nearest deadline."""

@@ -93,8 +93,12 @@ class Planner:
         entry, own = self.entry(slot), self.users.get(slot.path)
         roots = [own.root.hex()] if own is not None and own.kind == slot.kind else []
         if entry is not None and not entry.is_away:
-            roots += [*entry.taken, *entry.prefixes, *(one.root for one in entry.contents if entry.signature)]
-        return any(one.startswith(root) for one in roots)
+            roots += [
+                *entry.taken,
+                *entry.prefixes,
+                *(content.root for content in entry.contents if entry.signature),
+            ]
+        return any(known.startswith(root) for known in roots)
 
     def since(self, slot: Slot) -> float:
         """Return the Unix time at which a slot's rule first applied, also in an earlier run; else inf."""
@@ -131,13 +135,15 @@ class Planner:
 
     def all_keys(self) -> list[ArtifactKey]:
         """Return what may need a check. An ended record may be archived before its delivery is removed."""
-        entries = (one for one in list(self.entries.values()) if one.contents or one.signature)
-        return [one.key for one in self.query.records()] + [one.key for one in entries if not one.subject]
+        entries = (entry for entry in list(self.entries.values()) if entry.contents or entry.signature)
+        return [entry.key for entry in self.query.records()] + [
+            entry.key for entry in entries if not entry.subject
+        ]
 
     def check_authors(self, now: float) -> None:
         """Mark the contested slots of which an author has left or returned."""
         authors = {author for authors in self._contested.values() for author in authors}
-        living = {one: self.query.is_living(one, now) for one in authors}
+        living = {author: self.query.is_living(author, now) for author in authors}
         changed = {author for author, _ in living.items() - self._living.items()}
         self._living = living
         for slot, rivals in self._contested.items():
@@ -181,9 +187,12 @@ class Planner:
                 missing.append(target)
             return found
 
-        here = [Target.of(slot.kind, slot.name, one.root).text for one in (entry.contents if entry else ())]
+        here = [
+            Target.of(slot.kind, slot.name, content.root).text
+            for content in (entry.contents if entry else ())
+        ]
         named = self._pointers_to(slot) if entry and not entry.is_away else []
-        pointers = [one for one in named if one.target in here]
+        pointers = [pointer for pointer in named if pointer.target in here]
         chosen = self.query.delivery(slot, entry, now, once=rule.once, is_there=is_there, pointers=pointers)
         if missing:
             self._awaiting[slot] = missing
@@ -206,7 +215,7 @@ class Planner:
     def _has_new_name(self, slot: Slot, entry: Entry) -> bool:
         """Return whether a renamed file is here under a listed name; if not, mark its slot once it is."""
         root = end.root.hex() if (end := self.query.record(entry.key)) else ""
-        if any(not self.query.is_unlisted(one.key) for one in self.entries.with_root(root)):
+        if any(not self.query.is_unlisted(other.key) for other in self.entries.with_root(root)):
             return True
         self._old_names.setdefault(root, {})[slot] = None
         return False
@@ -226,8 +235,10 @@ class Planner:
             return
         self._contested[slot] = [record.origin for record in rivals]
         shown = self.users.get(slot.path) or self.entry(slot)
-        lacking = {one.origin for one in rivals if not self.has(slot, one.root.hex())}
-        if shown and (others := [one for one in self.query.left_out(slot, shown.key, now) if one in lacking]):
+        lacking = {rival.origin for rival in rivals if not self.has(slot, rival.root.hex())}
+        if shown and (
+            others := [record for record in self.query.left_out(slot, shown.key, now) if record in lacking]
+        ):
             self.notes[slot.path] = (
                 f"is from {shown.key.origin}, and leaves out the file of {names_text(others)}: "
                 "set `by_node: true` to get all"
@@ -236,27 +247,27 @@ class Planner:
     # --- pointers ---------------------------------------------------------------------------------
 
     def _pointers_to(self, slot: Slot) -> list[Entry]:
-        return [entry for one in self._all() for entry in one.entries.pointers(slot.kind, slot.name)]
+        return [entry for planner in self._all() for entry in planner.entries.pointers(slot.kind, slot.name)]
 
     def _follow_pointers(self, slot: Slot, before: Entry | None) -> None:
         """Schedule the pointers that wait for this slot and, if it is a pointer, its old and new target."""
         after = self.entry(slot)
         has_changed = after != before
         named = [Target.parse(entry.target) for entry in (before, after) if entry is not None]
-        for one in self._all():
-            for pointer, missing in one._awaiting.items():
-                if any(
-                    it[:2] == (slot.kind, slot.name) and self.has(slot, it.root) and one.is_there(it)
-                    for it in missing
-                ):
-                    one.mark(pointer)
+        for planner in self._all():
+            for pointer, missing in planner._awaiting.items():
+                here = [target for target in missing if (target.kind, target.name) == (slot.kind, slot.name)]
+                if any(self.has(slot, target.root) and planner.is_there(target) for target in here):
+                    planner.mark(pointer)
                 elif has_changed and missing[0].kind == slot.kind:
-                    one.may_have_older[pointer] = None
+                    planner.may_have_older[pointer] = None
             for target in filter(None, named):
-                for its in sorted(self.query.target_slots(one, target) - {slot}):
+                for target_slot in sorted(self.query.target_slots(planner, target) - {slot}):
+                    entry = planner.entry(target_slot)
+                    is_pointer = entry is not None and entry.target
                     # Two pointers that name each other must not wake each other for ever.
-                    if has_changed or not ((entry := one.entry(its)) and entry.target):
-                        one.mark(its)
+                    if has_changed or not is_pointer:
+                        planner.mark(target_slot)
 
     def searches(self) -> dict[Slot, VersionsRequest]:
         """Take the due searches for versions of waiting pointers that this node has missed."""
@@ -264,7 +275,7 @@ class Planner:
         return {
             slot: VersionsRequest(slot.kind, slot.name, slot.origin or None)
             for slot in due
-            if slot in self._awaiting and [one.sequence for one in self.query.rivals(slot)] != [1]
+            if slot in self._awaiting and [rival.sequence for rival in self.query.rivals(slot)] != [1]
         }
 
     def older_pointer(self, slot: Slot, found: Iterable[tuple[Record, object]]) -> WaitRequest | None:

@@ -7,6 +7,7 @@ The exceptions are another node's explicit requests and `keep:` evictions, which
 from collections.abc import Iterator
 from enum import Enum, auto
 from itertools import islice
+from typing import NamedTuple
 
 from ringgossip._base.text import names_text, rate_text
 from ringgossip.content.catalog import Unlisted
@@ -40,6 +41,53 @@ class Stall(Enum):
     FAILURE = auto()
 
 
+class _Standing(NamedTuple):
+    """How one node relates to one version."""
+
+    peer: PeerId
+    name: str
+    is_held: bool
+    is_wanted: bool
+    reason: str  # why the node wants the version, or why not
+    gone: str  # `left` or `lost`; empty for a live node
+
+    @property
+    def is_coming(self) -> bool:
+        return self.is_wanted and not self.is_held and not self.gone
+
+
+class _Obstacles(NamedTuple):
+    """What blocks a transfer, in words. The fields are named by their codes in an `Explanation`."""
+
+    breaker: str = ""
+    absent: str = ""
+    budget: str = ""
+
+    def first(self) -> str:
+        """Return the code of the first obstacle that applies; empty if none does."""
+        return next((code for code, text in self._asdict().items() if text), "")
+
+
+def _code_and_reason(verdict: Wanted | Verdict) -> tuple[str, str]:
+    if isinstance(verdict, Wanted):
+        return verdict.why, verdict.sentence
+    if isinstance(verdict, No):
+        return verdict.code, verdict.sentence
+    return "", ""
+
+
+def _about_ended(record: Record, ended: Unlisted, reason: str) -> list[str]:
+    """Say why an artifact has ended, and what becomes of its files."""
+    if ended is Unlisted.EXPIRED:
+        files = (
+            "Its replicas and unmodified delivered files are removed, except where it is pinned, or is "
+            "the newest checkpoint of its series. The author's own file stays."
+        )
+    else:
+        files = "Its files stay where they are, unless a `keep:` rule removes them."
+    return [f"No node wants it any more: {reason.removeprefix(f'{record.key.text}: ')}.", files]
+
+
 class Explainer:
     """Read-only queries that explain the state of a single artifact."""
 
@@ -66,72 +114,108 @@ class Explainer:
         candidate = self._rules.candidate(peer)
         if candidate is None:
             raise OperationFailed(f"there is no member {node} here: see `ringgossip members`")
-        own, origin, name = peer == self._me, record.origin, candidate.name
-        holders = [*self._replica_map.holders(record), *([self._me] if self._inventory.holds(record) else [])]
-        held = peer in holders
-        stored = self._placement.bucket.has_exactly(record)
+        is_local = peer == self._me
+        is_origin = candidate.name == record.origin
+        holders = self._replica_map.holders(record)
+        sources = self._placement.sources(record)
+        if self._inventory.holds(record):
+            holders.append(self._me)
+            sources.append(self._me)
         ended = self._catalog.unlisted(record)
         verdict = self._verdict(record, peer)
-        wanted = not ended and (bool(verdict) or name == origin)
-        code = verdict.why if isinstance(verdict, Wanted) else verdict.code if isinstance(verdict, No) else ""
-        reason = verdict.sentence if isinstance(verdict, Wanted | No) else ""
-        left = self._gone(peer)
-        coming = wanted and not held and not left
-        copies = 0 if ended else self._rules.settings.copies_of(record.kind)
-
-        # What blocks the transfer; the first that applies is reported.
-        held_back = self._held_back(record, now) if own and not held else ""
-        all_gone = "" if held else self._all_gone(record)
-        spent = self._serving.account.spent_until() if coming and not own and self._me in holders else ""
-        hindrance = "breaker" if held_back else "absent" if all_gone else "budget" if spent else ""
-
-        said: list[str] = []
+        code, reason = _code_and_reason(verdict)
+        standing = _Standing(
+            peer=peer,
+            name=candidate.name,
+            is_held=peer in holders,
+            is_wanted=not ended and (bool(verdict) or is_origin),
+            reason=reason,
+            gone=self._gone(peer),
+        )
+        obstacles = self._obstacles(record, standing, now)
         if ended:
-            said.append(f"No node wants it any more: {reason.removeprefix(f'{record.key.text}: ')}.")
-            said.append(
-                "Its replicas and unmodified delivered files are removed, except where it is pinned, or is "
-                "the newest checkpoint of its series. The author's own file stays."
-                if ended is Unlisted.EXPIRED
-                else "Its files stay where they are, unless a `keep:` rule removes them."
-            )
+            sentences = _about_ended(record, ended, reason)
         else:
-            if name == origin:
-                code = "origin"
-                said.append(f"{name} published it{'' if held else ', but no copy there is known here'}.")
-            else:
-                said.append(self._state(record, peer, _of_the_node(reason, name), held, wanted, all_gone))
-            if left and held:
-                said.append(f"But {name} is gone ({left}): its copy is unavailable.")
-            said.append(self._transfer.progress.progress_of(key, now) if own and not all_gone else "")
-            said += [held_back, all_gone or self._other_holders(record, holders, peer)]
-            said += [self._in_bucket(record), self._survivor(record)]
-            said.append(
-                _copies(origin, stored + self._confirmed(record, self._placement.living(holders)), copies)
-            )
-            if spent:
-                said.append(f"This node sends it only if it is asked for as critical: {spent}.")
-            elif not own and not left and (held or wanted):
-                said.append(self._limit(peer, name))
-            if coming and not own:
-                said.append("" if all_gone else f"For the progress, ask {name} itself.")
+            sentences = self._about_node(record, standing, obstacles, now)
+            sentences += self._about_copies(record, standing, obstacles, holders)
+            sentences += self._about_sending(standing, obstacles)
 
-        sources = [*self._placement.sources(record), *([self._me] if self._me in holders else [])]
-        urgency = self._rules.weights.urgency(record, [each for each in sources if each != peer], now)
+        names = set(map(self._name_of, self._placement.living(holders)))
+        if self._placement.bucket.has_exactly(record):
+            names.add(BUCKET_NAME)
+        urgency = self._rules.weights.urgency(record, [source for source in sources if source != peer], now)
         return Explanation(
             record.key.text,
-            name,
-            code,
-            wanted,
-            held,
-            tuple(sorted({*map(self._name_of, self._placement.living(holders)), *[BUCKET_NAME] * stored})),
-            copies,
-            self._rules.plan(record.kind).name if origin == self._rules.myself().name else "",
+            candidate.name,
+            "origin" if is_origin and not ended else code,
+            standing.is_wanted,
+            standing.is_held,
+            tuple(sorted(names)),
+            0 if ended else self._rules.settings.copies_of(record.kind),
+            self._rules.plan(record.kind).name if record.origin == self._rules.myself().name else "",
             push_weight(candidate).value,
-            urgency[1].value if urgency is not None and coming else None,
-            None if own else self._rules.limit_of(peer).rate,
-            hindrance,
-            " ".join(sentence for sentence in said if sentence),
+            urgency[1].value if urgency is not None and standing.is_coming else None,
+            None if is_local else self._rules.limit_of(peer).rate,
+            obstacles.first(),
+            " ".join(filter(None, sentences)),
         )
+
+    def _obstacles(self, record: Record, standing: _Standing, now: float) -> _Obstacles:
+        if standing.is_held:
+            return _Obstacles()
+        absent = self._all_gone(record)
+        if standing.peer == self._me:
+            return _Obstacles(absent=absent, breaker=self._held_back(record, now))
+        if standing.is_coming and self._inventory.holds(record):
+            return _Obstacles(absent=absent, budget=self._serving.account.spent_until())
+        return _Obstacles(absent=absent)
+
+    def _about_node(
+        self, record: Record, standing: _Standing, obstacles: _Obstacles, now: float
+    ) -> list[str]:
+        """Say whether the node has the version, or why not."""
+        name = standing.name
+        if name != record.origin:
+            reason = _of_the_node(standing.reason, name)
+            state = self._state(
+                record, standing.peer, reason, standing.is_held, standing.is_wanted, obstacles.absent
+            )
+        elif standing.is_held:
+            state = f"{name} published it."
+        else:
+            state = f"{name} published it, but no copy there is known here."
+        sentences = [state]
+        if standing.gone and standing.is_held:
+            sentences.append(f"But {name} is gone ({standing.gone}): its copy is unavailable.")
+        if standing.peer == self._me and not obstacles.absent:
+            sentences.append(self._transfer.progress.progress_of(record.key, now))
+        return [*sentences, obstacles.breaker]
+
+    def _about_copies(
+        self, record: Record, standing: _Standing, obstacles: _Obstacles, holders: list[PeerId]
+    ) -> list[str]:
+        """Say where else the version is, and whether that is enough."""
+        on_nodes = self._confirmed(record, self._placement.living(holders))
+        in_bucket = int(self._placement.bucket.has_exactly(record))
+        return [
+            obstacles.absent or self._other_holders(record, holders, standing.peer),
+            self._in_bucket(record),
+            self._survivor(record),
+            _copies(record.origin, on_nodes + in_bucket, self._rules.settings.copies_of(record.kind)),
+        ]
+
+    def _about_sending(self, standing: _Standing, obstacles: _Obstacles) -> list[str]:
+        """Say what limits our sending to another node."""
+        if standing.peer == self._me or standing.gone:
+            return []
+        sentences = []
+        if obstacles.budget:
+            sentences.append(f"This node sends it only if it is asked for as critical: {obstacles.budget}.")
+        elif standing.is_held or standing.is_wanted:
+            sentences.append(self._limit(standing.peer, standing.name))
+        if standing.is_coming and not obstacles.absent:
+            sentences.append(f"For the progress, ask {standing.name} itself.")
+        return sentences
 
     def why_not_here(self, record: Record, now: float) -> str:
         """Return a short reason why an awaited version has not arrived, or its progress."""
@@ -154,7 +238,9 @@ class Explainer:
     def _unreachable(self, now: float) -> tuple[str, str] | None:
         waiting = [pull.record for pull in self._transfer.pulls()]
         waiting += [parked.record for parked in islice(self._transfer.unserved, 64)]
-        return next(((one.key.text, why) for one in waiting if (why := self._held_back(one, now))), None)
+        return next(
+            ((record.key.text, why) for record in waiting if (why := self._held_back(record, now))), None
+        )
 
     def problems(self, now: float) -> list[Problem]:
         """Return a download whose holders are all blocked by circuit breakers, and a stalled queue."""

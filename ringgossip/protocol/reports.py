@@ -247,7 +247,7 @@ class Reports:
             fewer, smaller = expired.get(kind, (0, 0))
             if count > fewer:
                 lacked.append((kind, count - fewer, max(0, size - smaller)))
-        arriving = tuple(one for one in report.arriving if not self._is_unlisted(one[0]))
+        arriving = tuple(arrival for arrival in report.arriving if not self._is_unlisted(arrival[0]))
         found = report.problems
         if not lacked:  # Its sentence is probably about the expired artifacts.
             remedy = "its release still wants artifacts that have expired: upgrade it to end that"
@@ -264,11 +264,13 @@ class Reports:
                 and self._rules.census_of(record).wanting(peer, record.key.hash, record.origin, False)
             ):
                 yield record
-        for one in self._catalog.archive.select(lambda group: group.end is End.AGED):
-            is_held = any(peer in holders for holders in self._replica_map.versions_of(one.key_hash).values())
-            census = self._rules.census(one.group.set)
-            if not is_held and census.wanting(peer, one.key_hash, one.group.origin, False):
-                yield one
+        for summary in self._catalog.archive.select(lambda group: group.end is End.AGED):
+            is_held = any(
+                peer in holders for holders in self._replica_map.versions_of(summary.key_hash).values()
+            )
+            census = self._rules.census(summary.group.set)
+            if not is_held and census.wanting(peer, summary.key_hash, summary.group.origin, False):
+                yield summary
 
     def _is_unlisted(self, artifact: str) -> bool:
         parts = artifact.split("/", 2)
@@ -315,7 +317,7 @@ class Reports:
     def describe(self, found: Iterable[Problem], figures: Mapping[str, int]) -> None:
         """Set the problems and figures of our report. Only the worst problems fit."""
         worst = sorted(found, key=urgency)[:MAX_PROBLEMS]
-        self._problems = tuple(Problem(*map(_cut, one, PROBLEM_BYTES)) for one in worst)
+        self._problems = tuple(Problem(*map(_cut, problem, PROBLEM_BYTES)) for problem in worst)
         self._figures, self._own = tuple(figures.items()), None
 
     def count_traffic(self, now: float) -> None:
@@ -334,7 +336,10 @@ class Reports:
             round(sum(rate for _, _, rate in self._serving.uploads(now))),
             sum(received for received, _ in hours),
             sum(sent for _, sent in hours),
-            next((_cut(one.message, _MAX_TROUBLE_BYTES) for one in self._problems if one.degrades), ""),
+            next(
+                (_cut(problem.message, _MAX_TROUBLE_BYTES) for problem in self._problems if problem.degrades),
+                "",
+            ),
             problems=self._problems,
             figures=self._figures,
         )
@@ -560,9 +565,9 @@ def problems_of(nodes: Sequence[NodeView]) -> dict[Problem, list[str]]:
     """Return the cluster's problems, the worst first, each with the nodes that have it."""
     found: dict[Problem, list[str]] = {}
     for node in nodes:
-        for one in node.problems:
-            found.setdefault(one, []).append(node.name)
-    return {one: found[one] for one in sorted(found, key=urgency)}
+        for reported in node.problems:
+            found.setdefault(reported, []).append(node.name)
+    return {problem: found[problem] for problem in sorted(found, key=urgency)}
 
 
 # --- the summary ----------------------------------------------------------------------------------
@@ -575,22 +580,30 @@ def mood(nodes: Sequence[NodeView]) -> str:
     return "moving" if any(node.lacked for node in nodes) else "good"
 
 
+def _unreported(nodes: Sequence[NodeView]) -> list[str]:
+    """Say which of these nodes have sent no report, by cause."""
+
+    def named(silence: str) -> list[str]:
+        return [node.name for node in nodes if not node.reported and node.silence == silence]
+
+    parts = []
+    if silent := named(""):
+        parts.append(f"{names_text(silent, 3)} {_verb(silent, 'does', 'do')} not answer")
+    if old := named("old"):
+        parts.append(f"{names_text(old, 3)} cannot report: an older version runs there")
+    if far := named("far"):
+        parts.append(f"{len(far)} {_verb(far, 'was', 'were')} not asked (no link)")
+    return parts
+
+
 def verdict(nodes: Sequence[NodeView]) -> str:
     """Summarize in one sentence the worst error, which nodes are up, what they lack, and until when."""
     here = [node for node in nodes if node.here]
     lacking = sorted((node for node in here if node.lacked), key=lambda node: -node.bytes_lacked)
     whole = sum(node.reported and not node.lacked for node in here)
-    parts = [_count(len(here), whole), *_lacking(lacking)]
-    mute = [node for node in here if not node.reported]
-    silent, old, far = ([node.name for node in mute if node.silence == why] for why in ("", "old", "far"))
+    parts = [_count(len(here), whole), *_lacking(lacking), *_unreported(here)]
     lost = [node.name for node in nodes if node.state is MemberState.DEAD]
-    if silent:
-        parts.append(f"{names_text(silent, 3)} {_verb(silent, 'does', 'do')} not answer")
-    if old:
-        parts.append(f"{names_text(old, 3)} cannot report: an older version runs there")
-    if far:
-        parts.append(f"{len(far)} {_verb(far, 'was', 'were')} not asked (no link)")
-    errors = {one: names for one, names in problems_of(nodes).items() if one.degrades}
+    errors = {problem: names for problem, names in problems_of(nodes).items() if problem.degrades}
     worst = next(iter(errors), None)
     if lost:
         parts.append(f"{names_text(lost, 3)} {_verb(lost, 'is', 'are')} lost")

@@ -319,7 +319,7 @@ class ProtocolSettings:
 
 def rules_of(config: PeerConfig) -> RuleSettings:
     """Return the replication policy that a configuration defines."""
-    policy = {each.attribute: getattr(config, each.attribute) for each in keys_of(Policy)}
+    policy = {policy_key.attribute: getattr(config, policy_key.attribute) for policy_key in keys_of(Policy)}
     # A node wants what it delivers.
     policy["want_filters"] += tuple(
         Filter(rule.kind, glob) for rule in config.deliver for glob in globs_of(rule.match)
@@ -374,12 +374,12 @@ def setting_types() -> dict[str, Any]:
 
     def walk(kind: type, before: str) -> None:
         hints = get_type_hints(kind, include_extras=True)
-        for each in fields(kind):
-            name, hint = f"{before}{each.name}", hints[each.name]
+        for setting in fields(kind):
+            name, hint = f"{before}{setting.name}", hints[setting.name]
             if is_dataclass(hint) and isinstance(hint, type):
                 walk(hint, f"{name}.")
             else:
-                found[name] = _of_key(each.metadata["type"], each.default) if each.metadata else hint
+                found[name] = _of_key(setting.metadata["type"], setting.default) if setting.metadata else hint
 
     walk(ProtocolSettings, "")
     return found
@@ -396,11 +396,11 @@ def _read(name: str, value: object) -> object:
     known = setting_types()
     if name in known:
         return _checked(value, known[name])
-    inside = [each for each in known if each.startswith(f"{name}.")]
+    inside = [option for option in known if option.startswith(f"{name}.")]
     if inside:
         raise ValueError(f"is a group of settings: name one of them, for example {inside[0]!r}")
     # The group may be missing or wrong, so suggest settings with the same last component.
-    same = [each for each in known if each.rpartition(".")[2] == name.rpartition(".")[2]]
+    same = [option for option in known if option.rpartition(".")[2] == name.rpartition(".")[2]]
     if same:
         raise ValueError(f"is not a setting; did you mean {' or '.join(map(repr, same[:3]))}?")
     raise ValueError(f"is not a setting{did_you_mean(name, known)}")
@@ -411,7 +411,7 @@ def _checked(value: object, hint: Any) -> object:
     if isinstance(hint, UnionType) or NoneType in get_args(hint):
         if value is None:
             return None
-        [hint] = [each for each in get_args(hint) if each is not NoneType]
+        [hint] = [option for option in get_args(hint) if option is not NoneType]
     if get_origin(hint) is Annotated:
         kind, limits = get_args(hint)[:2]
         if isinstance(limits, Type):
@@ -430,7 +430,7 @@ def _checked(value: object, hint: Any) -> object:
         return value
     if not isinstance(value, list | tuple):
         raise ValueError(f"must be a list, not {value!r}")
-    return tuple(_checked(each, get_args(hint)[0]) for each in value)
+    return tuple(_checked(item, get_args(hint)[0]) for item in value)
 
 
 def _number(value: object, kind: type, limits: Range) -> float:
@@ -442,7 +442,7 @@ def _number(value: object, kind: type, limits: Range) -> float:
         return kind(value)  # type: ignore[no-any-return]
     what = "a whole number" if kind is int else "a number"
     unit = f" of {limits.unit}" if limits.unit else ""
-    least, most = (f"{each:,.10g}" for each in limits[:2])
+    least, most = (f"{limit:,.10g}" for limit in limits[:2])
     span = f"from {least} on, or never" if limits.most == math.inf else f"from {least} to {most}"
     raise ValueError(f"must be {what}{unit} {span}, not {value!r}")
 

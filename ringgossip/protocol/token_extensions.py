@@ -78,7 +78,7 @@ class TokenExtensions:
 
     def greeted(self, peer: PeerId, wall: float) -> Out:
         """Send a newly linked member the orders that have not ended by any member's clock."""
-        orders = tuple(one.packed for one in self._orders.values() if one.not_after + LENIENT > wall)
+        orders = tuple(order.packed for order in self._orders.values() if order.not_after + LENIENT > wall)
         return [Send(peer, Extensions(orders), LINK)] if orders and self._supports(peer) else []
 
     def _add(self, packed: bytes) -> None:

@@ -187,24 +187,28 @@ class Search:
 
     def find(self, wanted: Wanted) -> Generator[None, None, Found]:
         """Return one page of results, yielding between batches."""
-        text, count, size = wanted.text.casefold(), 0, 0
+        text = wanted.text.casefold()
         node = self._membership.peer_named(wanted.node) if wanted.node else None
-        first: list[tuple[str, Record]] = []
+
+        def fits(record: Record) -> bool:
+            if self._catalog.unlisted(record) or (wanted.files and self._has_file(record)):
+                return False
+            if text and text not in record.key.text.casefold():
+                return False
+            return not wanted.node or self._has(node, record) is not wanted.lacking
+
+        count = size = 0
+        first: list[Record] = []
         # Take a snapshot, because the catalog may change between batches.
         records = list(self._catalog.records(wanted.kind or None))
         for start in range(0, len(records), _STEP):
-            listed = [one for one in records[start : start + _STEP] if not self._catalog.unlisted(one)]
-            fitting = [(one.key.text, one) for one in listed if not (wanted.files and self._has_file(one))]
-            if text:
-                fitting = [(name, record) for name, record in fitting if text in name.casefold()]
-            if wanted.node:
-                fitting = [each for each in fitting if self._has(node, each[1]) is not wanted.lacking]
+            fitting = list(filter(fits, records[start : start + _STEP]))
             count += len(fitting)
-            size += sum(record.size for _, record in fitting)
-            later = [each for each in fitting if each[0] > wanted.after]
-            first = nsmallest(PAGE + 1, [*first, *later], key=lambda each: each[0])
+            size += sum(record.size for record in fitting)
+            later = [record for record in fitting if record.key.text > wanted.after]
+            first = nsmallest(PAGE + 1, first + later, key=lambda record: record.key.text)
             yield
-        shown = tuple(self._views.artifact_view(record) for _, record in first[:PAGE])
+        shown = tuple(map(self._views.artifact_view, first[:PAGE]))
         return Found(shown, count, size, len(first) > PAGE)
 
     def _has_file(self, record: Record) -> bool:

@@ -196,16 +196,22 @@ class AntiEntropy:
             self._pause_until = now + self._settings.again  # A walk would find the same again.
         if now < self._pause_until:
             return out
+        return out + self._start_if_due(now)
+
+    def _start_if_due(self, now: float) -> Out:
+        """Walk with a peer that has differed for long enough, or request a link to one."""
         due = [peer for peer, (since, _) in self._differs.items() if now >= since + self._settings.settle]
         due += [peer for peer, since in self._apart.items() if now >= since + self._settings.settle]
         linked = [peer for peer in due if peer in self._linked]
         if linked:
-            return out + self._start(linked[self._rng.getrandbits(16) * len(linked) >> 16], now)
-        if due and now >= self._wanted_until:
-            peer = due[self._rng.getrandbits(16) * len(due) >> 16]
-            self._wanted_until = now + 2.0
-            out.append(NeedLink(peer))
-        return out
+            return self._start(self._any_of(linked), now)
+        if not due or now < self._wanted_until:
+            return []
+        self._wanted_until = now + 2.0
+        return [NeedLink(self._any_of(due))]
+
+    def _any_of(self, peers: Sequence[PeerId]) -> PeerId:
+        return peers[self._rng.getrandbits(16) * len(peers) >> 16]
 
     def expedite(self, now: float) -> Out:
         """Send our root to all linked peers now, so that those that differ start a comparison."""
@@ -217,7 +223,7 @@ class AntiEntropy:
         out: Out = []
         sharing = [peer for peer in self._linked if self._shared(peer)]
         if sharing:
-            out += self.greeted(sharing[self._rng.getrandbits(16) * len(sharing) >> 16])
+            out += self.greeted(self._any_of(sharing))
         quiet = [
             peer
             for peer in self._linked
@@ -225,7 +231,7 @@ class AntiEntropy:
         ]
         if not quiet:
             return out
-        peer = quiet[self._rng.getrandbits(16) * len(quiet) >> 16]
+        peer = self._any_of(quiet)
         return [*out, Send(peer, CatalogRoot(self._catalog.root), LINK)]
 
     def next_wakeup(self) -> float:
@@ -367,7 +373,7 @@ class AntiEntropy:
         self._linked[peer] = True
         sets, room, out = {*SETS, *self._shared(peer)}, _SENT_FIRST, Out()
         for kind in sorted(catalog.kinds, key=lambda kind: kind != FIRST_KIND):
-            packed = (one.packed for one in self._in_play(kind) if catalog.set_of(one) in sets)
+            packed = (record.packed for record in self._in_play(kind) if catalog.set_of(record) in sets)
             chosen = list(islice(packed, room))
             out += self._batches(chosen, peer)
             if kind == FIRST_KIND and len(chosen) < room:
@@ -420,7 +426,7 @@ class AntiEntropy:
         records = [self._catalog.by_hash(message.set, key) for key in keys]
         out = self._batches([record.packed for record in records if record is not None], sender)
         digest, size = self._catalog.digest(message.set), self._settings.batch
-        archived = [*filter(None, (digest.get(key) for key, one in zip(keys, records) if one is None))]
+        archived = [*filter(None, (digest.get(key) for key, record in zip(keys, records) if record is None))]
         return out + [
             SendArchived(sender, tuple(archived[at : at + size])) for at in range(0, len(archived), size)
         ]

@@ -79,7 +79,9 @@ class Backlog:
         """Return the request for those entries that have not arrived meanwhile."""
         digest = self._catalog.digest(set_)
         pairs = (entries[at : at + ENTRY_BYTES] for at in range(0, len(entries), ENTRY_BYTES))
-        return RecordsWanted(set_, b"".join(one[:32] for one in pairs if digest.get(one[:32]) != one[32:]))
+        return RecordsWanted(
+            set_, b"".join(pair[:32] for pair in pairs if digest.get(pair[:32]) != pair[32:])
+        )
 
     def next_wakeup(self) -> float:
         """Return the nearest deadline."""

@@ -252,8 +252,23 @@ class Rumors:
             return []
         hot = [rumor for rumor in self._hot.values() if not rumor.unsent]
         out = self._broadcast_own()
+        if hot:
+            out += self._push(hot)
+        for prefix, rumor in list(self._hot.items()):
+            rumor.rounds += 1
+            if rumor.rounds >= self._settings.most_rounds:
+                del self._hot[prefix]
+            elif not self._settings.feedback:
+                self._useless(prefix)
+        if self._hot:
+            self._next_round = now + self._settings.interval * (0.9 + 0.2 * self._rng.random())
+        return out
+
+    def _push(self, hot: list[_Rumor]) -> Out:
+        """Send rumors to the partners of this round."""
+        out: Out = []
         packed_rumors = _Batch(hot)
-        for peer in self._partners(self._settings.fanout) if hot else ():
+        for peer in self._partners(self._settings.fanout):
             news = hot if not self._settings.once else [rumor for rumor in hot if peer not in rumor.knows]
             if not news:
                 continue
@@ -264,14 +279,6 @@ class Rumors:
             if sends:
                 for rumor in news:
                     rumor.sends += 1
-        for prefix, rumor in list(self._hot.items()):
-            rumor.rounds += 1
-            if rumor.rounds >= self._settings.most_rounds:
-                del self._hot[prefix]
-            elif not self._settings.feedback:
-                self._useless(prefix)
-        if self._hot:
-            self._next_round = now + self._settings.interval * (0.9 + 0.2 * self._rng.random())
         return out
 
     def next_wakeup(self) -> float:

@@ -10,6 +10,7 @@
 Content that is invalid for its kind is never retried.
 """
 
+from ringgossip._base.bounded import put_newest
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.events import ArtifactRejected
 from ringgossip.identity import PeerId
@@ -74,9 +75,7 @@ class Backlog:
 
     def reject(self, record: Record, reason: str) -> Out:
         """Mark a record's content as invalid, so that it is never tried again."""
-        if len(self.invalid) >= 10_000:
-            self.invalid.pop(next(iter(self.invalid)))
-        self.invalid[record.hash] = reason
+        put_newest(self.invalid, record.hash, reason, limit=10_000)
         return [Tell(ArtifactRejected(record.key.text, record.sequence, reason))]
 
     def await_source(self, record: Record, holders: list[PeerId], now: float, since: float = NEVER) -> None:

@@ -11,7 +11,15 @@ from ringgossip.protocol.download.phases import Phases
 from ringgossip.protocol.download.pull import Phase
 from ringgossip.protocol.download.request_scheduler import RequestScheduler
 from ringgossip.protocol.download.slots import Slots
+from ringgossip.protocol.download.sources import Ask, ChunkSource
 from ringgossip.protocol.download.supply import Supply
+
+
+def _expected_length(ask: Ask, index: int) -> int | None:
+    """Return the length of a chunk that a request still awaits; None if it awaits no such chunk."""
+    if ask.pages or index in ask.begun:
+        return None
+    return ask.waiting.get(index, ask.late.get(index))
 
 
 class Bodies:
@@ -38,37 +46,42 @@ class Bodies:
         """Return `AcceptBody` or `DiscardBody` for a chunk whose first bytes have arrived."""
         source = self._scheduler.sources.get(peer)
         ask = source.asks.get(request) if source is not None else None
-        if source is not None and ask is not None and not ask.pages and index not in ask.begun:
-            expected = ask.waiting.get(index, ask.late.get(index))
-            pull = self._slots.by_root.get(ask.root)
-            if expected is not None and (length == expected or (ask.compressed and length < expected)):
-                source.progressed(ask, now)
-                if source.cancelled and source.cancelled.pop((request, index), None) is not None:
-                    self._scheduler.charge(source, ask.root, expected, now)
-                self._scheduler.refund(source, ask.root, expected - length)
-                if (
-                    pull is not None
-                    and pull.verified
-                    and pull.manifest is not None
-                    and index not in pull.have
-                ):
-                    hash_ = pull.manifest.chunk_hash(index)
-                    others = self._scheduler.begins(source, ask, index, pull, now)
-                    return [AcceptBody(peer, request, ask.root, index, length, hash_), *others]
-                source.answered(ask, index)
-            elif expected is not None:
-                # A wrong length counts the same as a wrong hash.
-                self.chunk_bytes_wasted += length
-                discard = DiscardBody(peer, request, index, length)
-                return [discard, *self.chunk_bad(peer, request, ask.root, index, "wrong length", now)]
+        discard = DiscardBody(peer, request, index, length)
+        expected = None if ask is None else _expected_length(ask, index)
+        if source is None or ask is None or expected is None:
+            self._count_waste(source, ask, discard, now)
+            return [discard]
+        if length > expected or (length < expected and not ask.compressed):
+            # A wrong length counts the same as a wrong hash.
+            self.chunk_bytes_wasted += length
+            return [discard, *self.chunk_bad(peer, request, ask.root, index, "wrong length", now)]
+
+        source.progressed(ask, now)
+        if (request, index) in source.cancelled:  # It was refunded, but has come all the same.
+            del source.cancelled[request, index]
+            self._scheduler.charge(source, ask.root, expected, now)
+        self._scheduler.refund(source, ask.root, expected - length)
+        pull = self._slots.by_root.get(ask.root)
+        if pull is None or not pull.verified or pull.manifest is None or index in pull.have:
+            source.answered(ask, index)
+            self._count_waste(source, ask, discard, now)
+            return [discard]
+        accept = AcceptBody(peer, request, ask.root, index, length, pull.manifest.chunk_hash(index))
+        return [accept, *self._scheduler.begins(source, ask, index, pull, now)]
+
+    def _count_waste(
+        self, source: ChunkSource | None, ask: Ask | None, body: DiscardBody, now: float
+    ) -> None:
+        """Account for a chunk that we have already, or no longer request."""
+        length = body.length
         self.chunk_bytes_wasted += length
         if ask is not None and (pull := self._slots.by_root.get(ask.root)) is not None:
             pull.bytes_twice += length
-        if source is not None and (came := source.cancelled.pop((request, index), None)) is not None:
-            self._scheduler.charge(source, came, length, now)
-            if (pull := self._slots.by_root.get(came)) is not None:
+        if source is not None and (body.request, body.index) in source.cancelled:
+            root = source.cancelled.pop((body.request, body.index))
+            self._scheduler.charge(source, root, length, now)
+            if (pull := self._slots.by_root.get(root)) is not None:
                 pull.bytes_wasted += length
-        return [DiscardBody(peer, request, index, length)]
 
     def chunk_stored(
         self, peer: PeerId, request: int, root: bytes, index: int, length: int, now: float

@@ -13,6 +13,7 @@ from collections.abc import Callable
 
 from ringgossip.content.record import Record
 from ringgossip.events import TransferStalled
+from ringgossip.identity import PeerId
 from ringgossip.kinds import kinds_by_rank
 from ringgossip.protocol.core import Abandon, Finalise, Out, Reserve, Tell
 from ringgossip.protocol.download.backlog import Backlog
@@ -173,25 +174,29 @@ class Lifecycle:
         excluded = self._supply.exclusions(self._supply.holders(record), record)
         if now < pull.last_progress + (timeout if self._backlog.queue or excluded else STALLED):
             return []
-        for peer, chunks in pull.holders.items():
-            useful = chunks & pull.needed if pull.verified else pull.takes_pages_from(peer)
-            if useful and self._supply.may_serve(peer, now, record):
-                return []
         holders = [peer for peer in self._supply.holders(record) if self._supply.is_likely(peer, record)]
-        # A peer that is being dialled, or refers us to others, gets the whole timeout.
-        if now < pull.last_progress + STALLED and any(
-            self._supply.may_serve(peer, now, record) for peer in holders
-        ):
-            return []
-        # Only a request shows whether a linked holder serves again. Until another download needs the slot or
-        # the space, keeping the pull is cheaper than reopening its file for every retry.
-        sources = filter(None, map(self._scheduler.sources.get, holders))
-        linked = any(not source.withholds(record.kind, now) for source in sources)
-        if linked and not self._backlog.queue and not self._backlog.backoff:
+        if self._is_worth_keeping(pull, holders, now):
             return []
         out = self._supply.report_stall(pull) + self._stop(pull, True, now)
         self._backlog.await_source(record, holders, now, since=pull.last_progress)
         return out + self.advance(now)
+
+    def _is_worth_keeping(self, pull: Pull, holders: list[PeerId], now: float) -> bool:
+        """Return whether an idle download keeps its slot. `holders` are those likely to have the version."""
+        record = pull.record
+        for peer, chunks in pull.holders.items():
+            useful = chunks & pull.needed if pull.verified else pull.takes_pages_from(peer)
+            if useful and self._supply.may_serve(peer, now, record):
+                return True
+        is_stalled = now >= pull.last_progress + STALLED
+        if not is_stalled and any(self._supply.may_serve(peer, now, record) for peer in holders):
+            return True  # A peer that is being dialled, or refers us to others, gets the whole timeout.
+        if self._backlog.queue or self._backlog.backoff:
+            return False  # Another download needs the slot or the space.
+        # Only a request shows whether a linked holder serves again, and keeping the pull is cheaper than
+        # reopening its file for every retry.
+        linked = filter(None, map(self._scheduler.sources.get, holders))
+        return any(not source.withholds(record.kind, now) for source in linked)
 
     def retry_later(self, pull: Pull, reason: str, now: float) -> Out:
         """Stop a download that failed on the local disk, and schedule a retry."""

@@ -102,8 +102,8 @@ class Progress:
             return f"It comes from {self._supply.name_of(importer)}, which fetches it for this zone."
         pulls = [pull for pull in self._slots.by_root.values() if not pull.stall_reported]
         before = [*(pull.record for pull in pulls), *self._backlog.queue.before(key)]
-        size = record.size + sum(each.size for each in before) - sum(pull.bytes_done() for pull in pulls)
-        turn = f"after {files_text(each.kind for each in before)}" if before else "next"
+        size = record.size + sum(ahead.size for ahead in before) - sum(pull.bytes_done() for pull in pulls)
+        turn = f"after {files_text(ahead.kind for ahead in before)}" if before else "next"
         return f"It comes {turn}{_time_left(size, sum(pull.meter.rate for pull in pulls))}."
 
     def refusals(self, pull: Pull) -> str:

@@ -355,30 +355,27 @@ class RequestScheduler:
         self, source: ChunkSource, pull: Pull, holding: int, own: TokenBucket | None, now: float
     ) -> list[int]:
         """Return the chunks to request from this source: unrequested ones, or else overdue ones."""
-        settings = self._settings
         usable = holding if pull.stripes is None else holding & self.zones.allowed(pull, source.peer, now)
         candidates = pull.needed if usable == ALL else pull.needed & usable
-        if not candidates and (source.outstanding or not pull.asked or not usable):
+        may_hedge = not source.outstanding and pull.asked and usable
+        if not candidates and not may_hedge:
             return []
         chunk_size = pull.record.chunk_size
-        slack = self._lag.slack
-        window = source.window(chunk_size, settings.window_seconds + slack, settings.largest_window, now)
-        if slack and holding != ALL:
-            # Request a whole batch of announced chunks. The source's rate is low only for lack of new ones.
-            window = max(window, int(settings.largest_window * slack))
+        window = self._window(source, chunk_size, is_partial=holding != ALL, now=now)
         if source.outstanding >= window and self._owed_first(source, pull) >= window:
             return []
         at_work = 0 if holding == ALL or source.outstanding else self._at_work(pull, now)
-        if at_work >= MAX_PARTIAL_SOURCES or (at_work and source.peer not in pull.neighbours(self._me)):
+        if at_work >= MAX_PARTIAL_SOURCES:
             return []
+        if at_work and source.peer not in pull.neighbours(self._me):
+            return []  # Partial holders beyond our neighbours only help out when no other is sending.
         limit = self._limit(pull, window, now)
         if not limit:
             self._short = True
             return []
-        if source.bucket.rate is not None:
-            limit = min(limit, max(1, int(source.bucket.level(now)) // chunk_size))
-        if own is not None and own.rate is not None:
-            limit = min(limit, max(1, int(own.level(now)) // chunk_size))
+        for bucket in (source.bucket, own):
+            if bucket is not None and bucket.rate is not None:
+                limit = min(limit, max(1, int(bucket.level(now)) // chunk_size))
         if pull.record.is_folder:
             # Request the listing first: it maps the other chunks to files (`content/folders.py`).
             candidates = candidates & pull.end or candidates
@@ -389,6 +386,16 @@ class RequestScheduler:
         if not indices and not source.outstanding and (at_work < _FEW_SOURCES or _is_cheap(pull)):
             indices = self._hedge(source, pull, usable, limit, now)
         return indices
+
+    def _window(self, source: ChunkSource, chunk_size: int, is_partial: bool, now: float) -> int:
+        """Return the bytes that may be outstanding at a source."""
+        settings = self._settings
+        slack = self._lag.slack
+        window = source.window(chunk_size, settings.window_seconds + slack, settings.largest_window, now)
+        if slack and is_partial:
+            # Request a whole batch of announced chunks. The source's rate is low only for lack of new ones.
+            return max(window, int(settings.largest_window * slack))
+        return window
 
     def _at_work(self, pull: Pull, now: float) -> int:
         """Return how many partial holders are currently sending to us."""
@@ -684,8 +691,10 @@ def find_late_chunks(
         for ask in source.asks.values():
             if ask.root == pull.root and not ask.pages:
                 for index in ask.waiting:
-                    at = ask.begun.get(index)
-                    (queued if at is None else begun)[index] = ask.asked_at if at is None else at
+                    if index in ask.begun:
+                        begun[index] = ask.begun[index]
+                    else:
+                        queued[index] = ask.asked_at
     asked, due = pull.asked, NEVER
     overdue, slow = dict[int, None](), dict[int, float]()
     for index, asked_at in queued.items():

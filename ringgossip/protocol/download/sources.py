@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 
 from ringgossip._base.backoff import Backoff
+from ringgossip._base.bounded import put_newest
 from ringgossip._base.rate_meter import RateMeter
 from ringgossip.content.record import Record
 from ringgossip.identity import PeerId
@@ -175,9 +176,7 @@ class ChunkSource:
 
     def cancel(self, ask: Ask, item: int) -> None:
         """Remember a refunded chunk that may already be in flight."""
-        self.cancelled[ask.request, item] = ask.root
-        if len(self.cancelled) > _MAX_CANCELLED:
-            del self.cancelled[next(iter(self.cancelled))]
+        put_newest(self.cancelled, (ask.request, item), ask.root, _MAX_CANCELLED)
 
     def is_idle(self) -> bool:
         """Return whether this source has no open request and no busy pause."""
@@ -337,21 +336,26 @@ class HolderSearch:
                 more_at = now + self._settings.swarm_after
             pull.search_at = min(pull.search_at, more_at)
         out += self._judge_referrals(pull, now)
-        strangers = []
+        unlinked = []
         for peer in self._holders(pull.record):
-            source = self._sources.get(peer)
-            if source is not None:
-                referred = peer in pull.referrals and pull.referrals[peer].until < NEVER
-                believed = now >= source.doubted_until and not referred
-                believed = believed and not source.withholds(pull.record.kind, now)
-                if believed and pull.holders.get(peer) != ALL and self.is_welcome(pull, peer):
-                    pull.set_holder(peer, ALL)
-            else:
-                strangers.append(peer)
-        if neighbours := self._review(pull, now):
+            if peer not in self._sources:
+                unlinked.append(peer)
+            elif self._is_new_holder(pull, self._sources[peer], now):
+                pull.set_holder(peer, ALL)
+        neighbours = self._review(pull, now)
+        if neighbours:
             pull.contacted = pull.contacted or {}
             out += self._announce(pull, [peer for peer in neighbours if peer in self._sources])
             out += [NeedLink(peer) for peer in neighbours if peer not in self._sources]
-        for _ in range(min(self._settings.new_links, len(strangers))):
-            out.append(NeedLink(strangers.pop(self._rng.getrandbits(16) * len(strangers) >> 16)))
+        for _ in range(min(self._settings.new_links, len(unlinked))):
+            out.append(NeedLink(unlinked.pop(self._rng.getrandbits(16) * len(unlinked) >> 16)))
         return out
+
+    def _is_new_holder(self, pull: Pull, source: ChunkSource, now: float) -> bool:
+        """Return whether to begin using a linked peer that claims a complete copy."""
+        referral = pull.referrals.get(source.peer)
+        if referral is not None and referral.until < NEVER:
+            return False  # It has redirected us to others.
+        if now < source.doubted_until or source.withholds(pull.record.kind, now):
+            return False
+        return pull.holders.get(source.peer) != ALL and self.is_welcome(pull, source.peer)

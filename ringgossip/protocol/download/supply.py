@@ -33,7 +33,7 @@ class BucketSource(Protocol):
 class Supply:
     """Answers questions about the sources of a version. It has no state of its own.
 
-    `_sources` are the linked peers. `Transfer` describes the callbacks.
+    `sources` are the linked peers. `Transfer` describes the callbacks.
     """
 
     def __init__(

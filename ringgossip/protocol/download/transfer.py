@@ -185,33 +185,45 @@ class Transfer:
             return self.backlog.reject(record, f"it has too many chunks of only {record.chunk_size} bytes")
         pull = self._slots.by_key.get(record.key)
         if pull is not None:
-            before = pull.rank
-            self._slots.set_rank(pull, self._rules.rank(record))
-            # For two records with one sequence, the catalog's latest choice wins.
-            newest = pull.newer or pull.record
-            if record != pull.record and record.sequence >= newest.sequence:
-                pull.newer = record
-                return self._lifecycle.leave_unserved(pull, now, timeout=self._settings.look_interval)
-            # If the download's priority rose, sources that serve only critical requests may now be usable.
-            return self.scheduler.fill(now) if pull.rank < before else []
-        waiting = self.backlog.queue.get(record.key)
-        if waiting is not None and (waiting == record or waiting.sequence > record.sequence):
-            if waiting == record:
-                self.backlog.enqueue(waiting, now)  # Its priority may have changed.
-            return self._lifecycle.advance(now) if self._slots.has_room(record.kind) else []
-        parked = self.unserved.get(record.key)
-        if parked is not None and parked.record.sequence > record.sequence:
-            return []
-        if parked is not None and parked.record == record and not insist:
-            return []
-        refused = self.backlog.backoff.get(record.key)
-        if refused is not None and not insist and (refused == record or refused.sequence > record.sequence):
-            return []
-        if not insist and self.backlog.backoff.park_again(record, now):
-            return []
-        self.backlog.backoff.leave(record.key)
-        self.backlog.enqueue(record, now)
+            return self._want_during(pull, record, now)
+
+        queued = self.backlog.queue.get(record.key)
+        if queued == record:
+            self.backlog.enqueue(record, now)  # Its priority may have changed.
+        elif queued is None or queued.sequence <= record.sequence:
+            if self._is_parked(record, insist):
+                return []
+            if not insist:
+                is_parked_again = self.backlog.backoff.park_again(record, now)
+                if is_parked_again:
+                    return []
+            self.backlog.backoff.leave(record.key)
+            self.backlog.enqueue(record, now)
         return self._lifecycle.advance(now) if self._slots.has_room(record.kind) else []
+
+    def _want_during(self, pull: Pull, record: Record, now: float) -> Out:
+        """Want a version of an artifact that is being downloaded."""
+        before = pull.rank
+        self._slots.set_rank(pull, self._rules.rank(record))
+        # For two records with one sequence, the catalog's latest choice wins.
+        newest = pull.newer or pull.record
+        if record != pull.record and record.sequence >= newest.sequence:
+            pull.newer = record
+            return self._lifecycle.leave_unserved(pull, now, timeout=self._settings.look_interval)
+        # If the download's priority rose, sources that serve only critical requests may now be usable.
+        return self.scheduler.fill(now) if pull.rank < before else []
+
+    def _is_parked(self, record: Record, insist: bool) -> bool:
+        """Return whether this version or a later one waits for a source or a retry, and goes on waiting."""
+        unserved = self.unserved.get(record.key)
+        if unserved is not None and unserved.record.sequence > record.sequence:
+            return True
+        if insist:
+            return False
+        if unserved is not None and unserved.record == record:
+            return True
+        failed = self.backlog.backoff.get(record.key)
+        return failed is not None and (failed == record or failed.sequence > record.sequence)
 
     def unwant(self, key: ArtifactKey, now: float, running: bool = True) -> Out:
         """Stop downloading an artifact, keeping its verified chunks.

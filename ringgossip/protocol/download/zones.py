@@ -21,7 +21,7 @@ from ringgossip.identity import PeerId
 from ringgossip.protocol.connections import nearest
 from ringgossip.protocol.core import NEVER
 from ringgossip.protocol.download.pull import ALL, Pull, Stripes
-from ringgossip.protocol.download.sources import ChunkSource
+from ringgossip.protocol.download.sources import Ask, ChunkSource
 from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.policy.wanting import rendezvous
 from ringgossip.protocol.settings import DownloadSettings
@@ -115,47 +115,60 @@ class Zones:
 
     def review(self, pull: Pull, now: float) -> list[PeerId]:
         """Deal out a download's stripes and schedule the next review; return the neighbours to contact."""
-        record, wait = pull.record, self._settings.zone_wait
+        record = pull.record
         if not pull.verified or not self.applies(record):
             pull.stripes = None
             return []
         stripes = pull.stripes
         if stripes is None:
-            stripes = pull.stripes = Stripes(
-                now, self.importers(record) if record.size > SMALL else [self._me]
-            )
+            importers = self.importers(record) if record.size > SMALL else [self._me]
+            stripes = pull.stripes = Stripes(now, importers)
             self._begin_period(pull, stripes, now)
         elif now >= stripes.until:
             self._judge(pull, stripes, now)
             self._begin_period(pull, stripes, now)
-        # Importers learn of a version at slightly different times, so at first all count as downloading.
-        is_young = now < stripes.began + wait / 2
-        able = [peer for peer in stripes.importers if self.can_import(peer, record, now)]
-        unlinked = [peer for peer in stripes.importers if self._is_worth_dialling(peer)]
-        counted = (
-            [*able, *unlinked] if is_young else [peer for peer in able if peer in (self._me, *pull.holders)]
-        )
-        active = [peer for peer in stripes.importers if peer in counted]
-        if not active:  # Share the work with the neighbours that were asked for this version too.
-            present = (peer for peer in (self._me, *pull.holders) if self.can_import(peer, record, now))
-            active = self._ranked(present, record)
+        active = self._active(pull, stripes, now)
         if active != list(stripes.dealt):
             stripes.dealt = deal(stripes.importers, active, pull.count, max(1, _STRIPE // record.chunk_size))
         pull.search_at = min(pull.search_at, stripes.until)
-        if record.size <= SMALL:
-            return []
+        return self._plan_contacts(pull, stripes, now) if record.size > SMALL else []
+
+    def _is_young(self, stripes: Stripes, now: float) -> bool:
+        """Return whether some importers may not have heard of the version yet."""
+        return now < stripes.began + self._settings.zone_wait / 2
+
+    def _active(self, pull: Pull, stripes: Stripes, now: float) -> list[PeerId]:
+        """Return the nodes that get stripes."""
+
+        def is_able(peer: PeerId) -> bool:
+            return self.can_import(peer, pull.record, now)
+
+        downloading = list(filter(is_able, (self._me, *pull.holders)))
+        if self._is_young(stripes, now):
+            active = [peer for peer in stripes.importers if is_able(peer) or self._is_worth_dialling(peer)]
+        else:
+            active = [peer for peer in stripes.importers if peer in downloading]
+        # Without an importer, share the work with the neighbours that were asked for this version too.
+        return active or self._ranked(downloading, pull.record)
+
+    def _plan_contacts(self, pull: Pull, stripes: Stripes, now: float) -> list[PeerId]:
+        """Return the neighbours to send our `Interest` to, and review early while answers are expected."""
         contacted = pull.contacted or {}
+        linked: list[PeerId] = []
+        unlinked: list[PeerId] = []
+        if self._inside(pull, now) != ALL:  # We depend on the other importers.
+            for peer in stripes.importers:
+                if self._is_worth_dialling(peer):
+                    unlinked.append(peer)
+                elif peer != self._me and self.can_import(peer, pull.record, now):
+                    linked.append(peer)
+        if self._is_young(stripes, now) or any(peer not in contacted for peer in linked):
+            pull.search_at = min(pull.search_at, now + self._settings.zone_wait / 4)
         near = nearest(self._me, filter(self._rules.is_inside, self._sources), self._settings.neighbours)
-        needed = (
-            []
-            if self._inside(pull, now) == ALL
-            else [peer for peer in (*able, *unlinked) if peer != self._me]
-        )
-        if is_young or any(peer not in contacted and peer not in unlinked for peer in needed):
-            pull.search_at = min(pull.search_at, now + wait / 4)
         # A repeated `Interest` shows whether an importer has begun, before its first chunk has arrived.
-        again = [peer for peer in needed if peer not in pull.holders]
-        return list(dict.fromkeys([*again, *(peer for peer in (*needed, *near) if peer not in contacted)]))
+        silent = [peer for peer in (*linked, *unlinked) if peer not in pull.holders]
+        new = [peer for peer in (*linked, *unlinked, *near) if peer not in contacted]
+        return list(dict.fromkeys(silent + new))
 
     def _is_worth_dialling(self, peer: PeerId) -> bool:
         is_down = self._suspected(peer) or self._rules.is_remembered(peer)
@@ -173,18 +186,9 @@ class Zones:
 
     def _judge(self, pull: Pull, stripes: Stripes, now: float) -> None:
         """Pass over the neighbours that held a download up in the period that has ended."""
-        offered, overdue = 0, []
-        for peer, chunks in pull.holders.items():
-            source = self._sources[peer]
-            asks = [ask for ask in source.asks.values() if ask.root == pull.root and ask.waiting]
-            if self._rules.is_outside(peer):
-                if asks:
-                    return  # We are still importing, so waiting has cost nothing.
-                offered |= ALL if peer in pull.referrals else chunks
-            elif self._rules.is_inside(peer) and asks and asks[0].asked_at < (stripes.since + now) / 2:
-                overdue.append(source)
+        offered = self._idle_outside(pull)
         if not offered & ~pull.have.as_int():
-            return
+            return  # Waiting for neighbours has cost nothing.
         came = self._received(pull) - stripes.had
         fair = _FAIR_PART * (self.outside_rate(pull.holders) or _ASSUMED_RATE) * (now - stripes.since)
         is_stalled = now >= pull.last_progress + self._settings.silence
@@ -195,6 +199,7 @@ class Zones:
         late = [peer for peer, chunks in stripes.dealt.items() if chunks & lacking and peer != self._me]
         for peer in late:
             self.pass_over(peer, now)
+        overdue = self._overdue(pull, asked_before=(stripes.since + now) / 2)
         for source in overdue:
             source.slow_until = now + self._settings.slow
         if not (late or overdue or is_stalled):
@@ -206,6 +211,27 @@ class Zones:
         stripes.tries += 1
         if stripes.tries >= TRIES or is_stalled:
             stripes.tries, stripes.open_until = 0, now + self._settings.slow
+
+    def _open_asks(self, pull: Pull, peer: PeerId) -> list[Ask]:
+        return [ask for ask in self._sources[peer].asks.values() if ask.root == pull.root and ask.waiting]
+
+    def _idle_outside(self, pull: Pull) -> int:
+        """Return the chunks that other zones offer; none while we are still importing from there."""
+        offered = 0
+        for peer in filter(self._rules.is_outside, pull.holders):
+            if self._open_asks(pull, peer):
+                return 0
+            offered |= ALL if peer in pull.referrals else pull.holders[peer]
+        return offered
+
+    def _overdue(self, pull: Pull, asked_before: float) -> list[ChunkSource]:
+        """Return the neighbours that have yet to answer a request from before this time."""
+        overdue = []
+        for peer in filter(self._rules.is_inside, pull.holders):
+            asks = self._open_asks(pull, peer)
+            if asks and asks[0].asked_at < asked_before:
+                overdue.append(self._sources[peer])
+        return overdue
 
 
 def deal(importers: Sequence[PeerId], active: Sequence[PeerId], count: int, width: int) -> dict[PeerId, int]:

@@ -262,28 +262,37 @@ class MemberStates:
         fault = fault_of(meta, certificate, self._signer, self._cluster)
         if fault is not None:
             return self.complain(origin.peer, fault, now)
-        if known is None and not self._member_table.has_room(meta.joined):
-            return [] if certificate.grant is None else [LimitHit(certificate.grant.token, TOO_MANY)]
-        has_expired = self.wall is not None and expired(certificate, self.wall)
-        if known is None and (has_expired or self.ended(certificate) is not None):
-            self._member_table.mute(meta.key)
+        if known is None:
+            if not self._member_table.has_room(meta.joined):
+                return [] if certificate.grant is None else [LimitHit(certificate.grant.token, TOO_MANY)]
+            has_expired = self.wall is not None and expired(certificate, self.wall)
+            if has_expired or self.ended(certificate) is not None:
+                self._member_table.mute(meta.key)
         out = self._settle_name(meta, certificate, now)
-        if meta.key in self._superseded:
-            new = standing_of(meta, 0, LEFT)
-        elif known is not None and known.meta.boot == meta.boot and known.meta.nonce == meta.nonce:
-            new = standing_of(meta, known.incarnation, known.state)
-        elif stated is not None and stated[0] == meta.boot:
-            new = standing_of(meta, stated[1], stated[2])
-        else:
-            new = standing_of(meta, 0, ALIVE)
-        if known is None or known.state >= DEAD or known.meta.boot != meta.boot:
+        new = self._standing_with(meta, known, stated)
+        # The member's state so far in this boot; None if the boot is new to us.
+        state = known.state if known is not None and known.meta.boot == meta.boot else None
+        if state is None or state >= DEAD:
             self._routes.introduced(meta.key, origin.peer[:8])
-        same = known is not None and known.meta.boot == meta.boot and known.state == new.state
-        out += self._believe(new, now, spread=origin.spread and not same)
+        out += self._believe(new, now, spread=origin.spread and new.state != state)
         if origin.spread:
             self._broadcaster.introduce(meta, b"" if known is not None else certificate.der)
             self.dirty = True
         return out
+
+    def _standing_with(
+        self, meta: NodeMetadata, known: Standing | None, stated: Statement | None
+    ) -> Standing:
+        """Return a member's standing with its new metadata."""
+        if meta.key in self._superseded:
+            return standing_of(meta, 0, LEFT)  # Another node has taken its name.
+        if known is not None and known.meta.boot == meta.boot and known.meta.nonce == meta.nonce:
+            return standing_of(meta, known.incarnation, known.state)  # The same process changed its facts.
+        if stated is not None:
+            boot, incarnation, state = stated[:3]
+            if boot == meta.boot:
+                return standing_of(meta, incarnation, state)
+        return standing_of(meta, 0, ALIVE)
 
     def _settle_name(self, meta: NodeMetadata, certificate: NodeCertificate, now: float) -> Out:
         """Resolve a name conflict: the higher generation wins, and a tie goes to the larger peer id."""
@@ -335,9 +344,7 @@ class MemberStates:
 
     def certificate_arrived(self, certificate: NodeCertificate, now: float) -> Out:
         """Store a verified certificate, and admit any metadata that was waiting for it."""
-        self._learned[certificate.peer_id] = certificate
-        if len(self._learned) > _MAX_LEARNED:
-            del self._learned[next(iter(self._learned))]
+        put_newest(self._learned, certificate.peer_id, certificate, _MAX_LEARNED)
         parked = self._parked.pop(certificate.peer_id, None)
         return self.admit(*parked, now) if parked is not None else []
 

@@ -18,7 +18,7 @@ A boot number is accepted only from signed metadata, never from a gossiped updat
 it (for example, exhaust it by setting it to 2^63).
 """
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import Any
@@ -154,7 +154,6 @@ KEY_BYTES = 8
 NONCE_BYTES = 8
 
 _FORMAT = 1
-_FIELDS = 19
 _OLD_FIELDS = 15
 _MAX_ADDRESSES = 8
 _MAX_TEXT = 128
@@ -230,41 +229,40 @@ def read_meta(packed: bytes) -> NodeMetadata:
         raise PeerMisbehaved(f"its metadata is corrupt: {error!s:.80}") from None
     if type(fields) is not tuple or len(fields) < _OLD_FIELDS or fields[0] != _FORMAT:
         raise PeerMisbehaved("its metadata has an unknown format")
-    older = ("ready", (), None, None)[max(0, len(fields) - _OLD_FIELDS) :]
-    (name, peer, boot, nonce, version, addresses, role, ephemeral, provider, group, disk, training,
-     patience, software, state, refuses, wants, free) = (fields + older)[1:_FIELDS]  # fmt: skip
-    abilities = fields[_FIELDS] if len(fields) > _FIELDS else ()
-    host = fields[_FIELDS + 1] if len(fields) > _FIELDS + 1 else ""
-    zone = fields[_FIELDS + 2] if len(fields) > _FIELDS + 2 else ""
-    if not (
-        _is_text(name) and name
-        and type(peer) is bytes and len(peer) == PEER_ID_BYTES
-        and type(boot) is int and 0 <= boot <= MAX_BOOT
-        and type(nonce) is bytes and len(nonce) == NONCE_BYTES
-        and type(version) is int and 0 <= version <= MAX_VERSION
-        and type(addresses) is tuple and len(addresses) <= _MAX_ADDRESSES
-        and _is_text(role) and _is_text(software)
-        and type(ephemeral) is bool and type(training) is bool
-        and (provider is None or _is_text(provider))
-        and (group is None or _is_text(group))
-        and (disk is None or (type(disk) is float and 0 <= disk <= 1))
-        and type(patience) is float and 0 <= patience < float("inf")
-        and _is_text(state) and _are_words(refuses) and (wants is None or _are_words(wants))
-        and (free is None or (type(free) is int and 0 <= free < 2**63))
-        and type(abilities) is tuple and all(_is_text(word) for word in abilities)
-        and _is_text(host) and _is_text(zone)
-    ):  # fmt: skip
+    values = _ABSENT | dict(zip(_LAYOUT, fields[1:], strict=False))
+    if not all(is_valid(values[field]) for field, is_valid in _LAYOUT.items()):
         raise PeerMisbehaved("its metadata has an invalid field")
+    wants = values["wants"]
     facts = MemberFacts(
-        tuple(_read_address(address) for address in addresses), role, ephemeral, provider, group, disk,
-        training, min(patience, MAX_PATIENCE), software, state,
-        _read_refusals(refuses), None if wants is None else tuple(kind for kind in KINDS if kind in wants),
-        free, frozenset(abilities), host, zone,
-    )  # fmt: skip
-    fingerprint = int.from_bytes(hash_tagged("ringgossip 1 member list", packed)[:8], "big")
-    joined, hears = JOINED in facts.abilities, TOKENS in facts.abilities
+        addresses=tuple(map(_read_address, values["addresses"])),
+        role=values["role"],
+        ephemeral=values["ephemeral"],
+        provider=values["provider"],
+        storage_group=values["storage_group"],
+        disk_used=values["disk_used"],
+        training=values["training"],
+        patience=min(values["patience"], MAX_PATIENCE),
+        software=values["software"],
+        state=values["state"],
+        refuses=_read_refusals(values["refuses"]),
+        wants=None if wants is None else tuple(kind for kind in KINDS if kind in wants),
+        disk_free=values["disk_free"],
+        abilities=frozenset(values["abilities"]),
+        host=values["host"],
+        zone=values["zone"],
+    )
     return NodeMetadata(
-        packed, name, PeerId(peer), boot, nonce, version, facts, peer[:KEY_BYTES], fingerprint, joined, hears
+        packed=packed,
+        name=values["name"],
+        peer=PeerId(values["peer"]),
+        boot=values["boot"],
+        nonce=values["nonce"],
+        version=values["version"],
+        facts=facts,
+        key=values["peer"][:KEY_BYTES],
+        fingerprint=int.from_bytes(hash_tagged("ringgossip 1 member list", packed)[:8], "big"),
+        joined=JOINED in facts.abilities,
+        hears_of_joined=TOKENS in facts.abilities,
     )
 
 
@@ -290,6 +288,42 @@ def _is_text(value: Any) -> bool:
 
 def _are_words(value: Any) -> bool:
     return type(value) is tuple and len(value) <= _MAX_WORDS and all(_is_text(word) for word in value)
+
+
+# The fields that follow the format number, in order, each with its check.
+_LAYOUT: dict[str, Callable[[Any], bool]] = {
+    "name": lambda value: _is_text(value) and value != "",
+    "peer": lambda value: type(value) is bytes and len(value) == PEER_ID_BYTES,
+    "boot": lambda value: type(value) is int and 0 <= value <= MAX_BOOT,
+    "nonce": lambda value: type(value) is bytes and len(value) == NONCE_BYTES,
+    "version": lambda value: type(value) is int and 0 <= value <= MAX_VERSION,
+    "addresses": lambda value: type(value) is tuple and len(value) <= _MAX_ADDRESSES,
+    "role": _is_text,
+    "ephemeral": lambda value: type(value) is bool,
+    "provider": lambda value: value is None or _is_text(value),
+    "storage_group": lambda value: value is None or _is_text(value),
+    "disk_used": lambda value: value is None or (type(value) is float and 0 <= value <= 1),
+    "training": lambda value: type(value) is bool,
+    "patience": lambda value: type(value) is float and 0 <= value < float("inf"),
+    "software": _is_text,
+    "state": _is_text,
+    "refuses": _are_words,
+    "wants": lambda value: value is None or _are_words(value),
+    "disk_free": lambda value: value is None or (type(value) is int and 0 <= value < 2**63),
+    "abilities": lambda value: type(value) is tuple and all(map(_is_text, value)),
+    "host": _is_text,
+    "zone": _is_text,
+}
+# The values of the fields that may be missing from the end.
+_ABSENT: dict[str, Any] = {
+    "state": "ready",
+    "refuses": (),
+    "wants": None,
+    "disk_free": None,
+    "abilities": (),
+    "host": "",
+    "zone": "",
+}
 
 
 def _read_refusals(words: tuple[str, ...]) -> tuple[tuple[str, str], ...]:

@@ -343,9 +343,9 @@ class PushPull:
     ) -> Out:
         out: Out = []
         metas: list[NodeMetadata] = []
-        for each in packed:
+        for item in packed:
             try:
-                metas.append(read_meta(each))
+                metas.append(read_meta(item))
             except PeerMisbehaved as error:
                 out += self._states.complain(origin.peer, str(error), now)
         if certificates and any(self._states.certificate_of(meta.peer) is None for meta in metas):

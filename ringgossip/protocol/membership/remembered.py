@@ -164,7 +164,8 @@ class RememberedMembers:
         if not absent:
             return []
         # An address that a live member advertises, perhaps this node, is no longer the absent member's.
-        taken = {each for one in membership.members() if one.peer in alive for each in one.facts.addresses}
+        living = [member for member in membership.members() if member.peer in alive]
+        taken = {address for member in living for address in member.facts.addresses}
         dial_from = self._started_at + (HEAD_START if alone else HEAD_START_IN_COMPANY)
         due = [entry for entry in absent if max(entry.retry_at, dial_from) <= now]
         first: dict[Address, None] = {}
@@ -172,7 +173,9 @@ class RememberedMembers:
             entry.tries += 1
             entry.retry_at = now + _RETRY.delay(entry.tries)
             entry.untried = [
-                one for one in entry.addresses if one not in taken and not membership.is_seed(one)
+                address
+                for address in entry.addresses
+                if address not in taken and not membership.is_seed(address)
             ]
             entry.failed |= not entry.untried
             first |= dict.fromkeys(entry.untried[:1])

@@ -41,8 +41,8 @@ class Seeds:
 
     def __len__(self) -> int:
         """Return the number of seeds, excluding this node. A host name counts once."""
-        named = {each for source, listed in self._sources.items() if source != RESOLVED for each in listed}
-        return sum(each in named and (each in self._peers or each not in self._own) for each in self._due)
+        named = {seed for source, listed in self._sources.items() if source != RESOLVED for seed in listed}
+        return sum(seed in named and (seed in self._peers or seed not in self._own) for seed in self._due)
 
     def __contains__(self, address: Address) -> bool:
         return address in self._due
@@ -50,7 +50,7 @@ class Seeds:
     def replace(self, source: str, addresses: Iterable[Address], first_dial: float) -> None:
         """Replace the seeds of one source. Seeds that were already listed keep their backoff."""
         self._sources[source] = tuple(dict.fromkeys(addresses))[:MAX_SEEDS]
-        listed = dict.fromkeys(address for each in self._sources.values() for address in each)
+        listed = dict.fromkeys(address for listed in self._sources.values() for address in listed)
         for table in (self._due, self._failures, self._peers, self._self, self._tried):
             for address in [address for address in table if address not in listed]:
                 del table[address]
@@ -108,7 +108,7 @@ class Seeds:
 
     def usurper(self) -> tuple[Address, bytes] | None:
         """Return an address that we advertise and the key of another member that answered there, if any."""
-        return next(((each, self._peers[each]) for each in self._own if each in self._peers), None)
+        return next(((seed, self._peers[seed]) for seed in self._own if seed in self._peers), None)
 
     def lost(self, key: bytes, now: float) -> None:
         """Resume dialling the seed addresses of a lost member, since another may start there."""

@@ -50,4 +50,4 @@ class TokenAdmission:
         if certificate.grant is None or len(linked) < self._max_links // 2:
             return True
         known = map(self._catalog.certificate, linked)
-        return sum(one is not None and one.grant is not None for one in known) < self._max_links // 2
+        return sum(other is not None and other.grant is not None for other in known) < self._max_links // 2

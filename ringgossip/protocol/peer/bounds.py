@@ -98,7 +98,7 @@ class Bounds:
         if not any(map(gt, sizes, limits)):
             return []
         found = map(Excess, [row[0] for row in rows], sizes, limits)
-        return [one for one in found if one.size > one.limit]
+        return [table for table in found if table.size > table.limit]
 
     def check_all(self, usual: int) -> list[Excess]:
         """Check every table that is reachable through attributes."""
@@ -146,8 +146,8 @@ _NOT_OURS = ("signer", "_signer", "_store")
 @cache
 def _slots_of(kind: type) -> tuple[str, ...]:
     names: dict[str, None] = {}
-    for each in kind.__mro__:
-        slots = each.__dict__.get("__slots__", ())
+    for base in kind.__mro__:
+        slots = base.__dict__.get("__slots__", ())
         names |= dict.fromkeys((slots,) if isinstance(slots, str) else slots)
     return tuple(sorted(names))
 
@@ -193,7 +193,7 @@ def _names_inside(kind: type) -> tuple[str, ...] | None:
     ours = kind.__module__.startswith("ringgossip.") and not issubclass(kind, tuple)
     params = getattr(kind, "__dataclass_params__", None)
     frozen = hasattr(kind, "__frozen__") or (params is not None and params.frozen)
-    slots = [name for each in kind.__mro__ for name in each.__dict__.get("__slots__", ())]
+    slots = [name for base in kind.__mro__ for name in base.__dict__.get("__slots__", ())]
     return tuple(sorted(slots)) if ours and not frozen else ()
 
 

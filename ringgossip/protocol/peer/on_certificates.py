@@ -76,7 +76,9 @@ def arrived(m: Machines, certificate: NodeCertificate, now: float) -> Out:
         m.series.restore()
         m.retention_rules.changed(None, now)
         # A token's name is not an origin, so revoking a token requires checking every record.
-        named = [one for one in catalog.records() if one.origin == name or name.startswith(TOKEN_NAMES)]
+        named = [
+            record for record in catalog.records() if record.origin == name or name.startswith(TOKEN_NAMES)
+        ]
         for record in named:
             if catalog.unlisted(record) is Unlisted.RETIRED:
                 out += on_records.ended(m, record, now)

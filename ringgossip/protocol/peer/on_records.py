@@ -125,19 +125,10 @@ def admitted(m: Machines, record: Record, before: Record | None, sender: PeerId 
             out += m.flags.evict(record)  # An amendment brings back nothing that was offloaded or evicted.
         if (held := m.versions.visible(record.key)) is not None and m.placement.is_irreplaceable(held):
             m.earlier.changed(now)
-    unlisted = m.catalog.unlisted(record)
-    listed = not unlisted
-    if unlisted is Unlisted.NOT_PERMITTED:
-        event = ArtifactNotPermitted(record.key.text, record.sequence)
-        out += m.event_throttle.tell(record.origin, event, now)
-    if listed:
-        out.append(Tell(ArtifactAnnounced(record.key.text, record.sequence, record.size)))
-        if record.origin != m.name:
-            m.keep.admitted(record, now)
-    elif unlisted is Unlisted.EXPIRED:
-        out += [Tell(ArtifactExpired(record.key.text, record.sequence))] if was_listed else []
-    elif record.withdrawn:
-        out.append(Tell(ArtifactWithdrawn(record.key.text, record.sequence)))
+    listed = not m.catalog.unlisted(record)
+    out += _report(m, record, was_listed, now)
+    if listed and record.origin != m.name:
+        m.keep.admitted(record, now)
     # Spread every record, whether or not it is listed.
     m.count("records_admitted")
     m.membership.catalog_changed()
@@ -149,6 +140,28 @@ def admitted(m: Machines, record: Record, before: Record | None, sender: PeerId 
     if not listed:
         out += m.requests.entered(record, now)
         return out + ended(m, record, now)
+    return out + _listed(m, record, before, sender, now)
+
+
+def _report(m: Machines, record: Record, was_listed: bool, now: float) -> Out:
+    """Emit the event for a record that entered the catalog."""
+    artifact = record.key.text
+    unlisted = m.catalog.unlisted(record)
+    if not unlisted:
+        return [Tell(ArtifactAnnounced(artifact, record.sequence, record.size))]
+    if unlisted is Unlisted.EXPIRED:
+        return [Tell(ArtifactExpired(artifact, record.sequence))] if was_listed else []
+    out: Out = []
+    if unlisted is Unlisted.NOT_PERMITTED:
+        out += m.event_throttle.tell(record.origin, ArtifactNotPermitted(artifact, record.sequence), now)
+    if record.withdrawn:
+        out.append(Tell(ArtifactWithdrawn(artifact, record.sequence)))
+    return out
+
+
+def _listed(m: Machines, record: Record, before: Record | None, sender: PeerId | None, now: float) -> Out:
+    """Handle a new listed version: download it if we want it, and resume what waited for its record."""
+    out: Out = []
     # An author that sends its own record holds the content, unless the record is a rollback.
     if sender is not None and sender == record.signer and not is_rollback(record):
         # Without a link the author will not announce that it dropped the previous version, so assume it.
@@ -172,9 +185,9 @@ def _author_changed(m: Machines, record: Record, before: Record | None) -> Out:
     if KINDS[record.kind].live or m.catalog.newer_author(record):
         return []
     others = [
-        one
-        for one in m.catalog.rivals(record.kind, record.name)
-        if one.origin != record.origin and not m.catalog.unlisted(one)
+        rival
+        for rival in m.catalog.rivals(record.kind, record.name)
+        if rival.origin != record.origin and not m.catalog.unlisted(rival)
     ]
     if not others:
         return []
@@ -236,27 +249,38 @@ def persisted(m: Machines, record: Record, now: float) -> Out:
     if m.catalog.get(record.key) != record:
         return m.authorship.again(record.key)
     out = m.flags.detach(record.key, 0) if before is not None and before.root != record.root else []
-    amended = before is not None and (before.root, before.stamp) == (record.root, record.stamp)
-    if amended and before is not None:  # Leftovers share a stamp, so compare the times too.
-        amended = before.life.published_at in (0, record.life.published_at)
-    if record.withdrawn or (amended and not m.inventory.holds_content(record)):
-        out += admitted(m, record, before, None, now)
+    if record.withdrawn or (_is_amendment(before, record) and not m.inventory.holds_content(record)):
+        out += admitted(m, record, before, None, now)  # It has no content to spread.
     else:
-        shown, rollback = m.versions.visible(record.key), is_rollback(record)
-        if not rollback or (shown is not None and shown.root == record.root):
-            out += on_copies.became_visible(m, record, now)
-        out += m.transfer.superseded(record, now)
-        out += admitted(m, record, before, None, now)
-        if rollback:
-            out += m.history.offer_rollback(record, m.placement.rollback_sources(record))
-            out += m.fetching.pull(record, PRIORITIES.index("high"), None, now)[1]
-        targets, refusals = m.rules.push_targets(record, now)
-        out += _announce(m, record, targets) + refusals
-        names = [m.membership.name_of(peer) for peer in targets]
-        out += m.pushes.began(record, m.rules.plan(record.kind).name, names, now)
+        out += _published(m, record, before, now)
     out.append(Published(ticket, record, unchanged=False))
     out += m.authorship.next_after(record.key)
     return out
+
+
+def _is_amendment(before: Record | None, record: Record) -> bool:
+    """Return whether a record only changes the terms of the version before it."""
+    if before is None or before.root != record.root or before.stamp != record.stamp:
+        return False
+    return before.life.published_at in (0, record.life.published_at)  # Leftovers share a stamp.
+
+
+def _published(m: Machines, record: Record, before: Record | None, now: float) -> Out:
+    """Make a version of ours visible, and push it to the first peers."""
+    out: Out = []
+    visible = m.versions.visible(record.key)
+    has_content = not is_rollback(record) or (visible is not None and visible.root == record.root)
+    if has_content:
+        out += on_copies.became_visible(m, record, now)
+    out += m.transfer.superseded(record, now)
+    out += admitted(m, record, before, None, now)
+    if is_rollback(record):
+        out += m.history.offer_rollback(record, m.placement.rollback_sources(record))
+        out += m.fetching.pull(record, PRIORITIES.index("high"), None, now)[1]
+    targets, refusals = m.rules.push_targets(record, now)
+    out += _announce(m, record, targets) + refusals
+    names = [m.membership.name_of(peer) for peer in targets]
+    return out + m.pushes.began(record, m.rules.plan(record.kind).name, names, now)
 
 
 def _announce(m: Machines, record: Record, to: Iterable[PeerId]) -> Out:

@@ -176,13 +176,17 @@ class Queries(MemberQueries):
 
     def token_end(self, token: str) -> int:
         """Return the end that is in force for a token's nodes; 0 if no node is known to have used it."""
-        used = (one for one in self._m.catalog.certificates() if one.grant and one.grant.token == token)
-        return next((self.extended(one).not_after for one in used), 0)
+        used = (
+            certificate
+            for certificate in self._m.catalog.certificates()
+            if certificate.grant and certificate.grant.token == token
+        )
+        return next((self.extended(certificate).not_after for certificate in used), 0)
 
     def too_old_for_extensions(self) -> list[str]:
         """Return the names of the members, live or lost, whose release knows no token extensions."""
-        members = (one for one in self.members() if one.state is not MemberState.LEFT)
-        return [one.name for one in members if not self._m.knows_extensions(one.peer)]
+        members = (member for member in self.members() if member.state is not MemberState.LEFT)
+        return [member.name for member in members if not self._m.knows_extensions(member.peer)]
 
     def join_failed(self) -> bool:
         """Return whether every seed and every remembered member was dialled in vain."""

@@ -40,7 +40,10 @@ class Schedule:
         self._tasks = tasks
         self._machines = {TRANSFERS: tuple(of_transfers), ALL: (membership, *timed)}
         self._transfer_deadlines = tuple(machine.next_wakeup for machine in of_transfers)
-        self._other_deadlines = (extra, *(one.next_wakeup for one in timed if one not in of_transfers))
+        self._other_deadlines = (
+            extra,
+            *(machine.next_wakeup for machine in timed if machine not in of_transfers),
+        )
         self._due: float | None = None  # the earliest deadline outside MEMBERSHIP; None if unknown
         self._others_due: float | None = None  # the same outside TRANSFERS
 

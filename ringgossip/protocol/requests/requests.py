@@ -275,7 +275,6 @@ class Requests:
         chosen = [self._placement.current(record) or record for record in records]
         if asked.prefer_ephemeral:
             chosen.sort(key=lambda record: not self._is_ephemeral(self._membership.peer_named(record.origin)))
-        reachable = self._membership.alive()
         out: Out = []
         offers: dict[PeerId, list[Row]] = {}
         for record in chosen:
@@ -294,21 +293,30 @@ class Requests:
                 if target in holders and (not asked.require_confirmation or target == self._me):
                     row.outcome = PRESENT
                 elif code:
-                    row.outcome, row.detail = REFUSED, code
-                elif target not in reachable:
-                    row.outcome, row.detail = FAILED, f"{self._membership.name_of(target)} is not reachable"
-                    out += self._keep(record, target, request.priority)
-                elif not any(source in reachable for source in self._sources(record)):
-                    row.outcome = NO_HOLDER
-                    out += self._request_without_holder(request, row, now)
-                elif target == self._me:
-                    out += self._pull_here(request, row, now)
+                    row.outcome = REFUSED
+                    row.detail = code
                 else:
-                    self._open(request, row)
+                    out += self._begin_row(request, row, now)
+                if not row.outcome and target != self._me:
                     offers.setdefault(target, []).append(row)
         for target, rows in offers.items():
             out += self._offer(request, target, rows)
         return out
+
+    def _begin_row(self, request: Request, row: Row, now: float) -> Out:
+        """Open a row whose target takes the version, or give it the outcome that says why it cannot move."""
+        reachable = self._membership.alive()
+        if row.target not in reachable:
+            row.outcome = FAILED
+            row.detail = f"{self._membership.name_of(row.target)} is not reachable"
+            return self._keep(row.record, row.target, request.priority)
+        if not any(source in reachable for source in self._sources(row.record)):
+            row.outcome = NO_HOLDER
+            return self._request_without_holder(request, row, now)
+        if row.target == self._me:
+            return self._pull_here(request, row, now)
+        self._open(request, row)
+        return []
 
     def _request_without_holder(self, request: Request, row: Row, now: float) -> Out:
         """Keep a local request for a version with no live holder, so it is pulled when one appears."""

@@ -77,7 +77,7 @@ class Tasks:
                 del self.running[ticket]
                 more = [Answered(ticket, end.value if isinstance(end, StopIteration) else end)]
             out += more
-        self._due = min((one.until for one in self.running.values()), default=NEVER)
+        self._due = min((task.until for task in self.running.values()), default=NEVER)
         return out
 
     def next_wakeup(self) -> float:

@@ -16,6 +16,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from itertools import islice
 
+from ringgossip._base.bounded import put_newest
 from ringgossip.content.record import Record
 from ringgossip.identity import PeerId
 from ringgossip.protocol.connections import nearest
@@ -45,10 +46,19 @@ class _Spread:
     is_exported: bool = False  # A chunk went to another zone.
 
 
+def _may_redirect(spread: _Spread, wanted: Wanted, chunks: int) -> bool:
+    """Return whether a request for a content of `chunks` chunks may be redirected at all."""
+    if wanted.drained:
+        return False  # A drain has no time for detours.
+    if chunks > 1 and not spread.seed:
+        return False  # We are one of the downloaders that the seed redirects to.
+    return wanted.referred < (_TIMES if chunks < _FEW_CHUNKS else 1)
+
+
 class Referrals:
     """Tracks which chunks were recently sent to which peers, and decides on redirects.
 
-    `_understands` returns whether a peer supports redirects. `_is_inside` and `_is_outside` return whether a
+    `understands` returns whether a peer supports redirects. `is_inside` and `is_outside` return whether a
     peer is in our zone, or in another.
     """
 
@@ -75,9 +85,7 @@ class Referrals:
             spread = _Spread(now, complete)
         spread.at = now
         spread.is_exported |= self._is_outside(peer)
-        self._spreads[wanted.root] = spread
-        if len(self._spreads) > _MAX_CONTENTS:
-            del self._spreads[next(iter(self._spreads))]
+        put_newest(self._spreads, wanted.root, spread, _MAX_CONTENTS)
         spread.pullers[peer] = None
         takers = spread.given.setdefault(wanted.index, [])
         if peer not in takers:
@@ -89,28 +97,31 @@ class Referrals:
         Other chunks that were sent often enough are included, or the peer would request them one by one.
         """
         spread = self._spreads.get(wanted.root)
-        if spread is None or now > spread.at + _KEPT or wanted.drained or (chunks > 1 and not spread.seed):
+        if spread is None or now > spread.at + _KEPT or not _may_redirect(spread, wanted, chunks):
             return [], []
-        first, times = wanted.index, wanted.referred
-        if times >= (_TIMES if chunks < _FEW_CHUNKS else 1):
-            return [], []
+        first = wanted.index
         copies = 1 if self._is_outside(peer) or spread.is_exported else COPIES
         if not self._is_spent(spread.given.get(first, ()), peer, copies) or not self._understands(peer):
             return [], []
         # Also redirect the most recently sent chunks: they are the rarest, so the peer would request them
         # next. Skip those that we sent to this peer, which may still be in flight.
-        foreign = (at for at, takers in reversed(spread.given.items()) if at != first and peer not in takers)
-        spent = [
-            first,
-            *islice((at for at in foreign if self._is_spent(spread.given[at], peer, copies)), _NAMED - 1),
-        ]
-        others = [other for other in spread.pullers if other != peer and self._is_source_for(peer, other)]
+        recent = (
+            index
+            for index, takers in reversed(spread.given.items())
+            if index != first and peer not in takers and self._is_spent(takers, peer, copies)
+        )
         spread.pullers[peer] = None
-        if times or chunks >= _FEW_CHUNKS or peer in spread.given[first]:
-            return spent, [other for other in spread.given[first] if other in others][:COPIES]
+        return [first, *islice(recent, _NAMED - 1)], self._alternatives(spread, peer, wanted, chunks)
+
+    def _alternatives(self, spread: _Spread, peer: PeerId, wanted: Wanted, chunks: int) -> list[PeerId]:
+        """Return the peers that a redirected requester should try."""
+        others = [other for other in spread.pullers if other != peer and self._is_source_for(peer, other)]
+        takers = spread.given[wanted.index]
+        if wanted.referred or chunks >= _FEW_CHUNKS or peer in takers:
+            return [taker for taker in takers if taker in others][:COPIES]
         if chunks == 1:
-            return spent, [others[max(0, len(others) - COPIES) // COPIES]]
-        return spent, nearest(peer, others, _PARTNERS)
+            return [others[max(0, len(others) - COPIES) // COPIES]]  # its parent in the tree
+        return nearest(peer, others, _PARTNERS)
 
     def _is_spent(self, takers: Sequence[PeerId], peer: PeerId, copies: int) -> bool:
         """Return whether enough peers that got a chunk from us are still linked, and one may serve `peer`."""

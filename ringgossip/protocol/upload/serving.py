@@ -323,11 +323,11 @@ class Serving:
             return [Send(requester.peer, spent, LINK), *self.account.emit_if_spent()]
         waiting = sum(len(other.queue) for other in self._waiting.values())
         indices = tuple(dict.fromkeys(message.indices))
-        more = len(indices)
-        if len(requester.queue) + more > settings.queue or waiting + more > settings.total_queue:
-            busy = Send(requester.peer, Busy(message.request, settings.retry_after), LINK)
-            own = len(requester.queue) + more > settings.queue
-            return [busy, LimitHit(requester.peer, "chunks that it waits for")] if own else [busy]
+        busy = Send(requester.peer, Busy(message.request, settings.retry_after), LINK)
+        if len(requester.queue) + len(indices) > settings.queue:
+            return [busy, LimitHit(requester.peer, "chunks that it waits for")]
+        if waiting + len(indices) > settings.total_queue:
+            return [busy]
         record, chunks = known
         count = chunk_count(record.size, record.chunk_size)
         rank = kind_rank(record.kind)
@@ -373,23 +373,14 @@ class Serving:
         out: Out = []
         self._grant_at = NEVER
         while True:
-            ready = []
-            for requester in list(self._waiting.values()):
-                if not requester.queue:
-                    del self._waiting[requester.peer]
-                elif not self._has_room(requester):
-                    continue
-                elif requester.bucket.may_take(now):
-                    ready.append(requester)
-                else:
-                    self._grant_at = min(self._grant_at, requester.bucket.ready_at(now))
+            ready = self._ready(now)
             if not ready:
                 return out
             if not self._bucket.may_take(now):
                 self._grant_at = min(self._grant_at, self._bucket.ready_at(now))
                 return out
             # A chunk for another zone leaves the uplink mostly idle, and our neighbours depend on us.
-            abroad = max(one.rtt for one in self._abroad.values()) if self._abroad else 0.0
+            abroad = max(remote.rtt for remote in self._abroad.values()) if self._abroad else 0.0
             found = self._queue.take(ready, now, max(abroad, self._lag.pause))
             if found is None:
                 self._grant_at = min(self._grant_at, self._queue.again_at)
@@ -408,39 +399,57 @@ class Serving:
                 out += _refer(requester, wanted, spent, others)
                 continue
             self._referrals.given(requester.peer, wanted, known[0], known[1] is None, now)
-            if not requester.granted and now > requester.left_at:
-                requester.meter.restart(now)
-            place = wanted.request, wanted.index
-            before, _ = requester.granted.get(place, (0, b""))
-            requester.granted[place] = before + wanted.length, wanted.root
-            requester.granted_bytes += wanted.length
-            if self._is_outside(requester.peer):
-                self._abroad[requester.peer] = requester
-            rate = self._rate_to(requester)
-            least = least_gain(rate, metered=self.account.left() is not None)
-            try_planes = wanted.compressed and is_slow(rate) and self._accepts_planes(requester.peer)
-            compress, length = self._compression.grant(
-                (requester.peer, *place),
-                wanted.root,
-                wanted.length,
-                wanted.compressed,
-                bool(wanted.base),
-                rate,
-                least,
-                try_planes,
-            )
-            swarm = wanted.root in self._progress
-            self._queue.granted(requester, wanted, chunks if swarm else None, now, length / wanted.length)
-            chunk = requester.peer, wanted.request, wanted.root, wanted.index, wanted.length
-            if compress:
-                related_only = bool(wanted.base) and self._reader_of(requester.peer) is not None
-                planes = self._accepts_planes(requester.peer), try_planes
-                out.append(SendChunk(*chunk, True, wanted.base, least, related_only, *planes))
-            else:
-                out.append(SendChunk(*chunk))
-            out += self._charge(requester, length, now)
+            out += self._send_chunk(requester, wanted, chunks, now)
             if self.account.left() == 0:
                 out += self._refuse_queued()
+
+    def _ready(self, now: float) -> list[Requester]:
+        """Return the requesters that can take a chunk now, and schedule those that a rate limit delays."""
+        ready = []
+        for requester in list(self._waiting.values()):
+            if not requester.queue:
+                del self._waiting[requester.peer]
+            elif not self._has_room(requester):
+                continue
+            elif requester.bucket.may_take(now):
+                ready.append(requester)
+            else:
+                self._grant_at = min(self._grant_at, requester.bucket.ready_at(now))
+        return ready
+
+    def _send_chunk(self, requester: Requester, wanted: Wanted, chunks: int, now: float) -> Out:
+        """Book a granted chunk of a content with `chunks` chunks, choose its encoding, and send it."""
+        if not requester.granted and now > requester.left_at:
+            requester.meter.restart(now)
+        slot = wanted.request, wanted.index
+        before, _ = requester.granted.get(slot, (0, b""))
+        requester.granted[slot] = before + wanted.length, wanted.root
+        requester.granted_bytes += wanted.length
+        if self._is_outside(requester.peer):
+            self._abroad[requester.peer] = requester
+        rate = self._rate_to(requester)
+        least = least_gain(rate, metered=self.account.left() is not None)
+        try_planes = wanted.compressed and is_slow(rate) and self._accepts_planes(requester.peer)
+        compress, length = self._compression.grant(
+            (requester.peer, *slot),
+            wanted.root,
+            wanted.length,
+            wanted.compressed,
+            bool(wanted.base),
+            rate,
+            least,
+            try_planes,
+        )
+        swarm = wanted.root in self._progress
+        self._queue.granted(requester, wanted, chunks if swarm else None, now, length / wanted.length)
+        chunk = requester.peer, wanted.request, wanted.root, wanted.index, wanted.length
+        if compress:
+            related_only = bool(wanted.base) and self._reader_of(requester.peer) is not None
+            planes = self._accepts_planes(requester.peer), try_planes
+            send = SendChunk(*chunk, True, wanted.base, least, related_only, *planes)
+        else:
+            send = SendChunk(*chunk)
+        return [send, *self._charge(requester, length, now)]
 
     def _charge(self, requester: Requester, length: int, now: float) -> Out:
         """Charge `length` bytes to the limits and the budget; a negative value is a refund."""
@@ -626,11 +635,11 @@ class Serving:
 def _refer(requester: Requester, wanted: Wanted, spent: list[int], others: list[PeerId]) -> Out:
     """Redirect the requester to `others` for the chunks in `spent`, and remove them from its queue."""
     requests, queue = {wanted.request: None}, []
-    for each in requester.queue:
-        if each.root == wanted.root and each.index in spent:
-            requests[each.request] = None
+    for queued in requester.queue:
+        if queued.root == wanted.root and queued.index in spent:
+            requests[queued.request] = None
         else:
-            queue.append(each)
+            queue.append(queued)
     requester.queue = queue
     said = (wanted.root, tuple(spent), "others have it from here", b"".join(others))
     return [Send(requester.peer, NoChunks(request, *said), LINK) for request in requests]

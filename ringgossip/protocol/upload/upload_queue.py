@@ -138,7 +138,7 @@ class UploadQueue:
             first = [requester for requester in ready if requester.queue[0].level == level]
             # In a drain, two half copies save nothing, so serve one peer at a time.
             requester, place = (
-                (min(first, key=lambda one: one.peer), 0) if level < 0 else self._fairest(first)
+                (min(first, key=lambda requester: requester.peer), 0) if level < 0 else self._fairest(first)
             )
             if level == _LAST:
                 requester.served_at = now

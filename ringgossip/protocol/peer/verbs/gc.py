@@ -49,4 +49,6 @@ def _remove(m: Machines, batch: list[Record], request: GcRequest) -> Task[dict[R
         for record in pending:
             out += m.retention.release(RemoveCopy(record, cause, _REASON), m.tasks.now)
         yield Pause(out, deadline)
-    return staying | {one: obstacle(one) or f"no other node pledged to keep it; {FORCE}" for one in pending}
+    return staying | {
+        removal: obstacle(removal) or f"no other node pledged to keep it; {FORCE}" for removal in pending
+    }

@@ -35,7 +35,7 @@ def roll_back(m: Machines, ticket: int, request: RollbackRequest) -> Task[Rolled
         return RolledBack(counting, unchanged=True)
     named = target_of(target)
     listed = [] if named is None else m.choice.listed(Slot(named.kind, "", named.name))
-    if named is not None and not any(one.root.hex().startswith(named.root) for one in listed):
+    if named is not None and not any(record.root.hex().startswith(named.root) for record in listed):
         state, remedy = "has expired or is withdrawn", "`pin` it on its author"
         if listed:
             state, remedy = "has other content now", "roll that back"
@@ -77,7 +77,7 @@ def arrival(m: Machines, request: ArrivalRequest) -> Task[tuple[str, ...]]:
 
 
 def _is_available(m: Machines, record: Record) -> bool:
-    return any(one == record for one, _ in m.history.available(record.key))
+    return any(version == record for version, _ in m.history.available(record.key))
 
 
 def _publish(m: Machines, ticket: int, target: Record, current: Record, deadline: float) -> Task[Published]:

@@ -39,8 +39,12 @@ def resolve(m: Machines, slot: Slot, sequence: int, deadline: float) -> Task[Rec
     """Return the version with this number; raise `UsageError` if several authors have one."""
     found = yield from find(m, slot, deadline, sequence)
     # Also consider each author's newest listed version, even if we know of no node that holds it yet.
-    newest = [one for one in m.choice.records(slot) if not m.catalog.unlisted(one)]
-    matches = {one.key: one for one in (*(one for one, _ in found), *newest) if one.sequence == sequence}
+    newest = [record for record in m.choice.records(slot) if not m.catalog.unlisted(record)]
+    matches = {
+        record.key: record
+        for record in (*(record for record, _ in found), *newest)
+        if record.sequence == sequence
+    }
     if len(matches) > 1:
         origins = " and ".join(sorted(key.origin for key in matches))
         raise UsageError(f"{origins} each have a version {sequence} of {slot.name}: choose one with --origin")
@@ -52,7 +56,7 @@ def why_unavailable(m: Machines, slot: Slot, sequence: int) -> str:
     newest = m.choice.records(slot)
     if not newest:
         return f"{slot.origin} has not published it" if slot.origin else "no node has published it"
-    if all(m.catalog.unlisted(one) and not m.catalog.is_renamed(one) for one in newest):
+    if all(m.catalog.unlisted(record) and not m.catalog.is_renamed(record) for record in newest):
         return f"it is {m.catalog.unlisted(newest[0])}"
     numbers = sorted({record.sequence for record, _ in m.choice.available(slot)})
     listing = "..., " * (len(numbers) > _MAX_NAMED) + ", ".join(map(str, numbers[-_MAX_NAMED:]))

@@ -63,7 +63,9 @@ def is_intact(m: Machines, ticket: int, record: Record, deadline: float) -> Task
 
 def wait(m: Machines, ticket: int, request: WaitRequest) -> Task[Arrived]:
     """Return a version that can be read here, with the newer one that is missing, if any."""
-    slot, deadline, above = slot_of(request), m.tasks.now + request.timeout, request.newer_than or 0
+    slot = slot_of(request)
+    deadline = m.tasks.now + request.timeout
+    above = request.newer_than or 0
     yield from first_exchange(m, slot, deadline)
     target: Record | None = None
     while True:
@@ -71,49 +73,63 @@ def wait(m: Machines, ticket: int, request: WaitRequest) -> Task[Arrived]:
         best = m.choice.counting(listed)
         if target is None or best is None or is_older(best, target) or target.sequence <= above:
             target = best
-        local = latest(map(m.choice.readable, listed))
-        local = local if local is not None and local.sequence > above else None
-        if local is not None and local == m.versions.visible(local.key):
-            # A check is needed only for a copy that could be the answer.
-            settles = target is None or not is_older(local, target) or m.tasks.now >= deadline
-            if settles or _is_refused(m, _wanted(listed, best)):
-                intact = yield from is_intact(m, ticket, local, deadline)
-                if local != m.versions.visible(local.key) or (not intact and listed != m.choice.listed(slot)):
-                    continue  # It was lost or superseded meanwhile.
-                local = local if intact else None
-            else:
-                local = None
-        now = m.tasks.now
-        if local is not None and (target is None or not is_older(local, target)):
-            is_gone = best != listed[0] and is_older(local, listed[0])
-            if is_gone:
-                return Arrived(local, listed[0], "no living node holds it")
-            if m.bucket.is_reading(slot.kind, slot.name, now):
-                return Arrived(local, why="the bucket may have a later version, but is still being read")
-            if m.rules.is_overdue(local):
-                return Arrived(local, why=f"{local.key.text} may have expired: {OVERDUE}")
-            return Arrived(local, why=m.bucket.first_read_warning(now))
-
         wanted = _wanted(listed, best)
+
+        local = latest(map(m.choice.readable, listed))
+        if local is not None and local.sequence <= above:
+            local = None
+        if local is not None and local == m.versions.visible(local.key):
+            # Hash our copy only if it could be the answer.
+            could_answer = _reaches(local, target) or m.tasks.now >= deadline or _is_refused(m, wanted)
+            is_usable = False
+            if could_answer:
+                is_usable = yield from is_intact(m, ticket, local, deadline)
+            if local != m.versions.visible(local.key):
+                continue  # It was lost or replaced during the check.
+            if not is_usable:
+                if listed != m.choice.listed(slot):
+                    continue
+                local = None
+        if local is not None and _reaches(local, target):
+            return _arrival(m, slot, local, newest=listed[0], best=best)
+
+        now = m.tasks.now
         if wanted is None or wanted.sequence <= above:
             out = m.flags.expect(ArtifactKey(*slot), above + 1)
         else:
             out = ask(m, wanted)
-        is_final = now >= deadline or (local is not None and _is_refused(m, wanted))
-        if is_final and out:
-            yield Pause(out, now)
-        if not is_final:
+        is_pointless = local is not None and _is_refused(m, wanted)
+        if now < deadline and not is_pointless:
             yield Pause(out, deadline)
-        elif local is not None and wanted is not None:
+            continue
+
+        if out:
+            yield Pause(out, now)  # The request outlasts this call.
+        if local is not None and wanted is not None:
             return Arrived(local, wanted, m.explainer.why_not_here(wanted, now))
-        else:
-            why = _why_not(m, slot, wanted, above)
-            raise TimedOut(f"{slot.kind} {slot.name} is not here after {request.timeout:g} s: {why}")
+        why = _why_not(m, slot, wanted, above)
+        raise TimedOut(f"{slot.kind} {slot.name} is not here after {request.timeout:g} s: {why}")
+
+
+def _reaches(local: Record, target: Record | None) -> bool:
+    return target is None or not is_older(local, target)
+
+
+def _arrival(m: Machines, slot: Slot, local: Record, *, newest: Record, best: Record | None) -> Arrived:
+    """Return the answer for a copy that reaches the target, with any doubt that it is the newest."""
+    now = m.tasks.now
+    if best != newest and is_older(local, newest):
+        return Arrived(local, newest, "no living node holds it")
+    if m.bucket.is_reading(slot.kind, slot.name, now):
+        return Arrived(local, why="the bucket may have a later version, but is still being read")
+    if m.rules.is_overdue(local):
+        return Arrived(local, why=f"{local.key.text} may have expired: {OVERDUE}")
+    return Arrived(local, why=m.bucket.first_read_warning(now))
 
 
 def _wanted(listed: list[Record], best: Record | None) -> Record | None:
     """Return the chosen author's newest version. If no live node holds it, an older one is downloaded."""
-    return next((one for one in listed if best is None or one.key == best.key), None)
+    return next((record for record in listed if best is None or record.key == best.key), None)
 
 
 def _is_refused(m: Machines, record: Record | None) -> bool:
@@ -124,7 +140,7 @@ def _is_refused(m: Machines, record: Record | None) -> bool:
 
 def _why_not(m: Machines, slot: Slot, wanted: Record | None, above: int) -> str:
     if wanted is None:
-        ended = [one for one in m.choice.records(slot) if slot.origin or m.catalog.hides_older(one)]
+        ended = [record for record in m.choice.records(slot) if slot.origin or m.catalog.hides_older(record)]
         return f"it is {m.catalog.unlisted(ended[0])}" if ended else "no node has published it"
     if wanted.sequence <= above:
         return f"version {wanted.sequence} is the newest"
