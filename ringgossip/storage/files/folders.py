@@ -419,10 +419,18 @@ class ArrivingFolder:
                 # Smaller files are created on their first write.
                 with open_fd(path, _WRITE, 0o777 if entry.executable else 0o666) as fd:
                     set_room_aside(fd, entry.size)
+        self._copy_staged(self._early_file, files)
+        self._kept = self._keep(listing.packed)
+        self._files = files
+        self._early_file.close()
+        self._early_file = None
+
+    def _copy_staged(self, staging: Handle[int], files: FolderFiles) -> None:
+        """Write the chunks that arrived before the listing into their files."""
         buffer = memoryview(bytearray(self._chunk_size))
         # The staging file may have unwritten ranges, which must not overwrite the reused files.
         there = {index for first, count, _ in self.linked for index in range(first, first + count)}
-        with self._early_file as fd:
+        with staging as fd:
             for start, end in written_ranges(fd, self._size):
                 first = start // self._chunk_size
                 for index in range(first, -(-end // self._chunk_size)):
@@ -430,24 +438,24 @@ class ArrivingFolder:
                         at = index * self._chunk_size
                         got = read_at(fd, buffer[: self._size - at], at)
                         files.write_at(buffer[:got], at)
-        self._kept = self._keep(listing.packed)
-        self._files = files
-        self._early_file.close()
-        self._early_file = None
 
     def _link(self, listing: Listing, files: FolderFiles) -> set[int]:
         """Reflink or hard-link the files unchanged from the older version; return their numbers."""
-        older, reused = self._older, dict[int, tuple[int, int, int]]()
+        older = self._older
+        reused: dict[int, tuple[int, int, int]] = {}
         self._shared.clear()
         if older is None:
             return set()
         # `onnx.load` refuses external data that has several hard links, in either folder.
         entries = (*listing.entries, *older.listing.entries)
-        may_link, may_clone = not any(entry.path.lower().endswith(".onnx") for entry in entries), True
+        may_link = not any(entry.path.lower().endswith(".onnx") for entry in entries)
+        may_clone = True
         for file, first, count, at in older.same_files(listing, self._manifest):
             path = listing.entries[file].path
             try:
-                if not (may_clone := may_clone and files.reflink(file, older.top / path)):
+                if may_clone:
+                    may_clone = files.reflink(file, older.top / path)
+                if not may_clone:
                     if not may_link:
                         break
                     os.link(older.top / path, self._top / path, follow_symlinks=False)
@@ -456,10 +464,11 @@ class ArrivingFolder:
                 remove(self._top / path)
                 break
             reused[file] = first, count, ~(older.verified >> at) & ((1 << count) - 1)
+        if not reused:
+            return set()
         # Check that the older folder is unchanged only after linking, so that no write to it goes unnoticed.
-        if reused and not (
-            (found := folder_signature(older.top, older.listing)) and found.same_file(older.signature)
-        ):
+        found = folder_signature(older.top, older.listing)
+        if found is None or not found.same_file(older.signature):
             for file in reused:
                 remove(self._top / listing.entries[file].path)
             self._shared.clear()

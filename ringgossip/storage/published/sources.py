@@ -53,7 +53,31 @@ class Sources:
 
     def sweep(self, files: int) -> list[Record]:
         """Check about `files` files; return the held versions whose source is deleted. Not reentrant."""
-        holdings, now = self._holdings, monotonic()
+        table = self._holdings.table
+        now = monotonic()
+        deleted = []
+        for record in self._next_to_check(files):
+            is_held = table.version(record) is not None
+            if not is_held and not table.is_previous(record):
+                with self._lock:
+                    self._paths.pop(record, None)
+            is_deleted = self.is_deleted(record)
+            self._mark(record, is_deleted)
+            if not is_deleted:
+                self._missing.pop(record, None)
+                continue
+            missing_since = self._missing.setdefault(record, now)
+            last_uses = [place.used_as_base for place in table.places(record.root)]
+            if now < max([missing_since, *last_uses]) + GRACE_SECONDS:
+                continue
+            if is_held:
+                deleted.append(record)
+            else:
+                self._holdings.copies.forget_previous(record.key)
+        return deleted
+
+    def _next_to_check(self, files: int) -> list[Record]:
+        """Take the versions whose turn it is: of those found missing, and of this round."""
         with self._lock:
             self._unchecked = self._unchecked or list(self._paths)
         due = list(self._missing)[:files]
@@ -65,28 +89,14 @@ class Sources:
             record = self._unchecked.pop()
             checking[record] = None
             files -= len(self._files(record))
-        deleted = []
-        for record in checking:
-            is_held = holdings.table.version(record) is not None
-            if not is_held and not holdings.table.is_previous(record):
-                with self._lock:
-                    self._paths.pop(record, None)
-            is_deleted = self.is_deleted(record)
-            for place in holdings.table.places(record.root):
-                place.deleted = is_deleted and place.kind is PlaceKind.USER
-                if place.source is not None and record in place.records:
-                    place.source.deleted = is_deleted
-            if not is_deleted:
-                self._missing.pop(record, None)
-                continue
-            used = (place.used_as_base for place in holdings.table.places(record.root))
-            if now < max((self._missing.setdefault(record, now), *used)) + GRACE_SECONDS:
-                continue
-            if is_held:
-                deleted.append(record)
-            else:
-                holdings.copies.forget_previous(record.key)
-        return deleted
+        return list(checking)
+
+    def _mark(self, record: Record, is_deleted: bool) -> None:
+        """Note on the user's files that serve this version whether they are deleted."""
+        for place in self._holdings.table.places(record.root):
+            place.deleted = is_deleted and place.kind is PlaceKind.USER
+            if place.source is not None and record in place.records:
+                place.source.deleted = is_deleted
 
     def is_deleted(self, record: Record) -> bool:
         """Return whether the source of a version, or one of its files, is missing now."""

@@ -32,14 +32,21 @@ class GameCounter:
 
     def invalidate(self, changed: set[int] | None) -> None:
         """Forget the counts that depend on these pages; with None, all."""
-        kept = self._counted.items()
-        self._counted = {key: one for key, one in kept if changed is not None and changed.isdisjoint(one[0])}
+        if changed is None:
+            self._counted = {}
+            return
+        self._counted = {
+            node: (pages, counts)
+            for node, (pages, counts) in self._counted.items()
+            if changed.isdisjoint(pages)
+        }
 
     def count(self, database: sqlite3.Connection, read: ReadPage) -> GameCounts:
         """Like `count_games`. A concurrent write can falsify the result, but not what is kept."""
         table = database.execute("SELECT rootpage, sql FROM sqlite_master WHERE name = 'games'").fetchone()
         if table != self._table:
-            self._table, self._counted = table, {}
+            self._table = table
+            self._counted = {}
         if table and table[0] and "_rowid_" not in table[1].lower():
             try:
                 return add_counts(list(self._walk(database, read, (table[0], -(2**63), 2**63 - 1), 0)))
@@ -60,10 +67,12 @@ class GameCounter:
         cells = struct.unpack_from(f">{int.from_bytes(page[3:5])}H", page, 12)
         children = array("I", [int.from_bytes(page[at : at + 4]) for at in (*cells, 8)])
         has_leaves = read(children[0], 1) == _LEAF
-        step, runs = _RUN if has_leaves else 1, []
+        step = _RUN if has_leaves else 1
+        runs = []
         for at in range(0, len(children), step):
             end = _rowid(page, cells[at + step - 1] + 4) if at + step < len(children) else last
-            child, first = (children[at], first, end), end + 1
+            child = (children[at], first, end)
+            first = end + 1
             if has_leaves:
                 runs.append(child)
                 yield self._count_run(database, read, child, children[at : at + step])

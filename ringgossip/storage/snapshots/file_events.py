@@ -60,14 +60,21 @@ class Watch:
     events: list[FileEvent] = field(default_factory=list)
 
     def classify(self, descriptor: int, mask: int, name: bytes) -> FileEvent | None:
-        if mask & _OVERFLOW or (descriptor in (self.folder, self.file) and mask & (_IGNORED | _MOVE_SELF)):
+        """Return what an event of the kernel means for this database; None if nothing."""
+        if mask & _OVERFLOW:
             return FileEvent.LOST
+        if descriptor not in (self.folder, self.file):
+            return None
+        if mask & (_IGNORED | _MOVE_SELF):
+            return FileEvent.LOST  # The watch has ended, or its folder was renamed.
         if descriptor == self.file:
             return FileEvent.DATABASE_WRITTEN if mask & _MODIFY else FileEvent.DATABASE_CLOSED
-        if descriptor != self.folder or not name.startswith(self.name):
+        if not name.startswith(self.name):
             return None
         suffix = name[len(self.name) :]
-        if (not suffix and mask not in (_MODIFY, _CLOSE_WRITE)) or (suffix == b"-wal" and mask & _MOVED):
+        if not suffix and mask not in (_MODIFY, _CLOSE_WRITE):
+            return FileEvent.LOST  # The database was renamed, replaced or deleted.
+        if suffix == b"-wal" and mask & _MOVED:
             return FileEvent.LOST
         return _BY_SUFFIX.get((suffix, mask))
 
@@ -93,7 +100,8 @@ class FileEvents:
         of_folder = self._add(
             database.parent, _MODIFY | _CLOSE_WRITE | _MOVED | _CREATE | _DELETE | _MOVE_SELF
         )
-        self._watches.append(watch := Watch(os.fsencode(database.name), of_folder, -1))
+        watch = Watch(os.fsencode(database.name), of_folder, -1)
+        self._watches.append(watch)
         try:
             watch.file = self._add(database, _MODIFY | _CLOSE_WRITE)
         except OSError:
@@ -108,7 +116,8 @@ class FileEvents:
                 descriptor = self._add(folder, _MOVED_TO | _MASK_ADD)
                 self._folders[descriptor] = self._folders.pop(descriptor, None)
                 if len(self._folders) > _MAX_REMEMBERED:
-                    del self._folders[oldest := next(iter(self._folders))]
+                    oldest = next(iter(self._folders))
+                    del self._folders[oldest]
                     self._libc.inotify_rm_watch(self.fd, oldest)
                 self.read()
                 self._renamed.remove((descriptor, os.fsencode(name)))
@@ -131,9 +140,10 @@ class FileEvents:
         """Move all events that the kernel has queued to their watches."""
         while self.fd >= 0:
             try:
-                data, at = os.read(self.fd, 1 << 16), 0
+                data = os.read(self.fd, 1 << 16)
             except BlockingIOError:
                 return
+            at = 0
             while at < len(data):
                 descriptor, mask, _, length = _EVENT.unpack_from(data, at)
                 at += _EVENT.size + length

@@ -5,7 +5,6 @@ import select
 import threading
 import time
 from contextlib import suppress
-from dataclasses import dataclass, field
 from functools import cache
 from pathlib import Path
 from typing import Final
@@ -30,21 +29,21 @@ _MISS_SECONDS: Final = 600.0  # For this long, a miss is reported as the cause o
 _AUDIT_SECONDS: Final = 6 * 3600.0
 
 
-@dataclass(slots=True)
 class Followed:
     """The state kept for one database: its last snapshot's chunk hashes, and the changes since."""
 
-    path: Path
-    tracker: WalTracker
-    counter: GameCounter = field(default_factory=GameCounter)
-    hashes: bytes = b""
-    chunk_size: int = 0
-    taken_at: float = 0.0  # when that snapshot began
-    hold: Hold | None = None
-    hold_error: str = ""
-    _hold_after: float = 0.0
-    _reported: int = 0  # misses
-    _missed_at: float = float("-inf")
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self.tracker = WalTracker(path)
+        self.counter = GameCounter()
+        self.hashes = b""
+        self.chunk_size = 0
+        self.taken_at = 0.0  # when that snapshot began
+        self.hold: Hold | None = None
+        self._hold_error = ""
+        self._hold_after = 0.0
+        self._reported_misses = 0
+        self._missed_at = float("-inf")
 
     def catch_up(self) -> None:
         try:
@@ -70,10 +69,12 @@ class Followed:
             return
         if Path(f"{self.path}-wal").exists() or self.path.stat().st_mtime > time.time() - _HOLD_SECONDS:
             try:
-                self.hold, self.hold_error = Hold(self.path), ""
+                self.hold = Hold(self.path)
+                self._hold_error = ""
                 os.write(_wakeup()[1], b".")
             except OSError as error:
-                self.hold_error, self._hold_after = str(error), time.monotonic() + _HOLD_RETRY_SECONDS
+                self._hold_error = str(error)
+                self._hold_after = time.monotonic() + _HOLD_RETRY_SECONDS
 
     def release(self) -> None:
         with file_events().lock:
@@ -91,13 +92,14 @@ class Followed:
     def report(self, wal_mode: bool) -> tuple[FullPass | None, str, int]:
         """Return why snapshots read the whole file, a detail, and the misses since the last report."""
         total = self.tracker.misses
-        misses, self._reported = total - self._reported, total
+        misses = total - self._reported_misses
+        self._reported_misses = total
         if not wal_mode:
             return FullPass.JOURNAL, "", 0
         if self.tracker.unwatched:
             return FullPass.UNWATCHED, self.tracker.unwatched, 0
-        if self.hold_error:
-            return FullPass.NOT_HELD, self.hold_error, misses
+        if self._hold_error:
+            return FullPass.NOT_HELD, self._hold_error, misses
         if misses:
             self._missed_at = time.monotonic()
         if time.monotonic() > self._missed_at + _MISS_SECONDS:
@@ -117,10 +119,12 @@ def follow(path: Path) -> Followed:
         if known.tracker.lost:
             forget(path)
     with file_events().lock:
-        known = followed[path] = followed.pop(path) if path in followed else Followed(path, WalTracker(path))
+        known = followed.pop(path, None) or Followed(path)
+        followed[path] = known
     while len(followed) > _MAX_FOLLOWED:
         # Many finished databases must not displace the one that is being written.
-        forget(min(followed, key=lambda one: (one == path, followed[one].tracker.event_at)))
+        others = (other for other in followed.values() if other is not known)
+        forget(min(others, key=lambda other: other.tracker.event_at).path)
     return known
 
 
@@ -137,19 +141,27 @@ def start_follower() -> None:
             threading.Thread(target=_run, args=(_wakeup()[0],), daemon=True).start()
 
 
-def _run(wakeup: int) -> None:
+def _set_up_thread() -> None:
     with suppress(OSError, AttributeError):
         Path("/proc/thread-self/comm").write_bytes(FOLLOWER_THREAD)
         # A thread with the peer's `SCHED_BATCH` would wait for the end of the writer's time slice.
         if os.sched_getscheduler(0) == os.SCHED_BATCH:
             os.sched_setscheduler(0, os.SCHED_OTHER, os.sched_param(0))
-    events, due, timeout = file_events(), 0.0, 0.0
+
+
+def _run(wakeup: int) -> None:
+    _set_up_thread()
+    events = file_events()
+    due = 0.0  # when the WALs that are only appended to are read next
+    timeout = 0.0
     while True:
         if wakeup in select.select([events.fd, wakeup], [], [], timeout)[0]:
             os.read(wakeup, 1)
         with events.lock:
             events.read()
-            now, cpu, databases = time.monotonic(), time.thread_time(), list(followed.values())
+            now = time.monotonic()
+            cpu = time.thread_time()
+            databases = list(followed.values())
             for known in databases:
                 if known.hold is not None:
                     known.hold.step(known.tracker.catch_up)

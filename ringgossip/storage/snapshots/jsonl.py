@@ -57,7 +57,9 @@ class GrowingSource:
         self, path: Path, fd: int, found: Signature, chunk_size: int, last: Previous | None, how: Reading
     ) -> None:
         self._started = time.monotonic()
-        self._path, self._fd, self._chunk_size = path, fd, chunk_size
+        self._path = path
+        self._fd = fd
+        self._chunk_size = chunk_size
         usable = last and last.manifest.chunk_size == chunk_size and last.row.facts.get(self._EPOCH)
         self._previous = last if usable else None
         self._signature = found
@@ -92,18 +94,28 @@ class GrowingSource:
 
     def _compare(self, previous: Previous, thorough: bool) -> bool:
         """Decide how much has to be read. Return whether the file seems to begin with the last snapshot."""
-        old, then, now = previous.manifest, Signature.unpack(previous.row.signature), self._signature
+        old = previous.manifest
+        then = Signature.unpack(previous.row.signature)
+        now = self._signature
         is_same = then in (now, now.without_ctime())
-        if self.size < old.size or not (is_same or now.size > then.size):
+        if self.size < old.size:
             return False
-        count = old.chunk_count if thorough else 0 if then == now else min(old.chunk_count, _SAMPLE)
+        if not is_same and now.size <= then.size:
+            return False  # It was written, but not appended to.
+        if thorough:
+            count = old.chunk_count
+        elif then == now:
+            count = 0
+        else:
+            count = min(old.chunk_count, _SAMPLE)
         sample = ((old.chunk_count - 1) * step // max(1, count - 1) for step in range(count))
         if any(hash_bytes(self._chunk(index, old.size)) != old.chunk_hash(index) for index in sample):
             return False
         same_hour = now.mtime // _READ_ALL_NS == then.mtime // _READ_ALL_NS
         self._appended = bool(old.size) and now.has_grown_from(then) and (same_hour or thorough)
-        self.has_no_new_line = self.size == old.size and (is_same or self._appended)
-        self.is_sampled = 0 < count < old.chunk_count and (is_same or self._appended)
+        keeps_hashes = is_same or self._appended
+        self.has_no_new_line = self.size == old.size and keeps_hashes
+        self.is_sampled = 0 < count < old.chunk_count and keeps_hashes
         return True
 
     def facts(self, root: bytes) -> dict[str, str | int]:
@@ -125,14 +137,10 @@ class GrowingSource:
     ) -> SnapshotTaken:
         """Write the snapshot and sync it; the arguments are those of `SnapshotHelper.snapshot`."""
         count = chunk_count(self.size, self._chunk_size)
-        # Store a delta only if most chunks are likely to be in its base. A recycled delta file lacks those.
-        likely = b"" if self._previous is None or not base else self._previous.manifest.hashes
-        shared = len(likely) // HASH_BYTES - len(changed_chunks(likely, base))
-        if base and (
-            not count or shared < (1 - MAX_SHARE) * count or not base.startswith(hash_bytes(self._chunk(0)))
-        ):
-            base = there = b""
-        if not overlay and room is not None and self.size - bool(base) * shared * self._chunk_size > room:
+        shared = self._chunks_to_share(base)
+        if base and not shared:
+            base = there = b""  # A recycled delta file lacks the chunks of its base.
+        if not overlay and room is not None and self.size - shared * self._chunk_size > room:
             raise NoRoom(f"no room for a snapshot of {self._path}")
         with open_fd(target, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o666) as fd:
             os.ftruncate(fd, self.size)
@@ -156,33 +164,48 @@ class GrowingSource:
             overlay=() if overlay else None,
         )
 
+    def _chunks_to_share(self, base: bytes) -> int:
+        """Return how many chunks a delta is likely to find in `base`; 0 if a full file is better."""
+        if not base or not self.size or self._previous is None:
+            return 0
+        previous = self._previous.manifest
+        shared = previous.chunk_count - len(changed_chunks(previous.hashes, base))
+        if shared < (1 - MAX_SHARE) * chunk_count(self.size, self._chunk_size):
+            return 0
+        if not base.startswith(hash_bytes(self._chunk(0))):
+            return 0  # The file was begun again.
+        return shared
+
+    def _copy_trusted(self, fd: int, trusted: bytes, base: bytes, there: bytes) -> None:
+        """Of the chunks with the hashes `trusted`, write those that neither `base` nor `there` has."""
+        for index in sorted({*changed_chunks(trusted, base)} & {*changed_chunks(trusted, there)}):
+            chunk = self._chunk(index)
+            if not trusted.startswith(hash_bytes(chunk), index * HASH_BYTES):
+                raise _Rewritten
+            write_at(fd, memoryview(chunk), index * self._chunk_size)
+
     def _copy(self, fd: int | None, base: bytes, there: bytes) -> bytes:
         """Write the chunks that neither `base` nor `there` has, and return all hashes."""
         step = self._chunk_size
         old = None if self._previous is None else self._previous.manifest
-        last = -1 if old is None else old.chunk_count - 1  # The appended bytes begin in or after this chunk.
-        first = last if self._appended else 0
-        kept = b"" if old is None else old.hashes[: max(0, last) * HASH_BYTES]
-        hashes = bytearray(kept[: first * HASH_BYTES])
-        for index in sorted({*changed_chunks(bytes(hashes), base)} & {*changed_chunks(bytes(hashes), there)}):
-            if fd is None:
-                break
-            chunk = self._chunk(index)
-            if not hashes.startswith(hash_bytes(chunk), index * HASH_BYTES):
-                raise _Rewritten
-            write_at(fd, memoryview(chunk), index * step)
+        # The appended bytes begin in or after the last old chunk.
+        trusted = old.hashes[:-HASH_BYTES] if old is not None and self._appended else b""
+        if fd is not None:
+            self._copy_trusted(fd, trusted, base, there)
+        hashes = bytearray(trusted)
         self._extends = old is not None and not old.size
         self._begin_count(b"")
-        for index in range(first, chunk_count(self.size, step)):
+        for index in range(len(trusted) // HASH_BYTES, chunk_count(self.size, step)):
             chunk = self._chunk(index)
-            if self._previous is not None and index == last:
-                tail = chunk[: self._previous.manifest.size - index * step]
-                self._extends = hashes + hash_bytes(tail) == self._previous.manifest.hashes
-                if self._appended and not self._extends:
-                    raise _Rewritten
+            if old is not None and index == old.chunk_count - 1:
+                tail = chunk[: old.size - index * step]
+                self._extends = hashes + hash_bytes(tail) == old.hashes
                 if self._appended:
+                    if not self._extends:
+                        raise _Rewritten
                     self._begin_count(tail)
-            hash_, at = hash_bytes(chunk), index * HASH_BYTES
+            hash_ = hash_bytes(chunk)
+            at = index * HASH_BYTES
             if fd is not None and not base.startswith(hash_, at) and not there.startswith(hash_, at):
                 write_at(fd, memoryview(chunk), index * step)
             hashes += hash_
@@ -214,7 +237,8 @@ class JsonlSource(GrowingSource):
 
     def _begin_count(self, tail: bytes) -> None:
         # A tail of only spaces continues the game that began in an earlier chunk.
-        self._games, self._in_game = 0, bool(tail) and not tail.strip() and b"\n" not in tail
+        self._games = 0
+        self._in_game = bool(tail) and not tail.strip() and b"\n" not in tail
         if tail and self._previous is not None:
             self._games = (
                 int(self._previous.row.facts["games_total"] or 0) - count_games(tail, self._in_game)[0]

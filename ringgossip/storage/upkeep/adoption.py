@@ -81,15 +81,16 @@ class Strays:
             path = self._path(record)
             self._tried[str(path)] = record.root
         try:
-            if holdings.table.versions(record.key) or (place := _place(record, path)).size != record.size:
+            if holdings.table.versions(record.key):
+                return None
+            place = _place(record, path)
+            if place.size != record.size:
                 return None
             manifest, first = _manifest(place, record.root)
-            if (
-                manifest.root != record.root
-                or not place.is_unmodified(None)
-                or holdings.table.versions(record.key)
-            ):
+            if manifest.root != record.root or not place.is_unmodified(None):
                 return None
+            if holdings.table.versions(record.key):
+                return None  # A version arrived while the file was hashed.
         except (OSError, ArtifactRefused):
             return None
         holdings.manifests.store(manifest)

@@ -81,81 +81,107 @@ def _finish_renames(holdings: Holdings) -> None:
 
     Only a complete, synced partial file is ever renamed there, and its inode identifies it.
     """
-    layout = holdings.layout
     for row in holdings.index.ask(tables.partials):
-        if layout.part(row.record.root).exists():
+        if holdings.layout.part(row.record.root).exists():
             continue
-        for kept in (row.record.sequence,) if row.record.is_folder else (None, row.record.sequence):
-            path = layout.replica_path(*row.record.key, kept=kept)
-            found = _signature_at(path, holdings.copies.listing(row.record))
-            if found is not None and found.inode == row.inode and found.size == row.record.size:
-                kind = PlaceKind.REPLICA if kept is None or row.record.is_folder else PlaceKind.KEPT
-                # A late database may be an earlier epoch. If it is not, comparing its games removes it.
-                is_predecessor = kind is PlaceKind.KEPT and (
-                    (is_database(row.record) and KINDS[row.record.kind].has_games)
-                    or row.record.life.offloaded
-                )
-                held = tables.HoldingRow(row.record, kind.value, layout.shown(path), found, is_predecessor)
+        for held in _renamed_to(holdings, row):
 
-                def work(database: sqlite3.Connection, held: tables.HoldingRow = held) -> None:
-                    tables.drop_partial(database, held.record.root)
-                    tables.put_holding(database, held)
+            def work(database: sqlite3.Connection, held: tables.HoldingRow = held) -> None:
+                tables.drop_partial(database, held.record.root)
+                tables.put_holding(database, held)
 
-                holdings.copies.tidy(work)
+            holdings.copies.tidy(work)
+
+
+def _renamed_to(holdings: Holdings, row: tables.PartialRow) -> Iterator[tables.HoldingRow]:
+    """Yield a row for each final name that this download's file has."""
+    record = row.record
+    numbered = holdings.layout.replica_path(*record.key, kept=record.sequence)
+    if record.is_folder:
+        paths = {PlaceKind.REPLICA: numbered}
+    else:
+        paths = {PlaceKind.REPLICA: holdings.layout.replica_path(*record.key), PlaceKind.KEPT: numbered}
+    for kind, path in paths.items():
+        found = _signature_at(path, holdings.copies.listing(record))
+        if found is None or found.inode != row.inode or found.size != record.size:
+            continue
+        # A late database may be an earlier epoch. If it is not, comparing its games removes it.
+        has_games = is_database(record) and KINDS[record.kind].has_games
+        is_predecessor = kind is PlaceKind.KEPT and (has_games or record.life.offloaded)
+        yield tables.HoldingRow(record, kind.value, holdings.layout.shown(path), found, is_predecessor)
 
 
 def _restore_copies(holdings: Holdings, on_problem: Callable[[str], None]) -> frozenset[Record]:
     """Register the copies that still exist; return the older versions that stay as history."""
-    layout = holdings.layout
-    lost: list[tables.HoldingRow] = []
     rows = holdings.index.ask(lambda database: list(tables.holdings(database)))
-    changes, overlays = holdings.index.ask(tables.changes), holdings.index.ask(tables.overlays)
-    found = [(row, _place(holdings, row)) for row in rows]
-    # If several rows share a path, prefer the one whose signature matches, then the newest version.
-    sure = [(row, place) for row, place in found if place is None or not place.unsure]
-    unsure = [(row, place) for row, place in reversed(found) if place is not None and place.unsure]
-    at: dict[Path, Place] = {}
-    for row, candidate in sure + unsure:
-        place = None if candidate is None else at.setdefault(candidate.path, candidate)
-        if place is not None and place.root != row.record.root:
-            place = None
-        if place is not None and row.path in overlays:
-            own, source = overlays[row.path]
-            place.own = BitSet(chunk_count(place.size, place.chunk_size), own)
-            place.source = live_source(Path(source))
-        elif place is not None and place.kind is PlaceKind.CHANGES and place.base is None:
-            place = _attach_base(holdings, place, changes.get(row.record.root))
+    by_path: dict[Path, Place] = {}
+    lost: list[tables.HoldingRow] = []
+    for row, place in _find_copies(holdings, rows, by_path):
         if place is None:
             lost.append(row)
             continue
         if row.is_predecessor:
             place.predecessors.add(row.record)
-        if layout.shown(place.path) != row.path:
-            moved = holdings.copies.row(row.record, place)
-            holdings.index.call(lambda database, moved=moved: tables.put_holding(database, moved))  # type: ignore[misc]
+        if holdings.layout.shown(place.path) != row.path:
+            holdings.index.call(partial(tables.put_holding, row=holdings.copies.row(row.record, place)))
         holdings.table.link(row.record, place)
+
     for row in reversed(lost):
-        _quarantine(holdings, row, at, on_problem)
+        _quarantine(holdings, row, by_path, on_problem)
         if row.place == PlaceKind.USER and is_given_up(row.record, row.path):
             holdings.copies.tidy(partial(_evict, record=row.record))
     holdings.copies.forget_rows(
         row.record for row in lost if row.record not in (holdings.damage.damaged(row.record.key) or ())
     )
+    return _drop_superseded(holdings, rows)
+
+
+def _find_copies(
+    holdings: Holdings, rows: list[tables.HoldingRow], by_path: dict[Path, Place]
+) -> Iterator[tuple[tables.HoldingRow, Place | None]]:
+    """Yield each row with its copy, or None if that is lost. Fills `by_path`."""
+    changes = holdings.index.ask(tables.changes)
+    overlays = holdings.index.ask(tables.overlays)
+    found = [(row, _place(holdings, row)) for row in rows]
+    # If several rows share a path, prefer the one whose signature matches, then the newest version.
+    sure = [(row, place) for row, place in found if place is None or not place.unsure]
+    unsure = [(row, place) for row, place in reversed(found) if place is not None and place.unsure]
+    for row, candidate in sure + unsure:
+        if candidate is None:
+            yield row, None
+            continue
+        place = by_path.setdefault(candidate.path, candidate)
+        if place.root != row.record.root:
+            yield row, None  # The file is another version's.
+        elif row.path in overlays:
+            own, source = overlays[row.path]
+            place.own = BitSet(chunk_count(place.size, place.chunk_size), own)
+            place.source = live_source(Path(source))
+            yield row, place
+        elif place.kind is PlaceKind.CHANGES and place.base is None:
+            yield row, _attach_base(holdings, place, changes.get(row.record.root))
+        else:
+            yield row, place
+
+
+def _drop_superseded(holdings: Holdings, rows: list[tables.HoldingRow]) -> frozenset[Record]:
+    """Drop the versions that have a newer one here; return those that stay as history instead."""
     history: list[Record] = []
     # Rows are sorted by sequence, so the last one of each artifact wins.
     newest = {row.record.key: row.record for row in rows if holdings.table.version(row.record) is not None}
     for row in rows:
         last = newest.get(row.record.key, row.record)
-        place = holdings.table.version(last)
         if last is row.record:
             continue
         older = holdings.table.version(row.record)
-        received = older is not None and older.kind in (PlaceKind.REPLICA, PlaceKind.KEPT)
-        if received and not row.is_predecessor and last.life.versions > 1:
+        is_received = older is not None and older.kind in (PlaceKind.REPLICA, PlaceKind.KEPT)
+        if is_received and not row.is_predecessor and last.life.versions > 1:
             history.append(row.record)  # The core drops those in excess of `life.versions`.
-        # Until the newest version is verified, the older one may be the only intact copy.
-        elif place is not None and not place.unsure:
-            holdings.copies.drop(row.record)
+            continue
+        successor = holdings.table.version(last)
+        if successor is None or successor.unsure:
+            continue  # Until the newest version is verified, the older one may be the only intact copy.
+        holdings.copies.drop(row.record)
     return frozenset(history)
 
 
@@ -166,18 +192,20 @@ def _evict(database: sqlite3.Connection, record: Record) -> None:
 
 
 def _quarantine(
-    holdings: Holdings, row: tables.HoldingRow, at: dict[Path, Place], on_problem: Callable[[str], None]
+    holdings: Holdings, row: tables.HoldingRow, by_path: dict[Path, Place], on_problem: Callable[[str], None]
 ) -> None:
     """Handle a received copy that is still there, but was damaged or changed its size."""
-    record, kind, path = row.record, PlaceKind(row.place), holdings.layout.found(row.path)
-    if kind not in (PlaceKind.REPLICA, PlaceKind.KEPT) or path in at or not os.path.lexists(path):
+    record = row.record
+    kind = PlaceKind(row.place)
+    path = holdings.layout.found(row.path)
+    if kind not in (PlaceKind.REPLICA, PlaceKind.KEPT) or path in by_path or not os.path.lexists(path):
         return
     if holdings.damage.damaged(record.key) or any(
-        one.kind is kind for one in holdings.table.versions(record.key)
+        held.kind is kind for held in holdings.table.versions(record.key)
     ):
         kind = PlaceKind.KEPT
     signature = row.signature._replace(size=record.size)
-    at[path] = place = Place(kind, path, signature, record.root, record.chunk_size)
+    by_path[path] = place = Place(kind, path, signature, record.root, record.chunk_size)
     place.predecessors = {record} if row.is_predecessor else set()
     place.listing = holdings.copies.listing(record)
     outcome = holdings.damage.quarantine(place, [record])
@@ -187,20 +215,22 @@ def _quarantine(
 
 def _has_same_times(holdings: Holdings, row: tables.HoldingRow, path: Path, listing: Listing | None) -> bool:
     """Return whether a user's file or folder has its recorded times, as far as an archive keeps them."""
-    now, before = [_signature_at(path, follow=True)], [row.signature]
+    now = [_signature_at(path, follow=True)]
+    before = [row.signature]
     if listing is not None:
         stored = holdings.index.ask(partial(tables.folder, root=row.record.root))
         now = list(file_signatures(path, listing) or ())
         before = Signature.unpack_all(stored[1] if stored else b"")
     return len(now) == len(before) and all(
-        one is not None and abs(one.mtime - other.mtime) <= _SAME_TIME
-        for one, other in zip(now, before, strict=True)
+        found is not None and abs(found.mtime - recorded.mtime) <= _SAME_TIME
+        for found, recorded in zip(now, before, strict=True)
     )
 
 
 def _place(holdings: Holdings, row: tables.HoldingRow) -> Place | None:
     """Find a copy's file with the expected size, also at the name that an interrupted rename left."""
-    record, kind = row.record, PlaceKind(row.place)
+    record = row.record
+    kind = PlaceKind(row.place)
     candidates = [(kind, holdings.layout.found(row.path))]
     listing = holdings.copies.listing(record)
     if record.is_folder and listing is None:
@@ -271,12 +301,14 @@ def _clear_old_folders(holdings: Holdings) -> None:
             holdings.old_folders.remove(layout.found(shown), listing)
     # Earlier releases kept no such list. For older versions, our files are those in the held listing.
     for key in holdings.index.ask(tables.folder_keys):
-        path, held = layout.replica_path(*key), holdings.table.versions(key)
+        path = layout.replica_path(*key)
+        held = holdings.table.versions(key)
+        if not held or held[0].listing is None:
+            continue
         with contextlib.suppress(OSError):
-            for found in list(path.parent.iterdir()) if held and held[0].listing is not None else ():
+            for found in list(path.parent.iterdir()):
                 newest = max(record.sequence for record in held[0].records)
                 if found not in known and _is_version_below(found, path.name, newest):
-                    assert held[0].listing is not None
                     holdings.old_folders.remove(found, held[0].listing, damaged=True, slot=key)
 
 
@@ -369,7 +401,7 @@ class Scrubber:
                 return Scrubbed(length, tuple(damaged), False)
             if not self._ahead:
                 self._ahead = [
-                    one for one in self._holdings.table.all_places() if one.kind is not PlaceKind.USER
+                    place for place in self._holdings.table.all_places() if place.kind is not PlaceKind.USER
                 ]
             while self._ahead:
                 with _noting(damaged, self._ahead[-1]):
