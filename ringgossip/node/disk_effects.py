@@ -14,6 +14,7 @@ from typing import Any, Protocol
 
 import trio
 
+from ringgossip._base.disks import threshold
 from ringgossip.content.chunks import TINY_BYTES
 from ringgossip.content.record import ArtifactKey, Record, verify_record
 from ringgossip.errors import ArtifactRefused, PeerMisbehaved
@@ -371,7 +372,7 @@ class DiskEffects:
 
         def done(path: Path) -> None:
             self._perform(self._host.core.finalised(record, str(path), _now()))
-            if record.size >= SPARE_FROM:
+            if record.size >= threshold(SPARE_FROM):
                 self._pools.copiers.submit(self._store.build_spares, _nothing, self._failed)
 
         version = record, effect.keep_predecessor, effect.as_predecessor

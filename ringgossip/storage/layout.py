@@ -15,6 +15,7 @@ from pathlib import Path
 from threading import Lock, RLock
 from typing import IO, Final
 
+from ringgossip._base import disks
 from ringgossip._base.processes import close_in_children
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import StoreError
@@ -379,8 +380,8 @@ class Space:
         """Like `is_plenty`, after `size` more bytes are written."""
         try:
             with self._lock:
-                whole = os.statvfs(self.folder)
-                return self._room(but=b"") - size >= _MIN_FREE_FRACTION * whole.f_blocks * whole.f_frsize
+                total = disks.usage(self.folder).total
+                return self._room(but=b"") - size >= _MIN_FREE_FRACTION * total
         except OSError:
             return False
 

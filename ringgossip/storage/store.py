@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import IO, Final
 
 from ringgossip._base.clock import monotonic
+from ringgossip._base.disks import threshold
 from ringgossip.content.chunks import chunk_count, chunk_length
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import ArtifactKey, Record, Scalar
@@ -91,7 +92,7 @@ class Store:
         self.snapshots = helper
         self._holdings = Holdings(layout, index, on_problem, on_lost)
         self.archive = StoredArchive(index, on_problem)
-        self._space = Space(layout.data, min_free_bytes)
+        self._space = Space(layout.data, threshold(min_free_bytes))
         self._spares = Spares(self._holdings, self._space, in_place=not shared)
         live = LiveDatabases(self._holdings, self._space, helper, changes_from, in_place=not shared)
         self._publishing = Publishing(self._holdings, live)
@@ -168,7 +169,7 @@ class Store:
                         helper(),
                         min_free_bytes,
                         shared,
-                        None if shared or whole else changes_from,
+                        None if shared or whole or changes_from is None else threshold(changes_from),
                         on_problem,
                         on_lost,
                     )

@@ -33,6 +33,7 @@ from pathlib import Path, PurePosixPath
 from typing import Final
 
 from ringgossip._base.clock import monotonic
+from ringgossip._base.disks import threshold
 from ringgossip._base.durable import sync_file
 from ringgossip._base.log import log
 from ringgossip.content.chunks import hash_bytes
@@ -401,7 +402,8 @@ class DeliveryFolder:
             self._staging.prepare()
             if not self.ledger.entries:
                 self._name_ledger()
-            batch.reserve = MIN_FREE_BYTES if self.folder.stat().st_dev == self._data.stat().st_dev else 0
+            is_same_disk = self.folder.stat().st_dev == self._data.stat().st_dev
+            batch.reserve = threshold(MIN_FREE_BYTES) if is_same_disk else 0
             batch.lanes = self._staging.lanes[::-1]
         if order.path not in batch.taken:
             batch.taken[order.path] = batch.lanes.pop()

@@ -16,6 +16,7 @@ from pathlib import Path
 from threading import Lock
 from typing import Final, Generic, Protocol, TypeVar
 
+from ringgossip._base import disks
 from ringgossip._base.descriptors import open_fd
 from ringgossip._base.durable import sync_data as sync_data
 from ringgossip._base.durable import sync_file
@@ -346,18 +347,16 @@ def sync_folder(folder: Path | int) -> None:
 
 def free_bytes(folder: Path) -> int:
     """Return the free bytes available to us on the file system of `folder`."""
-    room = os.statvfs(folder)
-    return room.f_bavail * room.f_frsize
+    return disks.usage(folder).free
 
 
 def disk_use(folder: Path) -> DiskUse | None:
     """Return the usage of the file system of `folder`, or None if it is unavailable."""
     try:
-        room = os.statvfs(folder)
+        usage = disks.usage(folder)
     except OSError:
         return None
-    # As in `df`, blocks reserved for root count as neither used nor free.
-    return DiskUse((room.f_blocks - room.f_bfree) * room.f_frsize, room.f_bavail * room.f_frsize)
+    return DiskUse(usage.used, usage.free)
 
 
 def remove(path: Path) -> None:

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from ringgossip._base.bit_set import BitSet, full_set
+from ringgossip._base.disks import threshold
 from ringgossip.content.chunks import chunk_count
 from ringgossip.errors import StoreError
 from ringgossip.storage.files.disk import Signature
@@ -35,7 +36,7 @@ def save_hashed(holdings: Holdings, spares: Spares) -> None:
     files += [
         (idle.row.record.root, holdings.layout.part(idle.row.record.root), idle.signature, idle.hashed)
         for idle in spares.idle()
-        if idle.signature is not None and idle.hashed and idle.row.record.size >= SPARE_FROM
+        if idle.signature is not None and idle.hashed and idle.row.record.size >= threshold(SPARE_FROM)
     ]
     if not files:
         return
@@ -71,7 +72,7 @@ def _large_replicas(holdings: Holdings) -> list[Place]:
     return [
         place
         for place in holdings.table.all_places()
-        if place.kind in (PlaceKind.REPLICA, PlaceKind.KEPT) and place.size >= SPARE_FROM
+        if place.kind in (PlaceKind.REPLICA, PlaceKind.KEPT) and place.size >= threshold(SPARE_FROM)
         if place.listing is None and not place.unsure
     ]
 

@@ -24,6 +24,7 @@ from secrets import token_hex
 from typing import Final
 
 from ringgossip._base.bit_set import BitSet, bits_of, full_set, without
+from ringgossip._base.disks import threshold
 from ringgossip._base.durable import sync_data, sync_file
 from ringgossip.content.chunks import chunk_count, hash_bytes
 from ringgossip.content.descent import descent
@@ -73,11 +74,16 @@ class InPlace:
 
     def suits(self, record: Record) -> bool:
         """Return whether this version replaces a database whose copy would take too long, or not fit."""
-        if not is_database(record) or record.is_jsonl or record.is_folder or record.size < SPARE_FROM:
+        if (
+            not is_database(record)
+            or record.is_jsonl
+            or record.is_folder
+            or record.size < threshold(SPARE_FROM)
+        ):
             return False
         if self._holdings.table.before(record) is None:
             return False
-        return record.size >= IN_PLACE_FROM or not self._space.stays_plenty(record.size)
+        return record.size >= threshold(IN_PLACE_FROM) or not self._space.stays_plenty(record.size)
 
     def replica(self, record: Record) -> Place:
         """Return the replica that this version may overwrite. Raises `NotInPlace`."""

@@ -28,6 +28,7 @@ from threading import RLock
 from typing import NamedTuple
 
 from ringgossip._base.bit_set import BitSet, bits_of, without
+from ringgossip._base.disks import threshold
 from ringgossip._base.durable import sync_file
 from ringgossip._base.log import log
 from ringgossip.content import planes
@@ -438,7 +439,7 @@ class Receiving:
 
     def note_hashed(self, record: Record) -> None:
         """Schedule `save_hashed`, because this version's file has arrived or become a spare."""
-        if record.size >= SPARE_FROM:
+        if record.size >= threshold(SPARE_FROM):
             self._keeper.settle_soon()
 
     def _check(self, record: Record, partial: Partial) -> None:

@@ -35,6 +35,7 @@ from typing import Final
 
 from ringgossip._base.bit_set import BitSet, full_set
 from ringgossip._base.clock import monotonic
+from ringgossip._base.disks import threshold
 from ringgossip._base.log import log
 from ringgossip.content.chunks import chunk_count, hash_bytes
 from ringgossip.content.manifest import Manifest, changed_chunks
@@ -188,7 +189,7 @@ class Spares:
         return True
 
     def _is_worth_keeping(self, record: Record, place: Place) -> bool:
-        if not self._in_place or place.size < SPARE_FROM or place.own is not None:
+        if not self._in_place or place.size < threshold(SPARE_FROM) or place.own is not None:
             return False
         if place.listing is not None:
             return False  # A reader may be about to open another file of this folder.
@@ -268,7 +269,9 @@ class Spares:
         """Put a similar file at this version's partial path and return it; None to start from scratch."""
         if record.is_folder:
             return None
-        basis = self._clone(record, manifest) if self._clones and record.size >= SPARE_FROM else None
+        basis = (
+            self._clone(record, manifest) if self._clones and record.size >= threshold(SPARE_FROM) else None
+        )
         if basis is not None:
             return basis
         found = []

@@ -18,6 +18,7 @@ from enum import StrEnum, auto
 from pathlib import Path
 from typing import IO, Any
 
+from ringgossip._base.disks import threshold
 from ringgossip._base.log import log
 from ringgossip._base.processes import command
 from ringgossip.content.kinds import Inspection
@@ -159,7 +160,7 @@ class SnapshotHelper:
             "chunk_size": chunk_size,
             "max_stall": max_stall,
             "lock_timeout": lock_timeout,
-            "check_up_to": check_up_to,
+            "check_up_to": threshold(check_up_to),
             "renewed": renewed,
             "often": often,
             "room": room,

@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Final
 
 from ringgossip._base.clock import monotonic, wall_time
+from ringgossip._base.disks import threshold
 from ringgossip.content.chunks import hash_bytes
 from ringgossip.content.manifest import changed_chunks
 from ringgossip.content.record import ArtifactKey, Record
@@ -48,7 +49,7 @@ class Overlays:
             record: place
             for place in self.holdings.table.all_places()
             if place.kind in (PlaceKind.SNAPSHOT, PlaceKind.CHANGES)
-            if place.source is not None or (place.is_database and place.size >= SHED_FROM)
+            if place.source is not None or (place.is_database and place.size >= threshold(SHED_FROM))
             for record in list(place.records)
         }
 
