@@ -3,6 +3,7 @@
 import os
 from itertools import pairwise
 from pathlib import Path
+from typing import NamedTuple
 
 # What `join` and `start` keep in the data folder.
 CREDENTIALS = "credentials"
@@ -39,3 +40,43 @@ def last_command(data: Path | str) -> list[str]:
 def last_flag(data: Path | str, flag: str) -> str:
     """Return the value of a flag in `last_command`; empty if it was not given."""
     return dict(pairwise(last_command(data))).get(flag, "")
+
+
+class FolderFlag(NamedTuple):
+    """One `--share`, `--mirror` or `--deliver` of a command."""
+
+    option: str
+    kind: str
+    folder: Path
+
+    @property
+    def key(self) -> str:
+        """The key of node.yaml to which it adds an entry."""
+        return "deliver" if self.option == "--deliver" else "share"
+
+    @property
+    def words(self) -> tuple[str, str]:
+        """The flag as it is written."""
+        return self.option, f"{self.kind}={self.folder}"
+
+
+def last_folder_flags(data: Path | str) -> list[FolderFlag]:
+    """Return the folders in `last_command`."""
+    flags = []
+    for option, value in pairwise(last_command(data)):
+        if option in ("--share", "--mirror", "--deliver"):
+            kind, _, folder = value.partition("=")
+            flags.append(FolderFlag(option, kind, Path(folder)))
+    return flags
+
+
+def start_command(data: Path | str) -> str:
+    """Return the command that last ran a peer on this folder, or else the one that fits its contents."""
+    import shlex
+
+    if words := last_command(data):
+        return shlex.join(words)
+    if not os.path.isdir(f"{data}/{CREDENTIALS}"):  # noqa: PTH112
+        return "ringgossip peer --config ..."
+    verb = "start" if os.path.isdir(f"{data}/{AUTHORITY}") else "peer"  # noqa: PTH112
+    return f"ringgossip {verb} --data {shlex.quote(str(data))} ..."

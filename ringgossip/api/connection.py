@@ -169,26 +169,14 @@ def _no_peer(data: str) -> PeerNotRunning:
             f"process {process} has {data}, but does not listen there",
             "it is starting or stopping, or its control socket was removed; wait a moment, then restart it",
         )
-    start = f"start it with `{printable(_start_command(data))}`"
+    from ringgossip._base.locations import start_command
+
+    start = f"start it with `{printable(start_command(data))}`"
     if why := read_stop_reason(data):
         return PeerNotRunning.because(
             f"no peer runs on {data}; the last one stopped: {why}", start, "; after fixing that, "
         )
     return PeerNotRunning.because(f"no peer runs on {data}", start)
-
-
-def _start_command(data: str) -> str:
-    """Return the command that last ran a peer on this folder, or else the one that fits its contents."""
-    import shlex
-
-    from ringgossip._base.locations import AUTHORITY, CREDENTIALS, last_command
-
-    if words := last_command(data):
-        return shlex.join(words)
-    if not os.path.isdir(f"{data}/{CREDENTIALS}"):  # noqa: PTH112
-        return "ringgossip peer --config ..."
-    verb = "start" if os.path.isdir(f"{data}/{AUTHORITY}") else "peer"  # noqa: PTH112
-    return f"ringgossip {verb} --data {shlex.quote(data)} ..."
 
 
 def read_stop_reason(data: str) -> str:

@@ -13,12 +13,13 @@ from urllib.parse import unquote
 
 import click
 
-from ringgossip.cli.options import beside_options, config_option, json_option
+from ringgossip.cli.last_run import with_last_flags
+from ringgossip.cli.options import beside_options, config_option, json_option, local_client
 from ringgossip.cli.output import emit, note, table
 from ringgossip.config import Knob, PeerConfig, knobs, load_config
 from ringgossip.config.environment import existing_config
 from ringgossip.config.proxy import Proxy
-from ringgossip.errors import CredentialsError
+from ringgossip.errors import CredentialsError, OperationFailed
 from ringgossip.filters import Filter
 from ringgossip.identity import Address
 
@@ -38,7 +39,7 @@ _origin_option: Callable[[Callable[..., Any]], Callable[..., Any]] = click.optio
 def config_command(
     context: click.Context, /, config_path: Path | None, origin: bool, as_json: bool, **beside: str | None
 ) -> None:
-    """Show the effective configuration: the file plus environment variables and defaults."""
+    """Show the effective configuration: the file, variables, defaults, and the folders of flags."""
     if context.invoked_subcommand is None:
         _show(config_path, origin, as_json, beside)
     else:
@@ -182,6 +183,7 @@ def _load(path: Path | None, beside: dict[str, str | None]) -> PeerConfig:
 def _show(path: Path | None, with_origin: bool, as_json: bool, beside: dict[str, str | None]) -> None:
     path = existing_config(path)
     config = _load(path, beside)
+    config = with_last_flags(config, _status_of(config.data))
     entries = [(knob, _value(config, knob.key)) for knob in knobs()]
     shown: dict[str, Any] = {
         "file": None if path is None else str(path),
@@ -190,6 +192,14 @@ def _show(path: Path | None, with_origin: bool, as_json: bool, beside: dict[str,
     if with_origin:
         shown["origins"] = {knob.key: config.origin(knob.key) for knob, _ in entries}
     emit(shown, as_json, lambda: _as_table(config, entries, with_origin))
+
+
+def _status_of(data: Path) -> dict[str, Any] | None:
+    try:
+        with local_client(data) as client:
+            return client.status()
+    except OperationFailed:
+        return None
 
 
 def _as_table(config: PeerConfig, entries: list[tuple[Knob, Any]], with_origin: bool) -> str:

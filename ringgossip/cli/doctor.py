@@ -19,9 +19,10 @@ import click
 import trio
 
 from ringgossip._base.text import bytes_text, names_text, printable, seconds_text
+from ringgossip.cli.last_run import with_last_flags
 from ringgossip.cli.options import beside_options, config_option, data_folder, json_option
 from ringgossip.cli.output import emit
-from ringgossip.cli.status import problems_of
+from ringgossip.cli.status import folders_text, problems_of
 from ringgossip.config import PeerConfig, load_config
 from ringgossip.config.environment import (
     existing_config,
@@ -43,6 +44,7 @@ from ringgossip.net.sockets import look_up
 from ringgossip.net.tls import Handshaker, Refused
 from ringgossip.node.housekeeping import expiry
 from ringgossip.node.membership_problems import address_taken
+from ringgossip.node.results import folders_to_json
 from ringgossip.node.seed_names import addresses_of
 from ringgossip.node.shared_disk import mount_of
 from ringgossip.problems import ERROR, HEALTHY, Problem
@@ -298,6 +300,13 @@ def check_peer(status: Status) -> list[Finding]:
         do = "wait a few seconds; then check that a peer runs at `seeds:`, with its port open for TCP and UDP"
         return [wrong("peer", "no seed has answered yet", do), *found]
     return [well("peer", str(status["verdict"])), *found]
+
+
+def check_folders(config: PeerConfig | None, status: Status | None) -> list[Finding]:
+    """List what the running peer shares and delivers; without one, what is configured."""
+    if status is not None and "folders" in status:
+        return [well("folders", folders_text(status["folders"]))]
+    return [] if config is None else [well("folders", folders_text(folders_to_json(config)))]
 
 
 def check_bucket(status: Status) -> list[Finding]:
@@ -600,7 +609,9 @@ def doctor_command(config_path: Path | None, as_json: bool, **beside: str | None
         if report.status is not None:
             # Use the actual address: the configured port may be 0.
             config = replace(config, listen=Address.parse(str(report.status["address"])))
+        config = with_last_flags(config, report.status)
         found += _check_machine(config, report.status)
+    found += check_folders(config, report.status)
     found += _check_cluster(config, report)
     healthy = all(finding.ok is not False for finding in found)
     shown = {
@@ -693,7 +704,7 @@ def _check_cluster(config: PeerConfig | None, report: _PeerReport) -> list[Findi
         seeds = [] if config is None else [*check_seeds(config), *probe_bucket(config)]
         if config is not None and not config.data.exists():
             text = f"none has run on {config.data} yet"
-            return [*seeds, wrong("peer", text, "start it with `ringgossip peer`")]
+            return [*seeds, wrong("peer", text, "start it with `ringgossip peer` and your flags")]
         return [*seeds, failed("peer", silence, "see `ringgossip help problems`")]
     return [
         *check_peer(status),

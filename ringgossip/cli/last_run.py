@@ -2,19 +2,18 @@
 
 import os
 import shlex
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
-from itertools import pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from ringgossip._base.locations import LAST_COMMAND, last_command
+from ringgossip._base.locations import LAST_COMMAND, last_flag, last_folder_flags
+from ringgossip.errors import UsageError
 
 if TYPE_CHECKING:
     from ringgossip.config import PeerConfig
 
 ADDRESS_FLAGS = ("listen", "advertise", "status")
-_FOLDER_FLAGS = {"--share": "share", "--mirror": "share", "--deliver": "deliver"}
 
 
 def command_of(verb: str, given: Mapping[str, Any], flags: Mapping[str, Any], data: Path) -> list[str]:
@@ -45,15 +44,45 @@ def command_of(verb: str, given: Mapping[str, Any], flags: Mapping[str, Any], da
     return words
 
 
-def dropped_flags(config: "PeerConfig") -> Iterator[str]:
-    """Yield each folder flag of the previous run for which `config` has no entry."""
+def dropped_flags(config: "PeerConfig") -> list[str]:
+    """Return the words of the previous run's folder flags for which `config` has no entry."""
     from ringgossip.config.loading import has_folder
 
-    words = last_command(config.data)
-    for flag, value in pairwise(words):
-        kind, _, folder = value.partition("=")
-        if flag in _FOLDER_FLAGS and not has_folder(getattr(config, _FOLDER_FLAGS[flag]), kind, Path(folder)):
-            yield shlex.join((flag, value))
+    words: list[str] = []
+    for flag in last_folder_flags(config.data):
+        if not has_folder(getattr(config, flag.key), flag.kind, flag.folder):
+            words += flag.words
+    return words
+
+
+def keeping_folders(words: list[str], config: "PeerConfig") -> list[str]:
+    """Add to a command without any folders what gave the previous run its own, so that advice keeps them."""
+    if config.names_folders:
+        return words
+    file = last_flag(config.data, "--config")
+    if "--config" not in words and os.path.isfile(file):  # noqa: PTH113 (never raises)
+        words = [*words, "--config", file]
+    return words + dropped_flags(config)
+
+
+def with_last_flags(config: "PeerConfig", status: Mapping[str, Any] | None) -> "PeerConfig":
+    """Add the folder flags of the last command; if a peer runs and has this `status`, those that it uses."""
+    from ringgossip.config import DeliverRule, ShareFolder
+    from ringgossip.config.loading import with_folders
+
+    flags = last_folder_flags(config.data)
+    if status is not None and "folders" in status:
+        used = {(entry["kind"], Path(entry["folder"])) for entry in status["folders"]}
+        flags = [flag for flag in flags if (flag.kind, flag.folder) in used]
+    with suppress(UsageError):  # The flags contradict what node.yaml says now; the next start reports that.
+        shares = [
+            ShareFolder(kind=flag.kind, folder=flag.folder, mirror=flag.option == "--mirror")
+            for flag in flags
+            if flag.key == "share"
+        ]
+        rules = [DeliverRule(kind=flag.kind, folder=flag.folder) for flag in flags if flag.key == "deliver"]
+        return with_folders(config, {"share": shares, "deliver": rules})
+    return config
 
 
 def record(data: Path, words: list[str]) -> None:

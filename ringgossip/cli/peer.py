@@ -4,6 +4,7 @@ import contextlib
 import json
 import logging
 import os
+import shlex
 import signal
 import socket
 import sys
@@ -279,15 +280,14 @@ def run(
 
     def opened(peer: "Peer") -> None:
         config = peer.config
-        if dropped := " ".join(last_run.dropped_flags(config)):
-            text = f"the previous run had {dropped}, and flags are not remembered"
+        if dropped := shlex.join(last_run.dropped_flags(config)):
+            text = f"the previous run had {dropped}, which this one lacks"
             journal.tell(f"{text}: to keep using these folders, restart with them", "warning")
         given = dict(context.params)
         if config.origin("advertise") == EARLIER_RUN:
             given["advertise"] = ",".join(map(str, config.advertise))
-        last_run.record(
-            config.data, last_run.command_of(str(context.command.name), given, flags, config.data)
-        )
+        words = last_run.command_of(str(context.command.name), given, flags, config.data)
+        last_run.record(config.data, last_run.keeping_folders(words, config))
         on_open(peer)
 
     try:

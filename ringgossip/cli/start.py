@@ -19,8 +19,10 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from ringgossip._base import locations
 from ringgossip._base.locations import AUTHORITY, CREDENTIALS, JOIN_TOKEN
 from ringgossip.cli.authority import reads_option, rights_phrase, write_token
+from ringgossip.cli.earlier_cluster import check_new_cluster, mark_folders
 from ringgossip.cli.options import config_option
 from ringgossip.cli.output import say
 from ringgossip.cli.peer import Journal, check_shares, peer_options, run, try_write
@@ -95,14 +97,23 @@ def start_command(
     path, read = existing_config(config_path), partial(load_config_apart, flags=flags)
     draft = draft_config(read, path, data, cluster=f"cluster-{secrets.token_hex(2)}", node=_node_name())
     check_shares(draft, draft.share)
-    ours = _create_what_is_missing(draft, path)
     journal = Journal(log_format)
+    is_new = not (_has_files(draft.data / CREDENTIALS) or _has_files(draft.data / AUTHORITY))
+    warning = check_new_cluster(draft, path, is_explicit=data is not None) if is_new else ""
+    ours = _create_what_is_missing(draft, path)
+    if warning:
+        journal.tell(warning, "warning")
     invitation = _Invitation(draft.data, ours, rights, journal, quiet=as_json)
     invitation.check_rights()
     given = click.get_current_context().params
     invitation.mirrored = {"--deliver": given["share"] + given["mirror"], "--share": given["deliver"]}
     joining = Joining("", path, str(draft.data), node=ours.name, credentials=str(draft.data / CREDENTIALS))
-    return run(joining, journal, as_json, verbose, flags | {"cluster": ours.cluster}, invitation.write)
+
+    def on_open(peer: "Peer") -> None:
+        mark_folders(peer.config)
+        invitation.write(peer)
+
+    return run(joining, journal, as_json, verbose, flags | {"cluster": ours.cluster}, on_open)
 
 
 def _node_name() -> str:
@@ -120,7 +131,7 @@ def _create_what_is_missing(draft: PeerConfig, path: Path | None) -> NodeCertifi
     """Create the authority and our credentials unless they exist, and return our certificate."""
     data = draft.data
     authority, credentials = data / AUTHORITY, data / CREDENTIALS
-    instead = "run `ringgossip peer` to continue it, or start a new cluster"
+    instead = f"run `{locations.start_command(data)}` to continue it, or start a new cluster"
     configured = draft.credentials not in (NO_CREDENTIALS, credentials)
     if configured or (path is not None and (path.parent / NODE_CERTIFICATE).exists()):
         where = draft.credentials if configured else path

@@ -73,6 +73,12 @@ def problems_of(status: Mapping[str, Any]) -> list[Problem]:
     return found
 
 
+def folders_text(folders: Sequence[Mapping[str, str]]) -> str:
+    """Return the `folders` of a status in one line."""
+    phrases = [f"{entry['use']}s {entry['kind']}={entry['folder']}" for entry in folders]
+    return printable(", ".join(phrases)) or "none is shared or delivered"
+
+
 def _text(status: Mapping[str, Any], everything: bool = False) -> str:
     # The verdict of a peer that is not healthy is its first problem.
     others = problems_of(status)[status["status"] != HEALTHY :]
@@ -111,6 +117,7 @@ def _summary(status: Mapping[str, Any]) -> Iterator[tuple[str, list[str]]]:
         phrase("at {}", "address"),
         phrase("up {}", "uptime_seconds"),
     ]  # fmt: skip
+    yield "folders", [folders_text(status["folders"])] if "folders" in status else []
     yield "members", [phrase(f"{{}} {state}", f"members {state}") for state in status.get("members", ())]
     yield "artifacts", [
         phrase("{} in the cluster", "sync artifacts", always=True),

@@ -80,9 +80,9 @@ def load_config(
     if file is None:
         _require(said.keys() | from_env.keys())
     settings = load(file or Path("node.yaml"), document, said, from_env)
+    settings = with_folders(settings, added)
     settings = replace(
         settings,
-        **{key: _with_flags(getattr(settings, key), entries) for key, entries in added.items()},  # type: ignore[arg-type]
         origins={**settings.origins, **usual},
         notices=(*settings.notices, *slips(environment), *braces(settings)),
     )
@@ -93,6 +93,17 @@ def has_folder(entries: Iterable[ShareFolder | DeliverRule], kind: str, folder: 
     """Return whether an entry has this kind and this folder, by whichever path."""
     real = os.path.realpath(folder)
     return any(one.kind == kind and os.path.realpath(one.folder) == real for one in entries)
+
+
+def with_folders(config: PeerConfig, flags: Mapping[str, Iterable[Any]]) -> PeerConfig:
+    """Add the entries of `--share`, `--mirror` and `--deliver`, which `flags` has by key."""
+    changes: dict[str, Any] = {key: _with_flags(getattr(config, key), flags[key]) for key in flags}
+    origins = dict(config.origins)
+    for key, entries in changes.items():
+        before = getattr(config, key)
+        if entries != before:
+            origins[key] = f"{config.origin(key)} and the command line" if before else "the command line"
+    return replace(config, origins=origins, **changes)
 
 
 def _with_flags(entries: tuple[Any, ...], flags: Iterable[Any]) -> tuple[Any, ...]:

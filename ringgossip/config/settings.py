@@ -686,6 +686,17 @@ class PeerConfig(Policy):
             return True
         return self.origins.get("drain_seconds", "default") != "default"
 
+    @property
+    def folders(self) -> list[Path]:
+        """The shared and the delivered folders, each once."""
+        shared = [share.folder for share in self.share]
+        return list(dict.fromkeys(shared + [rule.folder for rule in self.deliver]))
+
+    @property
+    def names_folders(self) -> bool:
+        """Whether there is any folder, or `share: []` says that none is wanted."""
+        return bool(self.folders) or self.origins.get("share", "default") != "default"
+
     def origin(self, key: str) -> str:
         """Return the source of `key`, which is dotted for blocks: `bandwidth.send_bytes_per_second`."""
         if key == "want_filters" and self.want_filters and self.origins.get(key) == "default":

@@ -260,7 +260,7 @@ class Attachment:
                 # Only reattach to a standalone peer, which the operator restarts. An embedded peer started in
                 # its place would take the data folder's lock and block that restart.
                 if not self._attach():
-                    raise PeerGone(f"the `ringgossip peer` on {self.data} has ended; {_STANDALONE}")
+                    raise PeerGone(f"the peer on {self.data} has ended; {_STANDALONE}")
             else:
                 self._open()
 

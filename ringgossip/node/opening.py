@@ -145,6 +145,7 @@ async def _opened(
             engine = Engine(settings, credentials, store, ports, mailbox, pools, boot, embedded, web)
             publisher, deliveries = Publisher(engine), Deliveries(engine)
             shares, collector = Shares(engine, publisher, deliveries), Collector(settings.collect, engine)
+            await trio.to_thread.run_sync(shares.dropped.load)
             peer = Peer(engine, publisher, shares, deliveries, collector)
             for warning in warnings:
                 peer.monitor.warn(warning)

@@ -11,6 +11,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 from ringgossip.collecting.faults import printable
+from ringgossip.config import PeerConfig
 from ringgossip.content.record import Record
 from ringgossip.identity.member import Member, MemberState
 from ringgossip.kinds import KINDS
@@ -352,6 +353,16 @@ def drain_result(report: DrainReport, unpublished: list[str], folders: list[str]
     below = tuple(asdict(short) for short in report.below)
     is_complete, not_covered = not (below or unpublished), (*folders, *report.not_covered)
     return DrainResult(is_complete, report.copied, below, report.duration, tuple(unpublished), not_covered)
+
+
+def folders_to_json(config: PeerConfig) -> list[dict[str, str]]:
+    """Return the `folders` of `status`: what is shared, mirrored and delivered."""
+    rows = [("mirror" if share.mirror else "share", share.kind, share.folder) for share in config.share]
+    rows += [("deliver", rule.kind, rule.folder) for rule in config.deliver]
+    return [
+        {"use": use, "kind": kind, "folder": str(folder.absolute())}
+        for use, kind, folder in dict.fromkeys(rows)
+    ]
 
 
 def kept_to_json(core: "PeerCore") -> dict[str, Any]:

@@ -30,6 +30,7 @@ from ringgossip.node.overlays import OverlayWatch
 from ringgossip.node.results import (
     breaker_to_json,
     copies_to_json,
+    folders_to_json,
     forwarding_to_json,
     kept_to_json,
     kinds_to_json,
@@ -174,6 +175,7 @@ class Monitor:
             "quotas": quotas_to_json(core),
             "checking": dict(zip(("copies", "bytes"), engine.store.unsure(), strict=True)),
             "memory": {"receiving_bytes": engine.receiving.used, "sending_bytes": engine.sending.used},
+            "folders": folders_to_json(self.config),
             "shared": self.skipped.shape(),
             "delivered": self.deliveries.to_json(),
             "collected": self._collector.shape(),

@@ -14,6 +14,7 @@ from ringgossip.node.delivery.deliveries import Deliveries
 from ringgossip.node.engine import Engine
 from ringgossip.node.membership_problems import rights_remedy
 from ringgossip.node.publisher import Outcome, Publication, Publisher
+from ringgossip.node.sharing.dropped import DroppedFolders
 from ringgossip.node.sharing.fetching import FetchedFolder
 from ringgossip.node.sharing.names import SharedNames
 from ringgossip.node.sharing.sidecars import Sidecars
@@ -35,6 +36,7 @@ class Shares:
         self._publisher = publisher
         self._deliveries = deliveries
         self.skipped = Skipped()  # the files in shared folders that are not published
+        self.dropped = DroppedFolders(engine)
         self.started = trio.Event()  # until then, `folders` is empty
         self._names: dict[ShareFolder, SharedNames] = {}
         self._entries: dict[ShareFolder, Settling] = {}
@@ -48,7 +50,7 @@ class Shares:
         """Return the problems of all entries, for `status`."""
         leftovers = (one for names in self._names.values() for one in names.records.problems())
         deleted = (one for names in self._names.values() for one in names.mirror.problems())
-        return [*self.skipped.problems(), *leftovers, *deleted]
+        return [*self.dropped.problems(), *self.skipped.problems(), *leftovers, *deleted]
 
     def mirrors(self, folder: Path) -> list[SharedNames]:
         """Return the entries that mirror a folder."""
@@ -75,6 +77,7 @@ class Shares:
         shares = self._engine.config.share
         self.started.set()  # Waiters resume after the loop below, which has no checkpoint.
         async with trio.open_nursery() as nursery:
+            nursery.start_soon(self.dropped.run)
             for share in shares:
                 self._start(share, nursery)
             if shares:

@@ -148,7 +148,10 @@ class SyncVerbs:
                 "unless it was refused, stop the writer first, raise drain_seconds or lower settle_seconds"
             )
             log.warning("the drain ended before %s could be published: %s", names_text(unpublished), remedy)
-        return drain_result(report, unpublished, _unreplicated(self._engine.store.data))
+        dropped = [] if self._engine.closed else await self._shares.dropped.scan()
+        if dropped:
+            log.warning("%s: not published, because this run shares no folder", names_text(dropped))
+        return drain_result(report, unpublished + dropped, _unreplicated(self._engine.store.data))
 
     async def termination_noticed(self, where: str, deadline: float | None = None) -> None:
         """Handle a termination notice for this machine by draining now. SIGTERM later drains again."""

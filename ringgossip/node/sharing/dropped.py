@@ -1,0 +1,170 @@
+"""Remember the shared folders across a restart that names no folder at all, and report their unsent files.
+
+Such a restart is usually a mistake, such as forgotten flags. The peer does not publish from a folder that it
+was not given, but `status` warns and `drain` fails while one has a file that no version covers. The folders
+are forgotten by a run that has any folder, or `share: []`.
+"""
+
+import json
+import shlex
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import partial
+from itertools import islice
+from pathlib import Path
+from typing import Final
+
+import trio
+
+from ringgossip._base.locations import last_command, last_folder_flags
+from ringgossip._base.log import log
+from ringgossip._base.text import names_text
+from ringgossip.config import PeerConfig, ShareFolder
+from ringgossip.content.record import Record
+from ringgossip.errors import UsageError
+from ringgossip.filters import globs_of
+from ringgossip.identity.files import PUBLIC, write_atomic
+from ringgossip.kinds import KINDS
+from ringgossip.node.engine import Engine
+from ringgossip.node.sharing.scanning import scan_folder
+from ringgossip.node.sharing.skipped import MAX_LISTED
+from ringgossip.problems import Problem, problem
+
+SHARED_FOLDERS: Final = "shared_folders.json"  # in the data folder
+SCAN_INTERVAL = 5.0
+_MAX_SCAN_DUTY: Final = 0.01
+
+
+class DroppedFolders:
+    """The folders that an earlier run shared, if this run names none."""
+
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+        self._shares: list[ShareFolder] = []
+        self._unsent: dict[ShareFolder, list[str]] = {}
+        self._restart = "restart the peer with its earlier `share:`"
+
+    def load(self) -> None:
+        """Store this run's folders, or read those of an earlier run. Blocks."""
+        config = self._engine.config
+        if config.names_folders:
+            _store(config)
+            return
+        self._shares = _stored(config.data)
+        if last_folder_flags(config.data):
+            self._restart = f"restart the peer with `{shlex.join(last_command(config.data))}`"
+        for share in self._shares:
+            log.warning(
+                "%s is no longer shared, because this run names no folder: %s", share.folder, self._restart
+            )
+
+    async def run(self) -> None:
+        """Keep `problems` current."""
+        while self._shares:
+            began = trio.current_time()
+            await self.scan()
+            await trio.sleep(max(SCAN_INTERVAL, (trio.current_time() - began) / _MAX_SCAN_DUTY))
+
+    async def scan(self) -> list[str]:
+        """Return the paths of the files that are not published as they are now."""
+        for share in self._shares:
+            try:
+                files = await self._engine.pools.folders.call(partial(_write_times, share))
+            except FileNotFoundError:
+                self._unsent[share] = []
+            except (OSError, RuntimeError):  # An unreadable folder may hold anything.
+                self._unsent[share] = ["."]
+            else:
+                unsent = (name for name in files if not self._is_published(share, name, files[name]))
+                self._unsent[share] = sorted(islice(unsent, MAX_LISTED))
+        return [str(share.folder / name) for share, names in self._unsent.items() for name in names]
+
+    def problems(self) -> Iterator[Problem]:
+        """Yield a warning for each folder that had unsent files at the last scan."""
+        for share, names in self._unsent.items():
+            if names:
+                yield problem(
+                    "not_published",
+                    f"{share.folder} is no longer shared, and has unsent data in {names_text(names)}",
+                    f"{self._restart}; or, to forget the folder, with `share: []` in node.yaml",
+                )
+
+    def _is_published(self, share: ShareFolder, name: str, written_ns: int) -> bool:
+        folders = [f"{parent}/" for parent in Path(name).parents[:-1]]
+        names = [share.as_, f"{share.as_}/"] if share.as_ else [name, *folders]
+        records = (record for name in names for record in self._engine.core.query.named(share.kind, name))
+        return any(self._covers(record, name, written_ns) for record in records)
+
+    def _covers(self, record: Record, name: str, written_ns: int) -> bool:
+        if record.origin != self._engine.core.name:
+            return written_ns == record.life.modified_ns  # A delivery has the mtime of its source.
+        if record.withdrawn:
+            return written_ns // 10**6 <= record.life.published_at
+        if record.name != name or KINDS[record.kind].live:
+            return written_ns <= record.life.modified_ns  # That is the latest mtime of several files.
+        return written_ns == record.life.modified_ns
+
+
+def _write_times(share: ShareFolder) -> dict[str, int]:
+    """Return when each file, or its WAL, was last written. Blocks."""
+    times = {}
+    for name, signature in scan_folder(share):
+        times[name] = signature.mtime
+        with suppress(OSError):
+            wal = Path(f"{(share.folder / name).resolve()}-wal").stat()
+            if wal.st_size:  # A reader creates an empty one.
+                times[name] = max(signature.mtime, wal.st_mtime_ns)
+    return times
+
+
+# --- the file -------------------------------------------------------------------------------------
+
+
+def _store(config: PeerConfig) -> None:
+    """Write which files each entry selects. Those of `fetch:` are copies, and sidecars have no records."""
+    rows = [
+        {
+            "kind": share.kind,
+            "folder": str(share.folder.absolute()),
+            "match": _file_globs(share),
+            "exclude": [*share.exclude, *(f"*{suffix}" for suffix in share.sidecars)],
+            "as": share.as_.removesuffix("/"),
+        }
+        for share in config.share
+        if not share.fetch
+    ]
+    file = config.data.absolute() / SHARED_FOLDERS
+    try:
+        write_atomic(file, json.dumps(rows).encode(), PUBLIC)
+    except OSError as error:  # A full disk must not prevent startup.
+        log.warning("%s cannot be written: %s", file, error.strerror)
+
+
+def _file_globs(share: ShareFolder) -> list[str]:
+    """Return globs for all files of an entry, also those inside folders that are one version each."""
+    globs = list(globs_of(share.match))
+    if share.folders is True:
+        return [f"{glob.removesuffix('/')}/*" for glob in globs]
+    folders = globs_of(share.folders or share.match) if share.has_folders else ()
+    return globs + [f"{glob.removesuffix('/')}/*" for glob in folders]
+
+
+def _stored(data: Path) -> list[ShareFolder]:
+    try:
+        rows = json.loads((data / SHARED_FOLDERS).read_bytes())
+    except (OSError, ValueError):  # Until 0.5.0 only the flags were recorded.
+        flags = last_folder_flags(data)
+        rows = [{"kind": flag.kind, "folder": flag.folder} for flag in flags if flag.key == "share"]
+    shares = []
+    for row in rows:
+        with suppress(UsageError):  # It has a kind that only the earlier program registered.
+            shares.append(
+                ShareFolder(
+                    kind=row["kind"],
+                    folder=Path(row["folder"]),
+                    match=tuple(row.get("match", ["*"])),
+                    exclude=tuple(row.get("exclude", [])),
+                    as_=row.get("as", ""),
+                )
+            )
+    return shares

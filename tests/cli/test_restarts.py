@@ -1,0 +1,156 @@
+"""A machine is restarted without its flags, or with another data folder."""
+
+import os
+import shutil
+import sqlite3
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+from peer_configs import config as config
+from waiting import until_async
+
+from ringgossip.cli import earlier_cluster, last_run, main, start
+from ringgossip.config import ShareFolder, load_config
+from ringgossip.identity.authority import create_cluster
+from ringgossip.identity.tokens import join, make_token
+from ringgossip.service.host import open_peer
+
+pytestmark = pytest.mark.usefixtures("publishes_at_once")
+
+
+@pytest.fixture(autouse=True)
+def folder(tmp_path, monkeypatch) -> Path:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("RINGGOSSIP_LISTEN", "127.0.0.1:0")
+    monkeypatch.setattr(start, "run", lambda *_: 0)
+    monkeypatch.setattr(start, "load_config_apart", load_config)
+    (tmp_path / "shared").mkdir()
+    return tmp_path / "shared"
+
+
+# --- a run without folders ------------------------------------------------------------------------
+
+
+async def unpublished(peer) -> list[str]:
+    return [Path(path).name for path in (await peer.drain(0.01)).unpublished]
+
+
+@pytest.mark.parametrize(
+    ("name", "keys"),
+    [
+        ("a.jsonl", {"kind": "games"}),
+        ("a.onnx", {"kind": "models"}),
+        ("a.onnx", {"kind": "models", "as_": "latest.onnx"}),
+        ("step-1/a.onnx", {"kind": "models", "match": "step-?", "folders": True}),
+    ],
+)
+@pytest.mark.trio
+async def test_dropped_folder_is_reported_only_while_it_has_unsent_data(config, folder, name, keys):
+    file = folder / name
+    file.parent.mkdir(exist_ok=True)
+    file.write_text("{}\n")
+    (folder / "private").write_text("x")
+    share = ShareFolder(folder=folder, settle_seconds=0, exclude=("private",), **keys)
+    async with open_peer(config("alice", share=(share,))) as peer:
+        await until_async(peer.artifacts)
+    async with open_peer(config("alice")) as peer:
+        assert await unpublished(peer) == []
+    file.write_text("{}\n{}\n")
+    async with open_peer(config("alice")) as peer:
+        await until_async(lambda: any(name in warning for warning in peer.status()["warnings"]))
+        assert await unpublished(peer) == [file.name]
+
+
+@pytest.mark.trio
+async def test_commit_to_the_wal_of_a_dropped_folder_fails_a_drain(config, folder):
+    with closing(sqlite3.connect(folder / "a.db", isolation_level=None)) as database:
+        database.executescript("pragma journal_mode=wal; create table games(id); insert into games values(1)")
+        async with open_peer(config("alice", share=(ShareFolder(kind="games", folder=folder),))) as peer:
+            await until_async(peer.artifacts)
+        async with open_peer(config("alice")) as peer:
+            assert await unpublished(peer) == []
+            database.execute("insert into games values(2)")
+            assert await unpublished(peer) == ["a.db"]
+
+
+@pytest.fixture
+def joined(folder) -> list[str]:
+    """The command with which the data folder `b` last ran, as 0.5.0 recorded it."""
+    create_cluster(Path("authority"), "ringrift")
+    join(make_token(Path("authority"), seeds=("127.0.0.1:1",)), Path("b/credentials"))
+    words = ["ringgossip", "peer", "--data", "b", "--share", f"games={folder}"]
+    last_run.record(Path("b"), words)
+    return words
+
+
+@pytest.mark.parametrize(
+    ("keys", "expected"),
+    [("{}", ["a.jsonl"]), ("share: []", []), ("deliver: [{kind: models, folder: m}]", [])],
+)
+@pytest.mark.trio
+async def test_run_that_names_its_folders_forgets_the_earlier_ones(joined, folder, keys, expected):
+    (folder / "a.jsonl").write_text("{}\n")
+    Path("node.yaml").write_text(keys)
+    for file in ("node.yaml", None):
+        async with open_peer(load_config(file, data="b")) as peer:
+            assert await unpublished(peer) == expected
+
+
+def test_run_without_folders_keeps_them_in_the_recorded_command(joined):
+    assert last_run.keeping_folders(joined[:4], load_config(None, data="b")) == joined
+
+
+@pytest.mark.parametrize("command", ["config show", "doctor", "status", "start"])
+def test_command_names_the_folders_of_flags(joined, folder, command, capsys):
+    main([*command.split(), "--data", "b"])
+    assert str(folder) in "".join(capsys.readouterr())
+
+
+def test_flags_that_the_running_peer_lacks_are_not_shown(joined):
+    assert last_run.with_last_flags(load_config(None, data="b"), {"folders": []}).share == ()
+
+
+# --- a second cluster -----------------------------------------------------------------------------
+
+START = ["start", "--share", "models=shared"]
+
+
+@pytest.fixture(params=["attribute", "last command"])
+def started(request, folder, monkeypatch) -> None:
+    """What a run of `start` on the data folder `small` leaves; node.yaml now names another."""
+    assert main([*START, "--data", "small"]) == 0
+    if request.param == "attribute":
+        share = ShareFolder(kind="models", folder=folder)
+        earlier_cluster.mark_folders(load_config(None, data="small", flags={"share": [share]}))
+        if not hasattr(os, "listxattr") or not os.listxattr(folder):
+            pytest.skip("this file system has no extended attributes")
+    else:
+        monkeypatch.setenv("RINGGOSSIP_DATA", "small")
+        Path("small/join.token").touch()
+        last_run.record(Path("small"), ["ringgossip", "start", "--share", f"models={folder}"])
+    Path("node.yaml").write_text("data: large")
+
+
+def test_start_refuses_a_changed_data_key_until_the_folder_is_moved(started):
+    assert main(START) == 2
+    assert not Path("large").exists()
+    Path("small").rename("large")
+    assert main(START) == 0
+
+
+def test_data_flag_founds_a_second_cluster_with_a_warning(started, capsys):
+    assert main([*START, "--data", "large"]) == 0
+    assert "small" in capsys.readouterr().err
+
+
+def test_other_folders_may_have_a_cluster_of_their_own(started, capsys):
+    assert main(["start", "--share", "models=other"]) == 0
+    assert not capsys.readouterr().err
+
+
+@pytest.mark.parametrize("started", ["attribute"], indirect=True)
+def test_start_warns_if_the_data_folder_of_its_cluster_is_lost(started, capsys):
+    shutil.rmtree("small")
+    assert main(START) == 0
+    assert "help recovery" in capsys.readouterr().err
