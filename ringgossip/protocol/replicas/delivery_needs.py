@@ -40,6 +40,13 @@ class _Growth(NamedTuple):
     linger: float
 
 
+class _Lack(NamedTuple):
+    """The version that a path waits for, and what must be downloaded for it whatever `keep:` says."""
+
+    record: Record
+    needs: tuple[Target, ...]
+
+
 def _content(record: Record) -> Target:
     return Target.of(record.kind, record.name, record.root.hex())
 
@@ -56,7 +63,7 @@ class DeliveryNeeds:
         self._rules = context.rules
         self._transfer = context.transfer
         self._choice = choice
-        self._lacking: dict[tuple[Folder, Slot], tuple[Record, tuple[Target, ...]]] = {}  # with its needs
+        self._lacking: dict[tuple[Folder, Slot], _Lack] = {}
         self._needed: Counter[Target] = Counter()
         self._growth: dict[ArtifactKey, _Growth] = {}
 
@@ -67,8 +74,8 @@ class DeliveryNeeds:
     def growing(self, now: float) -> Container[ArtifactKey]:
         """Return the delivered files that are expected to grow again."""
         recent = self._growth.items()
-        self._growth = {key: one for key, one in recent if now < one.at + max(one.linger, _MAX_PAUSE)}
-        return {key for key, one in self._growth.items() if now < one.at + one.linger}
+        self._growth = {key: last for key, last in recent if now < last.at + max(last.linger, _MAX_PAUSE)}
+        return {key for key, last in self._growth.items() if now < last.at + last.linger}
 
     def _grows(self, record: Record, now: float) -> None:
         last = self._growth.get(record.key, _Growth(now, 0.0))
@@ -84,8 +91,9 @@ class DeliveryNeeds:
         self, folder: Folder, slot: Slot, has: Entry | None, links: bool, is_there: IsThere, now: float
     ) -> Out:
         """Note what a path holds after a driver has tried to bring it up to date; pull what it needs."""
-        before = self._lacking.pop((folder, slot), (None, ()))[1]
-        record, needs = self._choice.awaited(slot, has, now), tuple[Target, ...]()
+        previous = self._lacking.pop((folder, slot), None)
+        needs: tuple[Target, ...] = ()
+        record = self._choice.awaited(slot, has, now)
         if record is not None:
             # The versions of a marker differ only in their target.
             is_new_pointer = has is not None and target_of(record) is not None and is_older(has, record)
@@ -93,9 +101,13 @@ class DeliveryNeeds:
             is_due = is_lacking and self._is_due(record, has, links, folder.since(slot))
             needs = tuple(self._needs(record, is_lacking, is_due, is_there))
             if is_lacking or needs:
-                self._lacking[folder, slot] = record, needs
+                self._lacking[folder, slot] = _Lack(record, needs)
             if is_due and KINDS[record.kind].live:
                 self._grows(record, now)
+        return self._replace_needs(previous.needs if previous else (), needs, now)
+
+    def _replace_needs(self, before: tuple[Target, ...], needs: tuple[Target, ...], now: float) -> Out:
+        """Count one path's needs instead of those that it had before, and pull the new ones."""
         self._needed.update(needs)
         self._needed.subtract(before)
         for need in before:
@@ -105,31 +117,39 @@ class DeliveryNeeds:
 
     def _is_due(self, record: Record, has: Entry | None, links: bool, since: float) -> bool:
         """Return whether a version that a folder lacks is delivered whatever `keep:` says."""
-        if target_of(record) is None:
-            if links:
-                return False
-        elif record.sequence > 1:  # A pointer that moves is no history, unlike one marker per checkpoint.
-            return True
+        is_pointer = target_of(record) is not None
+        if links and not is_pointer:
+            return False  # A link ends with its replica.
+        if is_pointer and record.sequence > 1:
+            return True  # A pointer that moves is no history, unlike one marker per checkpoint.
         since = min(since, self._clock.wall(self._started_at))  # The stored time may be from a wrong clock.
         return has is not None or 0 < 1000 * since <= record.life.published_at
 
     def _needs(self, record: Record, is_lacking: bool, is_due: bool, is_there: IsThere) -> Iterator[Target]:
-        is_here = self._choice.readable(record) == record
+        """Yield the content that is exempt from `keep:`: of the version, its sidecars and its target."""
         if is_due:
             yield _content(record)
-        bundle, local = self._choice.sidecars(record)
-        if bundle and (is_due or (is_here and not local and not self._flags.is_evicted(bundle))):
-            yield _content(bundle)
+        elif self._choice.readable(record) != record:
+            return  # `keep:` may withhold the version, and so all that belongs to it.
+        bundle, local_bundle = self._choice.sidecars(record)
+        if bundle is not None:
+            was_never_here = not local_bundle and not self._flags.is_evicted(bundle)
+            if is_due or was_never_here:
+                yield _content(bundle)
+        target = target_of(record)
+        if target is None or not is_lacking:
+            return
         # `keep:` limits the old markers of its own kind only; those of another kind may be thousands.
-        target = target_of(record) if is_lacking else None
-        if target and (is_due or (is_here and target.kind == record.kind)) and not is_there(target):
+        if (is_due or target.kind == record.kind) and not is_there(target):
             yield target
 
     def _pull(self, need: Target, now: float) -> Out:
         out = Out()
         for record in filter(self.is_needed, self._choice.listed(Slot(need.kind, "", need.name))):
-            out += self._flags.forget_eviction(record.key) if self._is_limited(record) else []
-            out += self._transfer.want(record, now) if self._rules.wants_now(record, now) else []
+            if self._is_limited(record):
+                out += self._flags.forget_eviction(record.key)
+            if self._rules.wants_now(record, now):
+                out += self._transfer.want(record, now)
         return out
 
     def _is_limited(self, record: Record) -> bool:

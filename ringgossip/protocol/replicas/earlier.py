@@ -10,6 +10,7 @@ history that `versions` keeps, which stays history.
 from dataclasses import dataclass, field
 from typing import Final
 
+from ringgossip._base.bounded import put_newest
 from ringgossip.content.catalog import Unlisted
 from ringgossip.content.descent import Descent, descent
 from ringgossip.content.record import ArtifactKey, Record
@@ -38,7 +39,8 @@ _DECLINED: Final = 600.0  # seconds until a peer that declined gets another offe
 _MAX_OFFERS: Final = 200  # per round
 _MAX_PENDING: Final = 1000
 # The flag `had SEQUENCE` says why a version is no longer here.
-_EVICTED, _REDUNDANT = 1, 2
+_EVICTED: Final = 1
+_REDUNDANT: Final = 2
 
 
 @dataclass(slots=True)
@@ -56,7 +58,11 @@ class _Queue:
     """The earlier versions of one artifact that we download, one at a time."""
 
     until: float  # when to give up on the first
-    records: dict[Record, None] = field(default_factory=dict)
+    records: dict[Record, None] = field(default_factory=dict)  # never empty
+
+    @property
+    def first(self) -> Record:
+        return next(iter(self.records))
 
 
 def ability_to_keep(record: Record) -> str:
@@ -132,7 +138,7 @@ class EarlierVersions:
         answers = self._answers.get(entry_of(record), _Answers())
         peers = self._placement.living([*self._replica_map.holders(record), *answers.covered])
         holders = filter(None, map(self._rules.candidate, peers))
-        places: dict[object, None] = {one.place: None for one in holders if one.name != record.origin}
+        places: dict[object, None] = {node.place: None for node in holders if node.name != record.origin}
         places.pop(self._rules.myself().place, None)
         return places | ({BUCKET: None} if self._placement.bucket.serves(record) else {})
 
@@ -142,38 +148,42 @@ class EarlierVersions:
 
     def _receivers(self, record: Record, newest: Record, now: float) -> list[Candidate]:
         """Return the members that could take a version and lack it, in the order in which they get offers."""
-        answers, places = self._answers.get(entry_of(record), _Answers()), self._places(record)
+        answers = self._answers.get(entry_of(record), _Answers())
+        places = self._places(record)
         found = [
-            one
-            for one in self._placement.receivers(newest)
-            if self.is_capable(one.peer, record) and not self._replica_map.has_copy(one.peer, record)
-            if one.peer not in answers.covered and one.place not in places
-            if now >= answers.declined.get((one.peer, True), now)
+            node
+            for node in self._placement.receivers(newest)
+            if self.is_capable(node.peer, record) and not self._replica_map.has_copy(node.peer, record)
+            if node.peer not in answers.covered and node.place not in places
+            if now >= answers.declined.get((node.peer, True), now)
         ]
 
-        def order(one: Candidate) -> tuple[bool, bool, bool, float]:
-            is_taker = record.kind in wanted_kinds(one)
-            is_under_way = answers.offered.get(one.peer, False)
-            return not is_under_way, one.ephemeral, not is_taker, -rendezvous(record.key.hash, one.peer, 1.0)
+        def order(node: Candidate) -> tuple[bool, bool, bool, float]:
+            is_taker = record.kind in wanted_kinds(node)
+            is_under_way = answers.offered.get(node.peer, False)
+            return (
+                not is_under_way,
+                node.ephemeral,
+                not is_taker,
+                -rendezvous(record.key.hash, node.peer, 1.0),
+            )
 
         return sorted(found, key=order)
 
     def _offer(self, record: Record, newest: Record, now: float) -> Out:
-        places, out = self._places(record), Out()
-        missing = self._wanted(record) - len(places)
-        for one in self._receivers(record, newest, now):
+        """Offer a version until it would have enough copies, and to every node that might collect it."""
+        places = self._places(record)
+        out: Out = []
+        for node in self._receivers(record, newest, now):
             answers = self._answers.setdefault(entry_of(record), _Answers())
-            is_needed = missing > 0 and one.place not in places
+            is_needed = len(places) < self._wanted(record) and node.place not in places
+            might_collect = _is_database(record) and record.kind in wanted_kinds(node)
             if is_needed:
-                places[one.place], missing = None, missing - 1
-            elif (
-                not _is_database(record)
-                or record.kind not in wanted_kinds(one)
-                or (one.peer, False) in answers.declined
-            ):
+                places[node.place] = None
+            elif not might_collect or (node.peer, False) in answers.declined:
                 continue
-            answers.offered[one.peer] = is_needed
-            out += self._unsent.say(one.peer, EarlierOffer(record.packed, is_needed))
+            answers.offered[node.peer] = is_needed
+            out += self._unsent.say(node.peer, EarlierOffer(record.packed, is_needed))
         return out
 
     def answered(self, entry: bytes, peer: PeerId, code: str, now: float) -> None:
@@ -194,31 +204,47 @@ class EarlierVersions:
             answers.declined = {key: until for key, until in answers.declined.items() if key[0] != peer}
 
     def _round(self, now: float) -> Out:
-        held, out, offers = self._held(), Out(), 0
-        self._answers = {
-            entry: self._answers[entry] for one, _ in held if (entry := entry_of(one)) in self._answers
-        }
-        self._offer_at, self._below = now + _INTERVAL if held else NEVER, []
+        """Offer the separate earlier files for which we are responsible, and schedule the next round."""
+        held = self._held()
+        entries = {entry_of(record) for record, _ in held}
+        self._answers = {entry: answers for entry, answers in self._answers.items() if entry in entries}
+        self._offer_at = now + _INTERVAL if held else NEVER
+        self._below = []
+        out: Out = []
+        offered = 0
         for record, newest in held:
-            if record.sequence == newest.sequence or descent(record, newest) is Descent.FORKED:
-                # Its author has a new or restored data folder, and must sign its newest version again.
-                origin = self._placement.living(filter(None, [self._membership.peer_named(record.origin)]))
-                for peer in origin:
-                    out += [] if peer == self._me else self._unsent.say(peer, Records((record.packed,)))
-            if record.sequence < newest.sequence and descent(record, newest).is_separate:
-                others = self._placement.living(self._replica_map.holders(record))
-                if all(self._me <= peer for peer in others if self.is_capable(peer, record)):
-                    self._below += self._shortage(record)
-                    more = self._offer(record, newest, now) if offers < _MAX_OFFERS else []
-                    out, offers = out + more, offers + bool(more)
-                out += self._release_if_ours(record, now)
-        if offers == _MAX_OFFERS:
+            out += self._report_fork(record, newest)
+            if record.sequence >= newest.sequence or not descent(record, newest).is_separate:
+                continue
+            if self._is_responsible_for(record):
+                self._below += self._shortage(record)
+                if offered < _MAX_OFFERS:
+                    offers = self._offer(record, newest, now)
+                    offered += bool(offers)
+                    out += offers
+            out += self._release_if_ours(record, now)
+        if offered == _MAX_OFFERS:
             self._offer_at = now + _BACKLOG_INTERVAL
         return out
 
+    def _report_fork(self, record: Record, newest: Record) -> Out:
+        """Send an author a version that its new or restored data folder lacks, so that it signs again."""
+        if record.sequence != newest.sequence and descent(record, newest) is not Descent.FORKED:
+            return []
+        author = self._membership.peer_named(record.origin)
+        if author is None or author == self._me or author not in self._placement.living([author]):
+            return []
+        return self._unsent.say(author, Records((record.packed,)))
+
+    def _is_responsible_for(self, record: Record) -> bool:
+        """Return whether we have the lowest id among the living holders that can offer a version."""
+        holders = self._placement.living(self._replica_map.holders(record))
+        return all(self._me <= peer for peer in holders if self.is_capable(peer, record))
+
     def _shortage(self, record: Record) -> list[Short]:
         places = self._places(record)
-        wanted, name = self._wanted(record), f"{record.key.text}@{record.sequence}"
+        wanted = self._wanted(record)
+        name = f"{record.key.text}@{record.sequence}"
         return [Short(name, record.sequence, len(places), wanted, None, 0.0)] if len(places) < wanted else []
 
     def below(self) -> list[Short]:
@@ -248,8 +274,8 @@ class EarlierVersions:
         if self._why_removed(record) == _REDUNDANT:
             return True
         return any(
-            one.root == record.root and descent(record, one) is Descent.CONTINUES
-            for one in self._versions.held(record.key)
+            held.root == record.root and descent(record, held) is Descent.CONTINUES
+            for held in self._versions.held(record.key)
         )
 
     def offered(self, record: Record, is_needed: bool, sender: PeerId, refusal: str) -> tuple[Out, bool]:
@@ -266,9 +292,7 @@ class EarlierVersions:
         else:
             code = "not_wanted"
         if not code:
-            if len(self._unverified) >= _MAX_PENDING:
-                del self._unverified[next(iter(self._unverified))]
-            self._unverified[record] = None
+            put_newest(self._unverified, record, None, _MAX_PENDING)
         return self._unsent.say(sender, OfferAnswered(entry_of(record), code)), not code
 
     def awaits(self, record: Record) -> bool:
@@ -290,14 +314,15 @@ class EarlierVersions:
         queue = self._fetching.setdefault(record.key, _Queue(now + _GIVE_UP))
         if len(queue.records) < _MAX_PENDING:
             queue.records[record] = None
-        if next(iter(queue.records)) == record:
-            queue.until, self._renew_at = now + _GIVE_UP, now
+        if queue.first == record:
+            queue.until = now + _GIVE_UP
+            self._renew_at = now
         return []
 
     def give_up(self, record: Record, now: float) -> None:
         """Stop waiting for a version whose source has gone, unless it is arriving from another."""
         queue = self._fetching.get(record.key)
-        if queue is not None and next(iter(queue.records)) == record:
+        if queue is not None and queue.first == record:
             queue.until = self._renew_at = now
         elif queue is not None:
             queue.records.pop(record, None)
@@ -306,7 +331,7 @@ class EarlierVersions:
         """Handle a complete version: the artifact's next download can begin."""
         if (queue := self._fetching.get(record.key)) is not None:
             self._renew_at = now
-            if next(iter(queue.records)) == record and not is_replicated(record):
+            if queue.first == record and not is_replicated(record):
                 queue.until = now  # It may have left the history meanwhile, and is then dropped at once.
 
     def waiting(self) -> int:
@@ -316,30 +341,37 @@ class EarlierVersions:
     def _renew(self, now: float) -> Out:
         out: Out = []
         for key, queue in list(self._fetching.items()):
-            while queue.records:
-                record = next(iter(queue.records))
-                if self._transfer.is_progressing(record, now):
-                    queue.until = now + _GIVE_UP
-                if now < queue.until and not self._is_covered(record) and not self._catalog.is_unlisted(key):
-                    self._versions.expect_predecessor(record, is_replicated(record))
-                    out += (
-                        []
-                        if self._gives_way(record)
-                        else self._history.fetch(record, now, lease=is_replicated(record))
-                    )
-                    break
-                del queue.records[record]
-                queue.until = now + _GIVE_UP
-                self._versions.expect_predecessor(record, False)
-                out += self._transfer.unwant(key, now) if self._transfer.wanted(key) == record else []
-            else:
+            out += self._skip_finished(queue, now)
+            if not queue.records:
                 del self._fetching[key]
+                continue
+            record = queue.first
+            self._versions.expect_predecessor(record, is_replicated(record))
+            if not self._gives_way(record):
+                out += self._history.fetch(record, now, lease=is_replicated(record))
         self._renew_at = now + _RENEW if self._fetching else NEVER
+        return out
+
+    def _skip_finished(self, queue: _Queue, now: float) -> Out:
+        """Remove the versions from the head of a queue that have arrived, ended or timed out."""
+        out: Out = []
+        for record in list(queue.records):
+            if self._transfer.is_progressing(record, now):
+                queue.until = now + _GIVE_UP
+            is_wanted = not self._is_covered(record) and not self._catalog.is_unlisted(record.key)
+            if is_wanted and now < queue.until:
+                break
+            del queue.records[record]
+            queue.until = now + _GIVE_UP
+            self._versions.expect_predecessor(record, False)
+            if self._transfer.wanted(record.key) == record:
+                out += self._transfer.unwant(record.key, now)
         return out
 
     def _gives_way(self, record: Record) -> bool:
         """Return whether a newer version needs the artifact's one download first."""
-        key, newest = record.key, self._catalog.get(record.key)
+        key = record.key
+        newest = self._catalog.get(key)
         if self._placement.held_sequence(key) == record.sequence:
             return True  # It would overwrite the visible version, which has the same sequence.
         if newest is None or KINDS[key.kind].live or self._placement.held_sequence(key) >= newest.sequence:
@@ -348,7 +380,8 @@ class EarlierVersions:
 
     def removed(self, removal: RemoveCopy) -> Out:
         """Remember why we let an earlier version go, so that it is not fetched again."""
-        record, newest = removal.record, self._catalog.get(removal.record.key)
+        record = removal.record
+        newest = self._catalog.get(record.key)
         if newest is None or self._catalog.unlisted(newest) or not is_replicated(record):
             return []
         if removal.cause is not Cause.CONTAINED and descent(record, newest) is Descent.CONTINUES:

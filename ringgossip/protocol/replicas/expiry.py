@@ -78,13 +78,15 @@ class Expiry:
     def clock_changed(self, now: float) -> Out:
         """Advance the horizon after a reading of our clock or of another member's."""
         if self._sweep_after_exchange and self._caught_up():
-            self._sweep_after_exchange, self._sweep_at = False, now
+            self._sweep_after_exchange = False
+            self._sweep_at = now
         if self._deadlines.next() == NEVER and not self._catalog.expired_until:
             return []
         return self._advance(now)
 
     def _advance(self, now: float) -> Out:
-        catalog, wall = self._catalog, self._clock.confirmed(now)
+        catalog = self._catalog
+        wall = self._clock.confirmed(now)
         self._advance_at = NEVER
         self._presume(self._clock.uncontested(now) if wall is None else 0.0, now)
         if wall is None:
@@ -109,7 +111,8 @@ class Expiry:
 
     def _presume(self, until: float, now: float) -> None:
         """Set the time by which versions are overdue. If it goes back, reconsider the skipped ones."""
-        before, self._rules.overdue_until = self._rules.overdue_until, until
+        before = self._rules.overdue_until
+        self._rules.overdue_until = until
         if until < before and self._deadlines.next() <= before:
             self._rules.members_changed(now)
 
@@ -133,22 +136,38 @@ class Expiry:
     def wake(self, now: float) -> Out:
         """Expire what is due, and remove replicas."""
         out = self._advance(now) if now >= self._advance_at else []
-        if now < self._sweep_at:
-            return out
-        self._sweep_at = NEVER
-        held = (record for record in self._inventory.versions() if self._is_expired(record.key))
-        removals = (RemoveCopy(record, Cause.EXPIRED, "it has expired") for record in held)
-        judged = [(removal, self._guard.obstacle(removal, now)) for removal in removals]
-        expired = [removal for removal, obstacle in judged if not obstacle]
-        self._kept_series = {one.record.series for one, obstacle in judged if obstacle == LAST_OF_SERIES}
-        obstacles = {obstacle for _, obstacle in judged}
-        if RELIED_ON in obstacles or (WITH_SUBJECT in obstacles and (expired or self._inventory.partial)):
-            self._sweep_at = now + (_SWEEP_DELAY if expired else _RESWEEP)
-        if len(expired) > _BATCH:
-            self._sweep_at = now + _SWEEP_DELAY / 10
+        if now >= self._sweep_at:
+            out += self._sweep(now)
+        return out
+
+    def _sweep(self, now: float) -> list[RemoveCopy]:
+        """Return a batch of the expired replicas that the guard lets go, and schedule the next sweep."""
+        removals: list[RemoveCopy] = []
+        obstacles: set[str] = set()
+        self._kept_series.clear()
+        for record in self._inventory.versions():
+            if not self._is_expired(record.key):
+                continue
+            removal = RemoveCopy(record, Cause.EXPIRED, "it has expired")
+            obstacle = self._guard.obstacle(removal, now)
+            obstacles.add(obstacle)
+            if not obstacle:
+                removals.append(removal)
+            elif obstacle == LAST_OF_SERIES:
+                self._kept_series.add(record.series)
+        self._sweep_at = now + self._until_next_sweep(len(removals), obstacles)
         # Oldest first: removing the visible version first would make its predecessor the only one.
-        expired.sort(key=lambda removal: removal.record.sequence)
-        return [*out, *expired[:_BATCH]]
+        removals.sort(key=lambda removal: removal.record.sequence)
+        return removals[:_BATCH]
+
+    def _until_next_sweep(self, removable: int, obstacles: set[str]) -> float:
+        if removable > _BATCH:
+            return _SWEEP_DELAY / 10
+        # Sidecars may go after their file: it is removed in this sweep, or its download ends.
+        sidecars_wait = WITH_SUBJECT in obstacles and (removable or self._inventory.partial)
+        if RELIED_ON in obstacles or sidecars_wait:
+            return _SWEEP_DELAY if removable else _RESWEEP
+        return NEVER
 
     def next_wakeup(self) -> float:
         """Return the nearest deadline."""

@@ -12,7 +12,9 @@ message, verified like any other. An older record never enters the catalog or a 
 """
 
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
+from ringgossip._base.bounded import put_newest
 from ringgossip.config.settings import PRIORITIES
 from ringgossip.content.catalog import Unlisted
 from ringgossip.content.record import ArtifactKey, Record
@@ -51,6 +53,13 @@ class _Query:
     queried: dict[PeerId, None] = field(default_factory=dict)
 
 
+class _Fetch(NamedTuple):
+    """A caller's request for one version, which lapses at `until`."""
+
+    record: Record
+    until: float
+
+
 class History:
     """The state machine that lists, looks up and fetches older versions."""
 
@@ -71,15 +80,15 @@ class History:
         # it in their later records.
         self._ended_at: dict[ArtifactKey, int] = {}
         self._queries: dict[ArtifactKey, _Query] = {}
-        # Fetches in progress: artifact -> (requested version, time at which the request expires).
-        self._fetches: dict[ArtifactKey, tuple[Record, float]] = {}
+        self._fetches: dict[ArtifactKey, _Fetch] = {}
         self._due = NEVER
 
     # --- what is available ------------------------------------------------------------------------
 
     def available(self, key: ArtifactKey) -> list[tuple[Record, list[PeerId]]]:
         """Return the known versions that living members hold, newest first, each with those members."""
-        held, found = self._versions.held(key), []
+        found = []
+        held = self._versions.held(key)
         holders = self._holders(key)
         for entry, record in self.known(key).items():
             peers = [*holders.get(entry, ()), *([self._membership.me] if record in held else ())]
@@ -90,7 +99,8 @@ class History:
 
     def is_outnumbered(self, record: Record) -> bool:
         """Return whether the cluster has as many later versions as `versions` keeps."""
-        newest, key = self._catalog.get(record.key) or record, record.key
+        key = record.key
+        newest = self._catalog.get(key) or record
         entries = [entry for entry, peers in self._holders(key).items() if peers]
         entries += map(entry_of, (*self._versions.held(key), *self._bucket.records(key)))
         later = {root for sequence, root in map(version_of, entries) if sequence > record.sequence}
@@ -109,7 +119,8 @@ class History:
 
     def known(self, key: ArtifactKey) -> dict[bytes, Record]:
         """Return the verified records of an artifact's history, by entry."""
-        sequences, newest = self._sequences(key), self._catalog.get(key)
+        sequences = self._sequences(key)
+        newest = self._catalog.get(key)
         if newest is None:
             return {}
         older = [
@@ -127,7 +138,8 @@ class History:
 
     def _holders(self, key: ArtifactKey) -> dict[bytes, list[PeerId]]:
         """Return the other living members that hold each version, by entry."""
-        alive, me = self._membership.alive(), self._membership.me
+        alive = self._membership.alive()
+        me = self._membership.me
         return {
             entry: [peer for peer in peers if peer != me and peer in alive]
             for entry, peers in self._replica_map.versions_of(key.hash).items()
@@ -135,7 +147,8 @@ class History:
 
     def _missing(self, key: ArtifactKey) -> dict[bytes, list[PeerId]]:
         """Return the older versions that living members hold and whose records we lack, newest first."""
-        older, known = self._sequences(key)[:-1], self.known(key)
+        older = self._sequences(key)[:-1]
+        known = self.known(key)
         missing = [
             (entry, peers)
             for entry, peers in self._holders(key).items()
@@ -150,19 +163,17 @@ class History:
         if before.withdrawn:
             self._ended_at.pop(record.key, None)
             if record.life.since < before.sequence and not before.life.renamed:
-                self._ended_at[record.key] = before.sequence
-            if len(self._ended_at) > MAX_CACHED:
-                del self._ended_at[next(iter(self._ended_at))]
-        if any(one.withdrawn and not one.life.renamed for one in (before, record)):
+                put_newest(self._ended_at, record.key, before.sequence, MAX_CACHED)
+        if any(version.withdrawn and not version.life.renamed for version in (before, record)):
             self._cached -= len(self._cache.pop(record.key, ()))
         elif not before.withdrawn:
             self._remember(before)
 
     def _remember(self, record: Record) -> None:
         before = self._cache.pop(record.key, [])
-        records = [*(one for one in before if one != record), record]
+        records = [*(cached for cached in before if cached != record), record]
         held = self._replica_map.versions_of(record.key.hash) if len(records) > _RECENT else {}
-        records = [one for one in records[:-_RECENT] if entry_of(one) in held] + records[-_RECENT:]
+        records = [older for older in records[:-_RECENT] if entry_of(older) in held] + records[-_RECENT:]
         self._cache[record.key] = records
         self._cached += len(records) - len(before)
         while self._cached > MAX_CACHED:
@@ -189,13 +200,7 @@ class History:
         missing = self._missing(key) if query.rounds < len(_TIMEOUTS) else {}
         wanted: dict[PeerId, list[bytes]] = {}
         for entry, holders in missing.items():
-            capable = [peer for peer in holders if self._answers_queries(peer)]
-            capable.sort(key=lambda peer: not self._dialing.linked(peer))
-            others = (peer for peer in self._dialing.peers() if self._answers_queries(peer))
-            fresh = [peer for peer in dict.fromkeys((*capable, *others)) if peer not in query.queried]
-            # Once all peers were queried, retry only holders: their reply may have been lost with a link,
-            # whereas silence from another peer means that it lacks the record.
-            for peer in (fresh or capable)[:_FANOUT]:
+            for peer in self._peers_to_query(holders, query)[:_FANOUT]:
                 wanted.setdefault(peer, []).append(entry)
         if not wanted:
             return []
@@ -209,6 +214,16 @@ class History:
             out += self._unsent.say(peer, VersionsWanted(b"".join(entries)))
         return out
 
+    def _peers_to_query(self, holders: list[PeerId], query: _Query) -> list[PeerId]:
+        """Return who may know a version's record: its linked holders, its other holders, other neighbours."""
+        capable = [peer for peer in holders if self._answers_queries(peer)]
+        capable.sort(key=lambda peer: not self._dialing.linked(peer))
+        others = (peer for peer in self._dialing.peers() if self._answers_queries(peer))
+        fresh = [peer for peer in dict.fromkeys((*capable, *others)) if peer not in query.queried]
+        # Once all peers were queried, retry only holders: their reply may have been lost with a link,
+        # whereas silence from another peer means that it lacks the record.
+        return fresh or capable
+
     def _answers_queries(self, peer: PeerId) -> bool:
         member = self._membership.member(peer)
         return member is not None and LIFECYCLE in member.facts.abilities
@@ -218,10 +233,11 @@ class History:
         known: dict[bytes, dict[bytes, Record]] = {}
         found: dict[bytes, bytes] = {}
         for entry in entries_of(message.entries):
-            if entry[:32] not in known:
-                newest = self._catalog.with_key_hash(entry[:32])
-                known[entry[:32]] = {} if newest is None else self.known(newest.key)
-            if (record := known[entry[:32]].get(entry)) is not None:
+            key_hash = entry[:32]
+            if key_hash not in known:
+                newest = self._catalog.with_key_hash(key_hash)
+                known[key_hash] = {} if newest is None else self.known(newest.key)
+            if (record := known[key_hash].get(entry)) is not None:
                 found[entry] = record.packed
         return [Send(sender, Records(tuple(found.values())), LINK)] if found else []
 
@@ -246,16 +262,18 @@ class History:
         An artifact has one download at a time. This one goes ahead of the newest version, except where it
         would then get the artifact's plain path and lose it moments later.
         """
-        key, newest = record.key, self._catalog.get(record.key)
+        key = record.key
+        newest = self._catalog.get(key)
         if record != newest and lease:
             self._versions.lease(record, now)
         if newest is None or record in self._versions.held(key):
             return []
-        if self._fetches.get(key, (record,))[0] != record:
+        if key in self._fetches and self._fetches[key].record != record:
             return []  # another caller's version comes first
         out: Out = []
         visible = self._versions.visible(key)
-        if record != newest and (visible is None or visible.sequence < record.sequence):
+        would_be_visible = visible is None or visible.sequence < record.sequence
+        if record != newest and would_be_visible:
             if key not in self._fetches and self._rules.wanting(newest):
                 out += self._transfer.want(newest, now)
             coming = self._transfer.under_way(key)
@@ -263,14 +281,16 @@ class History:
                 return out
         if self._transfer.wanted(key) not in (None, record):
             out += self._transfer.unwant(key, now)
-        self._fetches[key] = record, now + _FETCH_LAPSES
+        self._fetches[key] = _Fetch(record, now + _FETCH_LAPSES)
         self._due = min(self._due, now + _FETCH_LAPSES)
         return out + self._transfer.want(record, now)
 
     def arrived(self, record: Record, now: float) -> None:
         """Handle a completed version: if it was fetched, free the artifact's download slot."""
-        if self._fetches.get(record.key, (None,))[0] == record:
-            self._fetches[record.key], self._due = (record, now), now
+        fetch = self._fetches.get(record.key)
+        if fetch is not None and fetch.record == record:
+            self._fetches[record.key] = _Fetch(record, until=now)
+            self._due = now
 
     def offer_rollback(self, record: Record, sources: list[PeerId]) -> Out:
         """Offer our rollback to the peers that hold its content, even if their roles would not take it."""

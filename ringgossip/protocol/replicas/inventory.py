@@ -8,7 +8,6 @@ it has no `Reason` to stay.
 """
 
 from collections.abc import Callable, Container, Mapping
-from dataclasses import dataclass, field
 from enum import Enum, auto
 
 from ringgossip._base.bit_set import BitSet
@@ -35,21 +34,21 @@ class Reason(Enum):
     PASSING = auto()  # It goes as soon as no peer is downloading it.
 
 
-@dataclass(slots=True)
 class Inventory:
     """The complete roots with their records, and the chunks received so far of roots being downloaded."""
 
-    _complete: dict[bytes, list[Record]] = field(default_factory=dict)
-    partial: dict[bytes, tuple[Record, BitSet]] = field(default_factory=dict)
-    # For the roots in `partial`: the chunks that each other peer is known to have, as a bit set.
-    elsewhere: dict[bytes, Mapping[PeerId, int]] = field(default_factory=dict)
-    # How many jobs of the bucket are reading each version. Those are neither dropped nor evicted.
-    retained: dict[Record, int] = field(default_factory=dict)
-    # The versions that are downloaded in order to be kept as predecessors.
-    as_predecessors: dict[Record, None] = field(default_factory=dict)
-    _series: dict[int, dict[Record, None]] = field(default_factory=dict)
-    # Called with a version and whether it is now held, whenever that changes.
-    on_change: Callable[[Record, bool], None] = lambda record, is_held: None
+    def __init__(self, *, on_change: Callable[[Record, bool], None] = lambda record, is_held: None) -> None:
+        """`on_change` is called with a version and whether it is now held, whenever that changes."""
+        self._on_change = on_change
+        self._complete: dict[bytes, list[Record]] = {}
+        self._series: dict[int, dict[Record, None]] = {}
+        self.partial: dict[bytes, tuple[Record, BitSet]] = {}
+        # For the roots in `partial`: the chunks that each other peer is known to have, as a bit set.
+        self.elsewhere: dict[bytes, Mapping[PeerId, int]] = {}
+        # How many jobs of the bucket are reading each version. Those are neither dropped nor evicted.
+        self.retained: dict[Record, int] = {}
+        # The versions that are downloaded in order to be kept as predecessors.
+        self.as_predecessors: dict[Record, None] = {}
 
     def add(self, record: Record) -> None:
         """Add a verified, complete copy of this version."""
@@ -58,7 +57,7 @@ class Inventory:
             records.append(record)
             if record.series:
                 self._series.setdefault(record.series, {})[record] = None
-            self.on_change(record, True)
+            self._on_change(record, True)
         self.partial.pop(record.root, None)
 
     def remove(self, record: Record) -> None:
@@ -70,7 +69,7 @@ class Inventory:
                 del self._series[record.series][record]
                 if not self._series[record.series]:
                     del self._series[record.series]
-            self.on_change(record, False)
+            self._on_change(record, False)
             if not records:
                 del self._complete[record.root]
 
@@ -174,10 +173,10 @@ class Versions:
 
     def predecessors_of(self, key: ArtifactKey) -> list[Record]:
         """Like `predecessors`, for one artifact."""
-        return [one for one, reason in self._older.get(key, {}).items() if reason is Reason.PREDECESSOR]
+        return [held for held, reason in self._older.get(key, {}).items() if reason is Reason.PREDECESSOR]
 
     def _superseded(self, key: ArtifactKey) -> list[Record]:
-        return [one for one, reason in self._older.get(key, {}).items() if reason is not Reason.PREDECESSOR]
+        return [held for held, reason in self._older.get(key, {}).items() if reason is not Reason.PREDECESSOR]
 
     def keep_when_superseded(self, record: Record) -> None:
         """Keep a version whatever its successor is, because a version between the two lacked some games."""
@@ -232,7 +231,8 @@ class Versions:
         visible = self._visible.get(key)
         if visible is None or visible.life.versions <= 1:
             return []
-        life, distinct = visible.life, {publication_of(visible): visible}
+        life = visible.life
+        distinct = {publication_of(visible): visible}
         for record in sorted(self._superseded(key), key=lambda record: -record.sequence):
             if record.store != self._store and record.sequence > life.since:
                 # An amendment (a pin, for example) takes the place of the version that it amends.
@@ -291,17 +291,17 @@ class Versions:
             return None
         self._visible[record.key] = record
         self._remove_older(record)
-        if before is None:
-            self._mark(record.key, Reason.PASSING, now)
-        if before is not None and self._to_keep.get(record.key) == before:
+        if before is not None and self.is_to_keep(before):
             del self._to_keep[record.key]
         if record in self._inventory.as_predecessors:
             self.keep_when_superseded(record)
-        if before is not None and before.sequence == record.sequence:
+        if before is None:
+            self._mark(record.key, Reason.PASSING, now)  # None of them is the only one left any more.
+            return None
+        if before.sequence == record.sequence:
             self._inventory.remove(before)
             return before
-        if before is not None:
-            self._add_older(before, keep, now)
+        self._add_older(before, keep, now)
         if keep and self._superseded(record.key):
             self._check(record.key, now)  # The new version may keep a shorter history.
         return None
@@ -345,23 +345,33 @@ class Versions:
         """Drop superseded versions that nothing keeps; return effects and what is no longer held."""
         if now < self._check_at:
             return [], []
-        for record in [record for record, until in self._leases.items() if until <= now]:
-            del self._leases[record]
-            self._unsettled[record.key] = None
-        self._check_at = next(iter(self._leases.values()), NEVER)
+        self._end_leases(now)
+        keys = self._unsettled
+        self._unsettled = {}
         gone: list[Record] = []
-        keys, self._unsettled = self._unsettled, {}
-        expected = {record.root for record in self._inventory.as_predecessors}  # They will share that file.
         for key in keys:
             passing = [record for record, reason in self.reasons(key).items() if reason is Reason.PASSING]
-            pulled = [record for record in passing if self._is_pulled(record.root)][-MAX_SUPERSEDED:]
-            pulled += [one for one in passing if one in self._inventory.retained or one.root in expected]
-            gone += [record for record in passing if record not in pulled]
-            if pulled:
+            in_use = self._in_use(passing)
+            gone += [record for record in passing if record not in in_use]
+            if in_use:
                 self._check(key, now + _RECHECK)
         for record in gone:
             self.lost(record)
         return [Drop(record) for record in gone], gone
+
+    def _end_leases(self, now: float) -> None:
+        for record in [record for record, until in self._leases.items() if until <= now]:
+            del self._leases[record]
+            self._unsettled[record.key] = None
+        self._check_at = next(iter(self._leases.values()), NEVER)
+
+    def _in_use(self, passing: list[Record]) -> list[Record]:
+        """Return the versions that a peer or the bucket is reading, or whose file a download will share."""
+        pulled = [record for record in passing if self._is_pulled(record.root)]
+        uploading = [record for record in passing if record in self._inventory.retained]
+        expected = self._inventory.as_predecessors
+        shared = [record for record in passing if any(record.root == coming.root for coming in expected)]
+        return pulled[-MAX_SUPERSEDED:] + uploading + shared
 
     def drop_overwritten(self, key: ArtifactKey, root: bytes) -> list[Record]:
         """Drop our own superseded publications with this root: their file has been overwritten."""

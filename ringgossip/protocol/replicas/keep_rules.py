@@ -8,9 +8,8 @@ A version that `keep:` would evict immediately is treated as already evicted: it
 requests it, if `deliver:` needs it (`delivery_needs.py`), or if it is offered because it has too few copies.
 """
 
-from collections.abc import Iterable
-from math import inf
-from typing import Final
+from collections.abc import Iterable, Iterator
+from typing import Final, NamedTuple
 
 from ringgossip._base.text import bytes_text, seconds_text
 from ringgossip.config.settings import Keep
@@ -30,6 +29,13 @@ _STALE_SHARE: Final = 8
 _Order = tuple[int, Position, int, str]
 
 
+class _Cutoff(NamedTuple):
+    """The newest version of a kind that the rules evict, if any."""
+
+    order: _Order | None
+    valid_for: int  # new records until it is recomputed
+
+
 class KeepRules:
     """Orders versions by age, and applies `keep:` to them."""
 
@@ -46,8 +52,7 @@ class KeepRules:
         # When this node first saw each version: artifact -> sequence -> Unix milliseconds.
         self._first_seen: dict[ArtifactKey, dict[int, int]] = {}
         self._persisted: dict[ArtifactKey, int] = {}
-        # kind -> (newest version that the rules evict, new records left until this is recomputed).
-        self._cutoffs: dict[str, tuple[_Order | None, int]] = {}
+        self._cutoffs: dict[str, _Cutoff] = {}  # by kind
         self._skipped: dict[str, _Order] = {}  # kind -> the newest version that a cutoff kept away
 
     # --- age ----------------------------------------------------------------------------------------
@@ -72,17 +77,19 @@ class KeepRules:
             known = self._first_seen.get(record.key, {})
             older = {sequence: seen for sequence, seen in known.items() if sequence <= held}
             self._first_seen[record.key] = older | {record.sequence: self._time}
-        if (cached := self._cutoffs.pop(record.kind, None)) is not None and cached[1]:
-            self._cutoffs[record.kind] = cached[0], cached[1] - 1
+        cutoff = self._cutoffs.pop(record.kind, None)
+        if cutoff is not None and cutoff.valid_for:
+            self._cutoffs[record.kind] = _Cutoff(cutoff.order, cutoff.valid_for - 1)
 
     def gone(self, record: Record) -> Out:
         """Forget the time of a version that is no longer held."""
         key = record.key
         if self._catalog.get(key) != record:
             self._first_seen.get(key, {}).pop(record.sequence, None)
-        if self._versions.visible(key) is None and self._persisted.pop(key, 0):
-            return [flag_rows.store_first_seen(key, 0)]
-        return []
+        if self._versions.visible(key) is not None:
+            return []
+        was_stored = self._persisted.pop(key, 0)
+        return [flag_rows.store_first_seen(key, 0)] if was_stored else []
 
     def _born(self, record: Record) -> int:
         """Return the time from which a version ages, in Unix milliseconds."""
@@ -95,7 +102,8 @@ class KeepRules:
         return min(published or seen, seen)
 
     def _order(self, record: Record) -> _Order:
-        born, at = self._born(record), position(record)  # The author's clock may be ahead.
+        born = self._born(record)
+        at = position(record)  # The author's clock may be ahead.
         return min(born, at[0] or born), at, record.sequence, record.origin
 
     def persist(self) -> Out:
@@ -112,10 +120,20 @@ class KeepRules:
 
     # --- the rules ------------------------------------------------------------------------------------
 
+    def _rules_of(self, kind: str) -> list[Keep]:
+        return [rule for rule in self._rules.settings.keep if rule.kind == kind]
+
+    def _is_exempt(self, record: Record) -> bool:
+        return record.origin == self._name or self._flags.is_pinned(record.key)
+
+    def _is_too_old(self, record: Record, rules: list[Keep]) -> bool:
+        age = self._time - self._born(record)
+        return any(rule.seconds is not None and age >= 1000 * rule.seconds for rule in rules)
+
     def beyond(self, rule: Keep, records: Iterable[Record]) -> list[tuple[Record, str]]:
         """Return those of `records` that a rule does not keep, oldest first, each with the reason."""
-        theirs = (one for one in records if one.kind == rule.kind and one.origin != self._name)
-        counted = sorted((one for one in theirs if not self._flags.is_pinned(one.key)), key=self._order)
+        counted = [record for record in records if record.kind == rule.kind and not self._is_exempt(record)]
+        counted.sort(key=self._order)
         total = sum(record.size for record in counted)
         found = []
         later = sum(not is_bundle(record) for record in counted)  # Sidecars do not count toward `newest`.
@@ -123,7 +141,7 @@ class KeepRules:
             later -= not is_bundle(record)
             if rule.newest is not None and later >= rule.newest:
                 reason = f"this node keeps only the newest {rule.newest} {rule.kind}"
-            elif rule.seconds is not None and self._time - self._born(record) >= 1000 * rule.seconds:
+            elif rule.seconds is not None and self._is_too_old(record, [rule]):
                 reason = f"this node keeps {rule.kind} for {seconds_text(rule.seconds)}"
             elif rule.bytes is not None and total > rule.bytes:
                 reason = f"this node gives {bytes_text(rule.bytes)} to {rule.kind}"
@@ -135,20 +153,19 @@ class KeepRules:
 
     def would_evict(self, record: Record) -> bool:
         """Return whether `keep:` would evict a version that we lack as soon as it arrived."""
-        settings = self._rules.settings
-        rules = [rule for rule in settings.keep if rule.kind == record.kind]
-        if not rules or record.origin == self._name or self._flags.is_pinned(record.key):
+        rules = self._rules_of(record.kind)
+        if not rules or self._is_exempt(record):
             return False
-        if settings.collects and KINDS[record.kind].has_games and not record.is_jsonl:
+        if self._rules.settings.collects and KINDS[record.kind].has_games and not record.is_jsonl:
             return False  # The collector must read it once; its eviction is then remembered.
         if not self._time:
             return True  # The first scan of the catalog decides, a few seconds after the start.
-        order, age = self._order(record), self._time - self._born(record)
-        if any(rule.seconds is not None and age >= 1000 * rule.seconds for rule in rules):
+        if self._is_too_old(record, rules):
             return True
         if record.kind not in self._cutoffs:
-            self._cutoffs[record.kind] = self._cutoff(record.kind, rules)
-        cutoff = self._cutoffs[record.kind][0]
+            self._cutoffs[record.kind] = self._cutoff(record.kind)
+        cutoff = self._cutoffs[record.kind].order
+        order = self._order(record)
         if cutoff is None or order > cutoff:
             return False
         self._skipped[record.kind] = max(order, self._skipped.get(record.kind, order))
@@ -156,28 +173,31 @@ class KeepRules:
 
     def has_room_again(self) -> bool:
         """Return whether a version that was not worth downloading now is, because newer ones are gone."""
-        before, self._skipped = self._skipped, {}
+        before = self._skipped
+        self._skipped = {}
         for kind, order in before.items():
-            cutoff, _ = self._cutoff(kind, [rule for rule in self._rules.settings.keep if rule.kind == kind])
+            cutoff = self._cutoff(kind).order
             if cutoff is not None and order <= cutoff:
                 self._skipped[kind] = order
         return self._skipped != before
 
-    def _cutoff(self, kind: str, rules: list[Keep]) -> tuple[_Order | None, int]:
+    def _cutoff(self, kind: str) -> _Cutoff:
         """Apply the rules to what this node would hold if it pulled everything that it wants."""
-        coming = {record.key: record for record in self._versions.all_visible() if record.kind == kind}
+        rules = self._rules_of(kind)
         records = list(self._catalog.records(kind))
-        alive = frozenset(self._membership.alive())
-        for record in filter(self._rules.takes, records):
-            in_bucket = self._placement.bucket.is_source_of(record.key)
-            if not self._catalog.unlisted(record) and (
-                in_bucket or not alive.isdisjoint(self._placement.sources(record))
-            ):
-                coming[record.key] = record
+        coming = {record.key: record for record in self._versions.all_visible() if record.kind == kind}
+        coming |= {record.key: record for record in self._obtainable(records)}
         # An age runs from the publication, so it says nothing about the positions below.
-        oldest = self._time - 1000 * min(
-            (one.seconds for one in rules if one.seconds is not None), default=inf
-        )
-        young = [record for record in coming.values() if self._born(record) > oldest]
-        beyond = [found[-1][0] for rule in rules if (found := self.beyond(rule, young))]
-        return max(map(self._order, beyond), default=None), len(records) // _STALE_SHARE
+        young = [record for record in coming.values() if not self._is_too_old(record, rules)]
+        newest_evicted = [record for rule in rules for record, _ in self.beyond(rule, young)[-1:]]
+        return _Cutoff(max(map(self._order, newest_evicted), default=None), len(records) // _STALE_SHARE)
+
+    def _obtainable(self, records: list[Record]) -> Iterator[Record]:
+        """Yield the listed records that this node takes, and that the bucket or a living member has."""
+        alive = frozenset(self._membership.alive())
+        for record in records:
+            if not self._rules.takes(record) or self._catalog.unlisted(record):
+                continue
+            in_bucket = self._placement.bucket.is_source_of(record.key)
+            if in_bucket or not alive.isdisjoint(self._placement.sources(record)):
+                yield record

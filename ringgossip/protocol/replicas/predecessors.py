@@ -39,8 +39,11 @@ _OFFLOADED: Final = Stays(f"it was offloaded; {_REMEDY}")
 
 
 class _Compared(NamedTuple):
-    missing: GameId | None
+    missing: GameId | None  # a game that the other versions lack; None: there is no result
     problem: str
+
+
+_CONTAINED: Final = _Compared((), "")
 
 
 # One round over all predecessors. It yields a removal, or a comparison whose result it then receives.
@@ -72,12 +75,13 @@ class Predecessors:
         """Return the kept predecessors of databases, and offloaded files, each with why it stays."""
         unknown = Stays("it has not been compared yet")
         return [
-            (one, _OFFLOADED if one.life.offloaded else self._stays.get(one, unknown))
-            for one in self._records()
+            (record, _OFFLOADED if record.life.offloaded else self._stays.get(record, unknown))
+            for record in self._records()
         ]
 
     def _records(self) -> list[Record]:
-        return [one for one in self._versions.predecessors() if KINDS[one.kind].live or one.life.offloaded]
+        predecessors = self._versions.predecessors()
+        return [record for record in predecessors if KINDS[record.kind].live or record.life.offloaded]
 
     def wake(self, now: float) -> Out:
         """Begin a round, or continue it after a removal."""
@@ -93,7 +97,8 @@ class Predecessors:
             else:
                 step = self._round.send(_Compared(missing, problem))
         except StopIteration:
-            self._round, self._due = None, now + INTERVAL
+            self._round = None
+            self._due = now + INTERVAL
             return []
         self._due = now if isinstance(step, RemoveCopy) else NEVER
         return [step]
@@ -121,33 +126,45 @@ class Predecessors:
 
     def _consider(self, record: Record, siblings: list[Record], newer: int) -> _Round:
         """Propose the removal of `record` if it is redundant. `newer` is the number of later predecessors."""
-        visible, before = self._versions.visible(record.key), self._stays.get(record, Stays(""))
+        visible = self._versions.visible(record.key)
         if visible is None or not self._inventory.holds(record):
             return
-        others = (visible, *(one for one in siblings if one != record and self._inventory.holds(one)))
-        watched = others[1:] if before.witness and newer >= _NEIGHBOURS else others
-        new = tuple(other for other in watched if other.sequence not in before.checked)
+        later_versions = newer + (visible.sequence > record.sequence)
         if self._flags.is_pinned(record.key):
             self._stays[record] = Stays("the artifact is pinned")
-        elif newer + (visible.sequence > record.sequence) < visible.life.versions:
+        elif later_versions < visible.life.versions:
             self._stays[record] = Stays(f"its author keeps {visible.life.versions} versions")
         elif self._is_outlived(record):
             yield self._removal(record, Cause.OUTLIVED, "it has expired")
         elif record.life.offloaded or record.is_folder:
             self._stays[record] = Stays(FORKED)
-        elif new and self._now >= before.retry_at:
-            found = (yield CompareGames(record, new, before.witness)) if before.witness else _Compared((), "")
-            if found == ((), ""):
-                found = yield CompareGames(record, others, ())
-            if found.problem:
-                reason = f"it cannot be compared: {found.problem}"
-                self._stays[record] = Stays(reason, retry_at=self._now + _RETRY)
-            elif found.missing:
-                checked = frozenset(other.sequence for other in others)
-                self._stays[record] = Stays("", found.missing, checked)
-            elif found.missing is not None:
-                reason = "all that it holds is in another version here"
-                yield self._removal(record, Cause.CONTAINED, reason, others)
+        else:
+            held = [sibling for sibling in siblings if sibling != record and self._inventory.holds(sibling)]
+            yield from self._compare(record, visible, held, is_recent=newer < _NEIGHBOURS)
+
+    def _compare(self, record: Record, visible: Record, siblings: list[Record], *, is_recent: bool) -> _Round:
+        """Compare a predecessor with the other versions, unless its witness shows that it must stay."""
+        before = self._stays.get(record, Stays(""))
+        others = (visible, *siblings)
+        watched = others if is_recent or not before.witness else siblings
+        unchecked = tuple(other for other in watched if other.sequence not in before.checked)
+        if not unchecked or self._now < before.retry_at:
+            return
+        found = _CONTAINED
+        if before.witness:
+            found = yield CompareGames(record, unchecked, before.witness)
+        if found == _CONTAINED:  # There is no witness, or it has turned up: compare all games.
+            found = yield CompareGames(record, others, ())
+
+        if found == _CONTAINED:
+            reason = "all that it holds is in another version here"
+            yield self._removal(record, Cause.CONTAINED, reason, others)
+        elif found.problem:
+            reason = f"it cannot be compared: {found.problem}"
+            self._stays[record] = Stays(reason, retry_at=self._now + _RETRY)
+        elif found.missing:
+            checked = frozenset(other.sequence for other in others)
+            self._stays[record] = Stays("", found.missing, checked)
 
     def _removal(
         self, record: Record, cause: Cause, reason: str, within: tuple[Record, ...] = ()

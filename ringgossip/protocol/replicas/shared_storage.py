@@ -112,14 +112,17 @@ class SharedStorage:
         """
         origin = self._membership.peer_named(record.origin)
         mates = [peer for peer in self._dialing.peers() if self.is_in_group(peer)] if self.shares() else []
-        rules = self._rules
-        if (
-            rules.zone
-            and record.signer != rules.me
-            and not any(map(rules.is_inside, self._placement.sources(record)))
-        ):
-            mates += [peer for peer in rules.pullers(record) if rules.is_inside(peer) and peer not in mates]
+        mates += [peer for peer in self._waiting_in_zone(record) if peer not in mates]
         return mates if origin is None or origin in mates else [origin, *mates]
+
+    def _waiting_in_zone(self, record: Record) -> list[PeerId]:
+        """Return the members of our zone that want a version, if we are the first there to receive it."""
+        rules = self._rules
+        if not rules.zone or record.signer == rules.me:
+            return []
+        if any(map(rules.is_inside, self._placement.sources(record))):
+            return []
+        return [peer for peer in rules.pullers(record) if rules.is_inside(peer)]
 
     def _may_show(self, record: Record) -> bool:
         """Return whether this version is still listed and we have no copy of our own."""
@@ -186,7 +189,8 @@ class SharedStorage:
 
     def expedite(self, now: float) -> None:
         """Schedule a full scan soon, because a member joined or its node metadata changed."""
-        self._scan, self._scan_at = None, min(self._scan_at, now + _FIRST)
+        self._scan = None
+        self._scan_at = min(self._scan_at, now + _FIRST)
 
     def forget(self, key: ArtifactKey) -> None:
         """Forget an artifact that we now hold ourselves, or that is no longer listed."""
@@ -216,39 +220,40 @@ class SharedStorage:
 
     def placed(self, mate: PeerId, entry: bytes, place: str, now: float) -> Out:
         """Handle a member's reply with the location of its copy; empty means that it is on another disk."""
-        found = next((q for q in self._open.values() if entry_of(q.record) == entry), None)
+        found = next((lookup for lookup in self._open.values() if entry_of(lookup.record) == entry), None)
         if found is None or found.mate != mate or found.place:
             return []
         if not place:
             return self._ended(found, "its file lies on another disk", now)
         # The member has replied, so clear the timeout; the local file check has none.
-        found.place, found.until = place, NEVER
+        found.place = place
+        found.until = NEVER
         return [CheckLocation(found.record, place, mate)]
 
     def location_checked(self, record: Record, path: str | None, reason: str, now: float) -> Out:
         """Handle the driver's check: the file is intact at `path`, or `path` is None with a `reason`."""
         key = record.key
-        question = self._open.get(key)
-        if question is None or question.record != record:
+        lookup = self._open.get(key)
+        if lookup is None or lookup.record != record:
             return []
         if path is None:
-            return self._ended(question, reason, now)
+            return self._ended(lookup, reason, now)
         del self._open[key]
         out = self._ask(now)
         if not self._may_show(record):
             self._shown.pop(key, None)
             return out
         before = self.shown(key)
-        self._shown[key] = (Shown(record, path, question.mate), question.place)
+        self._shown[key] = (Shown(record, path, lookup.mate), lookup.place)
         self._readable(key)
         if before is not None and (before.record, before.path) == (record, path):
             return out
-        via = self._membership.name_of(question.mate)
+        via = self._membership.name_of(lookup.mate)
         event = Tell(ArtifactShown(key.text, record.sequence, record.size, path, via))
         return [event, ReadableHere(record), *out]
 
-    def _ended(self, question: _Lookup, reason: str, now: float) -> Out:
-        record = question.record
+    def _ended(self, lookup: _Lookup, reason: str, now: float) -> Out:
+        record = lookup.record
         del self._open[record.key]
         shown = self.shown(record.key)
         if shown is not None and shown.record == record:
@@ -256,13 +261,14 @@ class SharedStorage:
         out = self._ask(now)
         if not self._may_show(record):
             return out
-        if self._waited(self._unreadable, record, now) >= _STALE:
+        unreadable_for = self._waited(self._unreadable, record, now)
+        if unreadable_for >= _STALE:
             out += self._give_up(record)
         # If a user requested it, fall back to downloading it.
         asked = record.key in self._asked and self._catalog.get(record.key) == record
         if asked:
             del self._asked[record.key]
-        return [*out, UnreadableHere(record, question.mate, reason, asked)]
+        return [*out, UnreadableHere(record, lookup.mate, reason, asked)]
 
     def _give_up(self, record: Record) -> Out:
         """Treat this version as if we shared no disk, so that it is downloaded if wanted."""
@@ -289,12 +295,17 @@ class SharedStorage:
     def wake(self, now: float) -> Out:
         """Time out location requests, recheck shown files, and scan for more."""
         out: Out = []
-        for key, question in list(self._open.items()):
-            if now >= question.until and self._open.get(key) is question:
-                out += self._ended(question, "its member does not say where it lies", now)
+        for key, lookup in list(self._open.items()):
+            if now >= lookup.until and self._open.get(key) is lookup:
+                out += self._ended(lookup, "its member does not say where it lies", now)
         out += self._ask(now)
-        if now < self._scan_at:
-            return out
+        if now >= self._scan_at:
+            out += self._scan_batch(now)
+        return out
+
+    def _scan_batch(self, now: float) -> Out:
+        """Continue the scan of the catalog, or begin the next one."""
+        out: Out = []
         if self._scan is None:
             if not self.shares():
                 for key in list(self._shown):
@@ -306,7 +317,8 @@ class SharedStorage:
         for _ in range(self._settings.scan_batch):
             record = next(self._scan, None)
             if record is None:
-                self._scan, self._scan_at = None, self._next_cycle(now)
+                self._scan = None
+                self._scan_at = self._next_cycle(now)
                 return out
             if self.group_holder(record) is None and self._overdue(record, now):
                 out += self._give_up(record)
@@ -337,4 +349,4 @@ class SharedStorage:
             return NEVER
         if not self._open:
             return self._scan_at
-        return min(self._scan_at, *(question.until for question in self._open.values()))
+        return min(self._scan_at, *(lookup.until for lookup in self._open.values()))

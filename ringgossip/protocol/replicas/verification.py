@@ -56,7 +56,8 @@ class Verification:
 
     def eligible(self, kind: str, record: Record | None = None) -> list[Candidate]:
         """Return the staying, lasting members that can verify, and hold or may take a copy."""
-        me, found = self._rules.myself(), []
+        me = self._rules.myself()
+        found = []
         for candidate in self._placement.staying(self._membership.alive()):
             peer = candidate.peer
             if (member := self._membership.member(peer)) is None or candidate.ephemeral:
@@ -70,7 +71,7 @@ class Verification:
 
     def verified(self, check: Check) -> list[Candidate]:
         """Return one member for each disk on which the version was verified and still is."""
-        by_disk = {each.place: each for each in self._holders(check) if check.answers.get(each.peer)}
+        by_disk = {node.place: node for node in self._holders(check) if check.answers.get(node.peer)}
         return list(by_disk.values())
 
     def will_keep(self, peer: PeerId, record: Record) -> bool:
@@ -81,21 +82,19 @@ class Verification:
     def _holders(self, check: Check) -> list[Candidate]:
         record = check.record
         eligible = self.eligible(record.kind, record)
-        return [each for each in eligible if self._replica_map.has_copy(each.peer, record)]
+        return [node for node in eligible if self._replica_map.has_copy(node.peer, record)]
 
     def advance(self, check: Check, now: float) -> Out:
         """Ask holders to verify, and offer the version while they are too few. Call `end` afterwards."""
         if check not in self._checks:
             self._checks.append(check)
-        record, holders = check.record, self._holders(check)
+        record = check.record
+        holders = sorted(self._holders(check), key=lambda holder: self._rank(holder.peer, check))
+        still_holding = {holder.peer for holder in holders}
+        check.answers = {peer: granted for peer, granted in check.answers.items() if peer in still_holding}
+        # The disks that have verified the version, or are expected to. No more than needed are asked.
+        done = {holder.place: None for holder in self.verified(check)}
         out: Out = []
-        check.answers = {
-            each.peer: check.answers[each.peer] for each in holders if each.peer in check.answers
-        }
-        done = {each.place: None for each in self.verified(check)}
-        # Prefer holders that never refused, and use no more disks than needed.
-        holders.sort(key=lambda each: not self.will_keep(each.peer, record))
-        holders.sort(key=lambda each: (check.answers.get(each.peer) is False, each.peer not in check.asked))
         for holder in holders:
             if holder.place in done or len(done) >= check.copies:
                 continue
@@ -110,8 +109,13 @@ class Verification:
             check.offer_at = now + _REPEAT
         return out
 
+    def _rank(self, peer: PeerId, check: Check) -> tuple[bool, bool, bool]:
+        """Sort holders: those that never refused first, then those already asked, then newer releases."""
+        has_refused = check.answers.get(peer) is False
+        return has_refused, peer not in check.asked, not self.will_keep(peer, check.record)
+
     def _offer(self, check: Check, count: int) -> Out:
-        eligible = {each.peer: None for each in self.eligible(check.record.kind, check.record)}
+        eligible = {node.peer: None for node in self.eligible(check.record.kind, check.record)}
         if all(peer in check.offered for peer in eligible):
             check.offered.clear()
         check.offered |= {peer: None for peer in self._membership.alive() if peer not in eligible}
@@ -147,4 +151,4 @@ class Verification:
         entry = entry_of(record)
         granted = intact and self._retention.pledge_verified(record, now)
         waiting = self._hashing.pop(entry, {})
-        return [each for peer in waiting for each in self._unsent.say(peer, Verified(entry, granted))]
+        return [effect for peer in waiting for effect in self._unsent.say(peer, Verified(entry, granted))]
