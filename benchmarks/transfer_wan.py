@@ -220,7 +220,11 @@ def ours(on: Sequence[Host], source: Path, timeout: float) -> float:
             stack.enter_context(running(*host, *peer))
         clients = [stack.enter_context(client_of(home / f"n{number + 1}/data")) for number in range(len(on))]
         wait_until(
-            lambda: all(len(client.status()["links"]) == len(on) - 1 for client in clients), 60, "the links"
+            lambda: all(
+                len({link["peer"] for link in client.status()["links"]}) == len(on) - 1 for client in clients
+            ),
+            60,
+            "the links",
         )
         began = time.monotonic()
         clients[0].publish("models", source, copies=len(on) - 1, timeout=timeout)

@@ -56,7 +56,8 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Peer
     for name, role in (("node-2", "training"), ("vast-12345", "selfplay"), ("boss", "coordinator")):
         peers[name] = PeerProcess(write_config(folder, name, seeds=seeds, role=role, **quiet)).ready()
     until(lambda: all(len(peer.client.members()) == 4 for peer in peers.values()))
-    until(lambda: all(len(peer.client.status()["links"]) >= 3 for peer in peers.values()))
+    for peer in peers.values():  # Two peers that dial each other at once have two links for a while.
+        until(lambda peer=peer: len({link["peer"] for link in peer.client.status()["links"]}) == 3)
     games_at(folder / "hex8.db", 20)
     peers["vast-12345"].client.publish("games", folder / "hex8.db", board_type="hex8", num_players=2)
     until(lambda: peers["node-1"].client.artifacts("games"))

@@ -114,9 +114,15 @@ def test_each_blocked_route_falls_back_to_the_next(
         third.send(signal.SIGHUP)
         taker.client.wait_for("models", "late.pth", timeout=TIMEOUT)
         assert third.client.status()["forwarding"]["bytes_today"] > 1_000_000
-        # Failed routes are listed even if this link's dial skipped them.
-        [link] = [link for link in taker.client.status()["links"] if link["route"] == "relay"]
-        assert set(link["failed"]) == {"direct", "https", "proxy", "ssh"}
+        # Either side may have dialled, or both. Each lists its failed routes, even if that dial skipped them.
+        routes = {"taker": {"direct", "https", "proxy", "ssh"}, "giver": {"direct"}}
+        failed = {
+            name: set(link["failed"])
+            for name in routes
+            for link in peers[name].client.status()["links"]
+            if link["route"] == "relay"
+        }
+        assert failed and failed == {name: routes[name] for name in failed}
         # The direct route is used again once it is unblocked.
         lan.open("giver")
         until(lambda: way() == "direct")

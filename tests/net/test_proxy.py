@@ -160,7 +160,10 @@ async def test_peers_link_through_a_proxy_and_return_to_the_direct_route(
         place = Address("127.77.0.1", bob.address.port)
         with SocksProxy({place.host: "127.0.0.1"}) as proxy:
             way = Proxy(Address("127.0.0.1", proxy.port))
-            async with open_runtime_peer(config("alice", seeds=(place,), proxy=way)) as alice:
+            closed = (Address("127.77.0.2", 9),)  # Else bob may dial alice too, and his link may stay.
+            async with open_runtime_peer(
+                config("alice", seeds=(place,), proxy=way, advertise=closed)
+            ) as alice:
                 file = tmp_path / "model.pth"
                 file.write_bytes(os.urandom(3 << 20))
                 receipt = await alice.publish("models", file, copies=1, timeout=TIMEOUT)

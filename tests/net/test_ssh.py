@@ -127,7 +127,8 @@ async def test_peers_transfer_over_ssh_when_no_other_route_works(sshd: Sshd, nod
     async with open_peer(config("bob")) as bob:
         login = host_of(sshd, data=tmp_path / "bob")
         seed = Address("127.0.0.1", 9)
-        async with open_runtime_peer(config("alice", seeds=(seed,), ssh=(login,))) as alice:
+        closed = (Address("127.77.0.2", 9),)  # Else bob may dial alice too, and his link may stay.
+        async with open_runtime_peer(config("alice", seeds=(seed,), ssh=(login,), advertise=closed)) as alice:
             for number, origin in enumerate((alice, bob)):
                 file = tmp_path / f"model-{number}.pth"
                 file.write_bytes(os.urandom(3 << 20))
