@@ -76,7 +76,8 @@ def test_old_and_new_peers_replicate_in_both_directions_and_upgrade_in_place(
     for node in (old, new):
         alone = {short["artifact"] for short in node.client.drain(TIMEOUT).below if not short["copies"]}
     assert alone == {"replays/new/old.pth"}
-    assert other.client.drain(TIMEOUT).complete
+    # The two others are leaving. Only a release that knows no leaving nodes relies on them.
+    assert other.client.drain(TIMEOUT).complete == (version < "0.5.0")
     assert other.counter("protocol_errors") == 0
 
 

@@ -12,6 +12,7 @@ VARIABLES = {
     "0.2.0": "RINGGOSSIP_RELEASED_0_2",
     "0.3.0": "RINGGOSSIP_RELEASED_0_3",
     "0.4.0": "RINGGOSSIP_RELEASED_0_4",
+    "0.5.0": "RINGGOSSIP_RELEASED_0_5",
 }
 NEWEST = list(VARIABLES)[-1]
 # These know nothing of expiry, version history, read rights, filters, JSON Lines, sidecars or buckets.

@@ -35,6 +35,15 @@ def save(path: Path, content: bytes) -> Path:
     return temporary.replace(path)
 
 
+def checkpoint(run: Path, step: int) -> Path:
+    """Write a folder as the Hugging Face Trainer does: in place, and its state last."""
+    folder = run / f"checkpoint-{step}"
+    folder.mkdir(exist_ok=True)
+    (folder / "pytorch_model.bin").write_bytes(model(step))
+    (folder / "trainer_state.json").write_text(json.dumps({"global_step": step}))
+    return folder
+
+
 def play(path: Path, numbers: Iterable[int], board: str = "hex8") -> Path:
     """Add finished games to a database, which is created if necessary."""
     with closing(sqlite3.connect(path, timeout=30)) as database, database:

@@ -10,6 +10,7 @@ import pickle
 import sys
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 import trio
@@ -75,7 +76,7 @@ async def use(facts: Facts, opener: str, peer: Any) -> None:
     for method in ("transfers", "uploads", "breakers", "status", "health_check", "cluster"):
         await call(method)
     await call("collected", **BOARD)
-    await call("withdraw", text)
+    await call("withdraw", text, up_to=None)
     await call("drain", 0.1)
     for method, order in (
         ("extend", "extend.order"),
@@ -90,11 +91,16 @@ def is_completion(event: Any) -> bool:
 
 
 def use_client(facts: Facts) -> None:
+    with patch.dict(os.environ, RINGGOSSIP_CONFIG="a.yaml"), ringgossip.connect() as configured:
+        assert configured.name == "a"
     with ringgossip.connect(Path("a").resolve()) as peer:
         asyncio.run(use(facts, "connect", pickle.loads(pickle.dumps(peer))))
         assert facts.answer("connect.collected().since()", list(peer.collected(**BOARD).since(0)))
         delivered = peer.wait_for("models", "best.pth", delivered=True, timeout=TIMEOUT)
         assert Path(delivered.path) == Path.cwd() / "delivered/best.pth"
+        models = facts.answer("connect.wait_for_all()", peer.wait_for_all("models", timeout=TIMEOUT))
+        facts.uses("what to do with connect.wait_for_all()", models)
+        facts.answer("connect.expire()", peer.expire(Path("mirrored").resolve()))
         events = peer.listen(timeout=TIMEOUT)
         peer.sync("games", ["a"])
         facts.answer("connect.listen()", next(filter(is_completion, events)))

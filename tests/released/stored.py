@@ -18,7 +18,14 @@ from waiting import TIMEOUT, until
 
 from ringgossip.client import Client
 
-_TABLES_WITH_PATHS = ("holdings", "sources", "publications", "changes", "old_folders")
+_PATH_COLUMNS = {
+    "holdings": "path",
+    "sources": "path",
+    "publications": "path",
+    "changes": "path",
+    "old_folders": "path",
+    "overlays": "source",
+}
 
 
 def like(found: Mapping[str, Any], keys: Iterable[str]) -> dict[str, Any]:
@@ -50,8 +57,12 @@ class Stored:
         self.fill_in("*/data/last_command", "@ROOT@", root)
         for index in self.root.glob("*/data/index.db"):
             for (table,) in change(index, "SELECT name FROM sqlite_master"):
-                if table in _TABLES_WITH_PATHS:
-                    change(index, f"UPDATE {table} SET path = replace(path, '@ROOT@', ?)", root)
+                if column := _PATH_COLUMNS.get(table):
+                    change(index, f"UPDATE {table} SET {column} = replace({column}, '@ROOT@', ?)", root)
+        # A remembered marker is named after the hash of the cluster's key and the bucket's address.
+        for marker in list(self.root.glob("*/data/bucket/@BUCKET@.marker")):
+            bucket = f"{self.expected['authority']} None file://{root}/bucket"
+            marker.rename(marker.with_stem(blake3(bucket.encode()).hexdigest(8)))
         # A ledger is named after the hash of its folder's path, and delivered symlinks are absolute.
         for ledger in list(self.root.glob("*/data/delivered/@*@.db")):
             folder = ledger.parents[2] / ledger.stem.strip("@").replace("LEDGER", "delivered")
@@ -179,6 +190,12 @@ class Stored:
 
     def confirms(self, node: str, text: str, *holders: str) -> None:
         becomes(lambda: {*holders} - {*self.listed(node)[text].holders}, set())
+
+    def reports(self, node: str, code: str) -> None:
+        becomes(lambda: {code} - {problem["code"] for problem in self.status(node)["problems"]}, set())
+
+    def unlists(self, node: str, text: str) -> None:
+        until(lambda: text not in self.listed(node), f"{text} to end on {node}")
 
     def arrives(self, name: str, expected: Any) -> None:
         """Wait until the path `name` fits a description, or has the content of another path."""

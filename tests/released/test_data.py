@@ -19,6 +19,7 @@ from contents import (
     by_games,
     by_target,
     change,
+    checkpoint,
     digest,
     games_digest,
     model,
@@ -279,7 +280,7 @@ def continue_0_3_games(old: Stored) -> None:
 PUBLIC_METADATA = {"board_type", "num_players", "games_total", "games_completed", "jsonl_epoch", "file_epoch"}
 
 
-def check_0_4_node(old: Stored, node: str) -> None:
+def check_node(old: Stored, node: str) -> None:
     """An ended name may be forgotten, but must not return. An author need not show its snapshots."""
     found, expected, name = old.catalog(node), old.expected["nodes"][node], old.status(node)["node"]
     listed = sorted(text for text, one in expected.items() if not one["unlisted"])
@@ -299,7 +300,7 @@ def test_0_4_pruned_bucket_keeps_deleted_games_and_earlier_epochs(sandbox: Sandb
     old, text = Stored(sandbox, "0.4.0", by_games), "games/scribe/rolling.db"
     old.start("heir")
     old.start("scribe")
-    check_0_4_node(old, "scribe")
+    check_node(old, "scribe")
     source = play(old.root / "scribe/files/rolling.db", range(1050, 1055))
     assert old.publish("scribe", "games", source, copies=0)["sequence"] == 3
     old.confirms("scribe", text, "(bucket)")
@@ -326,7 +327,7 @@ def test_0_4_start_join_epochs_cutoffs_and_deliveries(sandbox: Sandbox) -> None:
     token = old.data("trainer") / "join.token"
     ended = token.read_text()
     seed = old.start("trainer", "start", "--may", "all", *flags("trainer", "models", "games"))["address"]
-    check_0_4_node(old, "trainer")
+    check_node(old, "trainer")
     assert by_games(old.check_collected("trainer")) == old.expected["collected"]["rows"]
 
     until(lambda: token.read_text() != ended, "`start` to extend the token, and write its address into it")
@@ -341,7 +342,7 @@ def test_0_4_start_join_epochs_cutoffs_and_deliveries(sandbox: Sandbox) -> None:
 
     old.check_nothing_was_fetched("trainer", "player")
     for node in ("trainer", "player"):
-        check_0_4_node(old, node)
+        check_node(old, node)
     for name in ("inbox/candidate-1.pth", "models/step-1.pth", "models/global_step1", "games/batch.db"):
         assert not (old.root / "player" / name).exists()
     continue_0_4_games(old)
@@ -408,3 +409,158 @@ def continue_0_4_models(old: Stored) -> None:
     listed, withdrawn = old.listed("player"), "models/trainer/wrong.pth"
     assert "models/trainer/step-3.pth" in listed
     assert listed[withdrawn].sequence > old.expected["nodes"]["player"][withdrawn]["sequence"]
+
+
+# --- 0.5.0 ----------------------------------------------------------------------------------------
+
+
+def start_0_5(old: Stored, node: str, **variables: str) -> Any:
+    """Start a node by the command that made its data folder. The members that it remembers do not answer."""
+    home = old.root / node
+    models, games = f"models={home}/models", f"games={home}/games"
+    match node:
+        case "trainer":
+            words = ["start", "--may", "games,files", "--mirror", models, "--deliver", games]
+        case "standby":
+            words = ["join", f"@{home}/join.trainer.token", "--mirror", models, "--deliver", models]
+        case "player" | "new":
+            words = ["join", f"@{home}/join.token", "--share", games, "--deliver", models]
+        case _:
+            words = ["peer"]
+    if (old.data(node) / "index.db").exists():
+        old.remember(node)
+    return old.start(node, *words, **variables)
+
+
+def offloaded(old: Stored, node: str, name: str) -> bytes:
+    return old.wait(node, "models", name, "--version", old.expected["offloaded"][name]).read_bytes()
+
+
+def test_0_5_remembered_marker_refuses_another_bucket(sandbox: Sandbox) -> None:
+    old = Stored(sandbox, "0.5.0", by_games)
+    bucket = old.root / "bucket"
+    [marker] = bucket.rename(old.root / "unmounted").glob("identity/*")
+    (bucket / "identity").mkdir(parents=True)
+    other = save(bucket / "identity" / f"{marker.name[:-16]}{'f' * 16}", b"")
+    start_0_5(old, "scribe")
+    check_node(old, "scribe")
+    old.reports("scribe", "bucket_failing")
+    sandbox.stop("scribe")
+    assert [path for path in bucket.rglob("*") if path.is_file()] == [other]
+
+
+def test_0_5_pruned_bucket_keeps_its_marker_and_an_offloaded_version(sandbox: Sandbox) -> None:
+    old = Stored(sandbox, "0.5.0", by_games)
+    start_0_5(old, "heir")
+    start_0_5(old, "scribe")
+    games = play(old.root / "scribe/files/archive.db", range(1032, 1035))
+    for kind, file in (("models", save(games.with_name("result.pth"), model(44))), ("games", games)):
+        text = f"{kind}/scribe/{file.name}"
+        before = old.expected["nodes"]["scribe"][text]["sequence"]
+        assert old.publish("scribe", kind, file, copies=0)["sequence"] == before + 1
+        old.confirms("scribe", text, "(bucket)")
+    assert offloaded(old, "scribe", "result.pth") == model(40)
+    sandbox.stop("scribe")
+    assert by_games(old.restore("games/scribe/archive.db")) == by_games(games)
+    assert by_bytes(old.root / "bucket/identity") == by_bytes(old.root / "bucket-copy/identity")
+
+    # The heir has never run, and reads the copy of the bucket.
+    for kind, name in (("games", "archive.db"), ("models", "result.pth")):
+        assert by_games(old.wait("heir", kind, name)) == old.expected["files"][f"scribe/files/{name}"]
+    folder = old.root / "scribe/models/checkpoint-20"
+    assert by_target(old.wait("heir", "models", folder.name)) == by_bytes(folder)
+    assert offloaded(old, "heir", "result.pth") == model(40)
+    assert "models/scribe/checkpoint-10/" not in old.listed("heir")
+
+
+def test_0_5_mirror_tokens_restored_runs_and_an_overlay(sandbox: Sandbox) -> None:
+    old = Stored(sandbox, "0.5.0", by_games)
+    tokens = {path: path.read_text() for path in old.data("trainer").glob("join*.token")}
+    seed = start_0_5(old, "trainer")["address"]
+    check_node(old, "trainer")
+    assert by_games(old.check_collected("trainer")) == old.expected["collected"]["rows"]
+    old.reports("trainer", "mirror_holds_back")
+
+    until(lambda: all(path.read_text() != ended for path, ended in tokens.items()), "the tokens' extension")
+    for node in ("player", "standby"):
+        assert start_0_5(old, node, RINGGOSSIP_SEEDS=seed)["name"] == old.expected["names"][node]
+    start_0_5(old, "new", RINGGOSSIP_SEEDS=seed)
+    check_0_5_newcomer(old)
+    for node in ("trainer", "player", "standby"):
+        check_node(old, node)
+        old.check_nothing_was_fetched(node)
+    for name in ("draft.pth", "checkpoint-200/pytorch_model.bin", "checkpoint-400"):
+        assert not (old.root / "player/models" / name).exists()
+    assert not (old.root / "trainer/models/value-7.pth").exists()
+    sandbox.stop("new")
+
+    continue_0_5_mirror(old)
+    sandbox.stop("standby")
+    for node in ("worker", "tight"):
+        start_0_5(old, node, RINGGOSSIP_SEEDS=seed)
+    continue_0_5_games(old)
+
+    # Expired deliveries go, except what a reader added to them.
+    for name in ("policy-900.pth", "value-7.pth"):
+        old.arrives(f"player/models/{name}", "gone")
+    for folder in ("player/models/checkpoint-200", "player/models/checkpoint-300"):
+        old.arrives(folder, {"eval.json": old.expected["files"][f"{folder}/eval.json"]})
+
+
+def check_0_5_newcomer(old: Stored) -> None:
+    """A node that joins with the old token gets held-back names and a lost run's games, but nothing ended."""
+    collected = old.expected["collected"]
+    found = old.collects("new", [game["game_id"].removeprefix("game-") for game in collected["since"]])
+    assert by_games(Path(found["path"])) == collected["rows"]
+    for name, content in old.expected["files"].items():
+        if name.startswith(("trainer/board/", "player/models/")) and not name.endswith("eval.json"):
+            old.arrives(f"new/{name.partition('/')[2]}", content)
+    assert [text for text in old.listed("new") if old.expected["nodes"]["trainer"][text]["unlisted"]] == []
+
+
+def continue_0_5_mirror(old: Stored) -> None:
+    """Only the trainer's index has the names that were once in its folder."""
+    run = old.root / "trainer/models"
+    saved = [checkpoint(run, 400), save(run / "policy-1000.pth", model(7)), save(run / "final.pth", model(8))]
+    for path in saved:
+        for node in ("player", "standby"):
+            old.arrives(f"{node}/models/{path.name}", path)
+    shutil.rmtree(run / "checkpoint-300")
+    for name in ("policy-900.pth", "checkpoint-300/"):
+        old.unlists("player", f"models/trainer/{name}")
+    assert "models/trainer/value-7.pth" in old.listed("player"), "it has no successor"
+    old.ask("trainer", "expire", run)
+    old.unlists("player", "models/trainer/value-7.pth")
+    for node in ("player", "standby"):
+        old.ask(node, "gc")
+    assert offloaded(old, "player", "final.pth") == model(4)
+
+    # The second trainer deleted this delivery. It returns only on request, and no delivery is published.
+    assert not (old.root / "standby/models/checkpoint-100").exists()
+    requested = old.wait("standby", "models", "checkpoint-100", "--delivered")
+    assert by_target(requested) == by_bytes(run / "checkpoint-100")
+    assert [text for text in old.catalog("standby") if old.expected["names"]["standby"] in text] == []
+
+
+def continue_0_5_games(old: Stored) -> None:
+    """The player's databases continue, and the restored worker replaces nothing that it has lost."""
+    player, before = old.expected["names"]["player"], old.expected["nodes"]["trainer"]
+    games = play(old.root / "player/games/selfplay.db", range(25, 28))
+    study = play(old.root / "player/logs/study.db", range(925, 928))
+    old.arrives(f"trainer/games/{player}/selfplay.db", games)
+    old.arrives(f"trainer/board/{player}/study.db", study)
+    text = f"games/{player}/selfplay.db"
+    epoch = before[text]["metadata"].get("jsonl_epoch")
+    assert old.listed("trainer")[text].metadata.get("jsonl_epoch") == epoch
+    old.arrives("trainer/games/tight/large.db", old.expected["overlay"])
+
+    log = old.root / "worker/logs/train.log"
+    old.arrives("trainer/games/worker/rented.db", old.root / "worker/games/rented.db")
+    old.arrives("trainer/board/worker/train.log", log)
+    append(log, range(760, 763))
+    old.arrives("trainer/board/worker/train.log", log)
+    numbers = [*range(25, 28), *range(600, 630), *range(740, 748), *range(750, 753)]
+    old.collects("trainer", numbers, old.expected["collected"]["sequence"])
+    for text in ("files/worker/train.log", "games/worker/rented.db"):
+        old.arrives(f"trainer/data/replicas/{text}@{before[text]['sequence']}", before[text]["path"])
+    old.check_files("trainer/data/replicas")

@@ -89,8 +89,8 @@ def test_stories_and_extensions_still_load(sandbox: Sandbox) -> None:
 class Tour:
     """Visits every command and page of a small cluster.
 
-    `a` has a bucket, a problem and a delivery. `b` joins by a token, and sends a model so slowly that a
-    transfer is always under way. `python_calls.py` runs `c` and `d`.
+    `a` has a bucket, a mirror, a problem and a delivery. `b` joins by a token, and sends a model so slowly
+    that a transfer is always under way. `python_calls.py` runs `c` and `d`.
     """
 
     def __init__(self, sandbox: Sandbox) -> None:
@@ -139,7 +139,7 @@ class Tour:
 
     def start(self) -> str:
         """Start `a` and `b`; return the name that `b` gets."""
-        for folder in ("bucket", "shared"):
+        for folder in ("bucket", "shared", "mirrored"):
             (self.root / folder).mkdir()
         save(self.root / "shared/torn.npz", b"PK")
         command = ["sh", "-c", "env | grep ^RINGGOSSIP_ > ../env.tmp && mv ../env.tmp ../env"]
@@ -149,7 +149,10 @@ class Tour:
             status=self.status_address,
             https=f"{HOST}:0",
             collect={"min_free_bytes": 0, "tables": [{"root": "matches", "by": ["board"]}]},
-            share=[{"kind": "npz", "folder": "shared", "settle_seconds": 1}],
+            share=[
+                {"kind": "npz", "folder": "shared", "settle_seconds": 1},
+                {"kind": "models", "folder": "mirrored", "mirror": True},
+            ],
             bucket={"url": f"file://{self.root}/bucket", "kinds": ["models"]},
             retention=[{"kind": "models", "versions": 3}],
             quota={"bytes_per_origin": "1 GB"},
@@ -171,7 +174,7 @@ class Tour:
             "publish games --board-type hex8 --num-players 2", play(self.root / "selfplay.db", range(12))
         )
         self.run("publish", "models", save(self.root / "best.pth", model(1)))
-        slow = save(self.root / "slow.pth", random.Random(1).randbytes(32 << 20))
+        slow = save(self.root / "slow.pth", random.Random(1).randbytes(48 << 20))
         self.run("publish", "models", slow, "--data", "b")
         until(lambda: self.ask("transfers", subject="transfers (transfers)")["transfers"])
         until(lambda: self.ask("transfers --data b", subject="transfers (uploads)")["uploads"])
@@ -195,14 +198,25 @@ class Tour:
             self.ask(command, "models/a/twice.pth")
         self.ask("offload models --copies 1 --timeout", TIMEOUT, save(self.root / "done.pth", model(4)))
         self.run("offload", "models", "done.pth", codes=(1, 2))
+        self.run("publish", "models", save(self.root / "done.pth", model(5)))
+        self.ask("withdraw models/a/done.pth --up-to 1", subject="withdraw --up-to")
         self.ask("gc --dry-run")
         self.ask("drain --deadline 0.1", codes=(0, 1))
+
+    def mirroring(self) -> None:
+        """A deleted name without a successor is held back until `expire`."""
+        file = save(self.root / "mirrored/step-1.pth", model(6))
+        self.run("wait", "models", file.name, "--timeout", TIMEOUT)
+        file.unlink()
+        until(lambda: "mirror_holds_back" in [problem["code"] for problem in self.json("status")["problems"]])
+        assert self.ask("expire mirrored")["expired"]
 
     def delivering(self) -> None:
         found = self.ask("wait models best.pth --delivered --timeout 2m", subject="wait --delivered")[
             "artifact"
         ]
         self.facts.among("the path of wait --delivered", [found["path"].replace(str(self.root), "ROOT")])
+        assert self.ask("wait models --all --delivered", subject="wait --all")["artifacts"]
         until((self.root / "env").exists, "the command of the delivery")
         variables = (self.root / "env").read_text().replace(str(self.root), "ROOT").replace("RINGGOSSIP_", "")
         self.facts.among("the variables of a delivery's command", variables.splitlines())
@@ -213,6 +227,7 @@ class Tour:
         assert self.ask("doctor --config a.yaml", codes=(1,))["checks"]
         codes = [one["code"] for one in self.ask("status")["problems"]]
         self.facts.among("the code of a shared file that is refused", codes)
+        self.facts.among("the code of a node that has drained", codes)
         self.event("an event as JSON", "PeerJoined")
         self.event("a delivery as JSON", "ArtifactDelivered")
         self.event("a line of RINGGOSSIP_LOG=json", "PeerJoined", "err")
@@ -259,6 +274,9 @@ class Tour:
 
     def orders(self) -> None:
         self.ask("revoke authority @token --dry-run", subject="revoke --dry-run")
+        self.ask(
+            "revoke authority @token --keep-games-except none --dry-run", subject="revoke --keep-games-except"
+        )
         self.ask("retire authority --node a --dry-run", subject="retire --dry-run")
         self.ask("revoke authority gone -o retire.order")
         order = base64.b64decode("".join((self.root / "retire.order").read_text().splitlines()[1:-1]))
@@ -290,6 +308,7 @@ def test_answers_of_commands_pages_and_python_calls(sandbox: Sandbox) -> None:
     tour.without_a_peer()
     other = tour.start()
     tour.publishing(other)
+    tour.mirroring()
     tour.lifecycle()
     tour.delivering()
     tour.https()
