@@ -12,7 +12,8 @@ from ringgossip.config import DeliverRule, PeerConfig, ShareFolder
 from ringgossip.identity import Address
 from ringgossip.node.opening import open_runtime_peer
 from ringgossip.node.sharing import watcher
-from ringgossip.storage.delivery.folder import DeliveryFolder, Order
+from ringgossip.storage.delivery.folder import DeliveryFolder
+from ringgossip.storage.delivery.order import Order
 
 
 @pytest.mark.trio

@@ -21,19 +21,18 @@ from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import FILE_EPOCH
 from ringgossip.content.sidecars import pack, unpack
 from ringgossip.errors import ArtifactRefused, StoreError
-from ringgossip.storage.delivery import contents
-from ringgossip.storage.delivery import folder as delivery
+from ringgossip.storage.delivery import batch, contents, delivery, ownership, swapping
 from ringgossip.storage.delivery.appending import Chunks
-from ringgossip.storage.delivery.folder import (
+from ringgossip.storage.delivery.folder import DeliveryFolder
+from ringgossip.storage.delivery.ledger import Ledger
+from ringgossip.storage.delivery.order import (
     Blocked,
-    DeliveryFolder,
+    LocalCopy,
     Order,
-    Source,
     SourceChanged,
     Unsettled,
     is_independent,
 )
-from ringgossip.storage.delivery.ledger import Ledger
 from ringgossip.storage.delivery.staging import LANES, Staging
 from ringgossip.storage.files import group_sync
 from ringgossip.storage.files.disk import only
@@ -54,9 +53,9 @@ class Site:
         self.start()
 
     def start(self) -> None:
-        self.files = DeliveryFolder(self.folder, self.top / "data", "node")
+        self.files = DeliveryFolder(folder=self.folder, data=self.top / "data", node="node")
 
-    def source(self, name: str, data: Files, kind: str = "models") -> Source:
+    def source(self, name: str, data: Files, kind: str = "models") -> LocalCopy:
         number = next(self._numbers)
         path = self.top / "data" / str(number)
         if isinstance(data, bytes):
@@ -72,7 +71,7 @@ class Site:
                 files.read_at(memoryview(stream), 0)
         manifest = Manifest(len(stream), CHUNK, hash_stream(io.BytesIO(stream), len(stream), CHUNK))
         record = AUTHOR.record(manifest, kind=kind, name=name, sequence=number)
-        return Source(record, path, header=bytes(stream[:100]))
+        return LocalCopy(record, path, header=bytes(stream[:100]))
 
     def order(self, data: Files, sidecars: Mapping[str, bytes] | None = None, **more: object) -> Order:
         path, kind = str(more.pop("path", "m.pth")), str(more.pop("kind", "models"))
@@ -187,12 +186,13 @@ def test_touched_or_restored_file_is_still_ours_and_a_modified_one_is_not(site: 
     assert not site.files.remove("m.pth") and site.tree() == {"m.pth": b"own"}
 
 
-@pytest.mark.parametrize("when", ["copy_file", "_swap_in"])
+@pytest.mark.parametrize("when", ["copy_file", "swap_in"])
 def test_file_that_another_program_writes_during_a_delivery_survives(site: Site, monkeypatch, when: str):
     site.deliver(b"one")
-    real = getattr(delivery, when)
+    module = delivery if when == "copy_file" else batch
+    real = getattr(module, when)
     monkeypatch.setattr(
-        delivery, when, lambda *args: (real(*args), (site.folder / "m.pth").write_text("mine"))[0]
+        module, when, lambda *args: (real(*args), (site.folder / "m.pth").write_text("mine"))[0]
     )
     with pytest.raises(Unsettled) if when == "copy_file" else nullcontext():
         site.deliver(b"two")
@@ -208,9 +208,9 @@ def test_file_written_after_the_last_check_survives(site: Site, monkeypatch, old
         site.deliver(old)
     before = site.tree()
     if not has_exchange:
-        monkeypatch.setattr(delivery, "exchange", lambda *_: False)
+        monkeypatch.setattr(swapping, "exchange", lambda *_: False)
     monkeypatch.setattr(
-        delivery.sqlite_files, "remove_journals", lambda _: (site.folder / name).write_bytes(b"mine")
+        batch.sqlite_files, "remove_journals", lambda _: (site.folder / name).write_bytes(b"mine")
     )
     with pytest.raises(Unsettled):
         site.deliver(b"two")
@@ -218,10 +218,10 @@ def test_file_written_after_the_last_check_survives(site: Site, monkeypatch, old
 
 
 def test_file_written_while_its_removal_hashes_it_survives(site: Site, monkeypatch) -> None:
-    path, real = site.folder / "m.pth", delivery.has_content
+    path, real = site.folder / "m.pth", ownership.has_content
     site.deliver(b"one")
     os.utime(path, (1, 1))
-    monkeypatch.setattr(delivery, "has_content", lambda *args: (real(*args), path.write_bytes(b"mine"))[0])
+    monkeypatch.setattr(ownership, "has_content", lambda *args: (real(*args), path.write_bytes(b"mine"))[0])
     assert not site.files.remove("m.pth") and site.tree() == {"m.pth": b"mine"}
 
 
@@ -305,7 +305,7 @@ def test_additions_to_a_folder_outlive_its_update_and_its_removal(
     site: Site, monkeypatch, has_exchange
 ) -> None:
     if not has_exchange:
-        monkeypatch.setattr(delivery, "exchange", lambda *_: False)
+        monkeypatch.setattr(swapping, "exchange", lambda *_: False)
     site.deliver({"a": b"1", "sub/b": b"1"})
     (site.folder / "m.pth/sub/notes").write_bytes(b"mine")
     mine = {"m.pth/sub/notes": b"mine"}
@@ -488,7 +488,7 @@ def log(site: Site, data: bytes, epoch: str = "1") -> Order:
         manifest, kind="files", name="log", sequence=int(path.name), metadata={FILE_EPOCH: epoch}
     )
     chunks = Chunks(manifest, lambda index: memoryview(path.read_bytes())[index * CHUNK :][:CHUNK])
-    return Order("log", Source(record, path, chunks=chunks))
+    return Order("log", LocalCopy(record, path, chunks=chunks))
 
 
 @pytest.mark.parametrize(
@@ -539,7 +539,7 @@ def test_batch_is_synced_then_committed_once_then_placed_then_synced(site: Site,
     note(group_sync, "sync_file", lambda fd: "sync folder" if S_ISDIR(os.fstat(fd).st_mode) else "sync copy")
     note(group_sync, "sync_file_system", lambda _: "sync all")
     note(site.files.ledger, "_write", lambda _, rows, durable: f"commit {len(rows)} {durable}")
-    note(delivery, "_swap_in", lambda *_: "place")
+    note(batch, "swap_in", lambda *_: "place")
     orders = [site.order(b"%d" % number, path=f"run/{number}.pth") for number in range(LANES)]
     assert site.files.deliver_all(orders) == [True] * LANES
     syncs = ["sync all"] if is_local else ["sync copy"] * LANES

@@ -5,7 +5,8 @@ from pathlib import Path
 import pytest
 from stores import receive
 
-from ringgossip.storage.delivery.folder import DeliveryFolder, Order, Source
+from ringgossip.storage.delivery.folder import DeliveryFolder
+from ringgossip.storage.delivery.order import LocalCopy, Order
 from ringgossip.storage.incoming import receiving
 from ringgossip.storage.store import Store
 
@@ -57,8 +58,8 @@ def test_startup_clears_empty_folders_but_none_inside_an_artifact(tmp_path: Path
 def test_folders_of_a_nested_delivery_go_with_it(tmp_path: Path, is_taken: bool) -> None:
     name, out = "run/step-1/net.bin", tmp_path / "out"
     with Store.open(tmp_path / "data") as store:
-        files = DeliveryFolder(out, store.data, "node")
-        assert files.deliver_all([Order(name, Source(*receive(store, b"1", name)))]) == [True]
+        files = DeliveryFolder(folder=out, data=store.data, node="node")
+        assert files.deliver_all([Order(name, LocalCopy(*receive(store, b"1", name)))]) == [True]
         if is_taken:
             (out / name).unlink()
         files.remove(name)

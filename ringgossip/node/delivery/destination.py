@@ -33,14 +33,8 @@ from ringgossip.protocol.catalog.choice import Otherwise, Slot
 from ringgossip.protocol.catalog.delivered import Entry
 from ringgossip.protocol.core import Tell
 from ringgossip.protocol.delivering import Place, Planner, identity, may_link
-from ringgossip.storage.delivery.folder import (
-    Blocked,
-    DeliveryFolder,
-    Order,
-    SourceChanged,
-    Unsettled,
-    is_independent,
-)
+from ringgossip.storage.delivery.folder import DeliveryFolder
+from ringgossip.storage.delivery.order import Blocked, Order, SourceChanged, Unsettled, is_independent
 from ringgossip.storage.delivery.staging import LANES
 from ringgossip.storage.files.disk import ChunkMissing, store_error
 
@@ -159,7 +153,9 @@ class Destination:
     def _open(self) -> DeliveryFolder:
         if self._files is None:
             self._orders.locate()
-            files = DeliveryFolder(self.folder, self._engine.store.data, self._engine.core.name)
+            files = DeliveryFolder(
+                folder=self.folder, data=self._engine.store.data, node=self._engine.core.name
+            )
             files.adopt(one.planner.entries for one in self._all() if not one.planner.rules)
             self.planner.entries, self._files = files.ledger.entries, files
         return self._files

@@ -14,7 +14,8 @@ from ringgossip.protocol.catalog.choice import Slot
 from ringgossip.protocol.catalog.rollback import is_rollback
 from ringgossip.protocol.delivering import Place
 from ringgossip.storage.delivery.appending import Chunks
-from ringgossip.storage.delivery.folder import DeliveryFolder, Order, Source, Unsettled
+from ringgossip.storage.delivery.folder import DeliveryFolder
+from ringgossip.storage.delivery.order import LocalCopy, Order, Unsettled
 
 # How long a user's file must be unchanged before `replace:` renames it, so that its writer is done and the
 # record of the new version's sidecars has arrived.
@@ -99,8 +100,10 @@ class Orders:
                 raise Unsettled
             return Order(
                 path,
-                Source(record, source or store.data, store.listing(record), store.header_of(record), chunks),
-                Source(bundle, bundle_path) if bundle and bundle_path else None,
+                LocalCopy(
+                    record, source or store.data, store.listing(record), store.header_of(record), chunks
+                ),
+                LocalCopy(bundle, bundle_path) if bundle and bundle_path else None,
                 link=place.link and source is not None,
                 run=bool(rule.run),
                 replace=replaces,

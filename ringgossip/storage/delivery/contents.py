@@ -70,9 +70,9 @@ def _without_bytecode(top: Path, chunk_size: int) -> tuple[Listing, list[Signatu
 
 def additions(top: Path, files: Files) -> Iterator[str]:
     """Yield the topmost paths that programs have added to a folder of these files, except bytecode."""
-    ours = {one.path for one in files if not one.is_folder}
-    inner = {str(parent) for one in files for parent in Path(one.path).parents}
-    inner.update(one.path for one in files if one.is_folder)
+    ours = {entry.path for entry in files if not entry.is_folder}
+    inner = {str(parent) for entry in files for parent in Path(entry.path).parents}
+    inner.update(entry.path for entry in files if entry.is_folder)
     pending = [""]
     while pending:
         below = pending.pop()
@@ -88,14 +88,16 @@ def is_partly_deleted(top: Path, files: Files, whole: Signature) -> bool:
     """Return whether a folder that had the signature `whole` has lost files, and is otherwise unchanged."""
     try:
         before = Listing(filterfalse(_is_bytecode, files), _CHUNK_BYTES)
-        found = {one: state for one, state in folders.scan(top) if not (one.is_folder or _is_bytecode(one))}
+        found = {
+            entry: state for entry, state in folders.scan(top) if not (entry.is_folder or _is_bytecode(entry))
+        }
     except (NotADirectoryError, FileNotFoundError, ArtifactRefused):
         return False
     # A delivery gives all its files one mtime, so each that is left can stand in for all.
-    left = {state.st_mtime_ns: Signature.of(state) for one, state in found.items() if one.is_file}
-    count = sum(one.is_file for one in before.entries)
-    restored = (folders.combine_signatures(top, before, [one] * count) for one in left.values())
-    is_less = found.keys() < {one for one in before.entries if not one.is_folder}
+    left = {state.st_mtime_ns: Signature.of(state) for entry, state in found.items() if entry.is_file}
+    count = sum(entry.is_file for entry in before.entries)
+    restored = (folders.combine_signatures(top, before, [file] * count) for file in left.values())
+    is_less = found.keys() < {entry for entry in before.entries if not entry.is_folder}
     return is_less and not top.is_symlink() and all(map(whole.same_file, restored))
 
 

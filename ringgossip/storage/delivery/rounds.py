@@ -50,17 +50,23 @@ class Rounds:
         for member in members:  # so that none goes on if a bug interrupts this method
             member.error = StoreError("its batch was interrupted")
         failures = self._sync({path for member in members for path in member.unsynced})
-        errors: list[OSError | StoreError | None] = [
-            next((failures[path] for path in member.unsynced if path in failures), None) for member in members
-        ]
-        synced = [member for member, error in zip(members, errors, strict=True) if error is None]
-        try:
-            entries = {member.path: member.entry for member in synced}
-            self._ledger.put_all(entries, durable=any(member.durable for member in synced))
-        except StoreError as problem:
-            errors = [error or problem for error in errors]
-        for member, error in zip(members, errors, strict=True):
+        synced = []
+        for member in members:
+            if errors := [failures[path] for path in member.unsynced if path in failures]:
+                member.error = errors[0]
+            else:
+                synced.append(member)
+        error = self._store(synced)
+        for member in synced:
             member.error = error
+
+    def _store(self, members: list[_Member]) -> StoreError | None:
+        entries = {member.path: member.entry for member in members}
+        try:
+            self._ledger.put_all(entries, durable=any(member.durable for member in members))
+        except StoreError as error:
+            return error
+        return None
 
     def _sync(self, paths: set[Path]) -> dict[Path, OSError]:
         """Sync each path once, because a second sync would hide the failure of the first; return failures."""

@@ -1,0 +1,119 @@
+"""A batch of deliveries: each gets a staging lane, from which its files are moved into place."""
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from ringgossip._base.disks import threshold
+from ringgossip.errors import StoreError
+from ringgossip.protocol.catalog.delivered import Content, Entry
+from ringgossip.storage.delivery.adoption import name_ledger
+from ringgossip.storage.delivery.contents import (
+    signature_at,
+)
+from ringgossip.storage.delivery.ledger import Ledger
+from ringgossip.storage.delivery.order import RACED, Order, Unsettled
+from ringgossip.storage.delivery.ownership import Found, Ownership, has_commits
+from ringgossip.storage.delivery.recovery import Recovery
+from ringgossip.storage.delivery.rounds import Rounds
+from ringgossip.storage.delivery.staging import Lane, Staging
+from ringgossip.storage.delivery.swapping import back_up, swap_in
+from ringgossip.storage.files import sqlite_files
+from ringgossip.storage.files.disk import (
+    Signature,
+    Steps,
+)
+from ringgossip.storage.store import MIN_FREE_BYTES
+
+
+class Placed(NamedTuple):
+    """The result of `Batch.place`."""
+
+    signature: Signature | None
+    unsynced: Sequence[Path] = ()  # the folders whose entries have changed
+
+
+class Batch:
+    """What the deliveries of one batch share. Methods block, and raise `OSError` or `OperationFailed`."""
+
+    def __init__(
+        self,
+        *,
+        folder: Path,
+        data: Path,
+        ledger: Ledger,
+        ownership: Ownership,
+        staging: Staging,
+        recovery: Recovery,
+    ) -> None:
+        self._folder = folder
+        self._data = data
+        self._ledger = ledger
+        self._ownership = ownership
+        self._staging = staging
+        self._recovery = recovery
+        self._free: list[Lane] | None = None  # None until a delivery needs a lane
+        self._taken: dict[str, Lane] = {}  # by the order's path
+        self.rounds = Rounds(folder, ledger)
+        self.reserve = 0  # bytes that copies must leave free; set with the first lane
+
+    def recovering(self, order: Order, steps: Steps[bool]) -> Steps[bool]:
+        """Run the steps of an order, and clear its lane if they fail."""
+        try:
+            return (yield from steps)
+        except BaseException:
+            try:
+                if order.path in self._taken:
+                    self._recovery.recover([order.path], [self._taken[order.path]])
+            except (OSError, StoreError):
+                self._recovery.is_clean = False
+            raise
+
+    def lane(self, order: Order) -> Lane:
+        """Return the order's staging paths, which are empty at first."""
+        if self._free is None:
+            self._recovery.recover_all()
+            self._staging.prepare()
+            if not self._ledger.entries:
+                name_ledger(self._folder, self._data)
+            is_same_disk = self._folder.stat().st_dev == self._data.stat().st_dev
+            self.reserve = threshold(MIN_FREE_BYTES) if is_same_disk else 0
+            self._free = self._staging.lanes[::-1]
+        if order.path not in self._taken:
+            self._taken[order.path] = self._free.pop()
+        return self._taken[order.path]
+
+    def place(self, lane: Lane, path: str, found: Found, new: Content, *, is_database: bool) -> Placed:
+        """Move the staged content to `path`, if that is as it was found, and the old one to the lane."""
+        target = self._folder / path
+        staged = signature_at(lane.new)
+        missing = self._ownership.require_unchanged(path, found)
+        if missing:
+            target.parent.mkdir(parents=True, exist_ok=True)
+            self._ownership.require_unchanged(path, found)
+        journals = sqlite_files.JOURNAL_SUFFIXES if is_database else ()
+        if found.users:
+            back_up(target, journals, keep_name=True)
+        if found.ours and is_database and has_commits(target):
+            raise Unsettled(RACED)  # A commit in WAL mode leaves the signature unchanged.
+        # SQLite would apply the journal of the old file to the new one.
+        sqlite_files.remove_journals(Path(f"{target}{suffix}") for suffix in journals)
+        is_swapped = swap_in(lane, target, found.signature, staged, found.files)
+        if not is_swapped:
+            raise Unsettled(RACED)
+        self._recovery.return_additions(path, lane)
+        unsynced = [target.parent, *((self._folder / made).parent for made in missing)]
+        return Placed(_after_rename(staged, signature_at(target, new.files)), unsynced)
+
+    def conclude(self, order: Order, path: str, entry: Entry, found: Found, placed: Placed) -> Steps[None]:
+        """Make a placement durable, store the final entry, and delete what was replaced."""
+        entry = entry._replace(signature=placed.signature)
+        yield from self.rounds.commit(placed.unsynced, path, entry, durable=False)
+        if found.signature is not None and placed.unsynced:
+            self.lane(order).clear()
+        self._ownership.forget(path)
+
+
+def _after_rename(staged: Signature | None, placed: Signature | None) -> Signature | None:
+    """Return the signature to record. A rename changes the ctime; any other change is a program's write."""
+    return placed if placed and staged and placed.same_file(staged) else staged

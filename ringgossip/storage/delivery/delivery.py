@@ -1,0 +1,289 @@
+"""Carry out one order. It takes these steps, and may be killed after any of them.
+
+1. Copy the version to a staging path, hashing it on the way, and sync the copy.
+2. Add the new content to the path's entry, durably. The old and the new content are now both ours.
+3. Remove the old sidecars.
+4. Exchange the copy with the old file. If another program changed that since the last check, undo this.
+5. Reduce the entry to the new content.
+6. Place each new sidecar by steps 1, 2, 4 and 5.
+
+A longer version of the kind `files` is appended instead, after step 2. After a crash a delivery compares
+what is there with what should be, and does the rest. The deliveries of a batch take each step together, and
+share its syncs and its commit (`rounds.py`).
+"""
+
+import os
+from collections.abc import Sequence
+from pathlib import Path
+
+from ringgossip._base.durable import sync_file
+from ringgossip.content.folders import Listing
+from ringgossip.kinds import KINDS
+from ringgossip.protocol.catalog.delivered import Content, Entry, may_append
+from ringgossip.protocol.catalog.rollback import is_rollback
+from ringgossip.storage.delivery.appending import Chunks, append
+from ringgossip.storage.delivery.batch import Batch, Placed
+from ringgossip.storage.delivery.contents import (
+    begins_with,
+    copy_file,
+    copy_unnamed,
+    has_unnamed,
+    name_files,
+)
+from ringgossip.storage.delivery.ledger import Ledger
+from ringgossip.storage.delivery.order import RACED, Blocked, Order, SourceChanged, Unsettled
+from ringgossip.storage.delivery.ownership import Found, Ownership, occupied
+from ringgossip.storage.delivery.removing import Remover
+from ringgossip.storage.delivery.sidecars import Sidecars
+from ringgossip.storage.delivery.staging import Lane
+from ringgossip.storage.delivery.takings import Takings
+from ringgossip.storage.files.disk import (
+    Signature,
+    Steps,
+    set_mtime,
+)
+from ringgossip.storage.files.folders import list_folder
+
+
+class Delivery:
+    """One attempt at one order."""
+
+    def __init__(
+        self,
+        *,
+        order: Order,
+        batch: Batch,
+        folder: Path,
+        ledger: Ledger,
+        ownership: Ownership,
+        remover: Remover,
+        takings: Takings,
+    ) -> None:
+        self._order = order
+        self._batch = batch
+        self._folder = folder
+        self._ledger = ledger
+        self._ownership = ownership
+        self._remover = remover
+        self._takings = takings
+        self._sidecars = Sidecars(
+            order=order, batch=batch, folder=folder, ledger=ledger, ownership=ownership, remover=remover
+        )
+        self._path = order.path
+        self._record = order.source.record
+        self._content = Content.of(self._record, order.source.header)  # of a copy of this version
+        self._listing: Listing | None = None  # of a folder that is copied
+        self._before = Entry(self._record.key)  # the path's entry before this delivery
+
+    def run(self) -> Steps[bool]:
+        """Make the path and its sidecars hold what the order says; return whether that changed anything."""
+        self._claim_path()
+        if self._record.is_folder and not self._order.link:
+            self._list_files()
+        found = self._ownership.inspect(self._path)
+        is_appended = self._append(found)
+        if is_appended:
+            return True
+        self._require_not_just_taken(found)
+        self._require_no_lines_lost(found)
+        if found.users:
+            if self._is_this_version(found.users):
+                self._takings.leave(self._path, self._record, self._order.once)  # It stays the user's.
+                return False
+            found = self._take_from_user(found.users)
+        self._sidecars.read()
+        changed = yield from self._bring_up_to_date(found)
+        if self._order.mirrored:
+            self._ownership.witness(self._path)
+        sidecars_changed = yield from self._sidecars.place()
+        return changed or sidecars_changed
+
+    @property
+    def _wanted(self) -> Content:
+        if self._order.link:
+            return Content(self._content.root, target=str(self._order.source.path))
+        return self._content
+
+    @property
+    def _is_new(self) -> bool:
+        """Whether this content has yet to be delivered here completely."""
+        return self._wanted not in self._before.contents or self._before.signature is None
+
+    # --- may the path be written ------------------------------------------------------------------
+
+    def _claim_path(self) -> None:
+        self._remover.claim(self._path, self._record.kind)
+        self._ownership.require_own_parents(self._path)
+        self._before = self._ledger.entries.get(self._path, self._before)
+        if not self._before.is_of(self._record.kind, self._record.name):
+            raise Blocked(occupied(self._before))
+
+    def _list_files(self) -> None:
+        source = self._order.source
+        try:
+            self._listing = source.listing or list_folder(source.path, self._record.chunk_size)[0]
+        except FileNotFoundError:
+            raise SourceChanged(self._record, source.path) from None
+        listed = self._content._replace(files=self._listing.entries)
+        if self._before.contents == (self._content,):  # 0.4.0 did not note the files.
+            self._before = self._before._replace(contents=(listed,))
+            self._ledger.put(self._path, self._before)
+        self._content = listed
+
+    def _require_not_just_taken(self, found: Found) -> None:
+        """Raise `Unsettled` if a program took the last delivery after this one was decided."""
+        if found.ours in self._before.contents:
+            return
+        if self._order.once:
+            is_news = self._takings.note_taken(self._path)
+        else:
+            is_news = self._takings.note_deleted(self._path, self._order.mirrored) != self._before.is_away
+        if is_news:
+            raise Unsettled(RACED)
+
+    def _require_no_lines_lost(self, found: Found) -> None:
+        """Raise `Unsettled` if this is another author's log, and only the beginning of the delivered one."""
+        record = self._record
+        file = self._folder / self._path
+        is_rival = found.ours is not None and KINDS[record.kind].live and record.key != self._before.key
+        is_shorter = is_rival and file.is_file() and record.size < file.stat().st_size
+        if is_shorter and not is_rollback(record) and begins_with(file, Content.of(record)):
+            prefixes = (*self._before.prefixes, self._content.root)
+            self._ledger.put(self._path, self._before._replace(prefixes=prefixes))
+            raise Unsettled("it already has these lines, and more")
+
+    def _is_this_version(self, users: Signature) -> bool:
+        is_watched = self._before == Entry.of(self._record)._replace(signature=users)
+        return is_watched or self._ownership.has(self._path, users, self._content)
+
+    def _take_from_user(self, users: Signature) -> Found:
+        """Raise `Blocked` unless the user's file may go. It counts as ours if it needs no backup."""
+        order = self._order
+        if order.published is not None and order.supersedes:
+            published = Content.of(order.published)
+            if self._ownership.has(self._path, users, published):
+                return Found(users, published)
+        self._ownership.require_replaceable(self._path, users, order, self._is_new)
+        return Found(users)
+
+    # --- replacing --------------------------------------------------------------------------------
+
+    def _bring_up_to_date(self, found: Found) -> Steps[bool]:
+        after = self._before.after_delivery(self._record, self._wanted, found.signature)
+        # A marker has the same content in every version, so its target counts too.
+        changes = found.ours != self._wanted or self._before.target != after.target
+        placed = Placed(found.signature)
+        if changes:
+            after = after._replace(run_due=self._order.run)
+            outdated = self._sidecars.outdated(self._is_new)
+            lane = self._batch.lane(self._order)
+            if self._order.link and found.ours is not None and found.ours.target == self._wanted.target:
+                yield from self._keep_link(found, outdated)
+            else:
+                placed = yield from self._replace(found, outdated, lane)
+        yield from self._batch.conclude(self._order, self._path, after, found, placed)
+        return changes
+
+    def _intent(self, found: Found) -> Entry:
+        """Return the entry for step 2."""
+        contents = found.until_replaced_by(self._wanted)
+        intent = self._before._replace(
+            contents=contents, signature=None, run_due=self._order.run, placing=0, appending=0
+        )
+        if found.signature is not None and found.files is not None:
+            return intent._replace(displaced=found.signature.inode)
+        return intent
+
+    def _keep_link(self, found: Found, outdated: Sequence[str]) -> Steps[None]:
+        """Take steps 2 and 3 for a version to which the delivered link already leads."""
+        yield from self._batch.rounds.commit([], self._path, self._intent(found), durable=False)
+        self._ownership.require_unchanged(self._path, found)
+        self._sidecars.vacate(outdated)
+
+    def _replace(self, found: Found, outdated: Sequence[str], lane: Lane) -> Steps[Placed]:
+        """Take steps 1 to 4."""
+        unsynced = self._stage(lane.new)
+        intent = self._intent(found)
+        if self._order.once:  # After a crash, a staged file with this inode proves that it was not placed.
+            unsynced.append(lane.new.parent)
+            intent = intent._replace(placing=lane.new.lstat().st_ino)
+        yield from self._batch.rounds.commit(unsynced, self._path, intent, durable=True)
+        if outdated:
+            self._ownership.require_unchanged(self._path, found)
+            self._sidecars.vacate(outdated)
+        # The files of a folder get their names last, because a program may search hidden folders.
+        inner = name_files(lane.new, self._listing, self._record.life.modified_ns) if self._listing else ()
+        is_database = bool(self._content.header) or KINDS[self._record.kind].has_games
+        placed = self._batch.place(lane, self._path, found, self._wanted, is_database=is_database)
+        subfolders = [self._folder / self._path / subfolder for subfolder in inner]
+        return placed._replace(unsynced=[*placed.unsynced, *subfolders])
+
+    def _stage(self, staged: Path) -> list[Path]:
+        """Stage a verified copy or a link; return the files to sync."""
+        source = self._order.source
+        modified_ns = self._record.life.modified_ns
+        if source.chunks is not None and not source.path.is_file():
+            with staged.open("xb", buffering=0) as file:
+                append(file.fileno(), source.chunks, 0)
+                set_mtime(file.fileno(), modified_ns)
+            return [staged]
+        if not source.path.exists():
+            raise SourceChanged(self._record, source.path)
+        if self._order.link:
+            staged.symlink_to(source.path)
+            return []
+        if self._listing is not None:
+            copies = copy_unnamed(source.path, staged, self._listing, modified_ns, self._batch.reserve)
+            is_intact = has_unnamed(staged, self._listing, self._content)
+        else:
+            copies = [staged]
+            is_intact = copy_file(source.path, staged, self._content, modified_ns, self._batch.reserve)
+        if not is_intact:
+            raise SourceChanged(self._record, source.path)
+        return copies
+
+    # --- appending --------------------------------------------------------------------------------
+
+    def _append(self, found: Found) -> bool:
+        """Extend our file in place to its author's longer version; return False if that is not possible."""
+        chunks = self._order.source.chunks
+        if chunks is None or found.signature is None or not self._may_append(found, chunks):
+            return False
+        try:
+            fd = os.open(self._folder / self._path, os.O_RDWR | os.O_APPEND | os.O_NOFOLLOW | os.O_CLOEXEC)
+        except PermissionError:
+            return False
+        try:
+            if found.ours is None and not chunks.begin_with_file(fd, found.signature.size):
+                self._ledger.put(self._path, self._before._replace(appending=0))
+                return False  # Another program wrote the rest.
+            if found.ours is not None and os.fstat(fd).st_nlink != 1:
+                return False  # A hard link is the user's copy.
+            self._append_to(fd, found.signature, found.ours or self._before.contents[0], chunks)
+        finally:
+            os.close(fd)
+        return True
+
+    def _may_append(self, found: Found, chunks: Chunks) -> bool:
+        if self._order.link or not may_append(self._before, self._record, self._order.once):
+            return False
+        if found.ours is None:
+            return self._ownership.is_torn(self._path, found.signature)
+        return chunks.begin_with(found.ours)
+
+    def _append_to(self, fd: int, signature: Signature, old: Content, chunks: Chunks) -> None:
+        new = Content.of(self._record)
+        intent = self._before._replace(
+            contents=(old, new), signature=None, appending=signature.inode, run_due=self._order.run
+        )
+        self._ledger.put(self._path, intent, durable=True)
+        if Signature.of(os.fstat(fd)) != signature:
+            raise Unsettled(RACED)
+        append(fd, chunks, signature.size)
+        set_mtime(fd, self._record.life.modified_ns)
+        sync_file(fd)
+        written = Signature.of(os.fstat(fd))
+        after = Entry.of(self._record)._replace(contents=(new,), run_due=self._order.run)
+        # With another size, a program has appended too, and the file is no longer ours.
+        self._ledger.put(self._path, after._replace(signature=written if written.size == new.size else None))
+        self._ownership.forget(self._path)

@@ -1,0 +1,68 @@
+"""What a path of a delivery folder should hold, and the errors that say why it does not."""
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from itertools import repeat
+from pathlib import Path
+from typing import Final
+
+from ringgossip.content.folders import Listing
+from ringgossip.content.record import Record
+from ringgossip.errors import OperationFailed, StoreError
+from ringgossip.storage.delivery.appending import Chunks
+
+RACED: Final = "another program changed it during the delivery"
+
+
+class Blocked(OperationFailed):
+    """Something that is not ours is in the way. The message completes "PATH is not delivered: ..."."""
+
+
+class Unsettled(Blocked):
+    """A user's file is in the way, and has changed too recently to be replaced or reported."""
+
+
+class SourceChanged(StoreError):
+    """Our copy of `record` is gone, or is not what was published."""
+
+    def __init__(self, record: Record, path: Path) -> None:
+        super().__init__(f"{path} is gone, or is not what was published")
+        self.record = record
+
+
+@dataclass(frozen=True, slots=True)
+class LocalCopy:
+    """A version, and where it can be read."""
+
+    record: Record
+    path: Path
+    listing: Listing | None = None  # of a folder; None: list it now
+    header: bytes = b""  # of a database, as published
+    chunks: Chunks | None = None  # of the kind `files`; read instead of `path` if that is not a file
+
+
+@dataclass(frozen=True, slots=True)
+class Order:
+    """What one path should hold."""
+
+    path: str
+    source: LocalCopy
+    bundle: LocalCopy | None = None  # its sidecars
+    link: bool = False
+    run: bool = False  # Set `run_due` in the entry if anything changes.
+    replace: bool = False  # Rename a user's file to a backup, instead of raising `Blocked`.
+    settle: float = 0.0  # Seconds for which a user's file must be unchanged before either of these.
+    # In a shared folder: further seconds for that file to be published, unless it has the content of
+    # `published`, our own newest version of this name.
+    grace: float = 0.0
+    published: Record | None = None
+    supersedes: bool = False  # A file with that content is replaced like a delivery.
+    suffixes: tuple[str, ...] = ()  # Files with these suffixes are sidecars, delivered or not.
+    once: bool = False  # Note what a program takes away, instead of delivering it again.
+    mirrored: bool = False  # The same for what a program is seen to delete.
+
+
+def is_independent(path: str, others: Iterable[str]) -> bool:
+    """Return whether `path` may be in a batch with these: none is above another, or can be its sidecar."""
+    known = tuple(others)
+    return not path.startswith(known) and not any(map(str.startswith, known, repeat(path)))

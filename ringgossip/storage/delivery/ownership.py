@@ -1,0 +1,239 @@
+"""Decide whether a path of a delivery folder is ours or the user's. Nothing here changes a file.
+
+A path is *ours* if the ledger lists it and it still has a content that the ledger names. Only such a path is
+overwritten or deleted. A folder is ours file by file.
+
+Names come from other nodes. Admission keeps `..` and absolute paths out of them, and no symlink below the
+folder is followed.
+"""
+
+import os
+import stat
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from pathlib import Path, PurePosixPath
+from typing import Final, NamedTuple
+
+from ringgossip._base.bounded import put_newest
+from ringgossip._base.clock import monotonic
+from ringgossip.protocol.catalog.delivered import Content, Entry, Files
+from ringgossip.storage.delivery.contents import (
+    has_content,
+    is_partly_deleted,
+    signature_at,
+)
+from ringgossip.storage.delivery.ledger import Ledger
+from ringgossip.storage.delivery.order import RACED, Blocked, Order, Unsettled
+from ringgossip.storage.files.disk import (
+    Signature,
+)
+
+_MAX_VERDICTS: Final = 9  # remembered comparisons for each path
+
+
+class Found(NamedTuple):
+    """What is at a path."""
+
+    signature: Signature | None  # None if nothing is there
+    ours: Content | None = None  # What is left of a partly deleted folder has no root.
+
+    @property
+    def users(self) -> Signature | None:
+        """The signature, if it is that of a user's file."""
+        return self.signature if self.ours is None else None
+
+    @property
+    def files(self) -> Files | None:
+        """Our files, if it is a folder of ours."""
+        return None if self.ours is None else self.ours.files
+
+    def until_replaced_by(self, wanted: Content) -> tuple[Content, ...]:
+        """Return the contents that are ours while `wanted` is being placed."""
+        return (wanted,) if self.ours is None else (self.ours, wanted)
+
+
+@dataclass(slots=True)
+class _Foreign:
+    """What we know about a path that is not ours, for as long as it has this signature."""
+
+    signature: Signature
+    since: float
+    verdicts: dict[tuple[Content, Signature | None], bool] = field(default_factory=dict)
+
+
+class Ownership:
+    """Compares one folder with its ledger. Methods block, and raise `OSError`."""
+
+    def __init__(self, *, folder: Path, ledger: Ledger) -> None:
+        self._folder = folder
+        self._ledger = ledger
+        self._foreign: dict[str, _Foreign] = {}
+        self.witnessed: dict[str, int] = {}  # mirrored paths seen since the start, with the folder's inode
+
+    def inspect(self, path: str) -> Found:
+        """Return what is at `path`. It is hashed only if its signature has changed."""
+        entry = self._ledger.entries.get(path)
+        target = self._folder / path
+        if entry is None:
+            return Found(signature_at(target))
+        if any(content.header for content in entry.contents) and has_commits(target):
+            return Found(signature_at(target))  # The user's rows are in the WAL.
+        if entry.signature and entry.contents:
+            delivered = entry.contents[-1]
+            if signature_at(target, delivered.files) == entry.signature:
+                return Found(entry.signature, delivered)
+        signature = signature_at(target)
+        return Found(None) if signature is None else self._recognise(path, signature, entry)
+
+    def _recognise(self, path: str, signature: Signature, entry: Entry) -> Found:
+        target = self._folder / path
+        # The largest goes first, because one version of a folder may contain the other.
+        for content in sorted(entry.contents, key=lambda content: -len(content.files or ())):
+            of_ours = signature_at(target, content.files) if content.files else signature
+            if self.has(path, signature, content):
+                return Found(of_ours, content)
+            if (
+                content.files
+                and entry.signature
+                and is_partly_deleted(target, content.files, entry.signature)
+            ):
+                return Found(of_ours, content._replace(root=""))
+        if signature == entry.additions:
+            return Found(signature, Content(files=()))  # a removed folder, with what programs added to it
+        return Found(signature)
+
+    def has(self, path: str, signature: Signature, content: Content) -> bool:
+        """Return whether `path` has this content. The answer is cached while the signature lasts."""
+        verdicts = self._seen(path, signature).verdicts
+        # An addition that no artifact may have, such as an outward link, blinds the signature of a folder.
+        key = content, signature_at(self._folder / path, content.files) if content.files else None
+        if key not in verdicts:
+            put_newest(verdicts, key, has_content(self._folder / path, content), _MAX_VERDICTS)
+        return verdicts[key]
+
+    def _seen(self, path: str, signature: Signature) -> _Foreign:
+        if path not in self._foreign or self._foreign[path].signature != signature:
+            self._foreign[path] = _Foreign(signature, monotonic())
+        return self._foreign[path]
+
+    def forget(self, path: str) -> None:
+        """Drop the cached comparisons of `path`."""
+        self._foreign.pop(path, None)
+
+    def witness(self, path: str) -> None:
+        """Note that a mirrored path is there, so that its absence will count as a program's deletion."""
+        self.witnessed[path] = self._folder.stat().st_ino
+
+    def owns(self, path: str) -> bool:
+        """Return whether `path` is a delivered file or folder that is unmodified."""
+        found = self.inspect(path)
+        return found.ours is not None or self.is_torn(path, found.signature)
+
+    def is_whole(self, path: str) -> bool:
+        """Return whether `path` has all that was delivered, or the user's file that stands in for it."""
+        entry = self._ledger.entries.get(path)
+        if entry is None or not entry.contents:
+            return (self._folder / path).exists()
+        return self.inspect(path).ours in entry.contents and (self._folder / path).exists()
+
+    def is_torn(self, path: str, signature: Signature | None) -> bool:
+        """Return whether an append to this file seems to have been interrupted."""
+        entry = self._ledger.entries.get(path)
+        if entry is None or signature is None or entry.appending != signature.inode or not entry.contents:
+            return False
+        return entry.contents[0].size < signature.size < entry.contents[-1].size
+
+    def changed(self, paths: Iterable[str]) -> list[str]:
+        """Return the paths that may have changed, at one or two `stat` calls each."""
+        entries = self._ledger.entries
+        return [
+            entries[path].subject or path for path in paths if path in entries and self._has_changed(path)
+        ]
+
+    def _has_changed(self, path: str) -> bool:
+        entry = self._ledger.entries[path]
+        if entry.taken and not entry.contents:
+            return False
+        try:
+            state = os.lstat(f"{self._folder}/{path}")
+            if entry.is_link:
+                os.stat(f"{self._folder}/{path}")  # noqa: PTH116  Fails if the replica is gone.
+        except OSError:
+            return not self._ledger.entries.get(entry.subject, entry).is_away
+        # A folder may have 100,000 files. They are compared when the next version arrives.
+        return Signature.of(state) != entry.signature and not stat.S_ISDIR(state.st_mode)
+
+    def in_the_way(self, path: str) -> list[str]:
+        """Return the ledger's paths at, above or below `path`."""
+        entries = self._ledger.entries
+        found = [other for other in (*reversed(_parents(path)), path) if other in entries]
+        if not found and (self._folder / path).is_dir():
+            found = [other for other in entries if other.startswith(f"{path}/")]
+        return found
+
+    # --- preconditions ----------------------------------------------------------------------------
+
+    def require_replaceable(self, path: str, signature: Signature, order: Order, is_new: bool) -> None:
+        """Raise `Blocked` unless the user's file at `path` may be renamed to a backup."""
+        what = "it" if path == order.path else f"its sidecar {PurePosixPath(path).name}"
+        entry = self._ledger.entries.get(path)
+        was_delivered = entry is not None and (entry.contents or entry.taken)
+        why = "was modified after its delivery" if was_delivered else "was not put there by ringgossip"
+        settled_at = self._seen(path, signature).since + self._settle_seconds(path, signature, order)
+        if monotonic() < settled_at:
+            raise Unsettled(f"{what} {why}")
+        if stat.S_ISDIR((self._folder / path).lstat().st_mode) and not order.source.record.is_folder:
+            raise Blocked(f"{what} is a folder; move it away")
+        if not order.replace:
+            raise Blocked(f"{what} {why}; move it away, or set `replace: true`")
+        if not is_new:  # A program that modifies whatever it opens would cause backups without end.
+            raise Blocked(f"{what} {why}; move it away, or the next version replaces it")
+
+    def _settle_seconds(self, path: str, signature: Signature, order: Order) -> float:
+        if path != order.path:
+            return order.settle  # A sidecar is not published on its own.
+        if order.published is not None and self.has(path, signature, Content.of(order.published)):
+            return order.settle
+        return order.settle + order.grace
+
+    def require_own_parents(self, path: str) -> list[str]:
+        """Raise `Blocked` unless all between the folder and `path` are plain folders; return missing ones."""
+        if any(part in ("", ".", "..") or part.startswith(".ringgossip") for part in path.split("/")):
+            raise Blocked("its name is not allowed")
+        parents = _parents(path)
+        for depth, parent in enumerate(parents):
+            try:
+                if parent in self._ledger.entries:
+                    raise Blocked(f"{parent} is another artifact")
+                if not stat.S_ISDIR(os.lstat(f"{self._folder}/{parent}").st_mode):
+                    raise Blocked(f"{parent} is a file or a symlink; make it a folder")
+            except FileNotFoundError:
+                return parents[depth:]
+        return []
+
+    def require_unchanged(self, path: str, found: Found) -> list[str]:
+        """Raise `Blocked` unless `path` is still as it was found; return its missing parents."""
+        missing = self.require_own_parents(path)
+        if signature_at(self._folder / path, found.files) != found.signature:
+            raise Unsettled(RACED)
+        return missing
+
+
+def _parents(path: str) -> list[str]:
+    """Return the folders between the delivery folder and `path`, from the top."""
+    parts = path.split("/")
+    return ["/".join(parts[:end]) for end in range(1, len(parts))]
+
+
+def occupied(entry: Entry) -> str:
+    """Return the message for a path that belongs to another artifact."""
+    what = f"a sidecar of {entry.key.text}" if entry.subject else entry.key.text
+    return f"{what} is delivered under that name; give each rule a folder of its own"
+
+
+def has_commits(database: Path) -> bool:
+    """Return whether a database has a write-ahead log that is not empty."""
+    try:
+        return Path(f"{database}-wal").lstat().st_size > 0
+    except FileNotFoundError:
+        return False

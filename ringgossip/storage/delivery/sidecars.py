@@ -1,0 +1,125 @@
+"""Deliver the sidecars of a file. The old ones go before it is replaced, and the new ones follow it."""
+
+import contextlib
+import os
+from collections.abc import Iterable
+from pathlib import Path, PurePosixPath
+
+from ringgossip.content.sidecars import MAX_BUNDLE_BYTES, unpack
+from ringgossip.errors import ArtifactRefused
+from ringgossip.protocol.catalog.delivered import Content, Entry
+from ringgossip.storage.delivery.batch import Batch, Placed
+from ringgossip.storage.delivery.contents import (
+    write_file,
+)
+from ringgossip.storage.delivery.ledger import Ledger
+from ringgossip.storage.delivery.order import Blocked, Order, SourceChanged
+from ringgossip.storage.delivery.ownership import Ownership
+from ringgossip.storage.delivery.removing import Remover
+from ringgossip.storage.delivery.swapping import back_up
+from ringgossip.storage.files.disk import (
+    Steps,
+)
+
+
+class Sidecars:
+    """The sidecars of one order. Call `read` first. Methods block."""
+
+    def __init__(
+        self,
+        *,
+        order: Order,
+        batch: Batch,
+        folder: Path,
+        ledger: Ledger,
+        ownership: Ownership,
+        remover: Remover,
+    ) -> None:
+        self._order = order
+        self._batch = batch
+        self._folder = folder
+        self._ledger = ledger
+        self._ownership = ownership
+        self._remover = remover
+        self._new: dict[str, bytes] = {}  # by path
+
+    def read(self) -> None:
+        """Load and verify the order's bundle, if it has one."""
+        bundle = self._order.bundle
+        if bundle is None:
+            return
+        if bundle.record.size > MAX_BUNDLE_BYTES:
+            raise ArtifactRefused("its bundle of sidecars is too large")
+        packed = b""
+        with contextlib.suppress(FileNotFoundError), bundle.path.open("rb") as file:
+            packed = file.read(bundle.record.size)
+        if Content.of_bytes(packed, bundle.record.chunk_size) != Content.of(bundle.record):
+            raise SourceChanged(bundle.record, bundle.path)
+        self._new = {self._order.path + suffix: data for suffix, data in unpack(packed).items()}
+
+    def outdated(self, is_new: bool) -> list[str]:
+        """Return the sidecars that must go before a new file is placed; raise `Blocked` if one may not."""
+        order = self._order
+        by_suffix = [order.path + suffix for suffix in order.suffixes]
+        known = dict.fromkeys([*self._ledger.entries.sidecars(order.path), *self._new, *by_suffix])
+        for path in self._new:
+            with contextlib.suppress(Blocked):  # `place` reports it.
+                self._remover.claim(path, order.source.record.kind)
+        paths = list(filter(self._is_free, known))
+        for path in paths:
+            if users := self._ownership.inspect(path).users:
+                self._ownership.require_replaceable(path, users, order, is_new)
+        return paths
+
+    def _is_free(self, path: str) -> bool:
+        """Return False if `path` was delivered as an artifact of its own, or with another file."""
+        return path not in self._ledger.entries or self._ledger.entries[path].subject == self._order.path
+
+    def vacate(self, paths: Iterable[str]) -> None:
+        """Delete those of the `outdated` sidecars that are ours, and rename the others to backups."""
+        for path in paths:
+            is_deleted = self._remover.remove_one(path)
+            if not is_deleted and os.path.lexists(self._folder / path):
+                back_up(self._folder / path)
+
+    def place(self) -> Steps[bool]:
+        """Make the delivered sidecars equal the bundle; return whether that changed anything."""
+        order = self._order
+        if order.bundle is None:
+            return False
+        changed = False
+        subject = self._ledger.entries[order.path]
+        for path in self._ledger.entries.sidecars(order.path):
+            if path not in self._new:
+                changed |= self._remover.remove_one(path)
+        for path in self._new:
+            try:
+                self._remover.claim(path, subject.key.kind)
+            except Blocked as error:
+                raise Blocked(f"its sidecar {PurePosixPath(path).name} is left out: {error}") from None
+            changed |= yield from self._place_one(path, subject, order.bundle.record.life.modified_ns)
+        return changed
+
+    def _place_one(self, path: str, subject: Entry, modified_ns: int) -> Steps[bool]:
+        if not self._is_free(path):
+            return False
+        order = self._order
+        wanted = Content.of_bytes(self._new[path])
+        found = self._ownership.inspect(path)
+        entry = self._ledger.entries.get(path, Entry(subject.key, subject=order.path))
+        if order.once and found.ours is None and entry.signature and wanted in entry.contents:
+            return False  # A program took it from the inbox.
+        if found.users:
+            if self._ownership.has(path, found.users, wanted):
+                return False  # It stays the user's.
+            self._ownership.require_replaceable(path, found.users, order, wanted not in entry.contents)
+        placed = Placed(found.signature)
+        if found.ours != wanted:
+            lane = self._batch.lane(order)
+            write_file(lane.new, self._new[path], modified_ns)
+            self._ledger.put(order.path, subject._replace(run_due=order.run))
+            intent = entry._replace(contents=found.until_replaced_by(wanted), signature=None)
+            yield from self._batch.rounds.commit([lane.new], path, intent, durable=True)
+            placed = self._batch.place(lane, path, found, wanted, is_database=False)
+        yield from self._batch.conclude(order, path, entry._replace(contents=(wanted,)), found, placed)
+        return found.ours != wanted

@@ -1,0 +1,113 @@
+"""Renames that lose no file, even if another program writes to the same path. Everything here blocks."""
+
+import contextlib
+import os
+import time
+from collections.abc import Iterable
+from itertools import count
+from pathlib import Path
+from typing import Final
+
+from ringgossip._base.log import log
+from ringgossip.protocol.catalog.delivered import Files
+from ringgossip.storage.delivery.contents import (
+    signature_at,
+)
+from ringgossip.storage.delivery.staging import Lane
+from ringgossip.storage.files.disk import (
+    Signature,
+    exchange,
+    rename_if_free,
+)
+from ringgossip.storage.files.folders import remove_all
+
+BACKUP: Final = ".ringgossip-backup."
+_MAX_BACKUP_STEM: Final = 200  # bytes of the original name in the name of a backup
+
+
+def swap_in(
+    lane: Lane, target: Path, old: Signature | None, new: Signature | None, files: Files | None
+) -> bool:
+    """Replace `old` at `target` by the staged `new`; return False if something else was there."""
+    if old is None or not os.path.lexists(target):
+        return rename_if_free(lane.new, target)
+    # With the arguments in this order, the last inotify event is the arrival at `target`.
+    if exchange(target, lane.new):
+        if _is_same(lane.new, old, files):
+            return True
+        if not (exchange(target, lane.new) and _is_same(lane.new, new)):
+            _rescue(lane.new, target)
+        return False
+    if is_folder(target) or is_folder(lane.new):  # The path is missing for an instant.
+        return displace(target, old, lane.old, files) and rename_if_free(lane.new, target)
+    if not _is_same(target, old):
+        return False
+    lane.new.rename(target)
+    return True
+
+
+def displace(target: Path, expected: Signature | None, aside: Path, files: Files | None) -> bool:
+    """Move `target` aside for deletion; if it is not as expected, put it back and return False."""
+    remove_all(aside)
+    target.rename(aside)
+    if _is_same(aside, expected, files):
+        return True
+    if not rename_if_free(aside, target):
+        _rescue(aside, target)
+    return False
+
+
+def move_into(target: Path, old: Path, name: str) -> Path:
+    """Move an addition from the folder `old` to `target`, or to a backup if its name is taken there."""
+    if not target.is_symlink():
+        with contextlib.suppress(FileExistsError, NotADirectoryError):
+            (target / name).parent.mkdir(parents=True, exist_ok=True)
+            if rename_if_free(old / name, target / name):
+                return target / name
+    return _rescue(old / name, target.with_name(f"{target.name}.{name.replace('/', '.')}"))
+
+
+def is_folder(path: Path) -> bool:
+    return path.is_dir() and not path.is_symlink()
+
+
+def _is_same(path: Path, expected: Signature | None, files: Files | None = None) -> bool:
+    """Return whether `path` has this signature, apart from what a rename changes."""
+    with contextlib.suppress(OSError):
+        found = signature_at(path, files)
+        return found is not None and expected is not None and found.same_file(expected)
+    return False
+
+
+def _backup_path(path: Path) -> Path:
+    """Return a free, hidden name that ends in a time, so that no pattern for the original matches it."""
+    stem = os.fsencode(path.name)[:_MAX_BACKUP_STEM].decode(errors="ignore")
+    name = f"{BACKUP}{stem}.{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}"
+    names = (path.with_name(f"{name}.{number}" if number else name) for number in count())
+    return next(free for free in names if not os.path.lexists(free))
+
+
+def _rescue(taken: Path, path: Path) -> Path:
+    """Keep a user's file as a backup, because it cannot return to `path`."""
+    backup = taken.rename(_backup_path(path))
+    log.warning("the path of a file of yours was taken during a delivery: the file is now %s", backup)
+    return backup
+
+
+def back_up(path: Path, journals: Iterable[str] = (), keep_name: bool = False) -> None:
+    """Rename a user's file to a backup.
+
+    With `keep_name` it also keeps its name where hard links work, so that it can be replaced atomically.
+    """
+    backup = _backup_path(path)
+    try:
+        if keep_name:
+            os.link(path, backup, follow_symlinks=False)
+    except OSError:
+        keep_name = False
+    if not keep_name:
+        path.rename(backup)
+    for suffix in journals:
+        with contextlib.suppress(FileNotFoundError):
+            Path(f"{path}{suffix}").rename(f"{backup}{suffix}")
+    log.warning("%s was not from ringgossip, or was modified: it is now %s", path, backup.name)
