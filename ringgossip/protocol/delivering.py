@@ -90,7 +90,8 @@ class Planner:
 
     def has(self, slot: Slot, root: str) -> bool:
         """Return whether a content whose root begins like this, in hex, was put into a slot."""
-        entry, own = self.entry(slot), self.users.get(slot.path)
+        entry = self.entry(slot)
+        own = self.users.get(slot.path)
         roots = [own.root.hex()] if own is not None and own.kind == slot.kind else []
         if entry is not None and not entry.is_away:
             roots += [
@@ -112,13 +113,14 @@ class Planner:
         if target_of(record) and is_older(shown, record) and slot in self._awaiting:
             return False  # An earlier version of a marker has the same content.
         is_comparable = shown.key == record.key or not KINDS[slot.kind].live
-        return (not exactly and is_comparable and is_older(record, shown)) or self.has(
-            slot, record.root.hex()
-        )
+        if not exactly and is_comparable and is_older(record, shown):
+            return True
+        return self.has(slot, record.root.hex())
 
     def stays_away(self, slot: Slot, record: Record) -> bool:
         """Return whether a program took a version from an inbox, or deleted it from a mirrored folder."""
-        entry, rule = self.entry(slot), self.rule_for(slot)
+        entry = self.entry(slot)
+        rule = self.rule_for(slot)
         return bool(entry and rule and (rule.once or entry.is_away) and entry.was_taken(record))
 
     def is_there(self, target: Target) -> bool:
@@ -165,13 +167,15 @@ class Planner:
 
     def decide(self, slot: Slot, rule: DeliverRule, now: float, mirrored: bool = False) -> Place | Otherwise:
         """Return what to do at a slot's path. Of `Otherwise`, only `REMOVE` and `LATER` need any action."""
-        entry, since = self.entry(slot), self._bare_since.pop(slot, now)
+        entry = self.entry(slot)
+        since = self._bare_since.pop(slot, now)
         record = self._choose(slot, rule, entry, now)
         if record is Otherwise.REMOVE or isinstance(record, Record) or (entry and entry.is_away):
             self.users.pop(slot.path, None)
         if not isinstance(record, Record):
             return record
-        (newest, bundle), due = self.query.sidecars(record), now
+        newest, bundle = self.query.sidecars(record)
+        due = now
         if newest is not None and bundle is None and not (entry and entry.holds(record)):
             self._bare_since[slot] = since
             due = since + (_BUNDLE_SECONDS if belongs_to(newest, record) else _SIDECAR_SECONDS)
@@ -180,45 +184,54 @@ class Planner:
         return Place(record, bundle, may_link(rule, mirrored) and not is_bound, due)
 
     def _choose(self, slot: Slot, rule: DeliverRule, entry: Entry | None, now: float) -> Record | Otherwise:
-        missing, awaited = list[Target](), self._awaiting.pop(slot, None)
+        """Return the catalog's choice, amended by the pointers and renames in the delivery folders."""
+        if entry is None:
+            return self._ask_catalog(slot, rule, None, [], now)
+        contents = [Target.of(slot.kind, slot.name, content.root).text for content in entry.contents]
+        to_name = [] if entry.is_away else self._pointers_to(slot)
+        to_content = [pointer for pointer in to_name if pointer.target in contents]
+        chosen = self._ask_catalog(slot, rule, entry, to_content, now)
+        if chosen is Otherwise.HELD and not self.query.is_unlisted(entry.key):
+            self.held.add(slot)
+            pointer = to_content[0].key.name
+            self.notes[slot.path] = f"keeps version {entry.sequence} until {pointer} names another"
+        if chosen is Otherwise.RENAMED:
+            chosen = self._follow_rename(slot, entry)
+        # A program follows a pointer by name, also to the content of another author.
+        pointers = to_content if slot.origin else to_name
+        if chosen is Otherwise.REMOVE and pointers and not entry.is_link:
+            return Otherwise.HELD
+        return chosen
+
+    def _ask_catalog(
+        self, slot: Slot, rule: DeliverRule, entry: Entry | None, pointers: list[Entry], now: float
+    ) -> Record | Otherwise:
+        """Return the catalog's choice. If the slot is a pointer, note the targets that it waits for."""
+        awaited = self._awaiting.pop(slot, None)
+        missing: list[Target] = []
 
         def is_there(target: Target) -> bool:
-            if not (found := self.is_there(target)):
-                missing.append(target)
-            return found
+            if self.is_there(target):
+                return True
+            missing.append(target)
+            return False
 
-        here = [
-            Target.of(slot.kind, slot.name, content.root).text
-            for content in (entry.contents if entry else ())
-        ]
-        named = self._pointers_to(slot) if entry and not entry.is_away else []
-        pointers = [pointer for pointer in named if pointer.target in here]
         chosen = self.query.delivery(slot, entry, now, once=rule.once, is_there=is_there, pointers=pointers)
         if missing:
             self._awaiting[slot] = missing
             self.notes[slot.path] = f"waits until its target {missing[0].name} is delivered"
             if missing != awaited:
                 self.may_have_older[slot] = None
-        if entry is None:
-            return chosen
-        if chosen is Otherwise.HELD and not self.query.is_unlisted(entry.key):
-            self.held.add(slot)
-            self.notes[slot.path] = (
-                f"keeps version {entry.sequence} until {pointers[0].key.name} names another"
-            )
-        if chosen is Otherwise.RENAMED and self._has_new_name(slot, entry):
-            chosen = Otherwise.REMOVE
-        # A program follows a pointer by name, also to the content of another author.
-        is_named = (pointers if slot.origin else named) and not entry.is_link
-        return Otherwise.HELD if chosen is Otherwise.REMOVE and is_named else chosen
+        return chosen
 
-    def _has_new_name(self, slot: Slot, entry: Entry) -> bool:
-        """Return whether a renamed file is here under a listed name; if not, mark its slot once it is."""
-        root = end.root.hex() if (end := self.query.record(entry.key)) else ""
+    def _follow_rename(self, slot: Slot, entry: Entry) -> Otherwise:
+        """Return `REMOVE` if a renamed file is here under a listed name; if not, mark its slot once it is."""
+        end = self.query.record(entry.key)
+        root = "" if end is None else end.root.hex()
         if any(not self.query.is_unlisted(other.key) for other in self.entries.with_root(root)):
-            return True
+            return Otherwise.REMOVE
         self._old_names.setdefault(root, {})[slot] = None
-        return False
+        return Otherwise.RENAMED
 
     def placed(self, slot: Slot, record: Record) -> None:
         """Note that a `Place` was carried out, or that the user's own file made it unnecessary."""
@@ -236,9 +249,10 @@ class Planner:
         self._contested[slot] = [record.origin for record in rivals]
         shown = self.users.get(slot.path) or self.entry(slot)
         lacking = {rival.origin for rival in rivals if not self.has(slot, rival.root.hex())}
-        if shown and (
-            others := [record for record in self.query.left_out(slot, shown.key, now) if record in lacking]
-        ):
+        if shown is None:
+            return
+        others = [author for author in self.query.left_out(slot, shown.key, now) if author in lacking]
+        if others:
             self.notes[slot.path] = (
                 f"is from {shown.key.origin}, and leaves out the file of {names_text(others)}: "
                 "set `by_node: true` to get all"
@@ -255,19 +269,26 @@ class Planner:
         has_changed = after != before
         named = [Target.parse(entry.target) for entry in (before, after) if entry is not None]
         for planner in self._all():
-            for pointer, missing in planner._awaiting.items():
-                here = [target for target in missing if (target.kind, target.name) == (slot.kind, slot.name)]
-                if any(self.has(slot, target.root) and planner.is_there(target) for target in here):
-                    planner.mark(pointer)
-                elif has_changed and missing[0].kind == slot.kind:
-                    planner.may_have_older[pointer] = None
+            planner._mark_waiting_pointers(self, slot, has_changed)
             for target in filter(None, named):
-                for target_slot in sorted(self.query.target_slots(planner, target) - {slot}):
-                    entry = planner.entry(target_slot)
-                    is_pointer = entry is not None and entry.target
-                    # Two pointers that name each other must not wake each other for ever.
-                    if has_changed or not is_pointer:
-                        planner.mark(target_slot)
+                planner._mark_target(target, slot, has_changed)
+
+    def _mark_waiting_pointers(self, folder: "Planner", slot: Slot, has_changed: bool) -> None:
+        """Schedule our pointers whose target has arrived in a slot of `folder`."""
+        for pointer, missing in self._awaiting.items():
+            targets = [target for target in missing if (target.kind, target.name) == (slot.kind, slot.name)]
+            if any(folder.has(slot, target.root) and self.is_there(target) for target in targets):
+                self.mark(pointer)
+            elif has_changed and missing[0].kind == slot.kind:
+                self.may_have_older[pointer] = None
+
+    def _mark_target(self, target: Target, pointer: Slot, has_changed: bool) -> None:
+        for slot in sorted(self.query.target_slots(self, target) - {pointer}):
+            entry = self.entry(slot)
+            is_pointer = entry is not None and entry.target
+            # Two pointers that name each other must not wake each other for ever.
+            if has_changed or not is_pointer:
+                self.mark(slot)
 
     def searches(self) -> dict[Slot, VersionsRequest]:
         """Take the due searches for versions of waiting pointers that this node has missed."""

@@ -29,7 +29,7 @@ class Desk:
         context = context_of(
             signer=self.origin.signer, catalog=self.catalog, inventory=self.inventory, membership=members
         )
-        self.author = Authorship(context, b"store--1", fresh)
+        self.author = Authorship(context, store=b"store--1", fresh=fresh)
 
     def draft(self, ticket: int, seed: str = "content", name: str = "m.pth") -> Draft:
         content = manifest_of(2, seed)

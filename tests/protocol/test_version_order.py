@@ -29,7 +29,7 @@ class Author:
         context = context_of(
             signer=self.alice.signer, catalog=self.catalog, inventory=self.inventory, membership=members
         )
-        self.machine = Authorship(context, b"store--1", False)
+        self.machine = Authorship(context, store=b"store--1", fresh=False)
         if informed:
             self.machine.exchange_completed(0.0)
 

@@ -50,13 +50,16 @@ class Archiving:
         """Have the next batch stored."""
         if now < self.next_wakeup():
             return []
-        self._due, batch = NEVER, list(islice(self._waiting, _BATCH))
+        self._due = NEVER
+        batch = list(islice(self._waiting, _BATCH))
         for key_hash in batch:
             del self._waiting[key_hash]
         if len(self._waiting) >= _BATCH:
             self._due = now
         records = filter(self._may_move, filter(None, map(self._catalog.in_memory, batch)))
-        entries = tuple((one, entry) for one in records if (entry := self._catalog.archive_entry(one)))
+        entries = tuple(
+            (record, entry) for record in records if (entry := self._catalog.archive_entry(record))
+        )
         self._writing = [entry.key_hash for _, entry in entries]
         if self._waiting:
             self._due = min(self._due, now + _DELAY)
@@ -67,7 +70,8 @@ class Archiving:
         written, self._writing = self._writing, []
         if records is None:
             self._waiting |= dict.fromkeys(written)
-            self._due, self._not_before = NEVER, now + _RETRY
+            self._due = NEVER
+            self._not_before = now + _RETRY
         for record in filter(self._may_move, records or ()):
             self._catalog.move_to_archive(record)
         self._schedule(now)

@@ -172,91 +172,97 @@ class Authorship:
         return self.amend(ticket, known, known.life._replace(since=up_to), now)
 
     def _write_next(self, key: ArtifactKey, queue: _PublishQueue) -> Out:
+        """Answer the queued drafts in order, up to the first that needs a record written."""
         out: Out = []
         while queue.waiting and queue.writing is None:
-            draft = queue.requested = queue.waiting.popleft()
-            known = self._catalog.get(key)
-            draft = self._completed(key, draft, known)
-            if known is not None and draft.restores and known.root != draft.root:
-                reason = (
-                    f"its file has changed since {key.text} expired: `ringgossip publish` it, then pin it"
-                )
-                out.append(PublishRefused(draft.ticket, reason))
-                continue
-            if known is not None and self._is_own_leftover(known, draft):
-                out.append(Published(draft.ticket, known, unchanged=True, leftover=True))
-                continue
-            if known is not None and not draft.forced and self._same(known, draft):
-                if draft.life.offloaded and not draft.amends and known.root == draft.root:
-                    # A `newest` rule may have come or gone since, which decides whether it stays for good.
-                    series = known.series if known.life.newest or known.life.cutoff else draft.life.series
-                    marked = known.life._replace(offloaded=True, series=series)
-                    queue.waiting.appendleft(replace(draft, life=marked, amends=True))
-                else:
-                    out.append(Published(draft.ticket, known, unchanged=True))
-                continue
-            order = self._catalog.ended(self._signer.certificate)
-            if order is not None and order.retires:
-                renewal = self._signer.certificate.renewal
-                reason = f"the authority has revoked the credentials of {key.origin}: {renewal}"
-                out.append(PublishRefused(draft.ticket, reason))
-                continue
-            if self._is_expired:  # Members cut us off, but would admit the record from a bucket.
-                reason = f"the token of {key.origin} has expired: `ringgossip extend` it, or use a new one"
-                out.append(PublishRefused(draft.ticket, reason, again=True))
-                continue
-            if not draft.withdrawn and not self.may_publish(draft.kind, draft.name):
-                may = ", ".join(self._signer.certificate.may or ())
-                renewal = self._signer.certificate.renewal
-                reason = f"{key.origin} may publish only {may}: {renewal}, with other rights (--may)"
-                out.append(PublishRefused(draft.ticket, reason))
-                continue
-            if not self._catalog.room_for(key):
-                reason = f"{key.origin} has reached the maximum number of artifacts per node: {_FEWER_NAMES}"
-                out.append(PublishRefused(draft.ticket, reason))
-                continue
-            stamp = self._stamp(key, draft, known)
-            if not self._catalog.would_follow(key, stamp, self._signer.certificate.generation):
-                # The counters are exhausted, which only deliberate misuse of our key can cause.
-                remedy = f"`ringgossip revoke` {key.origin}, and enroll it again"
-                reason = f"{key.text} has run out of sequence numbers: {remedy}"
-                out.append(PublishRefused(draft.ticket, reason))
-                continue
-            try:
-                sequence = self._catalog.sequence_after(key)
-                # At the maximum sequence, release 0.1.0 orders records by hash alone.
-                last = known is not None and known.sequence == sequence
-                record = make_record(
-                    kind=draft.kind,
-                    origin=key.origin,
-                    name=draft.name,
-                    sequence=sequence,
-                    stamp=stamp,
-                    store=self._store,
-                    size=draft.size,
-                    chunk_size=draft.chunk_size,
-                    root=draft.root,
-                    metadata=draft.metadata,
-                    signer=self._signer.certificate.peer_id,
-                    cluster=self._cluster,
-                    sign=self._signer.sign,
-                    withdrawn=draft.withdrawn,
-                    above=known if last else None,
-                    life=draft.life,
-                )
-            except UsageError as error:
-                out.append(PublishRefused(draft.ticket, str(error)))
-                continue
-            queue.writing = (draft.ticket, record)
-            self._catalog.recall(key.hash)  # Writing this record deletes the archived one from the index.
-            if self._blind is not None and not (draft.amends or draft.withdrawn or KINDS[key.kind].live):
-                self._blind[key] = None
-            if known is not None and known.store != self._store and (draft.amends or draft.withdrawn):
-                out += self._flags.detach(key, sequence)  # It gets our store id, but its file was never here.
-            out.append(Persist(record))
-        if not queue.waiting and queue.writing is None:
+            queue.requested = queue.waiting.popleft()
+            out += self._process(key, queue.requested, queue)
+        if queue.writing is None:
             self._queues.pop(key, None)
         return out
+
+    def _process(self, key: ArtifactKey, requested: Draft, queue: _PublishQueue) -> Out:
+        """Compare a draft with our newest record, and write it if it says something new."""
+        known = self._catalog.get(key)
+        draft = self._completed(key, requested, known)
+        if known is None:
+            return self._write(key, draft, known, queue)
+        if draft.restores and known.root != draft.root:
+            reason = f"its file has changed since {key.text} expired: `ringgossip publish` it, then pin it"
+            return [PublishRefused(draft.ticket, reason)]
+        if self._is_own_leftover(known, draft):
+            return [Published(draft.ticket, known, unchanged=True, leftover=True)]
+        if draft.forced or not self._same(known, draft):
+            return self._write(key, draft, known, queue)
+        if draft.life.offloaded and not draft.amends and known.root == draft.root:
+            queue.waiting.appendleft(_offload_amendment(known, draft))
+            return []
+        return [Published(draft.ticket, known, unchanged=True)]
+
+    def _write(self, key: ArtifactKey, draft: Draft, known: Record | None, queue: _PublishQueue) -> Out:
+        """Sign a draft and have it persisted, or refuse it."""
+        stamp = self._stamp(key, draft, known)
+        if (refusal := self._refusal(key, draft, stamp)) is not None:
+            return [refusal]
+        try:
+            record = self._signed(key, draft, known, stamp)
+        except UsageError as error:
+            return [PublishRefused(draft.ticket, str(error))]
+        queue.writing = (draft.ticket, record)
+        self._catalog.recall(key.hash)  # Writing this record deletes the archived one from the index.
+        is_version = not (draft.amends or draft.withdrawn)
+        if is_version and self._blind is not None and not KINDS[key.kind].live:
+            self._blind[key] = None
+        if not is_version and known is not None and known.store != self._store:
+            # It gets our store id, but its file was never here.
+            return [*self._flags.detach(key, record.sequence), Persist(record)]
+        return [Persist(record)]
+
+    def _refusal(self, key: ArtifactKey, draft: Draft, stamp: int) -> PublishRefused | None:
+        """Return why we must not sign a draft, if there is a reason."""
+        certificate = self._signer.certificate
+        order = self._catalog.ended(certificate)
+        if order is not None and order.retires:
+            reason = f"the authority has revoked the credentials of {key.origin}: {certificate.renewal}"
+            return PublishRefused(draft.ticket, reason)
+        if self._is_expired:  # Members cut us off, but would admit the record from a bucket.
+            reason = f"the token of {key.origin} has expired: `ringgossip extend` it, or use a new one"
+            return PublishRefused(draft.ticket, reason, again=True)
+        if not draft.withdrawn and not self.may_publish(draft.kind, draft.name):
+            may = ", ".join(certificate.may or ())
+            reason = f"{key.origin} may publish only {may}: {certificate.renewal}, with other rights (--may)"
+            return PublishRefused(draft.ticket, reason)
+        if not self._catalog.room_for(key):
+            reason = f"{key.origin} has reached the maximum number of artifacts per node: {_FEWER_NAMES}"
+            return PublishRefused(draft.ticket, reason)
+        if not self._catalog.would_follow(key, stamp, certificate.generation):
+            # The counters are exhausted, which only deliberate misuse of our key can cause.
+            remedy = f"`ringgossip revoke` {key.origin}, and enroll it again"
+            return PublishRefused(draft.ticket, f"{key.text} has run out of sequence numbers: {remedy}")
+        return None
+
+    def _signed(self, key: ArtifactKey, draft: Draft, known: Record | None, stamp: int) -> Record:
+        sequence = self._catalog.sequence_after(key)
+        # At the maximum sequence, release 0.1.0 orders records by hash alone.
+        is_at_maximum = known is not None and known.sequence == sequence
+        return make_record(
+            kind=draft.kind,
+            origin=key.origin,
+            name=draft.name,
+            sequence=sequence,
+            stamp=stamp,
+            store=self._store,
+            size=draft.size,
+            chunk_size=draft.chunk_size,
+            root=draft.root,
+            metadata=draft.metadata,
+            signer=self._signer.certificate.peer_id,
+            cluster=self._cluster,
+            sign=self._signer.sign,
+            withdrawn=draft.withdrawn,
+            above=known if is_at_maximum else None,
+            life=draft.life,
+        )
 
     def _completed(self, key: ArtifactKey, draft: Draft, known: Record | None) -> Draft:
         """Return a draft with its terms, its epoch, and what it inherits."""
@@ -273,7 +279,8 @@ class Authorship:
         if is_resumed or draft.amends or draft.withdrawn or not KINDS[key.kind].live:
             return draft
         # Any start may follow a restore, and we may pass the lost sequences before we hear of them.
-        last, self._resumed[key] = 0 if known is None else known.sequence, draft.life.published_at
+        self._resumed[key] = draft.life.published_at
+        last = 0 if known is None else known.sequence
         return replace(draft, life=draft.life.resumed(last))
 
     def _is_detached(self, known: Record) -> bool:
@@ -292,11 +299,14 @@ class Authorship:
 
     def _top(self, kind: str, name: str, but: str = "") -> Record | None:
         """Return the record that a publication of this name would displace, ignoring the origin `but`."""
-        catalog = self._catalog
-        records = (
-            one for one in (() if KINDS[kind].live else catalog.rivals(kind, name)) if one.origin != but
-        )
-        return next((one for one in records if not catalog.unlisted(one) or catalog.hides_older(one)), None)
+        if KINDS[kind].live:
+            return None
+        for rival in self._catalog.rivals(kind, name):
+            if rival.origin != but and (
+                not self._catalog.unlisted(rival) or self._catalog.hides_older(rival)
+            ):
+                return rival
+        return None
 
     def _is_own_leftover(self, known: Record, draft: Draft) -> bool:
         """Return whether a draft is a leftover beside a version of ours that is not from this file."""
@@ -311,32 +321,39 @@ class Authorship:
         return is_from_elsewhere and is_valid and is_leftover(draft.life, known)
 
     def _same(self, known: Record, draft: Draft) -> bool:
+        """Return whether our newest record makes a draft unnecessary."""
+        unlisted = self._catalog.unlisted(known)
         if draft.withdrawn:
             return known.withdrawn
         if draft.amends:
-            return known.life == draft.life or bool(self._catalog.unlisted(known))
+            return known.life == draft.life or bool(unlisted)
         if not draft.revive and was_rolled_back(known, draft.root):
             return True
-        equal = known.root == draft.root and known.metadata == dict(draft.metadata)
-        if known.withdrawn or self._catalog.unlisted(known) is Unlisted.EXPIRED:
-            # A file that returns to a mirror is listed again, unless it came with a new machine's image.
-            is_back = known.life.expired and draft.life.series == mirror_series(draft.kind, draft.name)
-            is_image = draft.life.preexisting and self._is_detached(known)
-            return known.root == draft.root and not draft.revive and (is_image or not is_back)
-        if (
-            draft.revive
-            and not KINDS[known.kind].live
-            and self._catalog.latest(known.kind, known.name) != known
-        ):
-            return False  # Another node published this name later; publishing makes ours current again.
-        terms = known.life
-        if draft.revive and self.is_blind and terms.preexisting and not draft.life.preexisting:
-            return False  # Sign that it is deliberate now, in case an earlier end of it turns up.
-        if draft.revive and (terms.versions, terms.lifetime) != (draft.life.versions, draft.life.lifetime):
-            return False
-        if self._catalog.unlisted(known):
+        if known.withdrawn or unlisted is Unlisted.EXPIRED:
+            return self._stays_ended(known, draft)
+        if unlisted:
             return False  # The record was signed with revoked credentials; a new signature relists it.
-        return equal and known.store == self._store and self._inventory.holds(known)
+        if draft.revive and self._is_worth_repeating(known, draft):
+            return False
+        is_equal = known.root == draft.root and known.metadata == dict(draft.metadata)
+        return is_equal and known.store == self._store and self._inventory.holds(known)
+
+    def _stays_ended(self, end: Record, draft: Draft) -> bool:
+        """Return whether a draft is only the file whose name we have ended, found again."""
+        if draft.revive or end.root != draft.root:
+            return False
+        if draft.life.preexisting and self._is_detached(end):
+            return True  # It came with a new machine's image.
+        is_back_in_mirror = end.life.expired and draft.life.series == mirror_series(draft.kind, draft.name)
+        return not is_back_in_mirror
+
+    def _is_worth_repeating(self, known: Record, draft: Draft) -> bool:
+        """Return whether a user's `publish` changes something even if the content is the same."""
+        if not KINDS[known.kind].live and self._catalog.latest(known.kind, known.name) != known:
+            return True  # Another node published this name later; publishing makes ours current again.
+        if self.is_blind and known.life.preexisting and not draft.life.preexisting:
+            return True  # Sign that it is deliberate now, in case an earlier end of it turns up.
+        return known.life.versions != draft.life.versions or known.life.lifetime != draft.life.lifetime
 
     def record_persisted(self, record: Record) -> int | None:
         """Mark a record as persisted and return its ticket. Call `next_after` once it is in the catalog."""
@@ -442,7 +459,8 @@ class Authorship:
             or not self._inventory.holds(ours)
         ):
             return []
-        draft, life = replace(draft_of(REPUBLICATION, ours), forced=True), ours.life
+        draft = replace(draft_of(REPUBLICATION, ours), forced=True)
+        life = ours.life
         if rival.withdrawn and rival.life.published_at > life.published_at:
             return []  # It has the time of its end, which says nothing about the age of its file.
         if is_older(rival, ours) and ours.stamp != LEFTOVER_STAMP and is_leftover(life, rival):
@@ -484,3 +502,10 @@ class Authorship:
         if not self._is_waiting():
             return NEVER
         return min(self._alone_since + ALONE, self._started + UNHEARD)
+
+
+def _offload_amendment(known: Record, draft: Draft) -> Draft:
+    """Return the amendment that marks our newest version as offloaded."""
+    # A `newest` rule may have come or gone since, which decides whether it stays for good.
+    series = known.series if known.life.newest or known.life.cutoff else draft.life.series
+    return replace(draft, life=known.life._replace(offloaded=True, series=series), amends=True)

@@ -87,7 +87,8 @@ class Choice:
 
     def records(self, slot: Slot) -> list[Record]:
         """Return each author's newest record, listed or not: the latest first, and files before folders."""
-        catalog, names = self._catalog, (slot.name, f"{slot.name}/")
+        catalog = self._catalog
+        names = (slot.name, f"{slot.name}/")
         if slot.origin:
             return list(
                 filter(None, (catalog.get(ArtifactKey(slot.kind, slot.origin, name)) for name in names))
@@ -119,7 +120,11 @@ class Choice:
         shown = self._shared_storage.shown(newest.key)
         found = filter(None, [self._versions.visible(newest.key), None if shown is None else shown.record])
         since = self._history.ended_at(newest)
-        return max((one for one in found if one.sequence > since), key=lambda one: one.sequence, default=None)
+        return max(
+            (record for record in found if record.sequence > since),
+            key=lambda record: record.sequence,
+            default=None,
+        )
 
     def available(self, slot: Slot) -> list[tuple[Record, list[PeerId]]]:
         """Return the versions that living members hold, the latest first, each with those members."""
@@ -140,7 +145,7 @@ class Choice:
 
     def candidates(self, slot: Slot, delivered: Entry | None, now: float, all_here: bool) -> list[Record]:
         """Return the `rivals` that may get the path. With `all_here`, as if this node had every replica."""
-        listed = [one for one in self.rivals(slot) if not _is_prefix(one, delivered)]
+        listed = [rival for rival in self.rivals(slot) if not _is_prefix(rival, delivered)]
         is_contested = len(listed) > 1 and KINDS[slot.kind].live
         return self._first_living(listed, delivered, now, all_here) if is_contested else listed
 
@@ -172,56 +177,76 @@ class Choice:
         """Return the listed records of the authors that may be delivered in a slot."""
         # This node's own databases are on this machine already; a second path would count their games twice.
         skipped = self._name if KINDS[slot.kind].has_games else ""
-        return [one for one in self.listed(slot) if one.origin != skipped and not is_bundle(one)]
+        return [record for record in self.listed(slot) if record.origin != skipped and not is_bundle(record)]
 
     def left_out(self, slot: Slot, shown: ArtifactKey, now: float) -> list[str]:
         """Return the authors whose data is missing because `shown` has their path."""
         if slot.kind == "models":  # A later model is meant to replace an earlier one.
             return []
         rivals = self.rivals(slot)
-        roots = [one.root for one in rivals if one.key == shown]
-        others = (one.origin for one in rivals if roots and one.root not in roots)
+        roots = [rival.root for rival in rivals if rival.key == shown]
+        others = (rival.origin for rival in rivals if roots and rival.root not in roots)
         # A successor may take over any other file, but its games do not replace those of a node that is gone.
-        return sorted(one for one in others if KINDS[slot.kind].has_games or self.is_living(one, now))
+        return sorted(
+            author for author in others if KINDS[slot.kind].has_games or self.is_living(author, now)
+        )
 
     def _first_living(
         self, listed: list[Record], delivered: Entry | None, now: float, all_here: bool
     ) -> list[Record]:
         """Pick one author of a growing file. Following the latest would swap the path with every append."""
 
-        def rank(one: Record) -> tuple[bool, bool, bool, bool, int, str]:
-            has_path = delivered is not None and one.key == delivered.key
-            is_here = all_here or has_path or self.readable(one) is not None
-            is_living, is_ours = self.is_living(one.origin, now), one.origin == self._name
-            return is_here, is_living, has_path, is_ours, one.life.published_at, one.origin
+        def rank(record: Record) -> tuple[bool, bool, bool, bool, int, str]:
+            has_path = delivered is not None and record.key == delivered.key
+            is_here = all_here or has_path or self.readable(record) is not None
+            is_living = self.is_living(record.origin, now)
+            is_ours = record.origin == self._name
+            return is_here, is_living, has_path, is_ours, record.life.published_at, record.origin
 
         return [max(listed, key=rank)]
 
     def _chosen(self, slot: Slot, delivered: Entry | None, now: float) -> Record | Otherwise:
         listed = self.candidates(slot, delivered, now, all_here=False)
+        last = None if listed or slot.origin == self._name else self._last_of_series(slot)
+        if last is not None:
+            return last if delivered is None or is_older(delivered, last) else Otherwise.LEAVE
+        local = self._best_local(slot, listed, delivered)
+        if delivered is None:
+            return local or Otherwise.LEAVE
+        return self._instead_of(delivered, local, listed)
+
+    def _best_local(self, slot: Slot, listed: list[Record], delivered: Entry | None) -> Record | None:
+        """Return the version on this node that comes closest to the one that counts."""
         counting = self.counting(listed)
         # An older version by the same author will do, or an author that publishes faster than we download
         # would never be delivered. Another author's will not: it may be a leftover.
-        local = latest(self.readable(one) for one in listed if counting is None or one.key == counting.key)
-        if local is not None and not slot.origin:
-            hiding = (one for one in self._in_play(slot) if one.key != local.key and is_older(local, one))
-            if _is_prefix(local, delivered) or any(map(self._catalog.hides_older, hiding)):
-                local = None  # Its author has published again, but that version is still on its way.
-        if not listed and slot.origin != self._name and (last := self._last_of_series(slot)) is not None:
-            return last if delivered is None or is_older(delivered, last) else Otherwise.LEAVE
-        # Without a record the index was lost, and the record has yet to come back.
-        if delivered is None or (newest := self._catalog.get(delivered.key)) is None:
-            return local or Otherwise.LEAVE
-        copy = self._versions.visible(newest.key) or self._shared_storage.shown(newest.key)
-        dangles = delivered.is_link and copy is None
-        if local is not None and (dangles or not self._is_ahead(delivered, local, listed)):
+        eligible = (record for record in listed if counting is None or record.key == counting.key)
+        local = latest(map(self.readable, eligible))
+        if local is None or slot.origin:
             return local
-        # A delivery ends with its replica, so the guard decides about both.
-        expired = self._catalog.unlisted(newest) is Unlisted.EXPIRED and not self._flags.is_pinned(newest.key)
-        is_over = dangles or (expired and copy is None and counting is None)
-        if not (is_over or listed or self._flags.is_pinned(newest.key)) and self._catalog.is_renamed(newest):
+        later = (rival for rival in self._in_play(slot) if rival.key != local.key and is_older(local, rival))
+        if _is_prefix(local, delivered) or any(map(self._catalog.hides_older, later)):
+            return None  # Its author has published again, but that version is still on its way.
+        return local
+
+    def _instead_of(self, delivered: Entry, local: Record | None, listed: list[Record]) -> Record | Otherwise:
+        """Return what becomes of a path that holds a delivery, given the best local version."""
+        newest = self._catalog.get(delivered.key)
+        if newest is None:
+            return local or Otherwise.LEAVE  # The index was lost, and the record has yet to come back.
+        copy = self._versions.visible(newest.key) or self._shared_storage.shown(newest.key)
+        if delivered.is_link and copy is None:
+            return local or Otherwise.REMOVE  # The link dangles.
+        if local is not None and not self._is_ahead(delivered, local, listed):
+            return local
+        if self._flags.is_pinned(newest.key):
+            return Otherwise.LEAVE
+        has_expired = self._catalog.unlisted(newest) is Unlisted.EXPIRED
+        if has_expired and copy is None and self.counting(listed) is None:
+            return Otherwise.REMOVE  # A delivery ends with its replica, so the guard decides about both.
+        if not listed and self._catalog.is_renamed(newest):
             return Otherwise.RENAMED
-        return Otherwise.REMOVE if is_over else Otherwise.LEAVE
+        return Otherwise.LEAVE
 
     def _last_of_series(self, slot: Slot) -> Record | None:
         """Return the expired checkpoint of this name that we keep until we have a newer one."""

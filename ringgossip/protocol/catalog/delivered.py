@@ -77,13 +77,13 @@ class Entry(NamedTuple):
     def after_delivery(self, record: Record, content: Content, signature: Signature | None) -> "Entry":
         """Return the path's entry once `record` is there."""
         after = Entry.of(record)._replace(contents=(content,), signature=signature, run_due=self.run_due)
-        taken = tuple(one for one in self.taken if one != taken_mark(record))
+        taken = tuple(mark for mark in self.taken if mark != taken_mark(record))
         return after._replace(taken=taken, prefixes=self.prefixes if after.root == self.root else ())
 
     def after_taking(self, root: str) -> "Entry":
         """Return the entry of an inbox's path once a program has taken this content."""
         mark = root + self.target  # A marker has one content for all targets.
-        taken = (*(one for one in self.taken if one != mark), mark)[-_MAX_TAKEN:]
+        taken = (*(earlier for earlier in self.taken if earlier != mark), mark)[-_MAX_TAKEN:]
         return self._replace(contents=(), signature=None, taken=taken, placing=0, target="")
 
     def was_taken(self, record: Record) -> bool:

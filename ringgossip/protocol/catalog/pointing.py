@@ -65,12 +65,18 @@ class Pointing:
         chosen = self._choice.delivery(slot, delivered, now, once=once)
         if delivered is not None and pointers and self._is_held(chosen, delivered, pointers):
             return Otherwise.HELD
-        if not isinstance(chosen, Record) or (target := target_of(chosen)) is None or is_there(target):
+        if not isinstance(chosen, Record):
             return chosen
-        held = (one for newest in self._choice.rivals(slot) for one in self._held(newest))
-        older = first_usable((one for one in held if is_older(one, chosen)), delivered, is_there)
-        is_taken = once and delivered is not None and older and taken_mark(older) in delivered.taken
-        return Otherwise.LEAVE if older is None or is_taken else older
+        target = target_of(chosen)
+        if target is None or is_there(target):
+            return chosen
+        # The pointer is ahead of its target, so fall back to an earlier version of it.
+        held = (version for newest in self._choice.rivals(slot) for version in self._held(newest))
+        older = first_usable((version for version in held if is_older(version, chosen)), delivered, is_there)
+        if older is None:
+            return Otherwise.LEAVE
+        is_taken = once and delivered is not None and taken_mark(older) in delivered.taken
+        return Otherwise.LEAVE if is_taken else older
 
     def slots(self, folder: Folder, target: Target) -> set[Slot]:
         """Return the slots in a folder that some author's artifact of the target's name has."""
@@ -79,16 +85,16 @@ class Pointing:
 
     def is_there(self, here: Folder, folders: Iterable[Folder], target: Target) -> bool:
         """Return whether a target is in the folder `here` or, without a rule there, in each that gets it."""
-        getting = [one for one in folders if one.slot_of(ArtifactKey(target.kind, "", target.name))]
+        getting = [folder for folder in folders if folder.slot_of(ArtifactKey(target.kind, "", target.name))]
         return all(
-            any(one.has(slot, target.root) for slot in self.slots(one, target))
-            for one in ([here] if here in getting else getting)
+            any(folder.has(slot, target.root) for slot in self.slots(folder, target))
+            for folder in ([here] if here in getting else getting)
         )
 
     def _held(self, newest: Record) -> list[Record]:
         since = self._history.ended_at(newest)
         found = (*self._versions.held(newest.key), self._choice.readable(newest))
-        return [one for one in found if one is not None and one.sequence > since]
+        return [version for version in found if version is not None and version.sequence > since]
 
     def _is_held(self, chosen: Record | Otherwise, delivered: Entry, pointers: Sequence[Stamped]) -> bool:
         if not isinstance(chosen, Record):
@@ -102,7 +108,9 @@ class Pointing:
     def _lets_in(self, pointer: Stamped, wanted: Target) -> bool:
         """Return whether a delivered pointer has ended, or a version of it here allows `wanted`."""
         listed = self._choice.listed(Slot(pointer.key.kind, "", pointer.key.name))
-        held = [one for newest in listed for one in self._held(newest) if not is_older(one, pointer)]
+        held = [
+            version for newest in listed for version in self._held(newest) if not is_older(version, pointer)
+        ]
         if (last := latest(held)) is None:  # `keep:` may have evicted the replica of a pointer that stands.
             return all(is_older(newest, pointer) for newest in listed)
         target = target_of(last)

@@ -9,7 +9,7 @@ A position is the time at which the file was saved. A record states it only wher
 """
 
 from bisect import bisect
-from typing import Final
+from typing import Final, NamedTuple
 
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.order import numbers, position, template
@@ -19,44 +19,64 @@ from ringgossip.protocol.catalog.series import Series
 from ringgossip.protocol.core import Draft
 
 _MAX_POSITION: Final = 2**63 - 1
-MOST: Final = 0.9  # of a checkpoint's bytes. The rest are results and notes, which come and go.
+BULK: Final = 0.9  # of a checkpoint's bytes. The rest are results and notes, which come and go.
+
+
+class _Batch(NamedTuple):
+    """Names of one template whose files all existed when the first of them was published."""
+
+    found_at: int
+    names: list[tuple[tuple[int, ...], int]]  # the numbers and the position of each, sorted
 
 
 class Positions:
     """Places our new versions among the names that the catalog had, and those that are being signed."""
 
-    def __init__(self, name: str, catalog: Catalog, series: Series) -> None:
+    def __init__(self, *, name: str, catalog: Catalog, series: Series) -> None:
         self._name = name
         self._catalog = catalog
         self._series = series
         self._highest: dict[str, int] = {}  # by kind
-        # (kind, template) -> when the last batch of names was found, and their sorted (numbers, position).
-        self._batches: dict[tuple[str, str], tuple[int, list[tuple[tuple[int, ...], int]]]] = {}
+        self._batches: dict[tuple[str, str], _Batch] = {}  # the last one, by kind and template
 
     def assign(self, draft: Draft, life: Life) -> int:
-        """Return `Life.position` for a new version with these terms."""
-        kind, is_checkpoint = draft.kind, life.series or draft.kind == "models"
-        if KINDS[kind].has_games or not is_checkpoint:
+        """Return `Life.position` for a new version with these terms; 0 if the record need not state it."""
+        is_checkpoint = life.series or draft.kind == "models"
+        if KINDS[draft.kind].has_games or not is_checkpoint:
             return 0
-        if kind not in self._highest:
-            self._restore(kind)
-        known = [
-            one
-            for one in self._catalog.named(kind, draft.name)
-            if one.origin == self._name or not KINDS[kind].live
-        ]
-        kept = next((position(one)[0] for one in known if self._continues(draft, one)), 0)
-        cutoff = self._catalog.cutoffs.highest(kind, life.series, draft.name) if life.newest else 0
-        at = kept or min(self._by_time(kind, life, cutoff), _MAX_POSITION)
-        is_new = not kept and all(one.origin != self._name for one in known)
-        at = self._add(kind, draft.name, life, at, min(at, cutoff) if is_new else at)
-        return at if life.newest or at != life.saved_at else 0
+        if draft.kind not in self._highest:
+            self._restore(draft.kind)
+        batch = self._batch_for(draft.kind, draft.name, life)
+        at = self._choose(draft, life, batch)
+        self._add(draft.kind, draft.name, batch, at)
+        is_implied = at == life.saved_at and not life.newest
+        return 0 if is_implied else at
+
+    def _choose(self, draft: Draft, life: Life, batch: _Batch) -> int:
+        """Apply the three rules."""
+        known = self._catalog.named(draft.kind, draft.name)
+        own = [record for record in known if record.origin == self._name]
+        related = own if KINDS[draft.kind].live else known  # Each author's log is a file of its own.
+        kept = next((position(record)[0] for record in related if self._continues(draft, record)), 0)
+        if kept:
+            return kept
+        cutoff = self._catalog.cutoffs.highest(draft.kind, life.series, draft.name) if life.newest else 0
+        at = min(self._by_time(draft.kind, life, cutoff), _MAX_POSITION)
+        if own:
+            return at  # It was saved again, not copied here.
+        ceiling = max(_next_higher(batch, draft.name), cutoff)  # Below the cutoff it would end at once.
+        return min(at, ceiling)
 
     def _restore(self, kind: str) -> None:
         self._highest[kind] = 0
-        own = (one for one in self._catalog.records(kind) if one.origin == self._name and not one.withdrawn)
-        for record in sorted(own, key=lambda one: one.life.published_at):
-            self._add(kind, record.name, record.life, at := position(record)[0], at)
+        own = (
+            record
+            for record in self._catalog.records(kind)
+            if record.origin == self._name and not record.withdrawn
+        )
+        for record in sorted(own, key=lambda record: record.life.published_at):
+            batch = self._batch_for(kind, record.name, record.life)
+            self._add(kind, record.name, batch, position(record)[0])
 
     def _continues(self, draft: Draft, known: Record) -> bool:
         """Return whether a draft is the checkpoint of a known record, copied or with files added."""
@@ -69,32 +89,51 @@ class Positions:
         earliest = 0 if known.origin == self._name else known.life.modified_ns
         untouched = sum(size for time, size in draft.files if earliest <= time <= known.life.modified_ns)
         listing = draft.size - sum(size for _, size in draft.files)
-        return untouched > max(0, MOST * (known.size - listing))
+        return untouched > max(0, BULK * (known.size - listing))
 
     def _by_time(self, kind: str, life: Life, cutoff: int) -> int:
-        at, now, limits = life.saved_at, life.published_at, []
+        """Return the time of the save, corrected for wrong clocks."""
+        now = life.published_at
+        at = life.saved_at
         is_leftover = life.newest and life.preexisting
         if not is_leftover and self._highest[kind] > now:  # A clock was ahead, ours or another author's.
             at = self._highest[kind] + 1
         if not life.newest:
             return at
-        at = at if is_leftover else max(at, now, cutoff + 1)
+        if not is_leftover:
+            at = max(at, now, cutoff + 1)
+        limits = []
         for member in self._series.members(kind, life.series):
-            theirs, is_own = member.life, member.origin == self._name
+            theirs = member.life
+            is_own = member.origin == self._name
             if is_own and life.saved_at < min(theirs.saved_at, theirs.position) <= now:
                 limits.append(theirs.position - 1)  # An old file stays below our newer ones.
             elif is_own or not is_leftover:
                 at = max(at, theirs.position + 1)
         return max(1, min([at, *limits]))
 
-    def _add(self, kind: str, name: str, life: Life, at: int, lowest: int) -> int:
-        """Add a name to its batch; return `at`, or the position of the next higher name down to `lowest`."""
-        key, counters = (kind, template(name)), numbers(name)
-        found_at, batch = self._batches.get(key, (0, []))
-        if not counters or not 0 < life.saved_at <= found_at <= life.published_at:
-            _, batch = self._batches[key] = life.published_at, []
-        if (index := bisect(batch, (counters, _MAX_POSITION))) < len(batch):
-            at = max(lowest, min(at, batch[index][1]))
-        batch.insert(index, (counters, at))
+    def _batch_for(self, kind: str, name: str, life: Life) -> _Batch:
+        """Return the last batch if this file existed when that was found; otherwise begin a new one."""
+        key = (kind, template(name))
+        last = self._batches.get(key)
+        if last is not None and numbers(name) and 0 < life.saved_at <= last.found_at <= life.published_at:
+            return last
+        self._batches[key] = _Batch(life.published_at, [])
+        return self._batches[key]
+
+    def _add(self, kind: str, name: str, batch: _Batch, at: int) -> None:
+        batch.names.insert(_index_after(batch, name), (numbers(name), at))
         self._highest[kind] = max(self._highest[kind], at)
-        return at
+
+
+def _index_after(batch: _Batch, name: str) -> int:
+    return bisect(batch.names, (numbers(name), _MAX_POSITION))
+
+
+def _next_higher(batch: _Batch, name: str) -> int:
+    """Return the position of the name with the next higher numbers; the maximum if there is none."""
+    index = _index_after(batch, name)
+    if index == len(batch.names):
+        return _MAX_POSITION
+    _, at = batch.names[index]
+    return at

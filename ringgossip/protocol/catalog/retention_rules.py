@@ -10,7 +10,7 @@ No rule ends a name that has a version which was offloaded for good (`Life.is_ex
 """
 
 from dataclasses import replace
-from typing import Final
+from typing import Final, NamedTuple
 
 from ringgossip.config.settings import RetentionRule
 from ringgossip.content.checkpoints import checkpoint_of
@@ -21,7 +21,7 @@ from ringgossip.content.sidecars import bundle_life, is_bundle, subject_of
 from ringgossip.filters import fits, globs_of
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.catalog.authorship import ALONE, REPUBLICATION, Authorship
-from ringgossip.protocol.catalog.positions import MOST, Positions
+from ringgossip.protocol.catalog.positions import BULK, Positions
 from ringgossip.protocol.catalog.series import Series
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, Draft, Out
@@ -34,6 +34,14 @@ _STUCK: Final = 60.0  # seconds until a rule that waits for safe copies is repor
 _Files = list[Record]  # of one checkpoint, the largest first
 
 
+class _Plan(NamedTuple):
+    """What the rules call for."""
+
+    terms: dict[ArtifactKey, Life]  # that each of our listed records should have
+    expiring: dict[ArtifactKey, int]  # the names to end, each with its series
+    stuck: list[RetentionRule]  # the rules that keep too many names, because too few newer ones are safe
+
+
 class RetentionRules:
     """The state machine that applies this node's `retention:` to its own artifacts."""
 
@@ -41,7 +49,7 @@ class RetentionRules:
         self._name = context.name
         self._catalog = context.catalog
         self._series = series
-        self._positions = Positions(context.name, context.catalog, series)
+        self._positions = Positions(name=context.name, catalog=context.catalog, series=series)
         self._rules = context.rules
         self._flags = context.flags
         self._placement = context.placement
@@ -85,9 +93,9 @@ class RetentionRules:
         """Return whether a lifetime came from a rule. Records before 0.5.0 do not say, so compare it."""
         if life.lifetime_from or not life.lifetime:
             return life.lifetime_from == FROM_RULE
-        rules = (one for one in self._first_rules if (one.kind, one.seconds) == (key.kind, life.lifetime))
+        rules = (rule for rule in self._first_rules if (rule.kind, rule.seconds) == (key.kind, life.lifetime))
         return subject_of(key.name) == key.name and any(
-            fits(key.name.removesuffix("/"), one.match) for one in rules
+            fits(key.name.removesuffix("/"), rule.match) for rule in rules
         )
 
     def will_expire(self, key: ArtifactKey, life: Life) -> bool:
@@ -116,12 +124,16 @@ class RetentionRules:
 
     def changed(self, record: Record | None, now: float) -> None:
         """Schedule a pass after a record was admitted or copied; None: after the rules changed."""
-        if record is not None and record.origin != self._name and not (record.series or target_of(record)):
-            return
         if record is not None and record.origin == self._name and self._own is not None:
             self._own[record.key] = None
-        if self._rules.settings.retention or record is None or record.life.lifetime_from == FROM_RULE:
+        if record is None or self._concerns_rules(record):
             self._due = min(self._due, now + _DELAY)
+
+    def _concerns_rules(self, record: Record) -> bool:
+        if record.origin != self._name and not (record.series or target_of(record)):
+            return False
+        # Without rules, a pass still takes back the lifetime that a removed rule gave.
+        return bool(self._rules.settings.retention) or record.life.lifetime_from == FROM_RULE
 
     def wake(self, now: float) -> Out:
         """Sign the amendments and expiries that the rules call for."""
@@ -132,32 +144,42 @@ class RetentionRules:
             self._due = now + _DELAY
             return []
         listed = self._listed()
-        expiring: dict[ArtifactKey, int] = {}  # -> series
-        amended = {record.key: self._terms(record.key, record.life) for record in listed}
-        amended |= {one.key: amended[one.key].without_expiry() for one in listed if one.life.is_exempt}
-        was_stuck, self._stuck = self._stuck, {}
+        plan = self._plan(listed)
+        self._stuck = {rule: self._stuck.get(rule, now) for rule in plan.stuck}
+        return self._sign(listed, plan, now)
+
+    def _plan(self, listed: list[Record]) -> _Plan:
+        plan = _Plan(terms={}, expiring={}, stuck=[])
+        for record in listed:
+            terms = self._terms(record.key, record.life)
+            plan.terms[record.key] = terms.without_expiry() if record.life.is_exempt else terms
         for rule, records in self._groups(listed).items():
             count = self._count(rule)
             staying, beyond = self._split(_checkpoints(rule, records), count)
             named = self._named(rule)
-            ending = (files for files in beyond if _checkpoint_of(rule, files[0].name) not in named)
-            expiring |= {record.key: _series_of(rule) for files in ending for record in files}
+            for files in beyond:
+                if _checkpoint_of(rule, files[0].name) not in named:
+                    plan.expiring.update({record.key: _series_of(rule) for record in files})
             if len(staying) > count:
-                self._stuck[rule] = was_stuck.get(rule, now)
-            if rule.authors == "all" and (found := self._cutoff(rule, staying, count)) is not None:
-                key, cutoff = found
-                amended[key] = amended[key]._replace(cutoff=cutoff, cutoff_count=count)
+                plan.stuck.append(rule)
+            if (found := self._cutoff(rule, staying, count)) is not None:
+                carrier, cutoff = found
+                plan.terms[carrier] = plan.terms[carrier]._replace(cutoff=cutoff, cutoff_count=count)
+        return plan
+
+    def _sign(self, listed: list[Record], plan: _Plan, now: float) -> Out:
+        """Sign one batch of the records that differ from the plan."""
         out: Out = []
         signed = 0
         for record in listed:
-            life = amended[record.key]
-            if record.key not in expiring and life == record.life:
+            life = plan.terms[record.key]
+            if record.key not in plan.expiring and life == record.life:
                 continue
             self._due = min(self._due, now + _RETRY)
             if self._authorship.is_busy(record.key):
                 continue  # A newer version is being persisted, and is evaluated separately.
-            if record.key in expiring:
-                end = Life(expired=True, series=expiring[record.key])
+            if record.key in plan.expiring:
+                end = Life(expired=True, series=plan.expiring[record.key])
                 out += self._authorship.withdraw(REPUBLICATION, record.key, now, end)
             else:
                 at = max(1, position(record)[0]) if life.newest else life.position
@@ -180,7 +202,9 @@ class RetentionRules:
 
     def _listed(self) -> list[Record]:
         if self._own is None:
-            self._own = {one.key: None for one in self._catalog.records() if one.origin == self._name}
+            self._own = {
+                record.key: None for record in self._catalog.records() if record.origin == self._name
+            }
         records = (self._catalog.get(key) for key in self._own)
         listed = [record for record in records if record is not None and not self._catalog.unlisted(record)]
         self._own = {record.key: None for record in listed}
@@ -211,13 +235,16 @@ class RetentionRules:
 
     def _named(self, rule: RetentionRule) -> set[str]:
         """Return the checkpoints that a pointer outside them names."""
-        pointers = ((key, one) for key, one in self._series.pointers().items() if one.kind == rule.kind)
+        pointers = (
+            (key, target) for key, target in self._series.pointers().items() if target.kind == rule.kind
+        )
         pairs = ((key.name, _checkpoint_of(rule, target.name)) for key, target in pointers)
         return {checkpoint for pointer, checkpoint in pairs if not pointer.startswith(f"{checkpoint}/")}
 
     def _split(self, ordered: list[_Files], count: int) -> tuple[list[_Files], list[_Files]]:
         """Return those of our checkpoints that stay, and those that `count` newer, safe ones make expire."""
-        ordered, safe = _finished(ordered), 0
+        ordered = _finished(ordered)
+        safe = 0
         for index, files in enumerate(ordered):
             if safe == count:
                 return ordered[:index], ordered[index:]
@@ -229,23 +256,35 @@ class RetentionRules:
     ) -> tuple[ArtifactKey, int] | None:
         """Return a cutoff that ends another author's checkpoint, and our record that is to carry it."""
         others = _checkpoints(rule, self._others(rule))
+        if not others:
+            return None
         own = [files for files in staying if files[0].series == _series_of(rule) and files[0].life.newest]
-        safe: dict[str, _Files] = {}
-        # Count down from our newest safe checkpoint: those above it are for their own authors to count.
-        for files in _finished(sorted(own + others, key=_position, reverse=True)) if others else ():
-            is_counted = (safe or files[0].origin == self._name) and not files[0].life.preexisting
-            if is_counted and len(safe) < count and all(map(self._placement.is_safe, files)):
-                safe.setdefault(_checkpoint_of(rule, files[0].name), files)
+        safe = self._newest_safe(rule, own + others, count)
         if len(safe) < count:
             return None
-        carrier, named = next(iter(safe.values()))[0], self._named(rule)
-        cutoff = min(_position(files)[0] for files in safe.values())
+        carrier = safe[0][0]
+        named = self._named(rule)
+        cutoff = min(_position(files)[0] for files in safe)
         # A cutoff ends all below it, so it must stop at a pointer's target and between two checkpoints.
         for files in sorted(others, key=lambda files: max(map(position, files)), reverse=True):
             if max(map(position, files))[0] >= cutoff or _checkpoint_of(rule, files[0].name) in named:
-                cutoff = min(cutoff, *(one.life.position for one in files))
+                cutoff = min(cutoff, *(record.life.position for record in files))
         is_news = any(_position(files)[0] < cutoff for files in others) and cutoff >= carrier.life.cutoff
         return (carrier.key, cutoff) if is_news else None
+
+    def _newest_safe(self, rule: RetentionRule, checkpoints: list[_Files], count: int) -> list[_Files]:
+        """Return up to `count` safe checkpoints with distinct names, from our newest safe one downwards."""
+        safe: dict[str, _Files] = {}
+        for files in _finished(sorted(checkpoints, key=_position, reverse=True)):
+            if len(safe) == count:
+                break
+            if not safe and files[0].origin != self._name:
+                continue  # Those above ours are for their own authors to count.
+            if files[0].life.preexisting:
+                continue  # It may be a leftover.
+            if all(map(self._placement.is_safe, files)):
+                safe.setdefault(_checkpoint_of(rule, files[0].name), files)
+        return list(safe.values())
 
     def next_wakeup(self) -> float:
         """Return the nearest deadline."""
@@ -297,7 +336,7 @@ def _checkpoint_of(rule: RetentionRule, name: str) -> str:
 def _checkpoints(rule: RetentionRule, records: list[Record]) -> list[_Files]:
     """Group records into checkpoints, the newest first."""
     found: dict[tuple[str, str], _Files] = {}
-    for record in sorted(records, key=lambda one: (-one.size, one.name)):
+    for record in sorted(records, key=lambda record: (-record.size, record.name)):
         found.setdefault((record.origin, _checkpoint_of(rule, record.name)), []).append(record)
     return sorted(found.values(), key=_position, reverse=True)
 
@@ -308,6 +347,6 @@ def _position(files: _Files) -> Position:
 
 def _finished(ordered: list[_Files]) -> list[_Files]:
     """Leave out the newest checkpoint while it has fewer files and bytes than the one before it."""
-    sizes = [sum(one.size for one in files) for files in ordered[:2]]
-    is_partial = len(ordered) > 1 and len(ordered[0]) < len(ordered[1]) and sizes[0] < MOST * sizes[1]
+    sizes = [sum(record.size for record in files) for files in ordered[:2]]
+    is_partial = len(ordered) > 1 and len(ordered[0]) < len(ordered[1]) and sizes[0] < BULK * sizes[1]
     return ordered[1:] if is_partial else ordered

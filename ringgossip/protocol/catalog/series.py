@@ -31,14 +31,16 @@ class Series:
         self._add(record)
         if not (record.series and record.life.cutoff):
             return []
-        ended = [one for one in self._known(record.kind, record.series) if self._catalog.cutoffs.ends(one)]
-        for one in ended:
-            del self._members[record.kind, record.series][one.key]
-        return [Expired(one) for one in ended]
+        ended = [
+            member for member in self._known(record.kind, record.series) if self._catalog.cutoffs.ends(member)
+        ]
+        for member in ended:
+            del self._members[record.kind, record.series][member.key]
+        return [Expired(member) for member in ended]
 
     def _known(self, kind: str, series: int) -> list[Record]:
         found = filter(None, map(self._catalog.get, self._members.pop((kind, series), ())))
-        records = [one for one in found if one.series == series and not one.withdrawn]
+        records = [record for record in found if record.series == series and not record.withdrawn]
         if records:
             self._members[kind, series] = {record.key: None for record in records}
         return records
@@ -50,5 +52,9 @@ class Series:
     def pointers(self) -> dict[ArtifactKey, Target]:
         """Return the target of each pointer that counts."""
         records = filter(None, map(self._catalog.get, self._pointers))
-        counting = (one for one in records if not self._catalog.unlisted(one))
-        return {one.key: self._pointers[one.key] for one in counting if not self._catalog.newer_author(one)}
+        counting = (record for record in records if not self._catalog.unlisted(record))
+        return {
+            record.key: self._pointers[record.key]
+            for record in counting
+            if not self._catalog.newer_author(record)
+        }

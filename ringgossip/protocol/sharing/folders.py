@@ -58,43 +58,63 @@ class Completion:
             del self._offered[name]
             self._published.pop(name, None)
         for name, folder in found.items():
-            offered, state = self._offered.setdefault(name, folder), seen.get(name)
+            offered = self._offered.setdefault(name, folder)
+            state = seen.get(name)
             if state is not None and not state.busy:
                 self._offered[name] = folder
                 if state.done == offered.signature:
                     self._published[name] = offered
             if last_file(name) in folder.files:
-                series, step = _series(name), numbers(name)
+                series = _series(name)
+                step = numbers(name)
                 self._first[series] = min(step, self._first.get(series, step))
         changed = (name for name in found if name not in seen or seen[name].done != found[name].signature)
         return {name: why for name in changed if (why := self._why(found[name]))}
 
     def _why(self, folder: Folder) -> str:
-        share, name, files = self._share, folder.name, folder.files
-        if share.complete and share.complete not in files:
+        """Return why a folder is unfinished; "" if nothing shows that."""
+        share = self._share
+        if share.complete and share.complete not in folder.files:
             return f"it has no {share.complete}"
-        last = last_file(name)
+        last = last_file(folder.name)
         if share.kind != "models" or (last is None and not share.mirror):
-            return ""
-        if share.mirror and last not in files and _series(name) in self._first and self._has_ended(name):
-            return f"it has expired, and what is left of it has no {last}"  # such as an evaluator's results
+            return ""  # It is no checkpoint.
+        if share.mirror and self._is_remnant(folder, last):
+            return f"it has expired, and what is left of it has no {last}"
         if self._has_only_lost_files(folder):
             return "it is partly deleted; to publish the rest, touch one of its files"
-        if not last or share.complete not in ("", last) or (share.folders is True and not share.mirror):
-            return ""
-        if last not in files or not files[last].size:
-            is_due = _series(name) in self._first and self._first[_series(name)] <= numbers(name)
-            return f"it has no {last}, unlike earlier checkpoints" if is_due else ""
-        # A run that resumes from an earlier step saves over this folder, in which the last file still exists.
-        before = self._published.get(name, folder).files
-        if share.mirror and last in before and before[last].mtime == files[last].mtime:
-            saved = (path for path in files if path in before and before[path].mtime <= before[last].mtime)
-            # A file that has grown may be that of a slower rank.
-            if any(
-                files[one].mtime > files[last].mtime and files[one].size <= before[one].size for one in saved
-            ):
-                return f"it is partly saved again; if it is whole, touch its {last}"
+        return self._why_by_last_file(folder, last) if last else ""
+
+    def _why_by_last_file(self, folder: Folder, last: str) -> str:
+        share = self._share
+        if share.complete not in ("", last) or (share.folders is True and not share.mirror):
+            return ""  # The user has said what a whole folder is.
+        if last not in folder.files or not folder.files[last].size:
+            first = self._first.get(_series(folder.name))
+            is_expected = first is not None and first <= numbers(folder.name)
+            return f"it has no {last}, unlike earlier checkpoints" if is_expected else ""
+        if share.mirror and self._is_partly_saved_again(folder, last):
+            return f"it is partly saved again; if it is whole, touch its {last}"
         return ""
+
+    def _is_remnant(self, folder: Folder, last: str | None) -> bool:
+        """Return whether a folder holds only what outlived its checkpoint, such as an evaluator's results."""
+        return (
+            last not in folder.files and _series(folder.name) in self._first and self._has_ended(folder.name)
+        )
+
+    def _is_partly_saved_again(self, folder: Folder, last: str) -> bool:
+        """A run that resumes from an earlier step saves over a folder in which the last file still exists."""
+        files = folder.files
+        before = self._published.get(folder.name, folder).files
+        completed_at = files[last].mtime
+        if last not in before or before[last].mtime != completed_at:
+            return False
+        saved = (path for path in files if path in before and before[path].mtime <= completed_at)
+        # A file that has grown may be that of a slower rank.
+        return any(
+            files[path].mtime > completed_at and files[path].size <= before[path].size for path in saved
+        )
 
     def _has_only_lost_files(self, folder: Folder) -> bool:
         if before := self._published.get(folder.name):

@@ -52,7 +52,9 @@ class ShareRecords:
     def in_pieces(self) -> set[str]:
         """Return the folders that cannot become one version, because names inside them are listed."""
         records = self._query.listed(self._share.kind) if self._share.has_folders else ()
-        return {one.name[: slash.end()] for one in records for slash in re.finditer("/", one.name[:-1])}
+        return {
+            record.name[: slash.end()] for record in records for slash in re.finditer("/", record.name[:-1])
+        }
 
     def is_published(
         self, name: str, source: Source, modified_ns: int, serves: Callable[[Record], bool]
@@ -87,22 +89,29 @@ class ShareRecords:
             if name not in found and may_be_renamed and self.listed(name):
                 settling.renames.disappeared(name, source.signature)
         if self._share.as_:
-            # All files are versions of one name. If several have the same mtime, only the last in sort order
-            # can be the current version, so mark the others as done.
-            last = {
-                settling.scanner.modified(one, found[one]): one for one in settling.in_order(found, found)
-            }
-            if last and (end := self._record(self._share.name_of(next(iter(found))))) and end.withdrawn:
-                # An end does not say which file it came from. Only the newest may be new, and not even that
-                # if it is older than a withdrawal. An expiry may have been signed just now.
-                is_new = end.life.expired or max(last) > end.life.published_at * 10**6
-                last = {max(last): last[max(last)]} if is_new else {}
-            done = found.keys() - last.values()
+            done = found.keys() - self._possible_versions(settling, found)
         for name, signature in found.items():
             seen = Seen(signature, now, scans=0, done=signature if name in done else None, preexisting=True)
             if name in done and not self._share.as_:
                 seen.content = self.as_target(name)
             settling.seen.setdefault(name, seen)
+
+    def _possible_versions(self, settling: Settling, found: Mapping[str, Signature]) -> list[str]:
+        """With `as:`, all files are versions of one name. Return those that may be unpublished."""
+        if not found:
+            return []
+        # Of several files with the same mtime, only the last in sort order can be the current version.
+        by_time = {
+            settling.scanner.modified(name, found[name]): name for name in settling.in_order(found, found)
+        }
+        record = self._record(self._share.name_of(next(iter(found))))
+        if record is None or not record.withdrawn:
+            return list(by_time.values())
+        # An end does not say which file it came from. Only the newest may be new, and not even that
+        # if it is older than a withdrawal. An expiry may have been signed just now.
+        newest = max(by_time)
+        is_new = record.life.expired or newest > record.life.published_at * 10**6
+        return [by_time[newest]] if is_new else []
 
     def target_then(self, name: str, modified_ns: int) -> Target | None:
         """Return the target with which this state of a pointer file was published before."""
@@ -154,7 +163,8 @@ class ShareRecords:
         A name with an earlier offloaded version stays, because only listed names are repaired.
         """
         for old, new in renames.pending.items():
-            before, after = self._record(old), self._record(new)
+            before = self._record(old)
+            after = self._record(new)
             if before is None or self._query.unlisted(before) or before.life.last_offloaded:
                 renames.forget(old)
             elif self._share.mirror:

@@ -118,7 +118,9 @@ class Settling:
         """Return the files that have changes from before `since` and are neither published nor refused."""
         files = ((name, self.seen[name]) for name in names if name in self.seen)
         return [
-            name for name, one in files if (one.busy or one.done != one.signature) and one.done_at < since
+            name
+            for name, seen in files
+            if (seen.busy or seen.done != seen.signature) and seen.done_at < since
         ]
 
     def changes(self) -> Iterator[tuple[str, float]]:
@@ -143,6 +145,26 @@ class Settling:
 
     def finished(self, found: Mapping[str, Signature], now: float) -> list[str]:
         """Process one scan, and return the names that are ready to publish."""
+        self._forget_gone(found)
+        self._unsettled = []
+        ready = []
+        settling = []
+        for name, signature in found.items():
+            seen = self._observe(name, signature, now)
+            if not self._may_try(name, seen, now):
+                continue
+            reading = self._reading(name, seen, now)
+            if reading is not None:
+                seen.reading = reading
+                seen.unsettled_since = math.inf
+                ready.append(name)
+            elif seen.done != signature:
+                self._note_unsettled(name, seen, now)
+                settling.append(name)
+        ready = self._without_overtaking(ready, settling)
+        return ready if self._live else self.in_order(ready, found)
+
+    def _forget_gone(self, found: Mapping[str, Signature]) -> None:
         gone = [name for name, seen in self.seen.items() if name not in found and not seen.busy]
         if not self._live and not self.share.as_:
             self._follow_renames(gone, found)
@@ -151,45 +173,52 @@ class Settling:
             self.scanner.forget(name)
             self.pacers.pop(name, None)
             self.refused.pop(name, None)
-        ready, settling, self._unsettled = [], [], []
-        for name, signature in found.items():
-            seen = self.seen.get(name)
-            if seen is None:
-                seen = self.seen[name] = Seen(signature, now)
-            elif seen.signature != signature:
-                if seen.done == seen.signature:
-                    seen.changed_at = now
-                seen.preexisting = seen.preexisting and signature.same_file(seen.signature)
-                seen.signature, seen.since, seen.scans = signature, now, 1
-            else:
-                seen.scans += 1
-            seen.last_found = now
-            if name in self.unfinished:
-                continue
-            # A flush grants each file one attempt without pacing.
-            is_urgent = self.flushed_at > seen.tried_at
-            is_done = seen.done == signature
-            if seen.busy or (is_done and not seen.is_in_doubt) or (now < seen.not_before and not is_urgent):
-                continue
-            if (reading := self._reading(name, seen, now, is_urgent)) is not None:
-                seen.reading = reading
-                ready.append(name)
-                seen.unsettled_since = math.inf
-            if is_done or reading is not None:
-                continue
-            seen.unsettled_since = min(seen.unsettled_since, now)
-            is_overdue = now > seen.unsettled_since + self.share.settle_seconds + _UNSETTLED_SECONDS
-            if is_overdue and not (self._live or self._appends):
-                self._unsettled.append(name)
-            if seen.preexisting:
-                settling.append(self.scanner.modified(name, signature))
-        # Keep the files found at startup in mtime order: hold back those that are ready while an older one is
-        # still waiting for its settle time.
-        if settling:
-            oldest = min(settling)
-            early = {name for name in ready if self.scanner.modified(name, found[name]) > oldest}
-            ready = [name for name in ready if not (name in early and self.seen[name].preexisting)]
-        return ready if self._live else self.in_order(ready, found)
+
+    def _observe(self, name: str, signature: Signature, now: float) -> Seen:
+        """Update the state of a file that a scan has found."""
+        seen = self.seen.get(name)
+        if seen is None:
+            seen = self.seen[name] = Seen(signature, now)
+        elif seen.signature == signature:
+            seen.scans += 1
+        else:
+            if seen.done == seen.signature:
+                seen.changed_at = now
+            seen.preexisting = seen.preexisting and signature.same_file(seen.signature)
+            seen.signature = signature
+            seen.since = now
+            seen.scans = 1
+        seen.last_found = now
+        return seen
+
+    def _may_try(self, name: str, seen: Seen, now: float) -> bool:
+        if seen.busy or name in self.unfinished:
+            return False
+        if seen.done == seen.signature and not seen.is_in_doubt:
+            return False
+        return now >= seen.not_before or self._is_urgent(seen)
+
+    def _is_urgent(self, seen: Seen) -> bool:
+        """A flush grants each file one attempt without pacing."""
+        return self.flushed_at > seen.tried_at
+
+    def _note_unsettled(self, name: str, seen: Seen, now: float) -> None:
+        seen.unsettled_since = min(seen.unsettled_since, now)
+        is_overdue = now > seen.unsettled_since + self.share.settle_seconds + _UNSETTLED_SECONDS
+        if is_overdue and not (self._live or self._appends):
+            self._unsettled.append(name)
+
+    def _without_overtaking(self, ready: list[str], settling: list[str]) -> list[str]:
+        """Keep the files found at startup in mtime order: none is ready while an older one still settles."""
+        times = [self.modified(name) for name in settling if self.seen[name].preexisting]
+        if not times:
+            return ready
+        oldest = min(times)
+        return [name for name in ready if not self.seen[name].preexisting or self.modified(name) <= oldest]
+
+    def modified(self, name: str) -> int:
+        """Return the mtime of a file, or of a folder's newest file, as of the last scan."""
+        return self.scanner.modified(name, self.seen[name].signature)
 
     def in_order(self, names: Iterable[str], found: Mapping[str, Signature]) -> list[str]:
         """Sort names as they are to be signed: the oldest first."""
@@ -223,22 +252,40 @@ class Settling:
                 self.renames.disappeared(name, old.done, links)
         self.renames.update(found)
 
-    def _reading(self, name: str, seen: Seen, now: float, is_urgent: bool) -> Reading | None:
+    def _reading(self, name: str, seen: Seen, now: float) -> Reading | None:
         """Return how to read a file that has changed or is in doubt; None if it has to wait."""
-        state, settle, is_done = seen.signature, self.share.settle_seconds, seen.done == seen.signature
+        state = seen.signature
+        is_done = seen.done == state
         is_marked = seen.scans >= 2 and self.scanner.is_marked(name, state)
-        is_finished = is_done or is_marked or now - seen.since >= settle
-        is_guarded = self._appends and now < seen.rewritten_at + _REWRITE_SECONDS
-        is_last_chance = is_urgent and (seen.evidence is Evidence.TIMES or state.size <= _DRAIN_REHASH_BYTES)
-        if is_done:
-            is_due = is_last_chance or self._has_rested(name, seen, now)
-        elif self.is_database(name):
-            is_due = is_urgent or self.pacers.setdefault(name, SnapshotPacer()).allowed(now)
-        else:
-            was_refused = seen.rewritten_at < math.inf and seen.since <= seen.tried_at and is_guarded
-            is_due = is_finished or (self._appends and now >= seen.first_found + settle and not was_refused)
-        finished = (state.size, state.mtime) if is_finished else None
-        return Reading(is_guarded, finished, is_done or is_last_chance) if is_due else None
+        is_finished = is_done or is_marked or now - seen.since >= self.share.settle_seconds
+        if not self._is_due(name, seen, now, is_finished):
+            return None
+        return Reading(
+            guarded=self._is_guarded(seen, now),
+            finished=(state.size, state.mtime) if is_finished else None,
+            thorough=is_done or self._is_last_chance(seen),
+        )
+
+    def _is_due(self, name: str, seen: Seen, now: float, is_finished: bool) -> bool:
+        if seen.done == seen.signature:  # It is only in doubt.
+            return self._is_last_chance(seen) or self._has_rested(name, seen, now)
+        if self.is_database(name):
+            pacer = self.pacers.setdefault(name, SnapshotPacer())
+            return self._is_urgent(seen) or pacer.allowed(now)
+        if is_finished:
+            return True
+        was_refused = seen.rewritten_at < math.inf and seen.since <= seen.tried_at
+        if was_refused and self._is_guarded(seen, now):
+            return False  # The store would call this state unfinished again.
+        return self._appends and now >= seen.first_found + self.share.settle_seconds
+
+    def _is_guarded(self, seen: Seen, now: float) -> bool:
+        return self._appends and now < seen.rewritten_at + _REWRITE_SECONDS
+
+    def _is_last_chance(self, seen: Seen) -> bool:
+        """Return whether a drain has this file hashed in full."""
+        is_worth_it = seen.evidence is Evidence.TIMES or seen.signature.size <= _DRAIN_REHASH_BYTES
+        return self._is_urgent(seen) and is_worth_it
 
     def _has_rested(self, name: str, seen: Seen, now: float) -> bool:
         if seen.evidence is Evidence.SAMPLES and now < seen.rehashed_at + seen.signature.size / _REHASH_RATE:
