@@ -191,7 +191,9 @@ TARGETS = {
     "docker": Target("Dockerfile", "save it beside ringgossip's pyproject.toml, and build the image"),
     "compose": Target("compose.yaml", "save it, then: RINGGOSSIP_JOIN=TOKEN docker compose up -d"),
     "kubernetes": Target("kubernetes.yaml", "its first lines say how to start it"),
-    "vast": Target("onstart.sh", "its first lines say which variables it needs", "rented.sh"),
+    "vast": Target(
+        "onstart.sh", "its first lines say which variables it needs, and which folders it uses", "rented.sh"
+    ),
     "prometheus": Target(
         "ringgossip.rules.yaml", "its first lines say what to add to prometheus.yml", "alerts.yaml"
     ),

@@ -2,7 +2,11 @@
 #
 #   docker build -t ringgossip .
 #   docker run -d --init --network host --stop-timeout @STOP@ -e RINGGOSSIP_JOIN=TOKEN \
-#       -v ringgossip:/var/lib/ringgossip ringgossip
+#       -v ringgossip:/var/lib/ringgossip -v work:/work ringgossip
+#
+# The peer delivers models to /work/checkpoints, and shares the games in /work/games. Give your program's container
+# the volume `work` too, and run it as user 1000. For other folders, change the last line.
+# Keep the volume `ringgossip`: without it, a new container is a new node, and sends its games again.
 #
 # `ringgossip token` prints a TOKEN; for a machine that only plays, add `--reads models`.
 # `ringgossip export compose` prints the equivalent Compose file.
@@ -18,13 +22,13 @@ RUN apt-get update \
     && apt-get install --yes --no-install-recommends openssh-client rsync \
     && rm -rf /var/lib/apt/lists/*
 RUN useradd --uid 1000 --create-home ringgossip \
-    && install -d -o ringgossip -g ringgossip -m 755 /var/lib/ringgossip
+    && install -d -o ringgossip -g ringgossip -m 755 /var/lib/ringgossip /work
 USER 1000
 ENV RINGGOSSIP_DATA=/var/lib/ringgossip \
     RINGGOSSIP_DRAIN_SECONDS=@DRAIN@
-VOLUME /var/lib/ringgossip
+VOLUME /var/lib/ringgossip /work
 EXPOSE 7946/tcp 7946/udp
 # On SIGTERM the peer copies its unreplicated data to others, then leaves the cluster.
 STOPSIGNAL SIGTERM
 HEALTHCHECK --interval=30s --timeout=10s --start-period=60s CMD ["ringgossip", "status"]
-CMD ["ringgossip", "peer"]
+CMD ["ringgossip", "peer", "--deliver", "models=/work/checkpoints", "--share", "games=/work/games"]

@@ -3,9 +3,13 @@
 #   RINGGOSSIP_JOIN=TOKEN docker compose up -d      # `ringgossip token` prints a TOKEN
 #
 # For a machine that only plays, make the token with `--reads models`.
+#
+# Add your program as a second service, with `user: "1000"` and the volume `work`. It finds models in
+# /work/checkpoints, and writes games to /work/games.
 services:
   ringgossip:
     image: @IMAGE@
+    command: ["ringgossip", "peer", "--deliver", "models=/work/checkpoints", "--share", "games=/work/games"]
     init: true
     # Other nodes reach this peer at the host's address.
     network_mode: host
@@ -17,7 +21,10 @@ services:
       RINGGOSSIP_DRAIN_SECONDS: "@DRAIN@"
       RINGGOSSIP_STATUS: 127.0.0.1:8790
     volumes:
+      # The data folder. Without it, a new container is a new node, and sends its games again.
       - ringgossip:/var/lib/ringgossip
+      - work:/work
 
 volumes:
   ringgossip: {}
+  work: {}

@@ -6,6 +6,9 @@
 #   kubectl create secret generic ringgossip --from-file=token
 #   kubectl apply -f kubernetes.yaml
 #
+# Add your program as a second container, with the same mount at /work. It finds models in /work/checkpoints,
+# and writes games to /work/games.
+#
 # These pods hold copies for each other, so they read everything. Add `--reads models` for pods that only play.
 #
 # A pod that has joined keeps its credentials on its volume. Before the token ends, run `ringgossip extend`,
@@ -71,7 +74,7 @@ spec:
       containers:
         - name: peer
           image: @IMAGE@
-          command: [ringgossip, peer]
+          command: ["ringgossip", "peer", "--deliver", "models=/work/checkpoints", "--share", "games=/work/games"]
           env:
             - {name: RINGGOSSIP_JOIN, value: "@/etc/ringgossip/token"}
             - {name: RINGGOSSIP_DATA, value: /var/lib/ringgossip}
@@ -100,6 +103,7 @@ spec:
             capabilities: {drop: [ALL]}
           volumeMounts:
             - {name: data, mountPath: /var/lib/ringgossip}
+            - {name: data, mountPath: /work, subPath: work}
             - {name: token, mountPath: /etc/ringgossip, readOnly: true}
             - {name: scratch, mountPath: /tmp}
       volumes:

@@ -5,6 +5,9 @@
 #   bash onstart.sh --stay                runs only the peer
 #   bash onstart.sh                       the same as the container's first process; otherwise it returns
 #
+# Run it in your program's folder, on a volume that only this machine uses. It delivers models to ./checkpoints,
+# shares the games in ./games, and keeps its own data in ./.ringgossip. For other folders, change `folders` below.
+#
 # Make one of these the container's start command (on Vast: the launch mode "Entrypoint"). `docker stop`
 # signals only that process, so a peer that an on-start script leaves in the background cannot drain.
 #
@@ -16,7 +19,7 @@
 # RINGGOSSIP_PACKAGE is a ringgossip wheel, source path or git URL, as accepted by `pip install`.
 # The peer advertises the public address to which the provider maps port 7946.
 set -u
-export RINGGOSSIP_DATA="${RINGGOSSIP_DATA:-/var/lib/ringgossip}"
+folders=(--deliver models=./checkpoints --share games=./games)
 export RINGGOSSIP_EPHEMERAL="${RINGGOSSIP_EPHEMERAL:-1}"
 export RINGGOSSIP_DRAIN_SECONDS="${RINGGOSSIP_DRAIN_SECONDS:-@DRAIN@}"
 log="${RINGGOSSIP_LOG_FILE:-/var/log/ringgossip.log}"
@@ -50,6 +53,28 @@ install_ringgossip() {
     [ -n "${RINGGOSSIP_PREFIX:-}" ] || [ ! -w /usr/local/bin ] || ln -sf "$prefix/bin/ringgossip" /usr/local/bin/
 }
 
+# --- folders ---
+
+# Return whether variables or a node.yaml name the folders.
+has_own_folders() {
+    config="${RINGGOSSIP_CONFIG:-node.yaml}"
+    [ -n "${RINGGOSSIP_SHARE:-}${RINGGOSSIP_DELIVER:-}" ] ||
+        { [ -f "$config" ] && grep -qE '^[^#]*\b(share|deliver)"?:' "$config"; }
+}
+
+# Keep the data folder beside the games, so that a container that returns with its volume is the same node.
+choose_data() {
+    usual=/var/lib/ringgossip
+    if [ -d "$usual" ]; then # a volume of its own, or an earlier run
+        RINGGOSSIP_DATA="$(cd "$usual" && pwd -P)"
+    else
+        RINGGOSSIP_DATA="$(pwd -P)/.ringgossip"
+        # Commands in other shells look for the peer there.
+        [ -n "${RINGGOSSIP_PREFIX:-}" ] || [ ! -w /var/lib ] || ln -sfn "$RINGGOSSIP_DATA" "$usual"
+    fi
+    export RINGGOSSIP_DATA
+}
+
 # --- running ---
 
 # Wait for a process and return its exit code, however many signals interrupt `wait`.
@@ -64,7 +89,7 @@ keep_running() {
     stop=0
     trap 'stop=1' TERM INT
     while [ "$stop" = 0 ]; do
-        ringgossip peer &
+        ringgossip peer ${folders[@]+"${folders[@]}"} &
         peer=$!
         [ "$stop" = 1 ] || wait "$peer"
         code=$?
@@ -113,6 +138,9 @@ if ! command -v ringgossip > /dev/null; then
     install_ringgossip &
     wait $! || exit 1
 fi
+
+[ -n "${RINGGOSSIP_DATA:-}" ] || choose_data
+if has_own_folders; then folders=(); fi
 
 if [ "$#" != 0 ] && [ "$1" != --stay ]; then
     run_beside "$@"

@@ -113,8 +113,19 @@ def test_containers_have_the_time_to_drain(capsys: Captured, tmp_path: Path) -> 
     lint(text, tmp_path / "kubernetes.yaml", "kubernetes-validate", "--strict")
 
     text = exported(capsys, "docker")
-    assert 'CMD ["ringgossip", "peer"]' in text
+    assert f"\nCMD {json.dumps(container['command'])}\n" in text
     lint(text, tmp_path / "Dockerfile", "hadolint")
+
+
+def test_containers_keep_their_folders_on_volumes(capsys: Captured) -> None:
+    [service] = yaml.safe_load(exported(capsys, "compose"))["services"].values()
+    *_, peers = yaml.safe_load_all(exported(capsys, "kubernetes"))
+    [container] = peers["spec"]["template"]["spec"]["containers"]
+    command = "ringgossip peer --deliver models=/work/checkpoints --share games=/work/games"
+    assert service["command"] == container["command"] == command.split()
+    lasting = ["/var/lib/ringgossip", "/work"]
+    assert [volume.partition(":")[2] for volume in service["volumes"]] == lasting
+    assert [mount["mountPath"] for mount in container["volumeMounts"] if mount["name"] == "data"] == lasting
 
 
 # --- monitoring -----------------------------------------------------------------------------------
@@ -189,19 +200,19 @@ def script(tmp_path: Path, capsys: Captured) -> Iterator[subprocess.Popen[bytes]
     """The script as a container runs it, on a machine where ringgossip is installed."""
     make_cluster(tmp_path)
     path = tmp_path / "onstart.sh"
-    path.write_text(exported(capsys, "vast"))
+    path.write_text(exported(capsys, "vast").replace("/var/lib/ringgossip", f"{tmp_path}/usual"))
     token = ["token", str(tmp_path / "authority"), "--seeds", "127.0.0.1:9", "--names", "vast-*"]
     assert main(token) == 0
     around = {name: value for name, value in os.environ.items() if not name.startswith("RINGGOSSIP_")}
     around |= {
         "RINGGOSSIP_JOIN": capsys.readouterr().out.strip(),
-        "RINGGOSSIP_DATA": str(tmp_path / "data"),
+        "RINGGOSSIP_PREFIX": str(tmp_path / "opt"),
         "RINGGOSSIP_LISTEN": "127.0.0.1:0",
         "PATH": f"{Path(shutil.which('ringgossip') or '/usr/bin/none').parent}:{os.environ['PATH']}",
     }
     with (tmp_path / "log").open("wb") as log:
         process = subprocess.Popen(
-            ["bash", path, "--stay"], env=around, stdout=log, stderr=log, start_new_session=True
+            ["bash", path, "--stay"], cwd=tmp_path, env=around, stdout=log, stderr=log, start_new_session=True
         )
     yield process
     if process.poll() is None:
@@ -213,9 +224,13 @@ def script(tmp_path: Path, capsys: Captured) -> Iterator[subprocess.Popen[bytes]
 def test_a_rented_machine_joins_survives_a_crash_and_ends_when_asked(
     script: subprocess.Popen[bytes], tmp_path: Path
 ) -> None:
-    data = tmp_path / "data"
+    data = tmp_path / ".ringgossip"
     first = until(lambda: pid_of_peer(data))
     assert Client(data).status()["node"].startswith("vast-")
+    assert Client(data).status()["folders"] == [
+        {"use": "share", "kind": "games", "folder": f"{tmp_path}/games"},
+        {"use": "deliver", "kind": "models", "folder": f"{tmp_path}/checkpoints"},
+    ]
     os.kill(first, signal.SIGKILL)
     second = until(lambda: pid_of_peer(data, but=first))
     assert second != first
