@@ -3,8 +3,8 @@
 A thread reads the connection that keeps the peer alive. The thread wakes only for log
 records and for the peer's exit, so it does not slow down a busy program. If the peer's
 process dies, calls in progress raise `PeerGone`, one line is logged, and the peer is
-restarted. A peer that stopped itself because of an error writes the reason to its data
-folder, and is not restarted.
+restarted by whichever attached program is first. A peer that stopped itself because of an error writes the
+reason to its data folder, and is not restarted.
 
 A forked child can use the same peer. The child inherits none of our connections, and
 its exit does not stop the peer.
@@ -14,6 +14,7 @@ import atexit
 import contextlib
 import os
 import pickle
+import random
 import threading
 import time
 from base64 import b64decode
@@ -29,18 +30,26 @@ from ringgossip.api.client import Client
 from ringgossip.api.connection import SILENCE, Broken, Connection, PeerNotRunning, read_stop_reason
 from ringgossip.api.declaring import Call
 from ringgossip.config import PeerConfig, load_config
-from ringgossip.embedded.launching import PARENT, Process, file_version, guess_data, log_here, start_peer
+from ringgossip.embedded.launching import (
+    PARENT,
+    Process,
+    file_version,
+    guess_data,
+    log_here,
+    start_peer,
+    working_folder,
+)
 from ringgossip.embedded.quick_connection import QuickConnection
 from ringgossip.errors import OperationFailed, PeerGone, RinggossipError, StoreError
-from ringgossip.wire.control import unpack_error
+from ringgossip.wire.control import Ending, unpack_error
 
 # Tries to attach to or start a peer. A peer that we find may be shutting down, so we may need several.
 _ATTEMPTS = 10
 _MAX_STARTUP_CRASHES = 3
 _NOTICE_SECONDS = 2.0  # how long to wait for the peer's exit reason after a connection breaks
-# Seconds. A peer that crashes sooner after its start is not restarted until the program's next call, which
-# avoids a crash loop.
-_MIN_UPTIME = 10.0
+_RESTART_INTERVAL = 10.0  # minimum seconds between automatic starts, which slows a crash loop
+_MAX_RESTART_INTERVAL = 300.0
+_RESTART_SPREAD = 3.0  # seconds over which other programs spread their attempts, so that few start a process
 _END_SECONDS = 20.0  # shutdown timeout of a peer, in addition to its drain time
 
 _RESTARTED = "the next call starts it again"
@@ -74,6 +83,7 @@ class Attachment:
         """
         self._stopped = stopped
         self._token = token
+        self._folder = working_folder()  # A restart must find the same node.yaml, and the same folders.
         self._settings = ""  # the configuration as loaded by the peer's process, pickled
         self.config = config if config is None or isinstance(config, PeerConfig) else config.absolute()
         # The peer's data folder.
@@ -90,6 +100,7 @@ class Attachment:
     def _reset(self) -> None:
         """Reset to the detached state. Also called in a forked child, which inherits none of our threads."""
         self._lock = threading.Lock()
+        self._detached = threading.Event()
         self._key = f"{os.getpid()}-{next(_numbers)}"
         self._connection: Connection | None = None
         self._process: Process | None = None
@@ -115,7 +126,7 @@ class Attachment:
             if self.data and self._attach():
                 return
             try:
-                started = start_peer(self.config, self._token)
+                started = start_peer(self.config, self._token, self._folder)
             except PeerGone:
                 deaths += 1
                 if deaths == _MAX_STARTUP_CRASHES:
@@ -201,30 +212,29 @@ class Attachment:
     def _watch(self, connection: Connection, process: Process | None) -> None:
         """Forward the peer's log records until the peer exits or we detach."""
         began, generation = time.monotonic(), self.generation
-        with contextlib.suppress(RinggossipError):
-            while True:
-                log_here(connection.receive(None).get("part", ()))
-        connection.close()
+        ending = _read_until_end(connection)
         if self.closed:
             return
         if process is not None:
             process.wait()
         self.stop_reason = read_stop_reason(self.data)
-        if process is not None and process.has_new_token:
+        spread = random.SystemRandom().uniform(0, _RESTART_SPREAD) if process is None else 0.0
+        if self.stop_reason:
+            if self._stopped is not None:
+                with contextlib.suppress(RuntimeError):  # The program's event loop may be closed already.
+                    self._stopped()
+        elif ending is Ending.NEW_TOKEN:
             self._ending = "the peer is restarting with a new token; repeat the call"
-            threading.Thread(target=self._auto_restart, args=(generation,), daemon=True).start()
-        elif not self.stop_reason:
+            self._restart_after(spread, generation)
+        else:
             how = "ended" if process is None else process.ending
             then = _STANDALONE if self.about["standalone"] else _RESTARTED
             self._ending = f"the peer's process {self.about['pid']} {how}; {then}"
             log.error("%s", self._ending)
-            if process is not None and process.crashed and time.monotonic() - began > _MIN_UPTIME:
-                # Restart the peer without waiting for the next API call: a program that only uses shared
-                # folders never makes one.
-                threading.Thread(target=self._auto_restart, args=(generation,), daemon=True).start()
-        elif self._stopped is not None:
-            with contextlib.suppress(RuntimeError):  # The program's event loop may be closed already.
-                self._stopped()
+            if ending is Ending.CRASHED and not self.about["standalone"]:
+                self._restart_after(
+                    spread + max(0.0, began + _RESTART_INTERVAL - time.monotonic()), generation
+                )
 
     @property
     def client(self) -> Client:
@@ -264,12 +274,19 @@ class Attachment:
             else:
                 self._open()
 
-    def _auto_restart(self, generation: int) -> None:
-        try:
-            self.restart(generation)
-        except RinggossipError as error:
-            if not self.closed:
-                log.error("the peer could not be restarted: %s", error)
+    def _restart_after(self, delay: float, generation: int) -> None:
+        """Restart the peer without waiting for a call: a program that only uses folders never makes one."""
+        threading.Thread(target=self._keep_restarting, args=(delay, generation), daemon=True).start()
+
+    def _keep_restarting(self, delay: float, generation: int) -> None:
+        while not (self._detached.wait(delay) or self.peer_closed or self.stop_reason):
+            try:
+                self.restart(generation)
+                return
+            except RinggossipError as error:
+                delay = min(max(2 * delay, _RESTART_INTERVAL), _MAX_RESTART_INTERVAL)
+                if not self.closed:
+                    log.error("the peer could not be restarted: %s; trying again in %.0f s", error, delay)
 
     # --- shutdown ---------------------------------------------------------------------------------
 
@@ -295,6 +312,7 @@ class Attachment:
         wait([*self._unfinished])
         with self._lock:
             self.closed = True
+            self._detached.set()
             connection, process = self._connection, self._process
             self._connection = None
             if connection is None:
@@ -313,6 +331,19 @@ class Attachment:
                     process.kill()
             connection.hang_up()
             self._release()
+
+
+def _read_until_end(connection: Connection) -> Ending:
+    """Forward log records until the connection closes, and return why the peer ended."""
+    ending = Ending.CRASHED
+    with contextlib.suppress(RinggossipError):
+        while True:
+            message = connection.receive(None)
+            log_here(message.get("part", ()))
+            with contextlib.suppress(KeyError, ValueError):
+                ending = Ending(message["ending"])
+    connection.close()
+    return ending
 
 
 _all: WeakSet[Attachment] = WeakSet()

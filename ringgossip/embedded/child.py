@@ -5,15 +5,16 @@ Standard input is a socket to the parent program. Its first line is a JSON start
 imported before that line is read.
 """
 
+import contextlib
 import gc
 import json
+import os
 import pickle
 import socket
 import sys
 from base64 import b64decode
 from pathlib import Path
 
-NEW_TOKEN_EXIT = 75  # exit code of a peer that must be started again, with the new token in its file
 _MAX_ORDER_BYTES = 64 * 1024 * 1024  # more than any configuration needs
 
 
@@ -29,6 +30,8 @@ def main() -> None:
             return
         received += part
     order = json.loads(received)
+    with contextlib.suppress(OSError):  # The folder was deleted meanwhile.
+        os.chdir(order.get("folder", "."))
     # The parent's own copy of ringgossip comes first: another copy may be installed elsewhere on the path.
     sys.path[:] = [order["package"], *order["path"]]
     from ringgossip.config.loading import begin_loading
@@ -49,8 +52,7 @@ def main() -> None:
     sys.path.pop(0)
     gc.freeze()
     gc.enable()
-    if serve(order, parent, settings):
-        sys.exit(NEW_TOKEN_EXIT)
+    serve(order, parent, settings)
 
 
 if __name__ == "__main__":

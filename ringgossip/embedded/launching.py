@@ -51,8 +51,6 @@ class Process:
 
     def __init__(self, process: "subprocess.Popen[bytes]", errors: IO[bytes]) -> None:
         self.ending = "runs"  # how the process exited, with the last line of its stderr
-        self.crashed = False
-        self.has_new_token = False  # It exited in order to be started again.
         self._process = process
         self._waiting = threading.Thread(
             target=self._wait, args=(errors,), name="ringgossip process", daemon=True
@@ -61,8 +59,6 @@ class Process:
 
     def _wait(self, errors: IO[bytes]) -> None:
         code = self._process.wait()
-        self.has_new_token = code == child.NEW_TOKEN_EXIT
-        self.crashed = code != 0 and not self.has_new_token
         how = f"was ended by {signal.Signals(-code).name}" if code < 0 else f"ended with exit code {code}"
         with errors:
             errors.seek(max(0, errors.seek(0, os.SEEK_END) - 4096))
@@ -80,10 +76,19 @@ class Process:
         self._process.kill()
 
 
-def start_peer(config: PeerConfig | Path | None, token: str = "") -> Started:
+def working_folder() -> str:
+    """Return the working directory, or "." if it was deleted."""
+    try:
+        return str(Path.cwd())
+    except OSError:
+        return "."
+
+
+def start_peer(config: PeerConfig | Path | None, token: str = "", folder: str = ".") -> Started:
     """Start a peer and wait until it runs. Re-raise its startup error, or `PeerGone` if the process dies.
 
     If `config` is None, the configuration comes from the environment and from the join `token`.
+    `folder` is the working directory of the peer's process.
     """
     python = find_python()
     label = os.path.abspath(config) if isinstance(config, Path) else ""  # noqa: PTH100
@@ -94,6 +99,7 @@ def start_peer(config: PeerConfig | Path | None, token: str = "") -> Started:
         "config": label or None,
         "version": file_version(Path(label)) if label else "",
         "token": token,
+        "folder": folder,
         "settings": b64encode(pickle.dumps(config)).decode() if isinstance(config, PeerConfig) else None,
         "program": PARENT,
         "level": logging.getLogger("ringgossip").getEffectiveLevel(),

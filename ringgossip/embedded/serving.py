@@ -31,7 +31,7 @@ from ringgossip.node.joining import Joining
 from ringgossip.service.attachments import Attachments
 from ringgossip.service.host import open_peer
 from ringgossip.service.log_records import LogRecords
-from ringgossip.wire.control import pack, pack_error
+from ringgossip.wire.control import Ending, pack, pack_error
 
 if TYPE_CHECKING:
     from ringgossip.node.peer import Peer
@@ -47,26 +47,25 @@ def serve(
     begun: Callable[[], PeerConfig] | None = None,
     *,
     own_process: bool = True,
-) -> bool:
+) -> None:
     """Run the peer described by the start request `order`; `parent` is a socket to the parent program.
 
     `begun` returns the configuration, if loading has already started. With `own_process=False` this
     runs in a thread of the program, and does not touch the program's signal handlers or logging.
-
-    Returns whether the peer ended to take a new token, so that the program must start it again.
     """
     records = _collect_log(order["level"]) if own_process else None
     attachments, turn = Attachments(records, order["version"]), ExitStack()
+    ending = Ending.CRASHED
     try:
         settings, joining = _settings(order, begun, own_process)
         _wait_for_turn(settings, turn)
         if _is_served(settings.data):
             _answer(parent, _opened(settings, joined=True))
-            return False
+            return
         if own_process:
             _leave_core_of_parent()
             tune_for_peer()
-        return trio.run(_run_peer, settings, joining, order, parent, attachments, own_process, turn)
+        ending = trio.run(_run_peer, settings, joining, order, parent, attachments, own_process, turn)
     except RinggossipError as error:
         _fail(parent, records, error)
     except Exception as error:
@@ -74,8 +73,7 @@ def serve(
         _fail(parent, records, OperationFailed(f"a bug in ringgossip stopped the embedded peer: {error!r}"))
     finally:
         turn.close()
-        attachments.end()
-    return False
+        attachments.end(ending)
 
 
 def _settings(
@@ -165,7 +163,7 @@ async def _run_peer(
     attachments: Attachments,
     own_process: bool,
     turn: ExitStack,
-) -> bool:
+) -> Ending:
     load = None if joining is None else partial(joining.load, load_config)
 
     async def await_token(joining: Joining) -> None:
@@ -186,7 +184,8 @@ async def _run_peer(
             await attachments.all_detached.wait()
             await peer.hand_over()
             nursery.cancel_scope.cancel()
-        return not attachments.all_detached.is_set()
+        attachments.is_restarting = not attachments.all_detached.is_set()
+        return Ending.NEW_TOKEN if attachments.is_restarting else Ending.STOPPED
 
 
 async def _wait_for_parent(parent: socket.socket, attachments: Attachments, program: str) -> None:

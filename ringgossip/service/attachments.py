@@ -20,7 +20,7 @@ import trio
 from ringgossip.errors import OperationFailed, PeerGone
 from ringgossip.service.calls import Conversation, Handler, HangUp, only_argument
 from ringgossip.service.log_records import LogRecords
-from ringgossip.wire.control import pack
+from ringgossip.wire.control import Ending, pack
 
 if TYPE_CHECKING:
     from ringgossip.node.peer import Peer
@@ -42,6 +42,7 @@ class Attachments:
     def __init__(self, log: LogRecords | None = None, config: str = "") -> None:
         """`log` holds the records to forward; `config` is the fingerprint of the loaded config file."""
         self.all_detached = trio.Event()
+        self.is_restarting = False  # The connections then stay open for `end`.
         self._log = log
         self._config = config
         self._log_lock = trio.Lock()
@@ -77,14 +78,16 @@ class Attachments:
                 os.close(connection)
         return self.all_detached.is_set()
 
-    def end(self) -> None:
-        """Flush the log and close the connections. Handler it after the peer and its socket are closed."""
+    def end(self, ending: Ending) -> None:
+        """Flush the log, send `ending`, and hang up. Call it after the peer and its socket are closed."""
         connections = [each for each in self._attached.values() if each is not None]
         self._attached.clear()
         while connections and self._log is not None and (records := self._log.take()):
             with contextlib.suppress(OSError):
                 os.write(connections[0], pack({"part": records}))
         for connection in connections:
+            with contextlib.suppress(OSError):
+                os.write(connection, pack({"ending": ending.value}))
             os.close(connection)
 
     async def _detach(self, peer: "Peer", given: Mapping[str, Any], talk: Conversation) -> Any:
@@ -120,7 +123,8 @@ class Attachments:
                 await talk.hung_up()
                 nursery.cancel_scope.cancel()
         finally:
-            self.detach(program)
+            if not self.is_restarting:
+                self.detach(program)
         raise HangUp
 
     async def _forward_log(self, talk: Conversation) -> None:

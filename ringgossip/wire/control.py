@@ -13,6 +13,7 @@ module, so keep its imports cheap.
 
 import json
 from collections.abc import Mapping
+from enum import Enum
 from typing import Any
 
 from ringgossip import errors
@@ -97,3 +98,11 @@ def unpack_error(packed: Mapping[str, Any]) -> RinggossipError:
         name = text.partition(" ")[0].strip("'")
         text = f"the running peer is an older ringgossip, which has no `{name}`: restart it with this version"
     return kind(text)
+
+
+class Ending(Enum):
+    """Why an embedded peer ended. Its last message to each attached program has this as `ending`."""
+
+    STOPPED = "stopped"
+    NEW_TOKEN = "new_token"  # It must be started again.
+    CRASHED = "crashed"  # also if there was no such message

@@ -65,7 +65,7 @@ def test_a_killed_peer_is_one_clear_error_and_the_next_call_starts_it_again(
 
 @pytest.mark.linux
 def test_killed_peer_restarts_without_a_call(node: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(attachment, "_MIN_UPTIME", 0.0)
+    monkeypatch.setattr(attachment, "_RESTART_INTERVAL", 0.0)
     with ringgossip.run_in_thread(node) as peer:
         pid = peer.status()["pid"]
         os.kill(pid, signal.SIGKILL)

@@ -1,7 +1,8 @@
 """Workers on one machine share one peer: the first starts it, and it stops with the last."""
 
 import os
-from collections.abc import Callable
+import signal
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -41,6 +42,49 @@ def test_eight_workers_share_one_peer_that_ends_with_the_last(
         assert worker.hear() == "True"
         assert worker.end()[0] == 0
     assert not lock_holder(str(node.parent / "data")), f"{pid} ended before the last worker did"
+
+
+@pytest.fixture
+def second_worker(node: Path, program: Callable[..., Any], monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
+    """A peer whose first opener has finished."""
+    monkeypatch.setattr(attachment, "_RESTART_INTERVAL", 0.1)
+    monkeypatch.setattr(attachment, "_RESTART_SPREAD", 0.0)
+    monkeypatch.chdir(node.parent)
+    first = program(WORKER, node)
+    first.go_on()
+    first.hear()
+    with ringgossip.run_peer() as peer:
+        first.go_on()
+        first.end()
+        yield peer
+
+
+@pytest.mark.linux
+def test_any_worker_restarts_the_peer_until_that_works(
+    second_worker: Any, node: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(second_worker.data)  # away from node.yaml
+    pid = second_worker.status()["pid"]
+    text = node.read_text()
+    node.write_text(f"{text}colour: blue\n")
+    os.kill(pid, signal.SIGKILL)
+    until(lambda: "colour" in caplog.text)
+    node.with_suffix(".new").write_text(text)
+    node.with_suffix(".new").rename(node)
+    until(lambda: lock_holder(str(second_worker.data)) not in ("", str(pid)))
+
+
+def test_peer_that_two_signals_stopped_is_not_restarted(
+    second_worker: Any, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    restarts = []
+    monkeypatch.setattr(attachment.Attachment, "_restart_after", lambda *given: restarts.append(given))
+    pid = second_worker.status()["pid"]
+    os.kill(pid, signal.SIGTERM)
+    until(lambda: "signal ignored" in caplog.text)
+    os.kill(pid, signal.SIGTERM)
+    until(lambda: not second_worker._attachment._watching.is_alive())
+    assert restarts == []
 
 
 def test_a_standalone_peer_is_used_and_left_running(node: Path) -> None:
