@@ -23,7 +23,7 @@ from ringgossip.errors import OperationFailed
 from ringgossip.protocol.bucket.jobs import (
     Announce,
     Audit,
-    Cause,
+    Culprit,
     Describe,
     Failed,
     FetchChunks,
@@ -91,13 +91,13 @@ class Worker:
         try:
             return self._run(job, copied, throttle)
         except BucketError as error:
-            return Failed(Cause.BUCKET, str(error))
+            return Failed(Culprit.BUCKET, str(error))
         except Damaged as error:
-            return Failed(Cause.OBJECT, str(error))
+            return Failed(Culprit.OBJECT, str(error))
         except OperationFailed as error:
-            return Failed(Cause.LOCAL, str(error))
+            return Failed(Culprit.LOCAL, str(error))
         except OSError as error:
-            return Failed(Cause.LOCAL, f"{self._folder} cannot be used: {os.strerror(error.errno or 0)}")
+            return Failed(Culprit.LOCAL, f"{self._folder} cannot be used: {os.strerror(error.errno or 0)}")
 
     def _run(self, job: Job, copied: Callable[[int], None], throttle: Throttle) -> Result:
         match job:

@@ -30,7 +30,7 @@ from ringgossip.node.disk_effects import DiskHost
 from ringgossip.node.faults import Faults
 from ringgossip.node.signer import CredentialsSigner
 from ringgossip.problems import Problem, problem
-from ringgossip.protocol.bucket.jobs import Cause, Failed, FetchChunks, Progress, Result
+from ringgossip.protocol.bucket.jobs import Culprit, Failed, FetchChunks, Progress, Result
 from ringgossip.protocol.core import NEVER, UseBucket
 from ringgossip.storage.store import Store
 
@@ -104,7 +104,7 @@ class BucketDriver:
 
         def failed(error: Exception) -> None:
             self._faults.note(f"the bucket's job {type(job).__name__}", error)
-            done(Failed(Cause.LOCAL, f"{type(error).__name__} in ringgossip; its log has the traceback"))
+            done(Failed(Culprit.LOCAL, f"{type(error).__name__} in ringgossip; its log has the traceback"))
 
         def copied(chunks: int) -> None:
             assert isinstance(job, FetchChunks)

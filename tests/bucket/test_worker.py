@@ -26,7 +26,7 @@ from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Life, Record
 from ringgossip.errors import StoreError
 from ringgossip.protocol.bucket import jobs
-from ringgossip.protocol.bucket.jobs import Cause, Failed, Uploaded
+from ringgossip.protocol.bucket.jobs import Culprit, Failed, Uploaded
 from ringgossip.protocol.replicas.replica_map import entry_of
 from ringgossip.storage.snapshots.helper import CHECK_UP_TO
 from ringgossip.storage.snapshots.process import BROKEN_RULE
@@ -220,7 +220,7 @@ def test_damage_is_reported_and_the_newest_intact_version_is_used(
         versions[writer.publish(data)] = data
     DAMAGE[damage](folder / writer.keys(top)[place])
     failed = reader.fetch(writer.last)
-    assert isinstance(failed, Failed) and failed.cause is Cause.OBJECT
+    assert isinstance(failed, Failed) and failed.cause is Culprit.OBJECT
     found = reader.newest(writer.last).records
     assert [record.sequence for record in found] == [intact] * bool(intact)
     assert all(reader.fetch(record) == versions[record] for record in found)
@@ -388,7 +388,7 @@ def test_record_that_release_0_3_would_misread_has_a_key_that_it_skips(folder: P
 def test_interrupted_upload_leaves_no_record(folder: Path, tmp_path: Path) -> None:
     writer, _ = pair(folder, tmp_path)
     record = ALICE.record(manifest_of(content(CHUNK), CHUNK))
-    assert writer.worker.run(jobs.Upload(record, b"")) == Failed(Cause.LOCAL, "not here")
+    assert writer.worker.run(jobs.Upload(record, b"")) == Failed(Culprit.LOCAL, "not here")
     assert writer.keys("records") == []
 
 
@@ -429,7 +429,7 @@ def test_prune_deletes_nothing_if_the_newest_version_is_damaged(folder: Path, tm
     writer, _ = pair(folder, tmp_path)
     records = [writer.publish(content(CHUNK, seed), "net.pt", "models") for seed in range(3)]
     (folder / writer.keys("files")[-1]).unlink()
-    assert writer.worker.run(jobs.Prune(records[-1], expired=False)).cause is Cause.OBJECT
+    assert writer.worker.run(jobs.Prune(records[-1], expired=False)).cause is Culprit.OBJECT
     assert len(writer.keys("files")) == 2
 
 

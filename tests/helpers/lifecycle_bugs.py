@@ -13,7 +13,7 @@ import pytest
 
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.cutoffs import Cutoffs
-from ringgossip.protocol.bucket.uploads import Uploads
+from ringgossip.protocol.bucket.gaps import Gaps
 from ringgossip.protocol.catalog import authorship, delivered, retention_rules
 from ringgossip.protocol.catalog.authorship import Authorship
 from ringgossip.protocol.catalog.choice import Choice
@@ -164,8 +164,8 @@ BUGS = {
     "cutoff_is_stored_only_with_its_checkpoint": Bug(
         104,
         "latest_counts: the bucket brought back what had ended",
-        Uploads,
-        "_lacking",
+        Gaps,
+        "lacking",
         lambda original: (
             lambda self, newest: (
                 None

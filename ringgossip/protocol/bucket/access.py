@@ -12,7 +12,17 @@ from typing import Final
 from ringgossip._base.backoff import Backoff
 from ringgossip._base.bounded import put_newest
 from ringgossip.events import BucketRecovered, BucketTrouble
-from ringgossip.protocol.bucket.jobs import Announce, Cause, Failed, Job, Prune, Rebase, Result, Scan, Upload
+from ringgossip.protocol.bucket.jobs import (
+    Announce,
+    Culprit,
+    Failed,
+    Job,
+    Prune,
+    Rebase,
+    Result,
+    Scan,
+    Upload,
+)
 from ringgossip.protocol.bucket.key_holders import FAILS, READS, WRITES
 from ringgossip.protocol.core import NEVER, Draw, Out, Tell, UseBucket
 
@@ -39,6 +49,11 @@ class Health:
     def is_advertised(self) -> bool:
         """Whether other members should rely on us."""
         return self.works or (self.has_worked and self.backoff.failures <= _TOLERATED)
+
+
+def is_probe(job: Job) -> bool:
+    """Return whether a job also runs while the bucket fails, to find out whether it works again."""
+    return isinstance(job, Scan | Announce)
 
 
 class Access:
@@ -78,30 +93,43 @@ class Access:
 
     def done(self, job: Job, result: Result, now: float) -> Out:
         """Update the health of reading or writing with the result of a job."""
-        health = self.writing if isinstance(job, Announce | Upload) else self.reading
         if isinstance(result, Failed) and result.is_foreign:
-            health, self.is_foreign, self.writing.works = self.reading, True, False
-            health.failed_job = Scan
-        elif isinstance(job, Scan) and not isinstance(result, Failed):
-            self.is_foreign = False
-        elif isinstance(job, Prune | Rebase):
+            self.is_foreign = True
+            self.writing.works = False
+            self.reading.failed_job = Scan
+            return self._failed(self.reading, job, result, now)
+        if isinstance(job, Prune | Rebase):
             return []  # Keys that may not delete, or a base that times out, must not stop patches.
-        is_probe, before = isinstance(job, Scan | Announce), health.problem
-        if isinstance(result, Failed) and (result.cause is Cause.BUCKET or is_probe):
-            if health.works or is_probe:  # Jobs that ran at the same time count as one failure.
-                health.retry_at = now + health.backoff.failed(self._rng)
-                health.failed_job = health.failed_job or type(job)
-            health.works, health.problem = False, result.reason
-            return [] if result.reason == before else [Tell(BucketTrouble(result.reason))]
-        if isinstance(result, Failed) or not (health.works or is_probe):
+        health = self.writing if isinstance(job, Announce | Upload) else self.reading
+        if isinstance(result, Failed):
+            return self._failed(health, job, result, now)
+        if isinstance(job, Scan):
+            self.is_foreign = False
+        return self._worked(health, job)
+
+    def _failed(self, health: Health, job: Job, failed: Failed, now: float) -> Out:
+        if failed.cause is not Culprit.BUCKET and not is_probe(job):
             return []
+        if health.works or is_probe(job):  # Jobs that ran at the same time count as one failure.
+            health.retry_at = now + health.backoff.failed(self._rng)
+            health.failed_job = health.failed_job or type(job)
+        is_new = failed.reason != health.problem
+        health.works = False
+        health.problem = failed.reason
+        return [Tell(BucketTrouble(failed.reason))] if is_new else []
+
+    def _worked(self, health: Health, job: Job) -> Out:
+        if not health.works and not is_probe(job):
+            return []  # It began before the failure.
+        was_failing = bool(health.problem)
         # If the probe works but large uploads time out, the pauses keep growing.
         if health.failed_job in (type(job), Scan, Announce):
             health.backoff.reset()
             health.failed_job = None
         health.works = health.has_worked = True
-        health.problem, health.retry_at = "", NEVER
-        return [Tell(BucketRecovered())] if before and not self.problem else []
+        health.problem = ""
+        health.retry_at = NEVER
+        return [Tell(BucketRecovered())] if was_failing and not self.problem else []
 
     @property
     def problem(self) -> str:

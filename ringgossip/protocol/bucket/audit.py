@@ -14,7 +14,7 @@ from ringgossip.content.record import Record
 from ringgossip.protocol.bucket.access import Access
 from ringgossip.protocol.bucket.contents import Contents
 from ringgossip.protocol.bucket.discovery import SCAN_INTERVAL, Discovery
-from ringgossip.protocol.bucket.jobs import Audit, Cause, Failed
+from ringgossip.protocol.bucket.jobs import Audit, Culprit, Failed
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, BucketChanged, Out
 from ringgossip.protocol.replicas.copies import Holder
@@ -29,8 +29,7 @@ _DRAIN_POLL: Final = 1.0  # seconds between searches for versions that reached t
 class Auditor:
     """The state machine for audits."""
 
-    def __init__(self, context: Context, access: Access, discovery: Discovery) -> None:
-        self._me = context.me
+    def __init__(self, context: Context, *, access: Access, discovery: Discovery) -> None:
         self._catalog = context.catalog
         self._placement = context.placement
         self._contents: Contents = context.placement.bucket
@@ -59,7 +58,7 @@ class Auditor:
             self._for_drain.appendleft(record)
 
     def _advance_drain(self, now: float) -> Out:
-        contents, placement, out = self._contents, self._placement, Out()
+        placement = self._placement
         if not placement.draining:
             self._for_drain.clear()
             self._search_at = NEVER
@@ -67,30 +66,31 @@ class Auditor:
             self._search_at = now + _DRAIN_POLL
             if not self._for_drain and self._access.reading.works:
                 self._for_drain.extend(placement.unsecured)
+        out: Out = []
         while self._for_drain and len(self._draining) < _DRAIN_AUDITS and self._access.reading.works:
-            held = self._for_drain.popleft()
-            if placement.unsecured.get(held):
-                if (
-                    contents.evidence(held, is_exact=True) is Holder.BUCKET_READABLE
-                    and held not in self._draining
-                ):
-                    self._draining.add(held)  # No later version stands in for this one.
-                    out += self._access.run(Audit(held), now)
-                continue
-            if (
-                held not in placement.unsecured
-                or contents.evidence(held, is_exact=False) is not Holder.BUCKET_READABLE
-            ):
-                continue
-            key, entry = held.key, contents.newest[held.key.hash]
-            known = (held, self._catalog.get(key), *contents.records(key))
-            stored = next((one for one in known if one is not None and entry_of(one) == entry), None)
-            if stored is None:
-                out += self._discovery.describe(key.hash, now)
-            elif stored not in self._draining and contents.key_holders.reads_here(key.kind):
-                self._draining.add(stored)
-                out += self._access.run(Audit(stored), now)
+            out += self._audit_for_drain(self._for_drain.popleft(), now)
         return out
+
+    def _audit_for_drain(self, held: Record, now: float) -> Out:
+        """Audit the stored version on which the drain of `held` would rely."""
+        if held not in self._placement.unsecured:
+            return []
+        is_exact = bool(self._placement.unsecured[held])  # No later version stands in for this one.
+        if self._contents.evidence(held, is_exact=is_exact) is not Holder.BUCKET_READABLE:
+            return []
+        stored = held if is_exact else self._newest_stored(held)
+        if stored is None:
+            return self._discovery.describe(held.key.hash, now)
+        if stored in self._draining:
+            return []
+        self._draining.add(stored)
+        return self._access.run(Audit(stored), now)
+
+    def _newest_stored(self, held: Record) -> Record | None:
+        """Return the record of the bucket's newest version of an artifact, if we have that record."""
+        entry = self._contents.newest[held.key.hash]
+        known = (held, self._catalog.get(held.key), *self._contents.records(held.key))
+        return next((record for record in known if record is not None and entry_of(record) == entry), None)
 
     def done(self, job: Audit, result: int | Failed, now: float) -> Out:
         """Handle the result of an audit."""
@@ -99,9 +99,9 @@ class Auditor:
             if not isinstance(result, Failed):
                 self._contents.audited.add(entry_of(job.record))
                 return [BucketChanged(job.record.key.hash, b"")]
-            is_damaged = result.cause is Cause.OBJECT
+            is_damaged = result.cause is Culprit.OBJECT
             return self._discovery.found_damaged(job.record, result.reason, now) if is_damaged else []
-        if isinstance(result, Failed) and result.cause is Cause.OBJECT:
+        if isinstance(result, Failed) and result.cause is Culprit.OBJECT:
             self._due = now
             return self._discovery.found_damaged(job.record, result.reason, now)
         self._due = now + (SCAN_INTERVAL if isinstance(result, Failed) else result * _SECONDS_PER_REQUEST)
@@ -123,7 +123,7 @@ class Auditor:
             record = self._catalog.in_memory(self._round.popleft())
             if record is None or self._catalog.unlisted(record) or not self._contents.has_exactly(record):
                 continue
-            if self._contents.key_holders.ranked(record, writes=True)[:1] == [self._me]:
+            if self._contents.key_holders.is_ours_to_write(record):
                 self._due = NEVER
                 return self._access.run(Audit(record), now)
         return []

@@ -4,31 +4,31 @@ Without a bucket in the cluster it has no deadline, sends nothing, and draws no 
 """
 
 from collections.abc import Callable, Iterable
-from typing import Any, Final, NamedTuple
+from typing import Any, NamedTuple
 
 from ringgossip.config.bucket import Bucket
 from ringgossip.content.record import Record
 from ringgossip.identity import PeerId
 from ringgossip.protocol.bucket import jobs
-from ringgossip.protocol.bucket.access import Access
+from ringgossip.protocol.bucket.access import Access, is_probe
 from ringgossip.protocol.bucket.audit import Auditor
 from ringgossip.protocol.bucket.claims import Claims
 from ringgossip.protocol.bucket.contents import Contents
-from ringgossip.protocol.bucket.discovery import SCAN_INTERVAL, Discovery
+from ringgossip.protocol.bucket.discovery import Discovery
 from ringgossip.protocol.bucket.fetches import Fetches
 from ringgossip.protocol.bucket.first_read import FirstRead
+from ringgossip.protocol.bucket.jobs import key_hash_of
 from ringgossip.protocol.bucket.kept_versions import KeptVersions
 from ringgossip.protocol.bucket.key_holders import READS, WRITES, ability, bucket_id
 from ringgossip.protocol.bucket.pending_fetches import PendingFetches
 from ringgossip.protocol.bucket.uploads import Uploads
+from ringgossip.protocol.bucket.verification import Verification
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import LINK, NEVER, BucketProgressed, Out, Send
 from ringgossip.protocol.replicas.earlier import EarlierVersions
 from ringgossip.protocol.replicas.history import History
 from ringgossip.protocol.replicas.replica_map import entry_of
 from ringgossip.wire import messages as wire
-
-_ASK_AGAIN: Final = 5.0  # seconds between the requests of a caller that waits for a verification
 
 
 class BucketView(NamedTuple):
@@ -69,21 +69,40 @@ class BucketMachine:
         contents = self.contents
         self._holders = contents.key_holders
         self.access = access = Access(context.rng)
-        self._claims = claims = Claims(context.rules.me, self._holders, access, context.unsent)
+        self._claims = claims = Claims(
+            me=context.me, key_holders=self._holders, access=access, unsent=context.unsent
+        )
         writes = settings is not None and settings.write
-        self.first_read = first_read = FirstRead(context.rules, access)
+        self.first_read = first_read = FirstRead(rules=context.rules, access=access)
         self._transfer = context.transfer
-        self.discovery = discovery = Discovery(context, writes, contents, access, first_read, orders)
-        self.uploads = Uploads(context, settings, contents, access, discovery, claims, is_caught_up)
-        self.fetches = Fetches(context, history, contents, access, discovery, claims, pending, is_held)
-        self.kept = KeptVersions(context, contents, discovery, earlier)
-        self._auditor = Auditor(context, access, discovery)
+        self.discovery = discovery = Discovery(
+            context, writes=writes, contents=contents, access=access, first_read=first_read, orders=orders
+        )
+        self.uploads = Uploads(
+            context,
+            settings=settings,
+            contents=contents,
+            access=access,
+            discovery=discovery,
+            claims=claims,
+            is_caught_up=is_caught_up,
+        )
+        self.fetches = Fetches(
+            context,
+            history=history,
+            contents=contents,
+            access=access,
+            discovery=discovery,
+            claims=claims,
+            pending=pending,
+            is_held=is_held,
+        )
+        self.kept = KeptVersions(context, contents=contents, discovery=discovery, earlier=earlier)
+        self._auditor = Auditor(context, access=access, discovery=discovery)
+        self._verification = Verification(context, access=access, discovery=discovery, uploads=self.uploads)
         self._is_used = False  # whether we have a bucket, or have seen a member that has one
         self._due = NEVER
         self._drained_origin: str | None = None  # whose artifacts the last drain covered; None for all
-        self._verified: dict[bytes, float] = {}  # entry -> when it was read back and found intact
-        self._verifying: dict[bytes, dict[PeerId, None]] = {}  # entry -> the members that wait for that
-        self._asked_at: dict[bytes, float] = {}
 
     def start(self, now: float) -> None:
         """Begin to use the configured bucket, if there is one."""
@@ -95,13 +114,15 @@ class BucketMachine:
 
     def ability(self) -> str:
         """Return the words that advertise our access; empty until the bucket has answered."""
-        settings, mode = self._settings, self.access.mode
+        settings = self._settings
+        mode = self.access.mode
         if settings is None or not mode or not self.first_read.is_scanned:
             return ""
         if mode == WRITES and not self.first_read.is_loaded:
             mode = READS  # We can fetch what we have read, but do not know yet what the bucket lacks.
         kinds = settings.stored_kinds
-        marker, others = self.discovery.marker, self._rules.facts().abilities
+        marker = self.discovery.marker
+        others = self._rules.facts().abilities
         return ability(bucket_id(settings.url, self._name, marker), marker, mode, kinds, others)
 
     def drain(self, now: float, own_only: bool = False) -> Out:
@@ -119,14 +140,15 @@ class BucketMachine:
         """Hurry a drain's uploads once its probes have ended."""
         if not self.contents.is_probed or self.is_loading():
             return []
-        if self.access.count(lambda job: isinstance(job, jobs.Scan | jobs.Announce)):
+        if self.access.count(is_probe):
             return []
         self.contents.is_probed = False
         return self.uploads.drain(now, self._drained_origin)
 
     def view(self, now: float) -> BucketView:
         """Return the state of the bucket, for `status`."""
-        name_of, access = self._membership.name_of, self.access
+        name_of = self._membership.name_of
+        access = self.access
         stuck = [
             f"{record.key.text} cannot be uploaded, because no node that writes to it may receive "
             f"{record.kind}: see `receive:`, `disk:` and the read rights of this node"
@@ -177,7 +199,8 @@ class BucketMachine:
         """Handle new metadata or a new state of a member; return None unless its access has changed."""
         if not self._holders.update(peer):
             return None
-        self._is_used, self._due = True, now
+        self._is_used = True
+        self._due = now
         self._claims.holders_changed(peer, now)
         self.uploads.rescan()
         self.fetches.readers_changed(now)
@@ -190,12 +213,11 @@ class BucketMachine:
 
     def receive(self, message: wire.Message, sender: PeerId, now: float) -> Out:
         """Handle a message about the bucket."""
-        discovery, self._due = self.discovery, now
+        discovery = self.discovery
+        self._due = now
         match message:
             case wire.BucketNews():
-                # `offload` deletes the original after this report, so a token node may not make it.
-                if self._holders.is_enrolled(sender) and message.verified in self._asked_at:
-                    self._verified[message.verified] = now
+                self._verification.news_received(message, sender, now)
                 return discovery.news_received(message, sender, now)
             case wire.BucketList():
                 return discovery.list_received(message, sender, now)
@@ -213,14 +235,17 @@ class BucketMachine:
         return []
 
     def _wanted(self, message: wire.BucketWanted, sender: PeerId, now: float) -> Out:
-        entry, newest = message.entry, self._catalog.with_key_hash(message.entry[:32])
+        entry = message.entry
+        newest = self._catalog.with_key_hash(key_hash_of(entry))
         if newest is None:
             return []
-        stored, out = self.contents.newest.get(entry[:32], b""), Out()
+        stored = self.contents.newest.get(newest.key.hash, b"")
+        out: Out = []
         if message.action == wire.FETCH:
             out += self.fetches.requested(entry, sender, now)
-        elif message.action == wire.VERIFY and self._membership.name_of(sender) == newest.origin:
-            out += self._read_back(newest, sender, now) if stored == entry == entry_of(newest) else []
+        elif message.action == wire.VERIFY:
+            if self._membership.name_of(sender) == newest.origin and stored == entry == entry_of(newest):
+                out += self._verification.read_back(newest, sender, now)
         elif message.action == wire.HURRY:
             self.uploads.changed(newest, now, urgent=True)
             self.fetches.hurried(newest.key, now)
@@ -236,49 +261,11 @@ class BucketMachine:
 
     def verify(self, record: Record, now: float) -> Out:
         """Have our newest version uploaded and read back. The caller repeats this until `is_verified`."""
-        entry = entry_of(record)
-        self._verified = {one: at for one, at in self._verified.items() if now < at + SCAN_INTERVAL}
-        self._asked_at = {one: at for one, at in self._asked_at.items() if now < at + SCAN_INTERVAL}
-        if self.is_verified(record, now) or now < self._asked_at.get(entry, -NEVER) + _ASK_AGAIN:
-            return []
-        if not self.contents.has_exactly(record):
-            self.uploads.changed(record, now, urgent=True)
-            self._asked_at[entry] = now - 0.8 * _ASK_AGAIN
-            return []
-        self._asked_at[entry] = now
-        readers = self._holders.ranked(record, writes=False)
-        if self._rules.me in readers:
-            return self._read_back(record, self._rules.me, now)
-        return self._unsent.say(readers[0], wire.BucketWanted(wire.VERIFY, entry)) if readers else []
+        return self._verification.request(record, now)
 
     def is_verified(self, record: Record, now: float) -> bool:
         """Return whether every byte of a version was recently read back from the bucket."""
-        at = self._verified.get(entry_of(record), -NEVER)
-        return now < at + SCAN_INTERVAL and self.contents.has_exactly(record)
-
-    def _read_back(self, record: Record, requester: PeerId, now: float) -> Out:
-        entry = entry_of(record)
-        if self.is_verified(record, now):
-            return self._confirm(entry, [requester])
-        is_new = entry not in self._verifying
-        if is_new and (not self.access.reading.works or len(self._verifying) >= 2):
-            return []
-        self._verifying.setdefault(entry, {})[requester] = None
-        return self.access.run(jobs.Verify(record), now) if is_new else []
-
-    def _confirm(self, entry: bytes, peers: Iterable[PeerId]) -> Out:
-        news = wire.BucketNews(entry, b"", verified=entry)
-        return [each for peer in peers if peer != self._rules.me for each in self._unsent.say(peer, news)]
-
-    def _read(self, record: Record, failed: jobs.Failed | None, now: float) -> Out:
-        entry = entry_of(record)
-        waiting = self._verifying.pop(entry)
-        if failed is not None:
-            is_damaged = failed.cause is jobs.Cause.OBJECT
-            return self.discovery.found_damaged(record, failed.reason, now) if is_damaged else []
-        self._verified = {one: at for one, at in self._verified.items() if now < at + SCAN_INTERVAL}
-        self._verified[entry] = now
-        return self._confirm(entry, waiting)
+        return self._verification.is_verified(record, now)
 
     # --- jobs and time ----------------------------------------------------------------------------
 
@@ -301,7 +288,7 @@ class BucketMachine:
                 out += self.first_read.listed(job.kind, result, now)
             case jobs.Scan():
                 out += self.discovery.scanned(result, now)
-                self.uploads.listed(result.heads if isinstance(result, jobs.Scanned) else ())
+                self.uploads.to_prune.listed(result.heads if isinstance(result, jobs.Scanned) else ())
             case jobs.Describe():
                 out += self.discovery.described(job, result, now)
             case jobs.Upload() | jobs.Rebase() | jobs.Prune():
@@ -315,7 +302,7 @@ class BucketMachine:
             case jobs.Audit():
                 out += self._auditor.done(job, result, now)
             case jobs.Verify():
-                out += self._read(job.record, result, now)
+                out += self._verification.done(job, result, now)
         self._due = now  # Start more only after the notices in `out` have been handled.
         return out
 

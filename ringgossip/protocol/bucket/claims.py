@@ -21,7 +21,7 @@ _LEASE: Final = 150.0
 class Claims:
     """Our claims, and those of the other members."""
 
-    def __init__(self, me: PeerId, key_holders: KeyHolders, access: Access, unsent: Unsent) -> None:
+    def __init__(self, *, me: PeerId, key_holders: KeyHolders, access: Access, unsent: Unsent) -> None:
         self._me = me
         self._holders = key_holders
         self._access = access
@@ -64,9 +64,10 @@ class Claims:
         self._due = min((due for _, due in jobs if due > now), default=NEVER)
         if ours == self._ours and now < self._repeat_at:
             return []
-        self._ours, self._repeat_at = ours, now + _REPEAT if ours else NEVER
+        self._ours = ours
+        self._repeat_at = now + _REPEAT if ours else NEVER
         others = [peer for peer in self._holders.ours if peer != self._me]
-        return [each for peer in others for each in self._unsent.say(peer, BucketBusy(ours))]
+        return [effect for peer in others for effect in self._unsent.say(peer, BucketBusy(ours))]
 
     def next_wakeup(self) -> float:
         """Return the nearest deadline."""

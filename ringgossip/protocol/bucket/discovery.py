@@ -11,6 +11,7 @@ from itertools import islice
 from typing import Final
 
 from ringgossip._base.backoff import Backoff
+from ringgossip._base.bounded import put_newest
 from ringgossip.content.record import Record, record_signed_bytes, signer_problem, unpack_record
 from ringgossip.identity import Address, PeerId
 from ringgossip.protocol.bucket.access import Access
@@ -21,9 +22,11 @@ from ringgossip.protocol.bucket.jobs import (
     Describe,
     Described,
     Failed,
+    Head,
     Scan,
     Scanned,
     StoredVersions,
+    key_hash_of,
 )
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import LINK, NEVER, BucketChanged, BucketRead, Out, Send
@@ -48,12 +51,18 @@ _MAX_DAMAGED: Final = 1000
 _MAX_ENTRIES: Final = 2_000_000
 
 
+def _is_older(entry: bytes, other: bytes) -> bool:
+    """Return whether an entry has a lower sequence than another; an empty one has the lowest."""
+    return version_of(entry)[0] < version_of(other)[0]
+
+
 class Discovery:
     """The state machine for scans, announcements, and the exchange of what the bucket has."""
 
     def __init__(
         self,
         context: Context,
+        *,
         writes: bool,
         contents: Contents,
         access: Access,
@@ -77,7 +86,8 @@ class Discovery:
         self._scan_at = self._announce_at = self._list_at = NEVER
         self._scan_began = self._scanned_at = -NEVER
         self._alone = Backoff(_FIRST_RESCAN, SCAN_INTERVAL)
-        self._announced: tuple[tuple[Address, ...], float] = (), -NEVER
+        self._announced: tuple[Address, ...] = ()
+        self._announced_at = -NEVER
         self._histories: dict[bytes, None] = {}  # key hashes whose older versions we must read
         self._marks: dict[bytes, int] = {}  # key hash -> its number of kept versions in the last scan
         self._foreign: set[bytes] = set()  # entries of kinds that we do not know
@@ -105,49 +115,60 @@ class Discovery:
         if isinstance(result, Failed):
             return []
         self._scanned_at = now
-        delay = self._alone.failed() if len(self._membership.alive()) <= 1 else SCAN_INTERVAL
-        if result.is_own_marker and not self.marker:
-            delay = _FIRST_RESCAN  # Another node may have created one at the same time.
+        self._schedule_scan(result, now)
         self.marker = result.marker
-        self._scan_at = now + delay * max(1.0, result.requests / _SCAN_REQUESTS) * (
-            1 + self._rng.random() / 10
-        )
-        entries, unread = [], []
         for key_hash in result.readable:
             self.damaged.pop(key_hash, None)
             self._contents.forget_description(key_hash)
             self._access.fixed(key_hash)
-        marks = {head.entry[:32]: head.kept for head in result.heads if head.kept}
+        marks = {head.key_hash: head.kept for head in result.heads if head.kept}
         outdated = [key_hash for key_hash, count in marks.items() if count != self._marks.get(key_hash)]
         self._marks = marks
         self._foreign &= {head.entry for head in result.heads}
-        for head in result.heads:
-            key_hash, is_new = head.entry[:32], self._is_new(head.entry)
-            if is_new and head.entry not in self._foreign:
-                unread.append(key_hash)
-            unusable = is_new or self.damaged.get(key_hash) == head.entry
-            entries.append(self._contents.newest.get(key_hash, b"") if unusable else head.entry)
+        entries, unread = self._sort_heads(result.heads)
         self.orders_changed(now)
         return [
             BucketRead(result.orders, (), result.members),
-            *self._replace(entries, self._scan_began, True),
+            *self._replace(entries, self._scan_began, report=True),
             *self._outdated([*outdated, *result.readable]),
             *self.first_read.scanned(unread, now),
         ]
+
+    def _schedule_scan(self, last: Scanned, now: float) -> None:
+        delay = self._alone.failed() if len(self._membership.alive()) <= 1 else SCAN_INTERVAL
+        if last.is_own_marker and not self.marker:
+            delay = _FIRST_RESCAN  # Another node may have created one at the same time.
+        cost = max(1.0, last.requests / _SCAN_REQUESTS)
+        jitter = 1 + self._rng.random() / 10
+        self._scan_at = now + delay * cost * jitter
+
+    def _sort_heads(self, heads: Iterable[Head]) -> tuple[list[bytes], list[bytes]]:
+        """Return the entries that count as stored, and the key hashes whose records must be read first."""
+        entries = []
+        unread = []
+        for head in heads:
+            is_new = self._is_new(head.entry)
+            if is_new and head.entry not in self._foreign:
+                unread.append(head.key_hash)
+            if is_new or self.damaged.get(head.key_hash) == head.entry:
+                entries.append(self._contents.newest.get(head.key_hash, b""))
+            else:
+                entries.append(head.entry)
+        return entries, unread
 
     def found_foreign(self) -> Out:
         """Count nothing as stored any longer, unless another member still sees the right bucket."""
         if any(peer != self._membership.me for peer in self._holders.readers()):
             return []
-        return self._replace((), NEVER, True)
+        return self._replace((), NEVER, report=True)
 
     def _is_new(self, entry: bytes) -> bool:
         """Return whether a stored version may replace the catalog's. This reads no archived record."""
         sequence, root = version_of(entry)
-        if (archived := self._catalog.archive.find(entry[:32])) is not None:
+        if (archived := self._catalog.archive.find(key_hash_of(entry))) is not None:
             is_same = archived.sequence == sequence and root.startswith(archived.short_root)
             return archived.sequence <= sequence and not is_same
-        known = self._catalog.in_memory(entry[:32])
+        known = self._catalog.in_memory(key_hash_of(entry))
         return known is None or (known.sequence <= sequence and entry_of(known) != entry)
 
     def _outdated(self, key_hashes: list[bytes]) -> Out:
@@ -156,22 +177,32 @@ class Discovery:
             self._contents.outdate(key_hash)
         return [BucketChanged(key_hash, b"") for key_hash in key_hashes]
 
-    def _replace(self, entries: Iterable[bytes], since: float, report: bool) -> Out:
+    def _replace(self, entries: Iterable[bytes], since: float, *, report: bool) -> Out:
         """Replace the table, except for artifacts with news after `since`."""
         self._reported_at = {key: at for key, at in self._reported_at.items() if at >= since}
-        table = dict.fromkeys(self._contents.newest, b"") | {entry[:32]: entry for entry in entries if entry}
-        return self._change({key: one for key, one in table.items() if key not in self._reported_at}, report)
+        table = dict.fromkeys(self._contents.newest, b"") | {
+            key_hash_of(entry): entry for entry in entries if entry
+        }
+        unreported = {key: entry for key, entry in table.items() if key not in self._reported_at}
+        return self._change(unreported, report=report)
 
-    def _change(self, table: dict[bytes, bytes], report: bool) -> Out:
+    def _change(self, table: dict[bytes, bytes], *, report: bool) -> Out:
         """Set the newest entries of some artifacts; with `report`, notify the members that watch us."""
         out: Out = []
-        stored, removed = [], []
+        stored = []
+        removed = []
         for key_hash, entry in table.items():
-            if (before := self._contents.put(key_hash, entry)) != entry:
-                out.append(BucketChanged(key_hash, before, is_new=True))
-                stored += [entry] if entry else []
-                removed += [before] if version_of(before)[0] > version_of(entry)[0] else []
-        for at in range(0, max(len(stored), len(removed)) if report else 0, PART):
+            before = self._contents.put(key_hash, entry)
+            if before == entry:
+                continue
+            out.append(BucketChanged(key_hash, before, is_new=True))
+            if entry:
+                stored.append(entry)
+            if _is_older(entry, before):
+                removed.append(before)
+        if not report:
+            return out
+        for at in range(0, max(len(stored), len(removed)), PART):
             out += self._report(
                 BucketNews(b"".join(stored[at : at + PART]), b"".join(removed[at : at + PART]))
             )
@@ -197,10 +228,11 @@ class Discovery:
     def _announce(self, now: float) -> Out:
         member = self._membership.member(self._membership.me)
         addresses = () if member is None else member.facts.addresses
-        is_due = addresses != self._announced[0] or now >= self._announced[1] + _ANNOUNCE_INTERVAL
+        is_due = addresses != self._announced or now >= self._announced_at + _ANNOUNCE_INTERVAL
         meta = self._membership.own_meta if is_due or not self._access.writing.works else b""
         if meta:
-            self._announced = addresses, now
+            self._announced = addresses
+            self._announced_at = now
         return self._access.run(Announce(meta, self._signer.certificate.der, tuple(self._orders())), now)
 
     # --- records ----------------------------------------------------------------------------------
@@ -212,13 +244,17 @@ class Discovery:
         if is_known or key_hash in contents.describing or len(contents.describing) >= _MAX_DESCRIBING:
             return []
         if self._access.reading.works:
-            self._histories[key_hash] = None
-        elif not (readers := [peer for peer in self._holders.readers() if peer != self._membership.me]):
+            self._queue_history(key_hash, now)
+            return self._read_histories(now)
+        readers = [peer for peer in self._holders.readers() if peer != self._membership.me]
+        if not readers:
             return []
         contents.describing[key_hash] = now + _DESCRIBE_TIMEOUT
-        if self._access.reading.works:
-            return self._read_histories(now)
         return self._unsent.say(self._gateway or readers[0], BucketVersionsWanted(key_hash))
+
+    def _queue_history(self, key_hash: bytes, now: float) -> None:
+        self._contents.describing[key_hash] = now + _DESCRIBE_TIMEOUT
+        self._histories[key_hash] = None
 
     def _read_histories(self, now: float) -> Out:
         """Start the next `Describe` of older versions, if none is running."""
@@ -233,29 +269,41 @@ class Discovery:
         """Handle the records that a job read."""
         if isinstance(result, Failed) and not self._access.reading.works:
             return []  # They are read when the bucket is back.
-        for key_hash in job.key_hashes if job.history else ():
-            self._histories.pop(key_hash, None)
+        if job.history:
+            for key_hash in job.key_hashes:
+                self._histories.pop(key_hash, None)
         progressed = self.first_read.read(job.key_hashes, now)
         if isinstance(result, Failed):
             return self._access.fault(b"", f"its records cannot be read: {result.reason}", now) + progressed
-        newest = [one.records[0] for one in result.artifacts if one.records]
+        newest = [versions.records[0] for versions in result.artifacts if versions.records]
         self._foreign |= {entry_of(record) for record in newest if record.kind not in self._catalog.kinds}
         out: Out = [BucketRead(result.certificates, tuple(newest), ())]
-        for problem in result.problems[:1]:
-            more = f" (and {len(result.problems) - 1} more)" if len(result.problems) > 1 else ""
-            out += self._access.fault(b"", f"{problem}{more}; it is ignored", now)
-        table = {}
-        for one in result.artifacts:
-            entry = next((entry_of(each) for each in one.records if entry_of(each) not in self._foreign), b"")
-            is_newer = version_of(entry)[0] >= version_of(self._contents.newest.get(one.key_hash, b""))[0]
-            if self.damaged.get(one.key_hash) != entry and (
-                is_newer or one.key_hash not in self._reported_at
-            ):
-                table[one.key_hash] = entry
-        out += self._change(table, True)
-        for one in result.artifacts if job.history else ():
-            out += self._learn(one)
+        if result.problems:
+            first, *others = result.problems
+            more = f" (and {len(others)} more)" if others else ""
+            out += self._access.fault(b"", f"{first}{more}; it is ignored", now)
+        out += self._change(self._newest_entries(result.artifacts), report=True)
+        if job.history:
+            for versions in result.artifacts:
+                out += self._learn(versions)
         return out + progressed
+
+    def _newest_entries(self, artifacts: Iterable[StoredVersions]) -> dict[bytes, bytes]:
+        """Return the changes of the table that follow from these records."""
+        table = {}
+        for versions in artifacts:
+            key_hash = versions.key_hash
+            usable = (entry for entry in map(entry_of, versions.records) if entry not in self._foreign)
+            newest = next(usable, b"")
+            if self.damaged.get(key_hash) == newest:
+                continue
+            if key_hash in self._reported_at and self._is_superseded(key_hash, newest):
+                continue  # A later version was uploaded while the job ran.
+            table[key_hash] = newest
+        return table
+
+    def _is_superseded(self, key_hash: bytes, entry: bytes) -> bool:
+        return _is_older(entry, self._contents.newest.get(key_hash, b""))
 
     def _learn(self, versions: StoredVersions) -> Out:
         key_hash = versions.key_hash
@@ -267,7 +315,8 @@ class Discovery:
         return out
 
     def _send_versions(self, peer: PeerId, versions: StoredVersions) -> Out:
-        packed, out = tuple(record.packed for record in versions.records), Out()
+        packed = tuple(record.packed for record in versions.records)
+        out: Out = []
         for at in range(0, len(packed) or 1, MAX_BUCKET_VERSIONS):
             part = packed[at : at + MAX_BUCKET_VERSIONS]
             out += self._unsent.say(peer, BucketVersions(versions.key_hash, part))
@@ -290,36 +339,36 @@ class Discovery:
     def _stored(self, entries: Iterable[bytes], now: float) -> Out:
         table = {}
         for entry in entries:
-            key_hash, sequence = entry[:32], version_of(entry)[0]
-            if sequence >= version_of(self.damaged.get(key_hash, b""))[0]:
+            key_hash = key_hash_of(entry)
+            if not _is_older(entry, self.damaged.get(key_hash, b"")):
                 self.damaged.pop(key_hash, None)
                 self._access.fixed(key_hash)
-            if sequence >= version_of(self._contents.newest.get(key_hash, b""))[0]:
-                table[key_hash], self._reported_at[key_hash] = entry, now
-        return self._change(table if len(self._contents.newest) < _MAX_ENTRIES else {}, False)
+            if not self._is_superseded(key_hash, entry):
+                table[key_hash] = entry
+                self._reported_at[key_hash] = now
+        return self._change(table if len(self._contents.newest) < _MAX_ENTRIES else {}, report=False)
 
     def found_damaged(self, record: Record, reason: str, now: float) -> Out:
         """Handle a stored version that cannot be fetched: report it, and look for an older one."""
-        key_hash, entry = record.key.hash, entry_of(record)
+        key_hash = record.key.hash
+        entry = entry_of(record)
         out = self._access.fault(key_hash, f"{record.key.text}@{record.sequence} is damaged: {reason}", now)
         out += self._damaged([entry]) + self._report(BucketNews(b"", b"", entry))
-        self._contents.describing[key_hash] = now + _DESCRIBE_TIMEOUT
-        self._histories[key_hash] = None
+        self._queue_history(key_hash, now)
         return out
 
     def _damaged(self, entries: list[bytes]) -> Out:
         for entry in entries:
-            self._contents.forget_description(entry[:32])
-            if self._contents.newest.get(entry[:32]) == entry:
-                self.damaged[entry[:32]] = max(entry, self.damaged.get(entry[:32], b""))
-        while len(self.damaged) > _MAX_DAMAGED:
-            del self.damaged[next(iter(self.damaged))]
+            key_hash = key_hash_of(entry)
+            self._contents.forget_description(key_hash)
+            if self._contents.newest.get(key_hash) == entry:
+                put_newest(self.damaged, key_hash, max(entry, self.damaged.get(key_hash, b"")), _MAX_DAMAGED)
         return self._removed(entries)
 
     def _removed(self, entries: Iterable[bytes]) -> Out:
-        return self._change(
-            {one[:32]: b"" for one in entries if self._contents.newest.get(one[:32]) == one}, False
-        )
+        newest = self._contents.newest
+        gone = [key_hash_of(entry) for entry in entries if newest.get(key_hash_of(entry)) == entry]
+        return self._change(dict.fromkeys(gone, b""), report=False)
 
     # --- other members ----------------------------------------------------------------------------
 
@@ -343,11 +392,13 @@ class Discovery:
         readers = [] if self.has_keys else self._holders.readers()
         linked = [peer for peer in readers if self._dialing.linked(peer)] or readers
         if not readers:
-            self._gateway, self._list_at = None, NEVER
+            self._gateway = None
+            self._list_at = NEVER
             return []
         if self._gateway not in linked or not self._dialing.linked(self._gateway):
             self._gateway = linked[int(self._rng.random() * len(linked))]
-        self._list_at, self._arriving = now + _LIST_RETRY, []
+        self._list_at = now + _LIST_RETRY
+        self._arriving = []
         return self._unsent.say(self._gateway, BucketListWanted(self._contents.digest.to_bytes(16)))
 
     def list_wanted(self, message: BucketListWanted, sender: PeerId, now: float) -> Out:
@@ -378,18 +429,21 @@ class Discovery:
             self._arriving += entries_of(message.entries)
         if not message.last:
             return []
-        entries, self._arriving, self._list_at = self._arriving, [], now + SCAN_INTERVAL
+        entries = self._arriving
+        self._arriving = []
+        self._list_at = now + SCAN_INTERVAL
         # Another uploader's news may not have reached the gateway before its next scan.
-        return self._replace(entries, now - 2 * SCAN_INTERVAL, False) if entries else []
+        return self._replace(entries, now - 2 * SCAN_INTERVAL, report=False) if entries else []
 
     def news_received(self, news: BucketNews, sender: PeerId, now: float) -> Out:
         """Apply a report from a member with keys."""
-        damaged, removed, stored = (
-            [entry for entry in entries_of(packed) if self._believes(sender, entry[:32])]
-            for packed in (news.damaged, news.removed, news.stored)
-        )
-        out, newest = self._damaged(damaged) + self._removed(removed), self._contents.newest
-        older = [one[:32] for one in stored if one[:40] < newest.get(one[:32], b"")[:40]]
+
+        def believed(packed: bytes) -> list[bytes]:
+            return [entry for entry in entries_of(packed) if self._believes(sender, key_hash_of(entry))]
+
+        out = self._damaged(believed(news.damaged)) + self._removed(believed(news.removed))
+        stored = believed(news.stored)
+        older = [key_hash_of(entry) for entry in stored if self._is_superseded(key_hash_of(entry), entry)]
         return out + self._outdated(older) + self._stored(stored, now)
 
     def _believes(self, sender: PeerId, key_hash: bytes) -> bool:
@@ -411,7 +465,8 @@ class Discovery:
 
     def versions_received(self, message: BucketVersions, sender: PeerId) -> Out:
         """Handle the answer to `BucketVersionsWanted`. Raises `PeerMisbehaved` for a malformed record."""
-        key_hash, contents = message.key_hash, self._contents
+        key_hash = message.key_hash
+        contents = self._contents
         is_first = key_hash in contents.describing
         if not (is_first or contents.kept_up_to(key_hash)) or not self._believes(sender, key_hash):
             return []
@@ -426,7 +481,8 @@ class Discovery:
         return [BucketChanged(key_hash, b"")]
 
     def _is_signed(self, record: Record) -> bool:
-        certificate, cluster = self._catalog.certificate(record.signer), self._catalog.cluster
+        certificate = self._catalog.certificate(record.signer)
+        cluster = self._catalog.cluster
         if certificate is None or signer_problem(record, cluster, certificate) is not None:
             return False
         return self._signer.verify(certificate, record.signature, record_signed_bytes(cluster, record.body))
@@ -435,10 +491,11 @@ class Discovery:
 
     def advance(self, now: float) -> Out:
         """Start whatever is due."""
-        access, out = self._access, Out()
+        out: Out = []
         if now >= self._next_scan():
-            self._scan_began, self._scan_at = now, NEVER
-            out += access.run(Scan(), now)
+            self._scan_began = now
+            self._scan_at = NEVER
+            out += self._access.run(Scan(), now)
         if now >= self._next_announcement():
             self._announce_at = NEVER
             out += self._announce(now)

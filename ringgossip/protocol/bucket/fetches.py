@@ -10,9 +10,10 @@ them `keep:` would evict.
 """
 
 from collections.abc import Callable
+from enum import IntEnum, auto
 from heapq import heappop, heappush
 from itertools import islice
-from typing import Final
+from typing import Final, NamedTuple
 
 from ringgossip._base.backoff import Backoff
 from ringgossip.content.manifest import Manifest
@@ -24,7 +25,7 @@ from ringgossip.protocol.bucket.access import Access
 from ringgossip.protocol.bucket.claims import Claims
 from ringgossip.protocol.bucket.contents import Contents
 from ringgossip.protocol.bucket.discovery import Discovery
-from ringgossip.protocol.bucket.jobs import Cause, Failed, FetchChunks, FetchManifest
+from ringgossip.protocol.bucket.jobs import Culprit, Failed, FetchChunks, FetchManifest, key_hash_of
 from ringgossip.protocol.bucket.pending_fetches import PendingFetches
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, BucketNeeded, Out, WantChanged
@@ -34,18 +35,34 @@ from ringgossip.protocol.replicas.survivors import GRACE
 from ringgossip.wire.messages import FETCH, HURRY, BucketWanted
 
 _LONGEST_GRACE: Final = 30.0  # while members keep joining
-_RECHECK, _LONGEST_RECHECK = 20.0, 240.0  # grows with the wait, since a whole catalog may be queued
+_RECHECK: Final = 20.0  # grows with the wait, since a whole catalog may be queued
+_LONGEST_RECHECK: Final = 240.0
 _POLL: Final = 5.0  # for a fetch that `Transfer` may have dropped
 _UNREACHABLE: Final = 120.0  # seconds until we fetch what a live member holds, or fetches, but cannot give us
 _UNANSWERED: Final = 1800.0  # the same if the responsible reader is linked, but idle
 _RETRY: Final = Backoff(10.0, 3600.0)
 # Fetches take download slots. A large one counts as three, so most slots stay free for transfers from peers.
-_CAPACITY, _LARGE_WEIGHT, _LARGE = 8, 3, 8 * 2**20
+_CAPACITY: Final = 8
+_LARGE_WEIGHT: Final = 3
+_LARGE: Final = 8 * 2**20
 _BATCH: Final = 200
 _PAUSE: Final = 0.01
 
-_AWAITED, _ASKED, _SELECTED, _OTHER = range(4)
-_Turn = tuple[int, int, int, ArtifactKey]  # (one of the above, rank of the kind, -time of publication, key)
+
+class _Urgency(IntEnum):
+    AWAITED = auto()  # A caller waits for it.
+    ASKED = auto()  # A sync or another member requested it.
+    SELECTED = auto()  # A pattern of `deliver:` or `want:` matches it.
+    OTHER = auto()
+
+
+class _Turn(NamedTuple):
+    """A position in the queue; the smallest goes first."""
+
+    urgency: _Urgency
+    kind_rank: int
+    age: int  # minus the time of publication
+    key: ArtifactKey
 
 
 class Fetches:
@@ -54,6 +71,7 @@ class Fetches:
     def __init__(
         self,
         context: Context,
+        *,
         history: History,
         contents: Contents,
         access: Access,
@@ -115,17 +133,16 @@ class Fetches:
 
     def requested(self, entry: bytes, sender: PeerId, now: float) -> Out:
         """Handle a member's request to fetch a version for it."""
-        newest = self._catalog.with_key_hash(entry[:32])
-        if (
-            newest is None
-            or not self._access.reading.works
-            or self._me not in self._holders.ranked(newest, False)
-        ):
+        newest = self._catalog.with_key_hash(key_hash_of(entry))
+        if newest is None or not self._access.reading.works:
+            return []
+        if self._me not in self._holders.ranked(newest, writes=False):
             return []
         if not all(self._holders.may_receive(peer, newest) for peer in (sender, self._me)):
             return []
         key = newest.key
-        record = next((one for one in (newest, *self._contents.records(key)) if entry_of(one) == entry), None)
+        known = (newest, *self._contents.records(key))
+        record = next((version for version in known if entry_of(version) == entry), None)
         if record is None:
             return self._discovery.describe(key.hash, now)
         if record in self._versions.held(key) or not self._contents.has_exactly(record):
@@ -146,7 +163,8 @@ class Fetches:
 
     def done(self, job: FetchManifest | FetchChunks, result: Manifest | Failed | None, now: float) -> Out:
         """Handle the end of a job."""
-        record, key = job.record, job.record.key
+        record = job.record
+        key = record.key
         if isinstance(result, Manifest):
             return self._transfer.phases.bucket_manifest(record, result, now)
         if result is None:
@@ -156,9 +174,9 @@ class Fetches:
         if self._fetching.get(key) == record:
             del self._fetching[key]
         out = self._transfer.phases.bucket_failed(record, now)
-        if result.cause is Cause.OBJECT:
+        if result.cause is Culprit.OBJECT:
             out += self._discovery.found_damaged(record, result.reason, now)
-        elif result.cause is Cause.LOCAL and not was_cancelled:
+        elif result.cause is Culprit.LOCAL and not was_cancelled:
             count = self._failures.get(key, (0, now))[0] + 1
             self._failures[key] = count, now + _RETRY.delay(count)
             line = f"{key.text}@{record.sequence} cannot be fetched: {result.reason}"
@@ -179,33 +197,51 @@ class Fetches:
             self._requested.pop(key, None)
             self._failures.pop(key, None)
             return []
-        record, waited = parked.record, now - parked.since
-        listed_at = self._first_read.listed_at(parked.since)
-        if record != newest and KINDS[key.kind].live and record in self._contents.kept(key_hash):
-            listed_at = -NEVER  # Its holders have had time to say so since the newest version was listed.
-        settled = min(max(listed_at, self._joined_at) + GRACE, parked.since + _LONGEST_GRACE)
-        due = max(-NEVER if key in self._requested else settled, self._failures.get(key, (0, -NEVER))[1])
-        self._deadlines.set(
-            ("", key_hash), due if now < due else now + min(_RECHECK + waited / 4, _LONGEST_RECHECK)
-        )
-        if now < due or (self._is_held(record) and waited < _UNREACHABLE):
+        record = parked.record
+        due = self._earliest_fetch(record, newest, parked.since)
+        if now < due:
+            self._deadlines.set(("", key_hash), due)
+            return []
+        waited = now - parked.since
+        self._deadlines.set(("", key_hash), now + min(_RECHECK + waited / 4, _LONGEST_RECHECK))
+        if self._is_held(record) and waited < _UNREACHABLE:
             return []
         if self._is_beyond_keep(record):
             return self._transfer.unwant(key, now)
-        readers = self._holders.ranked(record, writes=False)
-        fetcher = self._claims.claimant(key_hash, now) or (self._me if key in self._requested else readers[0])
-        timeout = _UNANSWERED if self._dialing.linked(fetcher) else _UNREACHABLE
-        gave_up = waited >= timeout and not self._claims.is_busy(fetcher, now) and self._me in readers
-        if fetcher != self._me and not gave_up:
+        fetcher = self._fetcher(record, waited, now)
+        if fetcher != self._me:
             actions = (FETCH, HURRY) if self._is_awaited(record) else (FETCH,)
             wishes = [BucketWanted(action, entry_of(record)) for action in actions]
-            return [each for wish in wishes for each in self._unsent.say(fetcher, wish)]
+            return [effect for wish in wishes for effect in self._unsent.say(fetcher, wish)]
         self._deadlines.cancel(("", key_hash))
-        turn = self._urgency(record), self._ranks[key.kind], -record.life.published_at, key
+        turn = _Turn(self._urgency(record), self._ranks[key.kind], -record.life.published_at, key)
         if self._ready.get(key) != turn:
             self._ready[key] = turn
             heappush(self._turns, turn)
         return []
+
+    def _earliest_fetch(self, record: Record, newest: Record, wanted_at: float) -> float:
+        """Return when the members have had time to announce their copies, and any backoff has ended."""
+        key = record.key
+        _, retry_at = self._failures.get(key, (0, -NEVER))
+        if key in self._requested:
+            return retry_at  # The requester has already waited.
+        listed_at = self._first_read.listed_at(wanted_at)
+        if record != newest and KINDS[key.kind].live and record in self._contents.kept(key.hash):
+            listed_at = -NEVER  # Its holders have had time to say so since the newest version was listed.
+        settled_at = min(max(listed_at, self._joined_at) + GRACE, wanted_at + _LONGEST_GRACE)
+        return max(settled_at, retry_at)
+
+    def _fetcher(self, record: Record, waited: float, now: float) -> PeerId:
+        """Return the member that should fetch a version for which we have waited `waited` seconds."""
+        readers = self._holders.ranked(record, writes=False)
+        fetcher = self._claims.claimant(record.key.hash, now)
+        if fetcher is None:
+            fetcher = self._me if record.key in self._requested else readers[0]
+        if self._me not in readers or self._claims.is_busy(fetcher, now):
+            return fetcher
+        timeout = _UNANSWERED if self._dialing.linked(fetcher) else _UNREACHABLE
+        return self._me if waited >= timeout else fetcher
 
     def _is_awaited(self, record: Record) -> bool:
         if self._requested.get(record.key):
@@ -214,16 +250,18 @@ class Fetches:
             return False
         return self._rules.is_asked(record) or not self._catalog.newer_author(record)
 
-    def _urgency(self, record: Record) -> int:
+    def _urgency(self, record: Record) -> _Urgency:
         if self._is_awaited(record):
-            return _AWAITED
+            return _Urgency.AWAITED
         if self._rules.is_asked(record) or record != self._catalog.get(record.key):
-            return _ASKED  # An older version is fetched only on request, or because no newer one is left.
-        return _SELECTED if self._first_read.is_selected(record) else _OTHER
+            # An older version is fetched only on request, or because no newer one is left.
+            return _Urgency.ASKED
+        return _Urgency.SELECTED if self._first_read.is_selected(record) else _Urgency.OTHER
 
     def _follow(self, newest: Record, now: float) -> Out:
         """Free the capacity of a fetch that has ended. After an older version, go on with the current one."""
-        key, record = newest.key, self._fetching[newest.key]
+        key = newest.key
+        record = self._fetching[key]
         if self._transfer.under_way(key) == record:
             self._deadlines.set(("", key.hash), now + _POLL)
             return []
@@ -234,14 +272,15 @@ class Fetches:
     def _start(self, now: float) -> Out:
         out: Out = []
         while self._turns and self._access.reading.works:
-            urgency, _, _, key = turn = self._turns[0]
+            turn = self._turns[0]
+            key = turn.key
+            if self._ready.get(key) != turn:  # It is stale.
+                heappop(self._turns)
+                continue
             parked = self._transfer.unserved.get(key)
-            is_stale = self._ready.get(key) != turn
-            if not is_stale and parked is not None and not self._may_start(parked.record, urgency):
+            if parked is not None and not self._may_start(parked.record, turn.urgency):
                 break
             heappop(self._turns)
-            if is_stale:
-                continue
             del self._ready[key]
             if parked is None or key in self._fetching or not self._contents.serves(parked.record):
                 self._pending.check(key, now)
@@ -255,16 +294,17 @@ class Fetches:
         is_newest = record == self._catalog.get(record.key)
         return is_newest and getattr(self._rules.wanting(record), "code", "") == "evicted"
 
-    def _may_start(self, record: Record, urgency: int) -> bool:
-        first_read, running = self._first_read, self._fetching.values()
+    def _may_start(self, record: Record, urgency: _Urgency) -> bool:
+        first_read = self._first_read
+        running = self._fetching.values()
         used = sum(map(_weight, running)) + _weight(record)
-        if urgency == _AWAITED:
+        if urgency == _Urgency.AWAITED:
             return used <= _CAPACITY + _LARGE_WEIGHT
         if used > _CAPACITY or any(map(self._is_awaited, running)):
             return False
-        if urgency == _ASKED or not first_read.is_loading():
+        if urgency == _Urgency.ASKED or not first_read.is_loading():
             return True
-        return urgency == _SELECTED and first_read.has_read_selected()
+        return urgency == _Urgency.SELECTED and first_read.has_read_selected()
 
     def _fetch(self, record: Record, now: float) -> Out:
         self._fetching[record.key] = record

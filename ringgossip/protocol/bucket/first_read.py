@@ -9,6 +9,7 @@ from collections.abc import Iterable
 from itertools import islice
 from typing import Final
 
+from ringgossip._base.bounded import put_newest
 from ringgossip.content.record import Record
 from ringgossip.content.sidecars import subject_of
 from ringgossip.filters import Filter
@@ -22,7 +23,9 @@ BATCH: Final = 64  # records per job
 # With more unread records than this, the bulk of them waits for the names that matter: after the scan for a
 # caller to name one, and after reading an awaited one for its fetch, which has a grace period of 6 seconds.
 _MANY: Final = 256
-_FOR_CALLER, _FOR_FETCH, _LONGEST_HOLD = 3.0, 15.0, 60.0
+_FOR_CALLER: Final = 3.0
+_FOR_FETCH: Final = 15.0
+_LONGEST_HOLD: Final = 60.0
 _MAX_AWAITED: Final = 1024
 
 
@@ -34,7 +37,7 @@ def _subject(name: str) -> str:
 class FirstRead:
     """The queue of unread records. After the first read it also holds those that later scans find."""
 
-    def __init__(self, rules: Rules, access: Access) -> None:
+    def __init__(self, *, rules: Rules, access: Access) -> None:
         self._rules = rules
         self._access = access
         self.is_scanned = self.is_loaded = self._is_stalled = False
@@ -59,7 +62,7 @@ class FirstRead:
         if not self.is_loading():
             return False
         names = self._names.get(kind)
-        return names is None or any(one in self._unread for one in names.get(_subject(name), ()))
+        return names is None or any(key_hash in self._unread for key_hash in names.get(_subject(name), ()))
 
     def warning(self) -> str:
         """Return why callers go on although the first read is incomplete; empty if they do not."""
@@ -81,13 +84,13 @@ class FirstRead:
 
     def _matches(self, kind: str, subject: str) -> bool:
         filters = self._rules.settings.want_filters
-        return any(Filter(one.kind, one.match).matches(kind, subject, {}) for one in filters)
+        return any(Filter(wanted.kind, wanted.match).matches(kind, subject, {}) for wanted in filters)
 
     def has_read_selected(self) -> bool:
         """Return whether all names that match a pattern have been read."""
-        kinds = (one.kind for one in self._rules.settings.want_filters)
+        kinds = (wanted.kind for wanted in self._rules.settings.want_filters)
         return self.is_loaded or (
-            not self._selected and all(self._names.get(one) is not None for one in kinds)
+            not self._selected and all(self._names.get(kind) is not None for kind in kinds)
         )
 
     # --- inputs -----------------------------------------------------------------------------------
@@ -95,32 +98,33 @@ class FirstRead:
     def progressed(self, now: float) -> None:
         """Handle the start of the first read, or a sign of life from one of its jobs."""
         if not self.is_loaded:
-            self._is_stalled, self._stalls_at = False, max(now, self._held_until) + STALLED
+            self._is_stalled = False
+            self._stalls_at = max(now, self._held_until) + STALLED
 
     def awaited(self, kind: str, name: str) -> bool:
         """Read a name before the others; return whether it is new."""
         subject = _subject(name)
         if (kind, subject) in self._awaited:
             return False
-        self._awaited[kind, subject] = None
-        if len(self._awaited) > _MAX_AWAITED:
-            del self._awaited[next(iter(self._awaited))]
+        put_newest(self._awaited, (kind, subject), None, _MAX_AWAITED)
         if not self.is_loaded and kind not in self._names:
             self._to_list[kind] = None
         self._first |= self._unread_of((self._names.get(kind) or {}).get(subject, ()))
         return True
 
     def _unread_of(self, key_hashes: Iterable[bytes]) -> dict[bytes, None]:
-        return {one: None for one in key_hashes if one in self._unread}
+        return {key_hash: None for key_hash in key_hashes if key_hash in self._unread}
 
     def scanned(self, key_hashes: Iterable[bytes], now: float) -> Out:
         """Queue the records that a scan found and the catalog lacks."""
         self._unread |= dict.fromkeys(key_hashes)
         if not self.is_scanned:
-            self.is_scanned, self._scanned_at = True, now
-            self._to_list |= {one.kind: None for one in self._rules.settings.want_filters}
+            self.is_scanned = True
+            self._scanned_at = now
+            self._to_list |= {wanted.kind: None for wanted in self._rules.settings.want_filters}
             if len(self._unread) > _MANY:
-                self._held_until, self._latest_hold = now + _FOR_CALLER, now + _LONGEST_HOLD
+                self._held_until = now + _FOR_CALLER
+                self._latest_hold = now + _LONGEST_HOLD
         return self._advanced(now)
 
     def listed(self, kind: str, result: Names | Failed, now: float) -> Out:
@@ -156,8 +160,12 @@ class FirstRead:
             return []
         self.progressed(now)
         if not self._unread:
-            self.is_loaded, self._names, self._to_list = True, {}, {}
-            self._stalls_at, self._held_until, self._loaded_at = NEVER, -NEVER, now
+            self.is_loaded = True
+            self._loaded_at = now
+            self._names.clear()
+            self._to_list.clear()
+            self._stalls_at = NEVER
+            self._held_until = -NEVER
         return [BucketProgressed()]
 
     # --- time -------------------------------------------------------------------------------------
@@ -166,7 +174,8 @@ class FirstRead:
         """Start the next jobs, and report a first read that has stalled."""
         out: Out = []
         if now >= self._stalls_at:
-            self._is_stalled, self._stalls_at = True, NEVER
+            self._is_stalled = True
+            self._stalls_at = NEVER
             out.append(BucketProgressed())
         if now >= self._held_until:
             self._held_until = -NEVER
@@ -183,11 +192,10 @@ class FirstRead:
             return ListNames(next(iter(self._to_list)))
         reading = [job for job in running if isinstance(job, Describe) and not job.history]
         busy = {key_hash for job in reading for key_hash in job.key_hashes}
-        if self._first:
-            queue, at_once = self._first, 2
-        else:
-            queue, at_once = self._selected or (self._unread if self._held_until == -NEVER else {}), 1
-        batch = tuple(islice((one for one in queue if one not in busy), BATCH))
+        rest = self._unread if self._held_until == -NEVER else {}
+        queue = self._first or self._selected or rest
+        at_once = 2 if self._first else 1
+        batch = tuple(islice((key_hash for key_hash in queue if key_hash not in busy), BATCH))
         return Describe(batch) if batch and len(reading) < at_once else None
 
     def next_wakeup(self) -> float:

@@ -121,6 +121,11 @@ Job = (
 )
 
 
+def key_hash_of(entry: bytes) -> bytes:
+    """Return the key hash of an entry."""
+    return entry[:32]
+
+
 @frozen
 class Head:
     """The newest version of an artifact that a listing names. Nothing about it is verified yet."""
@@ -128,6 +133,10 @@ class Head:
     entry: bytes  # key hash, sequence and root, as in the replica map
     bases: int  # a lower bound on the number of whole copies of this artifact in the bucket
     kept: int = 0  # the number of older versions that are marked as having games of their own
+
+    @property
+    def key_hash(self) -> bytes:
+        return key_hash_of(self.entry)
 
 
 @frozen
@@ -184,7 +193,7 @@ class Uploaded:
     kept: Record | None = None  # the version before, if it lost games although the records do not show it
 
 
-class Cause(Enum):
+class Culprit(Enum):
     """What is at fault for a failed job."""
 
     BUCKET = "bucket"  # it is unreachable, or refuses us; every other job would fail too
@@ -196,7 +205,7 @@ class Cause(Enum):
 class Failed:
     """The result of a job that failed. `reason` is one line for the user."""
 
-    cause: Cause
+    cause: Culprit
     reason: str
     is_foreign: bool = False  # The bucket answers, but its marker is gone or is not ours.
 

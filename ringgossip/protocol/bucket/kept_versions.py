@@ -31,7 +31,7 @@ class KeptVersions:
     """The state machine that fetches kept versions. It also runs on nodes without keys."""
 
     def __init__(
-        self, context: Context, contents: Contents, discovery: Discovery, earlier: EarlierVersions
+        self, context: Context, *, contents: Contents, discovery: Discovery, earlier: EarlierVersions
     ) -> None:
         self._catalog = context.catalog
         self._membership = context.membership
@@ -60,11 +60,12 @@ class KeptVersions:
 
     def readers_changed(self, now: float) -> None:
         """Check every database again."""
-        for kind in (
-            name for name, kind in KINDS.items() if kind.has_games and self._rules.settings.collects
-        ):
-            for record in self._catalog.records(kind):
-                self.check(record, now)
+        if not self._rules.settings.collects:
+            return
+        for name, kind in KINDS.items():
+            if kind.has_games:
+                for record in self._catalog.records(name):
+                    self.check(record, now)
 
     def _is_wanted(self, newest: Record) -> bool:
         if newest.key.hash in self._fetched:
@@ -74,7 +75,8 @@ class KeptVersions:
         return self._contents.key_holders.may_receive(self._rules.me, newest)
 
     def _decide(self, key_hash: bytes, now: float) -> Out:
-        contents, newest = self._contents, self._catalog.with_key_hash(key_hash)
+        contents = self._contents
+        newest = self._catalog.with_key_hash(key_hash)
         if newest is None or self._catalog.unlisted(newest) or key_hash not in contents.newest:
             self._fetched.discard(key_hash)
             self._missing.pop(key_hash, None)
@@ -85,27 +87,39 @@ class KeptVersions:
         if not contents.is_source_of(newest.key):
             return []
         known = contents.kept_up_to(key_hash)
-        if known is None or (
-            contents.sequence(newest.key) > known.sequence and descent(known, newest).may_lack_data
-        ):
-            is_busy = len(contents.describing) >= _DESCRIBING or self._discovery.first_read.is_loading()
-            self._deadlines.set(("", key_hash), now + (_BUSY if is_busy else _RECHECK))
-            return [] if is_busy else self._discovery.describe(key_hash, now)
-        since = newest.life.since
-        kept = [one for one in contents.kept(key_hash) if one != newest and one.sequence > since]
-        rivals = [one for one in dict.fromkeys((known, *kept)) if one != newest]
-        rivals = [one for one in rivals if one.sequence == newest.sequence]
-        out, kept = self._report_rivals(rivals), [one for one in (*rivals, *kept) if not one.withdrawn]
-        missing = list(filter(self._earlier.wants, dict.fromkeys(kept))) if self._is_wanted(newest) else []
+        if known is None:
+            return self._describe(key_hash, now)
+        if contents.sequence(newest.key) > known.sequence and descent(known, newest).may_lack_data:
+            return self._describe(key_hash, now)  # The bucket may have kept another version since.
+        kept = [record for record in contents.kept(key_hash) if record.sequence > newest.life.since]
+        rivals = [
+            record
+            for record in dict.fromkeys((known, *kept))
+            if record.sequence == newest.sequence and record != newest
+        ]
+        return self._report_rivals(rivals) + self._fetch(newest, [*rivals, *kept], now)
+
+    def _describe(self, key_hash: bytes, now: float) -> Out:
+        if len(self._contents.describing) >= _DESCRIBING or self._discovery.first_read.is_loading():
+            self._deadlines.set(("", key_hash), now + _BUSY)
+            return []
+        self._deadlines.set(("", key_hash), now + _RECHECK)
+        return self._discovery.describe(key_hash, now)
+
+    def _fetch(self, newest: Record, stored: list[Record], now: float) -> Out:
+        """Fetch those of a database's stored versions that we want beside the newest, and lack."""
+        key_hash = newest.key.hash
+        kept = [record for record in dict.fromkeys(stored) if record != newest and not record.withdrawn]
+        missing = list(filter(self._earlier.wants, kept)) if self._is_wanted(newest) else []
         for record in self._missing.pop(key_hash, ()):
             if record not in kept:  # It is damaged, and would hold up the version that replaces it.
                 self._earlier.give_up(record, now)
         if missing:
             self._missing[key_hash] = missing
             self._deadlines.set(("", key_hash), now + _RECHECK)
-        if self._versions.visible(newest.key) is not None or self._transfer.wanted(newest.key) != newest:
-            out += [effect for record in missing for effect in self._earlier.fetch(record, now)]
-        return out
+        if self._versions.visible(newest.key) is None and self._transfer.wanted(newest.key) == newest:
+            return []  # The newest version goes first.
+        return [effect for record in missing for effect in self._earlier.fetch(record, now)]
 
     def _report_rivals(self, rivals: list[Record]) -> Out:
         """Show an author the versions that have the sequence of its own, so that it takes a higher one."""
@@ -114,7 +128,7 @@ class KeptVersions:
             return []
         if origin == self._rules.me:
             return [BucketRead((), tuple(rivals), ())]
-        return self._unsent.say(origin, Records(tuple(one.packed for one in rivals)))
+        return self._unsent.say(origin, Records(tuple(rival.packed for rival in rivals)))
 
     def advance(self, now: float) -> Out:
         """Decide about the databases that are due."""

@@ -57,7 +57,7 @@ def _access_of(abilities: frozenset[str]) -> _Access | None:
         if found := _WORD.fullmatch(word):
             mask = int(found[3], 16)
             kinds = tuple(kind for bit, kind in enumerate(kinds_of(abilities)) if mask >> bit & 1)
-            marker = min((one for one in abilities if one.startswith("marker:")), default="")
+            marker = min((other for other in abilities if other.startswith("marker:")), default="")
             return _Access(found[1], found[2], kinds, JOINED in abilities, marker)
     return None
 
@@ -85,12 +85,14 @@ class KeyHolders:
             self._all[peer] = access
         best = min(
             self._all.values(),
-            key=lambda one: (one.joined, one.mode != WRITES, one.bucket, one.marker),
+            key=lambda theirs: (theirs.joined, theirs.mode != WRITES, theirs.bucket, theirs.marker),
             default=None,
         )
         followed = self._all.get(self._membership.me, best)
         self.ours = {
-            peer: one for peer, one in sorted(self._all.items()) if followed and one.is_same_bucket(followed)
+            peer: theirs
+            for peer, theirs in sorted(self._all.items())
+            if followed and theirs.is_same_bucket(followed)
         }
         self._able.clear()
         return True
@@ -99,7 +101,11 @@ class KeyHolders:
         """Return the members that can read or write a kind; any kind, if it is empty."""
         if (kind, writes) not in self._able:
             modes = (WRITES,) if writes else (WRITES, READS)
-            able = [peer for peer, one in self.ours.items() if one.mode in modes and kind in (*one.kinds, "")]
+            able = [
+                peer
+                for peer, access in self.ours.items()
+                if access.mode in modes and kind in (*access.kinds, "")
+            ]
             self._able[kind, writes] = [peer for peer in able if not self.ours[peer].joined] or able
         return self._able[kind, writes]
 
@@ -129,7 +135,7 @@ class KeyHolders:
             return False
         kinds = self.ours[peer].kinds if kind is None else (kind,)
         return self.is_enrolled(peer) or any(
-            peer in self._members(each, writes) for each in kinds for writes in (False, True)
+            peer in self._members(name, writes) for name in kinds for writes in (False, True)
         )
 
     def reads_here(self, kind: str) -> bool:
@@ -141,7 +147,11 @@ class KeyHolders:
         members = (*self._members(kind, False), *self._members(kind, True))
         return self.reads_here(kind) or (bool(members) and all(map(self.is_enrolled, members)))
 
-    def ranked(self, record: Record, writes: bool) -> list[PeerId]:
+    def is_ours_to_write(self, record: Record) -> bool:
+        """Return whether this node is the responsible writer of a version."""
+        return self.ranked(record, writes=True)[:1] == [self._membership.me]
+
+    def ranked(self, record: Record, *, writes: bool) -> list[PeerId]:
         """Return the members that can upload or fetch a version, the responsible one first.
 
         An origin uploads its own versions. Otherwise members that want the version anyway come first, then

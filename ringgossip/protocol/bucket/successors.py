@@ -6,6 +6,7 @@ Likewise a pointer must not get there before its target.
 """
 
 from collections.abc import Callable, Iterator
+from enum import Enum, auto
 from typing import Final
 
 from ringgossip.content.catalog import Catalog
@@ -18,10 +19,18 @@ from ringgossip.protocol.bucket.contents import Contents
 _SLACK: Final = 1000  # changes of the catalog, beyond its size, until the index is dropped
 
 
+class Presence(Enum):
+    """Whether the bucket has what an end or a pointer waits for."""
+
+    STORED = auto()
+    AWAITED = auto()
+    NONE = auto()  # There is nothing to wait for.
+
+
 class Successors:
     """Finds the ends and pointers that must wait."""
 
-    def __init__(self, catalog: Catalog, contents: Contents, is_held: Callable[[Record], object]) -> None:
+    def __init__(self, *, catalog: Catalog, contents: Contents, is_held: Callable[[Record], object]) -> None:
         self._is_held = is_held
         self._catalog = catalog
         self._contents = contents
@@ -45,38 +54,60 @@ class Successors:
         is_renamed = catalog.is_renamed(end) or (end.life.renamed and catalog.is_counted_out(end))
         if not (is_renamed or catalog.is_counted_out(end)):
             return False
-        is_awaited, is_mirrored = False, end.series == mirror_series(end.kind, end.name)
-        for one in self._group(end.root if is_renamed else end.series):
-            is_own = one.origin == end.origin
-            if one.kind != end.kind or is_bundle(one):
-                continue
-            if is_mirrored and not is_renamed and position(one)[0] < end.life.position:
-                continue  # An older checkpoint that the trainer keeps, such as its best, replaces nothing.
-            stored = self._contents.sequence(one.key)
-            has_content = one.life.since < stored <= one.sequence - one.withdrawn
-            if catalog.unlisted(one):
-                # A bucket that never catches up has only expired names. The last one to expire stays.
-                is_later = end.withdrawn and one.withdrawn and one.life.published_at > end.life.published_at
-                if has_content and is_own and is_later and catalog.is_counted_out(one):
-                    return False
-            elif is_own if is_renamed else (is_own or is_mirrored or one.life.newest) and not one.life.pinned:
-                if self._contents.has(one) if is_renamed else has_content:
-                    return False
-                is_awaited = True
+        is_awaited = False
+        for other in self._group(end.root if is_renamed else end.series):
+            presence = self._as_successor(other, end, is_renamed=is_renamed)
+            if presence is Presence.STORED:
+                return False
+            is_awaited |= presence is Presence.AWAITED
         return is_awaited
 
-    def has_target(self, pointer: Record) -> bool | None:
-        """Return whether the bucket has a pointer's target; None if there is none that it will get."""
-        target, found = target_of(pointer), None
+    def _as_successor(self, other: Record, end: Record, *, is_renamed: bool) -> Presence:
+        """Return whether the bucket has `other`; `NONE` unless that replaces the name which ends."""
+        if other.kind != end.kind or is_bundle(other):
+            return Presence.NONE
+        is_mirrored = end.series == mirror_series(end.kind, end.name)
+        if is_mirrored and not is_renamed and position(other)[0] < end.life.position:
+            return Presence.NONE  # An older checkpoint that the trainer keeps, such as its best.
+        if self._catalog.unlisted(other):
+            # A bucket that never catches up has only expired names. The last one to expire stays.
+            stays = self._has_content(other) and self._expired_later(other, end)
+            return Presence.STORED if stays else Presence.NONE
+        is_own = other.origin == end.origin
+        if is_renamed:
+            replaces = is_own
+            is_stored = self._contents.has(other)
+        else:
+            replaces = (is_own or is_mirrored or bool(other.life.newest)) and not other.life.pinned
+            is_stored = self._has_content(other)
+        if not replaces:
+            return Presence.NONE
+        return Presence.STORED if is_stored else Presence.AWAITED
+
+    def _has_content(self, newest: Record) -> bool:
+        """Return whether the bucket's newest record of an artifact is a version of its present life."""
+        last_version = newest.sequence - 1 if newest.withdrawn else newest.sequence
+        return newest.life.since < self._contents.sequence(newest.key) <= last_version
+
+    def _expired_later(self, other: Record, end: Record) -> bool:
+        if other.origin != end.origin or not (end.withdrawn and other.withdrawn):
+            return False
+        return other.life.published_at > end.life.published_at and self._catalog.is_counted_out(other)
+
+    def target(self, pointer: Record) -> Presence:
+        """Return whether the bucket has a pointer's target; `NONE` if there is none that it will get."""
+        target = target_of(pointer)
         if target is None or not self._contents.takes(target.kind):
-            return None
-        for name in (target.name, f"{target.name}/"):
-            for one in self._catalog.rivals(target.kind, name):
-                if one.root.hex().startswith(target.root) and not self._catalog.unlisted(one):
-                    if self._contents.has(one):
-                        return True
-                    found = False if self._is_held(one) else found
-        return found
+            return Presence.NONE
+        candidates = [
+            record
+            for name in (target.name, f"{target.name}/")
+            for record in self._catalog.rivals(target.kind, name)
+            if record.root.hex().startswith(target.root) and not self._catalog.unlisted(record)
+        ]
+        if any(map(self._contents.has, candidates)):
+            return Presence.STORED
+        return Presence.AWAITED if any(map(self._is_held, candidates)) else Presence.NONE
 
     def _add(self, record: Record) -> None:
         for label in (record.series, record.root) if record.series else (record.root,):
@@ -89,4 +120,4 @@ class Successors:
                 self._add(record)
             self._changes_left = len(self._index) + _SLACK
         records = map(self._catalog.in_memory, reversed(self._index.get(label, ())))
-        return (one for one in records if one is not None and label in (one.series, one.root))
+        return (record for record in records if record is not None and label in (record.series, record.root))

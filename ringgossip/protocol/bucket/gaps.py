@@ -1,0 +1,101 @@
+"""What the bucket lacks of an artifact, and which of the versions that we hold goes up next.
+
+The bucket should have the current version or the withdrawal, and each older version that no later one
+replaces. These are queries only; `uploads.py` decides who uploads, and when.
+"""
+
+from ringgossip.content.descent import descent
+from ringgossip.content.record import Record
+from ringgossip.kinds import KINDS
+from ringgossip.protocol.bucket.successors import Presence, Successors
+from ringgossip.protocol.context import Context
+from ringgossip.protocol.replicas.earlier import is_replicated
+from ringgossip.protocol.replicas.inventory import Reason
+
+
+class Gaps:
+    """Compares the bucket's contents with the catalog and with our copies."""
+
+    def __init__(self, context: Context, *, successors: Successors) -> None:
+        self._me = context.me
+        self._catalog = context.catalog
+        self._rules = context.rules
+        self._versions = context.versions
+        self._placement = context.placement
+        self._contents = context.placement.bucket
+        self._successors = successors
+
+    def lacking(self, newest: Record) -> Record | None:
+        """Return the version or withdrawal that the bucket should have and lacks, if any."""
+        stored = self._contents.sequence(newest.key)
+        if self._catalog.unlisted(newest):
+            # Without the withdrawal, a cluster that starts from the bucket would list the artifact again.
+            # A cutoff ends other authors' names, so it is needed even if this artifact was never stored.
+            is_needed = newest.withdrawn and (stored > 0 or newest.life.cutoff > 0)
+            return newest if is_needed and stored < newest.sequence else None
+        current = self._placement.current(newest)
+        if current is None or stored > current.sequence or self._contents.has(current):
+            return self._lacking_earlier(newest)
+        return current
+
+    def is_incomplete(self, record: Record) -> bool:
+        """Return whether the bucket lacks this version, or a kept one of the same artifact."""
+        newest = self._catalog.get(record.key) or record
+        return not self._contents.has(record) or self._lacking_earlier(newest) is not None
+
+    def is_earlier(self, record: Record) -> bool:
+        """Return whether a version would be stored behind one that the bucket has."""
+        is_behind = record.sequence <= self._contents.sequence(record.key)
+        return is_behind and record != self._catalog.get(record.key)
+
+    def uploadable(self, lacking: Record) -> Record | None:
+        """Return the version that we can upload next. Kept versions go first."""
+        if lacking.withdrawn:
+            return lacking
+        held = self._kept(self._catalog.get(lacking.key) or lacking)
+        if (latest := self._latest_usable(lacking)) is not None:
+            held.append(latest)
+        after = max(self._contents.sequence(lacking.key), lacking.life.since)
+        needed = [record for record in held if record.sequence > after or record == lacking]
+        return min(needed, key=lambda record: record.sequence, default=None)
+
+    def _latest_usable(self, lacking: Record) -> Record | None:
+        visible = self._versions.visible(lacking.key)
+        if visible is None or self._successors.target(visible) is not Presence.AWAITED:
+            return visible
+        # A bucket that never catches up gets the pointer to the checkpoint that it has.
+        held = self._versions.held(lacking.key)
+        usable = [pointer for pointer in held if self._successors.target(pointer) is Presence.STORED]
+        return max(usable, key=lambda pointer: pointer.sequence, default=None)
+
+    def _lacking_earlier(self, newest: Record) -> Record | None:
+        """Return a kept version that the bucket is not known to have."""
+        for record in self._kept(newest):
+            if record.sequence > newest.life.since and not self._contents.has_exactly(record):
+                return record
+        return None
+
+    def _kept(self, newest: Record) -> list[Record]:
+        """Return the older versions that we hold, and that no later one replaces in the bucket."""
+        held = self._versions.predecessors_of(newest.key)
+        visible = self._versions.visible(newest.key)
+        if visible is not None and descent(visible, newest).may_lack_data:
+            held = [*held, visible]
+        kept = list(filter(is_replicated, held))
+        if self._rules.is_leaving and self._me in self._contents.key_holders.writers():
+            # Uploads skip superseded versions, so the history may exist only on nodes that are leaving.
+            kept += self._history(newest)
+        return kept
+
+    def _history(self, newest: Record) -> list[Record]:
+        """Return the versions that we hold for `versions`, unless the bucket has enough later ones."""
+        if KINDS[newest.kind].live:
+            return []
+        reasons = self._versions.reasons(newest.key)
+        known = (*reasons, *self._contents.records(newest.key))
+        history = []
+        for record, reason in reasons.items():
+            later = {other.root for other in known if other.sequence > record.sequence}
+            if reason is Reason.HISTORY and len(later) < newest.life.versions:
+                history.append(record)
+        return history

@@ -1,0 +1,100 @@
+"""Find the artifacts that are worth a `Prune` job: after a new base, and in each scan's listing.
+
+The job itself decides what may go, by the rule in `pruning.py`.
+"""
+
+from collections.abc import Callable, Container
+from typing import Final
+
+from ringgossip._base.bounded import put_newest
+from ringgossip.content.catalog import Unlisted
+from ringgossip.content.record import Record
+from ringgossip.kinds import KINDS
+from ringgossip.protocol.bucket.jobs import Head, Prune
+from ringgossip.protocol.bucket.pruning import MIN_BASES, bases_to_leave, goes_at_expiry
+from ringgossip.protocol.bucket.successors import Successors
+from ringgossip.protocol.context import Context
+from ringgossip.protocol.replicas.replica_map import entry_of
+
+_MAX_STORED: Final = 4096
+
+
+class PruneQueue:
+    """The artifacts that wait to be pruned. Without `prune: true` it stays empty."""
+
+    def __init__(
+        self, context: Context, *, is_enabled: bool, successors: Successors, is_caught_up: Callable[[], bool]
+    ) -> None:
+        """`is_caught_up` returns whether our catalog has been compared with another member's."""
+        self._catalog = context.catalog
+        self._flags = context.flags
+        self._contents = context.placement.bucket
+        self._is_enabled = is_enabled
+        self._successors = successors
+        self._is_caught_up = is_caught_up
+        self._queue: dict[bytes, None] = {}  # key hashes
+        self._stored: dict[bytes, Record] = {}  # the version of a database that we last uploaded
+        self._pruned: dict[bytes, int] = {}  # key hash -> the number of bases when we last pruned it
+
+    def uploaded(self, record: Record) -> None:
+        """Handle a version that we have stored as the newest."""
+        if self._is_enabled and KINDS[record.kind].live:
+            put_newest(self._stored, record.key.hash, record, _MAX_STORED)
+
+    def base_added(self, record: Record) -> None:
+        """Handle a version that we have stored whole."""
+        if self._is_enabled and record.sequence > MIN_BASES:
+            self._queue[record.key.hash] = None
+
+    def listed(self, heads: tuple[Head, ...]) -> None:
+        """Queue the artifacts of a scan that have too many bases, once for each number of bases."""
+        if not self._is_enabled:
+            return
+        bases = {head.key_hash: head.bases for head in heads}
+        self._pruned = {key: count for key, count in self._pruned.items() if bases.get(key) == count}
+        for head in heads:
+            if head.key_hash not in self._pruned and self._has_excess(head):
+                self._pruned[head.key_hash] = head.bases
+                self._queue[head.key_hash] = None
+
+    def postpone(self, key_hash: bytes) -> None:
+        """Let the next scan find an artifact again."""
+        self._pruned.pop(key_hash, None)
+
+    def pop(self, busy: Container[bytes]) -> Prune | None:
+        """Take the next job for an artifact whose key hash is not `busy`."""
+        while key_hash := next((queued for queued in self._queue if queued not in busy), b""):
+            del self._queue[key_hash]
+            job = self._job_for(key_hash)
+            if job is not None:
+                return job
+        return None
+
+    def _job_for(self, key_hash: bytes) -> Prune | None:
+        newest = self._catalog.with_key_hash(key_hash)
+        if newest is None or newest.life.pinned or self._flags.is_pinned(newest.key):
+            return None
+        if not self._contents.key_holders.is_ours_to_write(newest):
+            return None
+        is_over = self._is_expired(newest) and not self._successors.are_missing(newest)
+        if is_over and self._is_caught_up():  # Else its author may have pinned it since.
+            return Prune(newest, expired=True)
+        # A database that changes every minute is rarely stored in its newest version.
+        entry = self._contents.newest.get(key_hash)
+        stored = newest if entry == entry_of(newest) else self._stored.get(key_hash)
+        if stored is not None and entry_of(stored) == entry and not self._catalog.unlisted(newest):
+            return Prune(stored, expired=False)
+        self.postpone(key_hash)
+        return None
+
+    def _has_excess(self, head: Head) -> bool:
+        """Return whether the bucket has more whole copies of an artifact than pruning leaves."""
+        if (archived := self._catalog.archive.find(head.key_hash)) is not None:
+            return head.bases > 0 and goes_at_expiry(archived.kind) and self._catalog.has_expired(archived)
+        record = self._catalog.in_memory(head.key_hash)
+        if record is None:
+            return False
+        return head.bases > (0 if self._is_expired(record) else bases_to_leave(record))
+
+    def _is_expired(self, record: Record) -> bool:
+        return goes_at_expiry(record.kind) and self._catalog.unlisted(record) is Unlisted.EXPIRED
