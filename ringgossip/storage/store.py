@@ -42,8 +42,10 @@ from ringgossip.storage.files.disk import (
 from ringgossip.storage.files.places import PlaceKind
 from ringgossip.storage.files.sqlite_files import discard_abandoned_writes
 from ringgossip.storage.holdings import Holdings
+from ringgossip.storage.incoming.finishing import Arrival, Finishing
 from ringgossip.storage.incoming.hashed import restore_hashed, save_hashed
-from ringgossip.storage.incoming.receiving import Arrival, Receiving
+from ringgossip.storage.incoming.naming import point_symlink
+from ringgossip.storage.incoming.receiving import Receiving
 from ringgossip.storage.incoming.spares import Spares
 from ringgossip.storage.index import manifests, tables
 from ringgossip.storage.index.archive import StoredArchive
@@ -90,16 +92,24 @@ class Store:
         self._lock = lock
         self._index = index
         self.snapshots = helper
-        self._holdings = Holdings(layout, index, on_problem, on_lost)
+        self._holdings = Holdings(layout=layout, index=index, on_problem=on_problem, on_lost=on_lost)
         self.archive = StoredArchive(index, on_problem)
         self._space = Space(layout.data, threshold(min_free_bytes))
-        self._spares = Spares(self._holdings, self._space, in_place=not shared)
+        self._spares = Spares(holdings=self._holdings, space=self._space, in_place=not shared)
         live = LiveDatabases(self._holdings, self._space, helper, changes_from, in_place=not shared)
         self._publishing = Publishing(self._holdings, live)
         self.overlays = Overlays(self._holdings, self._publishing)
         self._is_open = False
         self._receiving = Receiving(
-            self._holdings, self._space, self._spares, on_problem, self._expand_predecessors, not shared
+            holdings=self._holdings,
+            space=self._space,
+            spares=self._spares,
+            on_problem=on_problem,
+            on_tidy=self._expand_predecessors,
+            in_place=not shared,
+        )
+        self._finishing = Finishing(
+            holdings=self._holdings, receiving=self._receiving, spares=self._spares, on_problem=on_problem
         )
         self._scrubber = Scrubber(self._holdings)
         self._boot, self._boot_written = 0, True
@@ -436,13 +446,13 @@ class Store:
 
         Raises `ArtifactRefused` if the content is invalid, and `StoreError` on a disk error.
         """
-        return only(self._receiving.finalise([Arrival(record, keep_predecessor, as_predecessor, keep_file)]))
+        return only(self._finishing.finalise([Arrival(record, keep_predecessor, as_predecessor, keep_file)]))
 
     def finalise_all(
         self, versions: Iterable[tuple[Record, bool] | tuple[Record, bool, bool]]
     ) -> list[Path | Exception]:
         """Finalise versions of different artifacts with shared syncs; errors are returned, not raised."""
-        return self._receiving.finalise(Arrival(*version) for version in versions)
+        return self._finishing.finalise(Arrival(*version) for version in versions)
 
     def build_spares(self) -> None:
         """After `finalise`: copy the replicas that were updated in place, where a spare fits."""
@@ -555,7 +565,7 @@ class Store:
         """Hash the unknown file (see `may_adopt`), and adopt it if it is this version; return its path."""
         place = self._strays.adopt(record)
         if place is not None and place.listing is not None:
-            self._receiving.point_symlink(record, place)
+            point_symlink(self._layout, record, place)
         return None if place is None else place.path
 
     def why_unwritable(self) -> str | None:

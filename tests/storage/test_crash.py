@@ -26,7 +26,7 @@ from ringgossip.content.record import Record, unpack_record
 from ringgossip.storage.files.disk import Handle, write_at
 from ringgossip.storage.files.folders import FolderFiles, staging_path
 from ringgossip.storage.incoming import partial, spares
-from ringgossip.storage.incoming.receiving import Receiving
+from ringgossip.storage.incoming.finishing import Finishing
 from ringgossip.storage.store import Store
 
 KILLS = 24
@@ -245,7 +245,7 @@ def test_predecessor_survives_a_crash_in_finalise_only_if_pinned(
             if sequence == 1:
                 path = store.finalise(record)
         # Crash after both renames, before the index commit.
-        monkeypatch.setattr(Receiving, "_commit", crash)
+        monkeypatch.setattr(Finishing, "_commit", crash)
         with pytest.raises(KeyboardInterrupt):
             store.finalise(record, keep)
     with Store.open(data) as store:

@@ -7,7 +7,7 @@ from stores import receive
 
 from ringgossip.storage.delivery.folder import DeliveryFolder
 from ringgossip.storage.delivery.order import LocalCopy, Order
-from ringgossip.storage.incoming import receiving
+from ringgossip.storage.incoming import naming
 from ringgossip.storage.store import Store
 
 
@@ -31,13 +31,13 @@ def test_folder_stays_for_a_file_that_is_about_to_arrive(
 ) -> None:
     with Store.open(tmp_path) as store:
         first, _ = receive(store, b"1", "run/one.bin")
-        rename = receiving.rename_into
+        rename = naming.rename_into
 
         def drop_then_rename(folder: int, name: str, path: Path) -> None:
             assert store.drop(first, evicted=True)
             rename(folder, name, path)
 
-        monkeypatch.setattr(receiving, "rename_into", drop_then_rename)
+        monkeypatch.setattr(naming, "rename_into", drop_then_rename)
         assert receive(store, b"2", "run/two.bin")[1].read_bytes() == b"2"
 
 

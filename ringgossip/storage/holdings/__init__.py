@@ -16,15 +16,16 @@ class Holdings:
 
     def __init__(
         self,
+        *,
         layout: Layout,
         index: Index,
         on_problem: Callable[[str], None],
         on_lost: Callable[[Record, str], None],
     ) -> None:
         self.table = PlaceTable()
-        self.copies = Copies(self.table, layout, index, on_problem)
-        self.damage = Damage(self.table, self.copies, on_lost)
-        self.reader = Reader(self.table, self.copies, self.damage)
+        self.copies = Copies(table=self.table, layout=layout, index=index, on_problem=on_problem)
+        self.damage = Damage(table=self.table, copies=self.copies, on_lost=on_lost)
+        self.reader = Reader(table=self.table, copies=self.copies, damage=self.damage)
         # Shortcuts to what most of the store needs.
         self.layout = layout
         self.index = index

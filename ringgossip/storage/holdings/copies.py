@@ -34,7 +34,7 @@ class Copies:
     """The files and index rows behind a `PlaceTable`. Thread-safe."""
 
     def __init__(
-        self, table: PlaceTable, layout: Layout, index: Index, on_problem: Callable[[str], None]
+        self, *, table: PlaceTable, layout: Layout, index: Index, on_problem: Callable[[str], None]
     ) -> None:
         self._table = table
         self.layout = layout

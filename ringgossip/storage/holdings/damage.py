@@ -38,7 +38,7 @@ def damaged_slot(damaged: Record, successor: Record) -> ArtifactKey | None:
 class Damage:
     """Takes lost places out of service, and tracks the replicas that await their repair. Thread-safe."""
 
-    def __init__(self, table: PlaceTable, copies: Copies, on_lost: Callable[[Record, str], None]) -> None:
+    def __init__(self, *, table: PlaceTable, copies: Copies, on_lost: Callable[[Record, str], None]) -> None:
         self._table = table
         self._copies = copies
         self._on_lost = on_lost
@@ -95,16 +95,18 @@ class Damage:
             if record is None and place.kind is PlaceKind.CLONE:
                 remove_all(place.path)
                 return "it was only a cache"
-            # The damaged file may be overwritten later if another version exists or it can be recreated.
-            superseded = (
-                record is not None and not place.predecessors and bool(self._table.versions(record.key))
-            )
-            slot = record.key if record and (superseded or place.kind is not PlaceKind.KEPT) else None
+            slot = record.key if record is not None and self._is_replaceable(record, place) else None
             if place.listing is not None:
                 self._copies.old_folders.rescue(place.path, place.listing)
             return f"moved to {self._copies.layout.set_aside(place.path, slot)}"
         except OSError as problem:
             return str(store_error(problem, "it could not be moved aside"))
+
+    def _is_replaceable(self, record: Record, place: Place) -> bool:
+        """Return whether a later damaged copy may overwrite this one in damaged/."""
+        if place.kind is not PlaceKind.KEPT:
+            return True  # It can be made again from its source.
+        return not place.predecessors and bool(self._table.versions(record.key))
 
     def damaged(self, key: ArtifactKey) -> tuple[Record, Place] | None:
         """Return the replica of an artifact that awaits its repair, and its version."""

@@ -42,7 +42,7 @@ def _is_lost(place: Place, problem: OSError) -> bool:
 class Reader:
     """All reads of stored copies go through this class. Thread-safe."""
 
-    def __init__(self, table: PlaceTable, copies: Copies, damage: Damage) -> None:
+    def __init__(self, *, table: PlaceTable, copies: Copies, damage: Damage) -> None:
         self._table = table
         self._copies = copies
         self._damage = damage

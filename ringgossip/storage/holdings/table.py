@@ -245,11 +245,9 @@ class PlaceTable:
                 return False
             known[known.index(old)] = new
             self._note_delta(new)
-            new.records, new.predecessors, new.is_database = (
-                list(old.records),
-                old.predecessors,
-                old.is_database,
-            )
+            new.records = list(old.records)
+            new.predecessors = old.predecessors
+            new.is_database = old.is_database
             for record in new.records:
                 self._versions[record.key][record] = new
         return True

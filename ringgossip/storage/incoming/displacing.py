@@ -19,24 +19,34 @@ from ringgossip.storage.holdings import Holdings
 
 def make_way(holdings: Holdings, record: Record) -> None:
     """Move the replicas that block this version's path to `Layout.displaced_path`. Raises `OSError`."""
-    name = record.name.removesuffix("/")
-    stems = (name, *map(str, PurePosixPath(name).parents[:-1]))
-    rivals = {stem + end for stem in stems for end in ("", "/")} - {record.name}
-    places = [place for one in rivals for place in holdings.table.versions(record.key._replace(name=one))]
-    path = holdings.layout.replica_path(*record.key)
-    if path.is_dir() and not path.is_symlink():
-        places += [place for place in holdings.table.all_places() if path in place.path.parents]
-    for place in places:
-        held = max(place.records, key=lambda one: one.sequence, default=None)
+    for place in _above_or_below(holdings, record):
+        held = _newest_version(place)
         if held is None or place.kind not in (PlaceKind.REPLICA, PlaceKind.KEPT):
             continue
         # Stamps order only the versions of one name. Both times are from the same author's clock.
         if held.life.published_at < record.life.published_at:
             _move(holdings, held, place)
-    numbered = f"{path.name}@{record.sequence}"
+    numbered = f"{holdings.layout.replica_path(*record.key).name}@{record.sequence}"
     for place in holdings.table.versions(record.key):
         if place.kind is PlaceKind.KEPT and place.path.name == numbered and place.root != record.root:
-            _move(holdings, max(place.records, key=lambda one: one.sequence, default=record), place)
+            _move(holdings, _newest_version(place) or record, place)
+
+
+def _above_or_below(holdings: Holdings, record: Record) -> list[Place]:
+    """Return the copies of the author's other names that conflict with this one."""
+    name = record.name.removesuffix("/")
+    stems = (name, *map(str, PurePosixPath(name).parents[:-1]))
+    places = []
+    for rival in {stem + end for stem in stems for end in ("", "/")} - {record.name}:
+        places += holdings.table.versions(record.key._replace(name=rival))
+    path = holdings.layout.replica_path(*record.key)
+    if path.is_dir() and not path.is_symlink():
+        places += [place for place in holdings.table.all_places() if path in place.path.parents]
+    return places
+
+
+def _newest_version(place: Place) -> Record | None:
+    return max(place.records, key=lambda held: held.sequence, default=None)
 
 
 def _move(holdings: Holdings, record: Record, place: Place) -> None:

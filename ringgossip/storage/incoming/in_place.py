@@ -66,7 +66,7 @@ class NotInPlace(StoreError):
 class InPlace:
     """The updates in place of one store."""
 
-    def __init__(self, holdings: Holdings, space: Space, is_private: bool) -> None:
+    def __init__(self, *, holdings: Holdings, space: Space, is_private: bool) -> None:
         """`is_private`: no other machine reads our files."""
         self._holdings = holdings
         self._space = space

@@ -15,7 +15,6 @@ import os
 import sqlite3
 import stat
 from collections.abc import Callable
-from dataclasses import dataclass
 from pathlib import Path
 from threading import Condition, Lock, Thread
 from typing import Final, NamedTuple
@@ -79,6 +78,7 @@ class Partial:
         record: Record,
         manifest: Manifest,
         path: Path,
+        *,
         known: IdleFile | None,
         on_much_written: Callable[[], None],
         basis: Basis | None = None,
@@ -141,7 +141,7 @@ class Partial:
         return BitSet.of(self.written.length, self.written.as_int() & ~self.borrowed).packed()
 
     def _open_file(self, known: IdleFile | None, basis: Basis | None) -> None:
-        record, path, there = self.record, self.path, b""
+        path = self.path
         flags = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW
         try:
             fd = os.open(path, flags, 0o666) if basis is None else basis.fd
@@ -154,20 +154,15 @@ class Partial:
                 raise StoreError(f"{path} is not a file of ours: move it away")
             self.inode = Signature.of(found).inode
             if basis is not None:
-                os.ftruncate(fd, record.size)
-            elif known is not None and found.st_size == record.size:
-                there = known.row.have
+                os.ftruncate(fd, self.record.size)
+                self.written = basis.have
+            elif known is not None and known.row.have and found.st_size == self.record.size:
                 self.moved = known.row.inode != self.inode
-            if basis is None and not there:
-                if found.st_size:
-                    os.ftruncate(fd, 0)
-                if self.borrowed:
-                    os.ftruncate(fd, record.size)
-                elif not self.manifest.is_tiny:  # A tiny file needs only one write.
-                    set_room_aside(fd, record.size)
-            self._resume(there)
-            if there and not self.moved:
-                self._claim_unsynced(fd)
+                self._resume(known.row.have)
+                if not self.moved:
+                    self._claim_unsynced(fd)
+            else:
+                self._start_empty(fd, found.st_size)
         except OSError as problem:
             self._handle.close()
             raise store_error(problem, f"{path} cannot be created") from None
@@ -175,8 +170,15 @@ class Partial:
             # The caller retries, and each attempt would leak a descriptor.
             self._handle.close()
             raise
-        if basis is not None:
-            self.written = basis.have
+
+    def _start_empty(self, fd: int, old_size: int) -> None:
+        if old_size:
+            os.ftruncate(fd, 0)
+        if self.borrowed:
+            os.ftruncate(fd, self.record.size)  # It stays sparse.
+        elif not self.manifest.is_tiny:  # A tiny file needs only one write.
+            set_room_aside(fd, self.record.size)
+        self.written = BitSet(self.manifest.chunk_count)
 
     def _open_folder(self, known: IdleFile | None, index: Index, older: OlderFolder | None) -> None:
         root, path = self.record.root, self.path
@@ -458,20 +460,26 @@ class Partial:
             self.lender.file.close()
 
 
-@dataclass(eq=False, repr=False)
 class Keeper:
     """A thread that syncs partial files to keep their final sync short, and runs periodic cleanup.
 
-    It starts at once. `_tidy` is called every `TIDY_SECONDS` and may raise `StoreError`.
+    It starts at once. `tidy` is called every `TIDY_SECONDS` and may raise `StoreError`.
     """
 
-    _partials: Callable[[], list[Partial]]
-    _index: Index
-    _tidy: Callable[[], object]
-    _settle: Callable[[], None]
-    _on_problem: Callable[[str], None]
-
-    def __post_init__(self) -> None:
+    def __init__(
+        self,
+        *,
+        partials: Callable[[], list[Partial]],
+        index: Index,
+        tidy: Callable[[], object],
+        settle: Callable[[], None],
+        on_problem: Callable[[str], None],
+    ) -> None:
+        self._partials = partials
+        self._index = index
+        self._tidy = tidy
+        self._settle = settle
+        self._on_problem = on_problem
         self._settle_at = math.inf
         self._wake = Condition()
         self._closed = False

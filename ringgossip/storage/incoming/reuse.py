@@ -93,15 +93,10 @@ class Reuse:
         wanted = _missing(partial)
         missing = self._by_version(wanted) if wanted else []
         for sibling in siblings if missing else ():
-            same, missing = _split(missing, partial.manifest, sibling.manifest)
-            there = {index for index in same if index in sibling.written or index in sibling.claimed}
-            self._add([index for index in same if index in there], sibling.handle())
-            missing = sorted(missing + [index for index in same if index not in there])
+            missing = self._by_sibling(missing, sibling)
         if orphan is not None and missing:
             missing = self._by_orphan(missing, orphan)
-        for first, count in _runs([index for index in missing if index in partial.claimed]):
-            self.runs.append(Run(first, count, None, first, in_place=True))
-        missing = [index for index in missing if index not in partial.claimed]
+        missing = self._by_claim(missing)
         if partial.is_update:
             self._prefetch(wanted)
         if missing and not partial.manifest.is_tiny:
@@ -153,6 +148,20 @@ class Reuse:
                 handle = None
             self._add(same, handle, place.root)
         return missing
+
+    def _by_sibling(self, missing: list[int], sibling: Partial) -> list[int]:
+        """Plan chunks from the partial file of another version; return those still missing."""
+        same, _ = _split(missing, self._partial.manifest, sibling.manifest)
+        there = [index for index in same if index in sibling.written or index in sibling.claimed]
+        self._add(there, sibling.handle())
+        return sorted(set(missing).difference(there))
+
+    def _by_claim(self, missing: list[int]) -> list[int]:
+        """Plan to verify the chunks that an earlier process may have written; return the others."""
+        claimed = self._partial.claimed
+        for first, count in _runs([index for index in missing if index in claimed]):
+            self.runs.append(Run(first, count, None, first, in_place=True))
+        return [index for index in missing if index not in claimed]
 
     def _add(self, indices: list[int], handle: Handle[AnyFile] | None, root: bytes = b"") -> None:
         for first, count in _runs(indices):

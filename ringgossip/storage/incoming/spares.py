@@ -94,7 +94,7 @@ class IdleFile:
 class Spares:
     """The idle partial files, by root. Thread-safe."""
 
-    def __init__(self, holdings: Holdings, space: Space, in_place: bool) -> None:
+    def __init__(self, *, holdings: Holdings, space: Space, in_place: bool) -> None:
         """`in_place` allows overwriting spares; safe only if no other machine reads our files."""
         self._holdings = holdings
         self._layout = holdings.layout

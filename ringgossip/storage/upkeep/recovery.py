@@ -26,6 +26,7 @@ from ringgossip.storage.holdings.damage import DAMAGED_SIZE
 from ringgossip.storage.holdings.table import is_database
 from ringgossip.storage.incoming.growing import undo_appends
 from ringgossip.storage.incoming.in_place import redo_updates
+from ringgossip.storage.incoming.naming import point_symlink
 from ringgossip.storage.incoming.receiving import Receiving
 from ringgossip.storage.index import manifests, tables
 from ringgossip.storage.published.sources import is_given_up
@@ -63,7 +64,7 @@ def restore(holdings: Holdings, receiving: Receiving, on_problem: Callable[[str]
     versions = {record: place for place in holdings.table.all_places() for record in place.records}
     for record, place in versions.items():
         if place.listing is not None and place.kind is PlaceKind.REPLICA:
-            receiving.point_symlink(record, place)
+            point_symlink(holdings.layout, record, place)
     return Restored(
         store=store,
         fresh=not ask(lambda database: tables.has_published(database, store)),

@@ -1,0 +1,307 @@
+"""Make a complete download the replica, atomically.
+
+Crash safety depends on the order of the final steps:
+
+    1. all chunks are written and verified
+    2. fsync the file
+    3. validate its structure for its kind
+    4. link the previous version to `<name>@<sequence>`
+    5. rename the file over the replica's path
+    6. fsync the folder
+    7. record the copy in the index
+
+After a crash between 5 and 7, the replica has the inode that the index recorded for the partial file. Nothing
+is renamed before steps 1 and 2, so recovery accepts that file as complete and downloads nothing.
+
+A longer version of a log is appended to its replica instead (`growing.py`). A database without a spare is
+updated in place (`in_place.py`).
+"""
+
+import contextlib
+import sqlite3
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import replace
+from pathlib import Path
+from typing import NamedTuple
+
+from ringgossip._base.durable import sync_file
+from ringgossip.content.descent import is_overtaken
+from ringgossip.content.kinds import check_arrival, jsonl
+from ringgossip.content.kinds.folders import check_arrived_folder
+from ringgossip.content.record import Record
+from ringgossip.errors import ArtifactRefused, StoreError
+from ringgossip.storage.files.disk import (
+    ChunkChanged,
+    Steps,
+    in_step,
+    remove,
+    set_mtime,
+    store_error,
+)
+from ringgossip.storage.files.folders import set_mtimes
+from ringgossip.storage.files.group_sync import GroupSync
+from ringgossip.storage.files.places import Place, PlaceKind
+from ringgossip.storage.holdings import Holdings
+from ringgossip.storage.incoming.displacing import make_way
+from ringgossip.storage.incoming.growing import extend
+from ringgossip.storage.incoming.in_place import NEEDED, NotInPlace
+from ringgossip.storage.incoming.naming import ReplicaNames, is_newest, point_symlink
+from ringgossip.storage.incoming.partial import Partial
+from ringgossip.storage.incoming.receiving import Receiving
+from ringgossip.storage.incoming.spares import Spares
+from ringgossip.storage.index import tables
+from ringgossip.storage.layout import ReplicaFolders
+
+
+class Arrival(NamedTuple):
+    """A complete download; see `Store.finalise`."""
+
+    record: Record
+    keep_predecessor: bool = False
+    as_predecessor: bool = False
+    keep_file: str = ""
+
+
+class Finishing:
+    """Finishes the downloads of one store. Thread-safe, but the calls for one root must be sequential."""
+
+    def __init__(
+        self, *, holdings: Holdings, receiving: Receiving, spares: Spares, on_problem: Callable[[str], None]
+    ) -> None:
+        self._holdings = holdings
+        self._layout = holdings.layout
+        self._index = holdings.index
+        self._receiving = receiving
+        self._spares = spares
+        self._names = ReplicaNames(
+            holdings=holdings,
+            downloads=receiving.partials,
+            discard=lambda root: receiving.abandon(root, keep=False),
+            on_problem=on_problem,
+        )
+
+    def finalise(self, versions: Iterable[Arrival]) -> list[Path | Exception]:
+        """Make complete downloads of different artifacts visible.
+
+        Returns for each its path, `ArtifactRefused` if the content is invalid, or `StoreError`.
+        """
+        arrivals = list(versions)
+        group = GroupSync(self._layout.partial, len(arrivals))
+        with ReplicaFolders(self._layout) as folders:
+            return in_step(self._finalise(arrival, folders, group) for arrival in arrivals)
+
+    def _finalise(self, arrival: Arrival, folders: ReplicaFolders, group: GroupSync) -> Steps[Path]:
+        """Use the cheapest method that applies."""
+        record = arrival.record
+        with _renaming(record):
+            make_way(self._holdings, record)
+        if (held := self._same_content(record)) is not None:
+            if arrival.as_predecessor:
+                return self._add_predecessor(record, held)
+            return self._rename_version(record, held, arrival.keep_predecessor)
+        partial = self._receiving.complete(record)
+        replica_stays = arrival.keep_predecessor or arrival.as_predecessor
+        if partial.lender is not None and partial.lender.replica is not None:
+            partial.verify()
+            try:
+                return self._update(partial, NEEDED if replica_stays else arrival.keep_file)
+            except NotInPlace as problem:
+                partial = self._receiving.begin_again(partial, str(problem))
+        if partial.borrowed and not replica_stays:
+            partial.verify()
+            grown = extend(self._holdings, record, partial)
+            if grown is not None:
+                self._receiving.abandon(record.root, keep=False)
+                self._spares.forget_older(record)
+                return grown.path
+        yield from self._make_durable(record, partial, group)
+        return (yield from self._replace(arrival, partial, folders))
+
+    # --- a new content ----------------------------------------------------------------------------
+
+    def _make_durable(self, record: Record, partial: Partial, group: GroupSync) -> Steps[None]:
+        """Take steps 1 to 3."""
+        partial.copy_borrowed()
+        # Older versions of a folder share hard links with this one, so setting its mtimes changes theirs.
+        older = self._holdings.table.versions(record.key) if record.is_folder else []
+        with self._holdings.reader.touching(older) if older else contextlib.nullcontext():
+            partial.seal()
+        partial.verify()
+        partial.begin_flush(group.begin)
+        yield
+        partial.flush(group.sync)
+        yield
+        self._check(record, partial)
+
+    def _replace(self, arrival: Arrival, partial: Partial, folders: ReplicaFolders) -> Steps[Path]:
+        """Take steps 4 to 7."""
+        record = arrival.record
+        is_late = arrival.as_predecessor or self._is_overtaken(record)
+        if arrival.keep_predecessor and not is_late:
+            self._keep_visible(record)
+        self._holdings.reader.keep_header(record, partial.path)
+        with _renaming(record):
+            place, previous = yield from self._names.make_visible(record, partial, folders, is_late)
+        place.patched = partial.patched
+        if is_late:
+            place.predecessors.add(record)
+        yield from self._commit(record, place, previous)
+        for other in [] if previous is None else list(previous.records):
+            if other.sequence == record.sequence:
+                # The origin signed two contents for one sequence; all peers pick the same one.
+                self._holdings.copies.drop(other)
+        return self._finish(record, partial, place)
+
+    def _is_overtaken(self, record: Record) -> bool:
+        """Return whether a later epoch has become visible since the core's decision."""
+        places = self._holdings.table.versions(record.key)
+        return any(is_overtaken(record, held) for place in places for held in place.records)
+
+    def _update(self, partial: Partial, obstacle: str) -> Path:
+        """Apply a redo file to its replica. Raises `NotInPlace`."""
+        record = partial.record
+        before = self._holdings.table.before(record)
+        if obstacle or before is None:
+            raise NotInPlace(obstacle or NEEDED)
+        partial.flush(sync_file)
+        self._check(record, partial)
+        self._holdings.reader.keep_header(record, partial.path)
+        self._index.ask(lambda database: self._holdings.manifests.ensure(database, record.root))
+        place = self._receiving.updates.update(partial)
+        with contextlib.suppress(OSError):
+            remove(partial.path)
+        self._spares.wanted[record.key] = before
+        return self._finish(record, partial, place)
+
+    def _check(self, record: Record, partial: Partial) -> None:
+        """Validate a download for its kind, and wait until the index has its row."""
+        if record.is_jsonl:
+            reason = jsonl.check_arrival(partial.path)
+        elif partial.folder is None:
+            reason = check_arrival(record.kind, partial.path)
+        elif partial.folder.files is None:
+            reason = partial.folder.refusal
+        else:
+            reason = check_arrived_folder(record.kind, partial.path, partial.folder.files.listing)
+        if reason is not None:
+            raise ArtifactRefused(f"{record.key.text} is not valid for its kind: {reason}")
+        assert partial.row_committed is not None
+        try:
+            partial.row_committed.result()
+        except StoreError:
+            # The disk was full earlier. Without this row, a crash would leave an unindexed file.
+            row = partial.row()
+            self._holdings.manifests.store(partial.manifest)
+            self._index.ask(lambda database: tables.put_partial(database, row))
+
+    def _keep_visible(self, record: Record) -> None:
+        """Index the visible version as a predecessor before it is replaced, so that a crash keeps it."""
+        before = self._holdings.table.before(record)
+        place = None if before is None else self._holdings.table.version(before)
+        if before is not None and place is not None and place.kind not in (PlaceKind.USER, PlaceKind.CLONE):
+            self._index.ask(lambda database: tables.pin_holding(database, before))
+            self._holdings.table.keep_as_predecessor(before)
+
+    def _commit(self, record: Record, place: Place, before: Place | None) -> Steps[None]:
+        rows = [self._holdings.copies.row(record, place)]
+        if before is not None:
+            rows += [self._holdings.copies.row(held, before) for held in before.records]
+
+        def work(database: sqlite3.Connection) -> None:
+            self._holdings.manifests.ensure(database, record.root)
+            tables.drop_partial(database, record.root)
+            _put_holdings(database, rows)
+
+        committed = self._index.call(work)
+        yield
+        committed.result()
+        self._holdings.table.link(record, place)
+
+    def _finish(self, record: Record, partial: Partial, place: Place) -> Path:
+        self._receiving.release(partial)
+        self._spares.forget_older(record, keep_held=True)
+        self._became_visible(record, place)
+        self._receiving.note_hashed(record)
+        return place.path
+
+    def _became_visible(self, record: Record, place: Place) -> None:
+        if place.kind is PlaceKind.REPLICA:
+            if place.listing is not None:
+                point_symlink(self._layout, record, place)
+            self._holdings.damage.repaired(record)
+
+    # --- a content that we hold already -----------------------------------------------------------
+
+    def _same_content(self, record: Record) -> Place | None:
+        """Return the place of another version with the same content, in which case only the record is new."""
+        for place in self._holdings.table.versions(record.key):
+            if place.root == record.root and place.own is None and place.kind is not PlaceKind.PREFIX:
+                with contextlib.suppress(ChunkChanged):
+                    self._holdings.reader.verify(place)
+                    return place
+        return None
+
+    def _add_predecessor(self, record: Record, place: Place) -> Path:
+        """Hold a kept predecessor in the file of another version that has the same content."""
+        row = replace(self._holdings.copies.row(record, place), is_predecessor=True)
+        self._index.ask(lambda database: tables.put_holding(database, row))
+        place.predecessors.add(record)
+        self._holdings.table.link(record, place)
+        self._receiving.abandon(record.root, keep=False)
+        return place.path
+
+    def _rename_version(self, record: Record, place: Place, keep_predecessor: bool) -> Path:
+        """Make the file of another version the copy of this one."""
+        if keep_predecessor:
+            self._keep_visible(record)
+        previous = None
+        if place.kind is PlaceKind.KEPT and is_newest(self._holdings, record):
+            with _renaming(record):
+                previous = self._names.make_visible_again(record, place)
+        if place.kind is PlaceKind.REPLICA and record.life.modified_ns:
+            with self._holdings.reader.touching(self._holdings.table.versions(record.key)):
+                if place.listing is None:
+                    set_mtime(place.path, record.life.modified_ns)
+                else:
+                    set_mtimes(place.path, place.listing, record.life.modified_ns)
+        self._commit_renamed(record, place, previous)
+        self._became_visible(record, place)
+        self._receiving.abandon(record.root, keep=False)
+        return place.path
+
+    def _commit_renamed(self, record: Record, place: Place, previous: Place | None) -> None:
+        copies = self._holdings.copies
+        rows = [copies.row(record, place)]
+        if previous is not None:
+            rows += [copies.row(held, previous) for held in previous.records]
+        replaced = []
+        for held in list(place.records):
+            if held.key != record.key or held.sequence >= record.sequence or held in place.predecessors:
+                continue
+            if record.life.versions > 1:  # It stays as history and shares this file, until the core drops it.
+                rows.append(copies.row(held, place))
+            else:
+                replaced.append(held)
+
+        def work(database: sqlite3.Connection) -> None:
+            _put_holdings(database, rows)
+            for held in replaced:
+                tables.drop_holding(database, held)
+
+        self._index.ask(work)
+        self._holdings.table.link(record, place)
+        for held in replaced:
+            self._holdings.table.unlink(held)
+
+
+@contextlib.contextmanager
+def _renaming(record: Record) -> Iterator[None]:
+    try:
+        yield
+    except OSError as problem:
+        raise store_error(problem, f"{record.key.text} cannot be made visible") from None
+
+
+def _put_holdings(database: sqlite3.Connection, rows: list[tables.HoldingRow]) -> None:
+    for row in rows:
+        tables.put_holding(database, row)

@@ -1,0 +1,281 @@
+"""Give a complete version its path below `replicas/`, and move the previous one to `<name>@<sequence>`.
+
+The visible sequence never decreases. A file that the index does not know is moved to `damaged/`, never
+overwritten. The caller updates the index.
+"""
+
+import contextlib
+import os
+import stat
+from collections.abc import Callable
+from pathlib import Path
+from typing import NamedTuple
+
+from ringgossip.content.record import Record
+from ringgossip.errors import StoreError
+from ringgossip.storage.files.disk import (
+    ChunkChanged,
+    Signature,
+    Steps,
+    exchange,
+    remove,
+    rename_into,
+    sync_folder,
+)
+from ringgossip.storage.files.folders import folder_signature, rename_folder
+from ringgossip.storage.files.places import Place, PlaceKind
+from ringgossip.storage.files.sqlite_files import remove_journals
+from ringgossip.storage.holdings import Holdings
+from ringgossip.storage.holdings.damage import damaged_slot
+from ringgossip.storage.incoming.partial import Partial
+from ringgossip.storage.incoming.reuse import twin
+from ringgossip.storage.layout import Layout, ReplicaFolders
+
+
+class Renamed(NamedTuple):
+    """The places whose paths have changed."""
+
+    new: Place
+    previous: Place | None = None  # of the version that was visible
+
+
+def is_newest(holdings: Holdings, record: Record) -> bool:
+    """Return whether no later version of this artifact is visible."""
+    return not any(
+        place.kind is not PlaceKind.KEPT and held.key == record.key and held.sequence > record.sequence
+        for place in holdings.table.versions(record.key)
+        for held in place.records
+    )
+
+
+def orphan_of(holdings: Holdings, record: Record) -> Path | None:
+    """Return the replica's path if it holds a file unknown to the index, as after the index was lost."""
+    path = holdings.layout.replica_path(*record.key)
+    if any(place.path == path for place in holdings.table.versions(record.key)):
+        return None
+    if holdings.damage.damaged(record.key) is not None:
+        return None
+    return path if path.is_file() and not path.is_symlink() else None
+
+
+def point_symlink(layout: Layout, record: Record, place: Place) -> None:
+    """Atomically point the symlink `<name>` at this version of a folder.
+
+    No symlink is created if the file system does not support it, or another artifact uses that path.
+    """
+    path = layout.replica_path(*record.key)
+    link = path.with_name(f".{path.name}.link")
+    try:
+        if path.is_symlink() or not os.path.lexists(path):
+            remove(link)
+            path.parent.mkdir(parents=True, exist_ok=True)  # It is gone if the version was displaced.
+            link.symlink_to(os.path.relpath(place.path, path.parent))
+            link.rename(path)
+    except OSError:
+        return  # The symlink is optional: the API returns the real path.
+
+
+class ReplicaNames:
+    """The renames of one store. Methods raise `OSError` or `StoreError`."""
+
+    def __init__(
+        self,
+        *,
+        holdings: Holdings,
+        downloads: Callable[[], list[Partial]],
+        discard: Callable[[bytes], None],
+        on_problem: Callable[[str], None],
+    ) -> None:
+        """`discard` ends the download of a root, and deletes its partial file."""
+        self._holdings = holdings
+        self._layout = holdings.layout
+        self._downloads = downloads
+        self._discard = discard
+        self._on_problem = on_problem
+
+    def make_visible(
+        self, record: Record, partial: Partial, folders: ReplicaFolders, is_late: bool
+    ) -> Steps[Renamed]:
+        """Rename a download to its final path. If it `is_late`, it replaces no other version."""
+        if partial.folder is not None:
+            return self._make_folder_visible(record, partial, is_late)
+        return (yield from self._make_file_visible(record, partial, folders, is_late))
+
+    def make_visible_again(self, record: Record, place: Place) -> Place | None:
+        """Make a kept version visible again, because the newest version has the same content.
+
+        Returns the place that was visible. After a crash before the index is updated, the file is found at
+        the replica's path, verified and reused.
+        """
+        if place.listing is not None:
+            return self._make_newest(record, place)
+        path = self._layout.replica_path(*record.key)
+        with self._layout.replica_folder(*record.key, create=True) as (folder, base):
+            before = self._retire_visible(record, None, path, folder)
+            remove_journals(
+                self._holdings.copies.journals(record, path)
+                + self._holdings.copies.journals(record, place.path)
+            )
+            with self._holdings.renaming:
+                os.rename(place.path, base, dst_dir_fd=folder)
+                place.path = path
+                place.kind = PlaceKind.REPLICA
+            sync_folder(folder)
+        return before
+
+    # --- files ------------------------------------------------------------------------------------
+
+    def _make_file_visible(
+        self, record: Record, partial: Partial, folders: ReplicaFolders, is_late: bool
+    ) -> Steps[Renamed]:
+        path = self._layout.replica_path(*record.key)
+        folder = folders.of(*record.key)
+        visible = self._place_at(record, path)
+        was_untouched = visible is not None and visible.has_own_ctime()
+        previous = None
+        if not is_late and is_newest(self._holdings, record):
+            kind = PlaceKind.REPLICA
+            previous = self._retire_visible(record, partial, path, folder)
+        else:
+            kind = PlaceKind.KEPT
+            path = self._layout.replica_path(*record.key, kept=record.sequence)
+        signature = partial.signature  # A reader may write to the file as soon as it is visible.
+        assert signature is not None
+        journals = self._holdings.copies.journals(record, path)
+        remove_journals(journals)
+        rename_into(folder, path.name, partial.path)
+        remove_journals(journals)  # A reader of the old file may have created new ones meanwhile.
+        found = Signature.of(os.stat(path.name, dir_fd=folder, follow_symlinks=False))
+        if previous is not None and was_untouched:
+            previous.note_own_ctime()
+        yield
+        folders.sync(folder)
+        if found.inode != partial.inode:  # It was copied to another file system.
+            return Renamed(Place(kind, path, found, record.root, record.chunk_size).unverified(), previous)
+        place = Place(kind, path, signature, record.root, record.chunk_size, own_ctime=found.ctime)
+        return Renamed(place, previous)
+
+    def _place_at(self, record: Record, path: Path) -> Place | None:
+        return next(
+            (place for place in self._holdings.table.versions(record.key) if place.path == path), None
+        )
+
+    def _retire_visible(
+        self, record: Record, partial: Partial | None, path: Path, folder: int
+    ) -> Place | None:
+        """Link the visible version to `<name>@<sequence>` and return its place; move unknown files aside."""
+        try:
+            found = os.stat(path.name, dir_fd=folder, follow_symlinks=False)
+        except FileNotFoundError:
+            for missing in self._holdings.table.versions(record.key):
+                # Mark the missing copy as lost, or dropping it later would delete the new file at its path.
+                self._holdings.reader.is_unchanged(missing)
+            return None
+        if stat.S_ISDIR(found.st_mode) and self._has_replicas_in(path):
+            raise StoreError(f"{path} is a folder: another artifact's name begins with {record.name!r}")
+        if (place := self._place_at(record, path)) is not None:
+            with self._holdings.renaming, contextlib.suppress(ChunkChanged):
+                self._holdings.reader.inspect(place)
+                older = max(held.sequence for held in place.records if held.key == record.key)
+                kept = path.with_name(f"{path.name}@{older}")
+                self._give_name(path, folder, path.name, kept.name, found.st_ino)
+                place.path = kept
+                place.kind = PlaceKind.KEPT
+                return place
+        self._set_aside(record, partial, path, found)
+        return None
+
+    def _set_aside(self, record: Record, partial: Partial | None, path: Path, found: os.stat_result) -> None:
+        """Keep the damaged or unknown file at the replica's path in damaged/, if it has data of its own."""
+        if stat.S_ISREG(found.st_mode) and not found.st_size:
+            return  # SQLite creates an empty file when a reader opens a deleted replica.
+        damaged = self._holdings.damage.damaged(record.key)
+        if damaged is not None:
+            # A folder at the replica's path belongs to the user, so it is never overwritten in damaged/.
+            slot = None if stat.S_ISDIR(found.st_mode) else damaged_slot(damaged[0], record)
+            self._layout.set_aside(path, slot, in_place=True)
+        elif partial is None or found.st_ino != self._identical_inode(record, partial):
+            moved = self._layout.set_aside(path, in_place=True)
+            self._on_problem(f"{path} was unknown to the index: moved to {moved}")
+
+    def _identical_inode(self, record: Record, partial: Partial) -> int | None:
+        # An unindexed file at the path may be identical even if the chunks were copied from elsewhere.
+        return partial.orphan_inode or twin(orphan_of(self._holdings, record), partial)
+
+    def _has_replicas_in(self, folder: Path) -> bool:
+        """Return whether any stored or incoming replica has its path below `folder`."""
+        coming = [self._layout.replica_path(*partial.record.key) for partial in self._downloads()]
+        held = [place.path for place in self._holdings.table.all_places()]
+        return any(path.is_relative_to(folder) for path in held) or any(
+            folder in path.parents for path in coming
+        )
+
+    def _give_name(self, path: Path, folder: int, base: str, kept: str, inode: int) -> None:
+        with contextlib.suppress(FileNotFoundError):
+            if os.stat(kept, dir_fd=folder, follow_symlinks=False).st_ino == inode:
+                os.unlink(kept, dir_fd=folder)  # a hard link left by a crash
+            else:
+                self._layout.set_aside(path.with_name(kept))
+        try:
+            os.link(base, kept, src_dir_fd=folder, dst_dir_fd=folder, follow_symlinks=False)
+        except OSError:
+            # Without hard links, the path is briefly missing.
+            os.rename(base, kept, src_dir_fd=folder, dst_dir_fd=folder)
+
+    # --- folders ----------------------------------------------------------------------------------
+
+    def _make_folder_visible(self, record: Record, partial: Partial, is_late: bool) -> Renamed:
+        """Atomically rename a folder to `<name>@<sequence>`.
+
+        The folder keeps that name, so a reader that opens its files one by one sees a single version.
+        `<name>` is a symlink to the newest version (`point_symlink`).
+        """
+        assert partial.folder is not None and partial.folder.files is not None
+        path = self._layout.replica_path(*record.key, kept=record.sequence)
+        for other in self._holdings.table.versions(record.key):
+            if other.path == path:
+                # The origin signed two contents for one sequence; all peers pick the same one.
+                for held in list(other.records):
+                    self._holdings.copies.drop(held, force=True)
+        with self._layout.replica_folder(*record.key, create=True) as (folder, _):
+            self._holdings.old_folders.delete(path)  # An earlier copy of this version may await deletion.
+            listing = partial.folder.files.listing
+            signature = folder_signature(partial.path, listing)
+            if signature is None:
+                self._discard(record.root)
+            if signature is None or partial.signature is None or not signature.same_file(partial.signature):
+                raise StoreError(f"{partial.path} was changed by another program")
+            is_exchanged = self._exchange_folder(record, path, partial)
+            if not is_exchanged:
+                rename_folder(partial.path, path)
+            sync_folder(folder)
+        place = Place(PlaceKind.KEPT, path, signature, record.root, record.chunk_size)
+        if Signature.of(path.lstat()).inode != signature.inode:  # It was copied to another file system.
+            place.unverified().signature = folder_signature(path, listing) or signature
+        place.listing = listing
+        if is_late or not is_newest(self._holdings, record):
+            return Renamed(place)
+        return Renamed(place, self._make_newest(record, place))
+
+    def _exchange_folder(self, record: Record, path: Path, partial: Partial) -> bool:
+        """Move what is at `path` to damaged/; return whether the new folder took its place atomically."""
+        assert partial.folder is not None and partial.folder.files is not None
+        if not os.path.lexists(path):
+            return False
+        self._holdings.old_folders.rescue(path, partial.folder.files.listing)
+        damaged = self._holdings.damage.damaged(record.key)
+        slot = damaged_slot(damaged[0], record) if damaged and damaged[1].path == path else None
+        exchanged = exchange(partial.path, path)
+        moved = self._layout.set_aside(partial.path if exchanged else path, slot)
+        if slot is None:
+            self._on_problem(f"{path} was unknown to the index: moved to {moved}")
+        return exchanged
+
+    def _make_newest(self, record: Record, place: Place) -> Place | None:
+        """Mark this folder as the newest version; return the place of the previous newest."""
+        others = self._holdings.table.versions(record.key)
+        before = next((other for other in others if other.kind is PlaceKind.REPLICA), None)
+        if before is not None:
+            before.kind = PlaceKind.KEPT
+        place.kind = PlaceKind.REPLICA
+        return before

@@ -1,0 +1,69 @@
+"""Decode a chunk that has arrived, verify it, and write it to its partial file."""
+
+from ringgossip.content import planes
+from ringgossip.content.chunks import chunk_length, decompress, hash_bytes
+from ringgossip.errors import PeerMisbehaved, StoreError
+from ringgossip.storage.files.disk import (
+    ChunkMissing,
+)
+from ringgossip.storage.holdings import Holdings
+from ringgossip.storage.incoming.partial import Partial
+
+_MIN_DELTA_RATIO = 4  # An estimate: deltas this many times smaller justify keeping the previous version.
+
+
+def write_chunk(
+    holdings: Holdings, partial: Partial, index: int, data: memoryview, hash_: bytes | None
+) -> bool | None:
+    """Return True if the chunk was written, False if it is wrong, and None if its delta base is gone."""
+    if index >= partial.manifest.chunk_count or len(data) > partial.length(index):
+        return False
+    if hash_ not in (None, partial.manifest.chunk_hash(index)):
+        return False
+    if len(data) == partial.length(index):
+        return _write_valid(partial, index, data)
+    # In an in-place update the file usually holds the base chunk, so one read serves both purposes.
+    base = holdings.manifests.cached(partial.base)
+    if base is not None and partial.began_with(base, index):
+        old = partial.old_chunk(index)
+        right = _write_valid(partial, index, _unpack(partial, index, data, memoryview(old)), old)
+        if right or hash_bytes(old) == base.chunk_hash(index):
+            return right
+    try:
+        older = _older_chunk(holdings, partial.base, index)
+    except StoreError:
+        return None
+    return _write_valid(partial, index, _unpack(partial, index, data, older))
+
+
+def _older_chunk(holdings: Holdings, base: bytes, index: int) -> memoryview | None:
+    """Return the delta base for chunk `index`; None if there is no base or it has no such chunk."""
+    if not base:
+        return None
+    manifest = holdings.manifests.get(base)
+    if manifest is None:
+        raise ChunkMissing("the older version is gone")
+    if index >= manifest.chunk_count:
+        return None
+    older = memoryview(bytearray(chunk_length(index, manifest.size, manifest.chunk_size)))
+    holdings.reader.read(base, index, older)
+    return older
+
+
+def _unpack(partial: Partial, index: int, frame: memoryview, older: memoryview | None) -> memoryview | None:
+    """Decompress a chunk, with `older` as its delta base; return None if the frame is invalid."""
+    length = partial.length(index)
+    # A sender uses XOR only where it beats the other encodings, so its base is worth keeping at any ratio.
+    partial.patched |= older is not None and (_MIN_DELTA_RATIO * len(frame) < length or planes.is_xor(frame))
+    decode = planes.decode if planes.is_planes(frame) else decompress
+    try:
+        return memoryview(decode(frame, length, older))
+    except PeerMisbehaved:
+        return None
+
+
+def _write_valid(partial: Partial, index: int, chunk: memoryview | None, old: bytes | None = None) -> bool:
+    if chunk is None or hash_bytes(chunk) != partial.manifest.chunk_hash(index):
+        return False
+    partial.write(index, chunk, old)
+    return True
