@@ -66,9 +66,9 @@ class Live:
         self.during, self.chunks_read, self.hold = [], 0, False
         gather = changes.Gathering._gather
 
-        def disturbed(gathering, file, target, size, parts, check):
+        def disturbed(gathering, state, target, parts, check):
             self.chunks_read += sum(map(len, parts))
-            gather(gathering, file, target, size, parts, check)
+            gather(gathering, state, target, parts, check)
             if self.during:
                 self.during.pop(0)()
 
@@ -197,7 +197,34 @@ def test_repeated_attempt_yields_to_a_truncating_checkpoint(live):
 def test_frames_of_an_open_transaction_are_not_copied(live):
     live.run(update(1), "BEGIN; UPDATE games SET body = 0")
     source._copy_journal(wal := Path(f"{live.path}-wal"), copy := live.copies / "wal")
-    assert len(list(changes.wal_pages(copy))) == 1 < len(list(changes.wal_pages(wal)))
+    assert copy.stat().st_size == 32 + 24 + 4096 < wal.stat().st_size
+    live.snapshot()
+
+
+def test_long_wal_is_not_read_again(live):
+    def traffic():
+        return sum(map(int, Path("/proc/self/io").read_text().split()[1:4:2]))
+
+    def cost_of_a_game():
+        live.snapshot()
+        live.run(update(100))
+        before = traffic()
+        live.snapshot()
+        return traffic() - before
+
+    usual = cost_of_a_game()
+    live.run(f"BEGIN; {READ}", worker=1)
+    live.run(*["UPDATE games SET body = printf('%2500d', body + 1)"] * 10)
+    assert cost_of_a_game() - usual < Path(f"{live.path}-wal").stat().st_size / 200
+
+
+def test_pages_of_a_wal_that_the_user_deletes_revert(live):
+    checkpointed = live.states[-1]
+    live.run(update(100))
+    live.snapshot()
+    live.run(DIE)
+    Path(f"{live.path}-wal").unlink()
+    live.states.append(checkpointed)
     live.snapshot()
 
 

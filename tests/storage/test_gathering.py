@@ -12,6 +12,7 @@ from waiting import until
 from ringgossip.content.chunks import hash_stream
 from ringgossip.content.manifest import changed_chunks
 from ringgossip.storage.files.disk import copy_range
+from ringgossip.storage.snapshots import following, process
 from ringgossip.storage.snapshots import source as snapshot_source
 from ringgossip.storage.snapshots.changes import Gathering
 from ringgossip.storage.snapshots.helper import SnapshotHelper, SnapshotTaken
@@ -240,11 +241,12 @@ def test_source_replaced_during_the_copy_is_copied_again(
 def test_full_copy_is_made_without_a_direct_sqlite_reader(
     source: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """This is the case when SQLite is linked statically into Python."""
+    """This is the case when SQLite is built into Python, and the system has no library."""
     monkeypatch.setattr(snapshot_source, "can_read", lambda: False)
     target = tmp_path / "copy"
-    target.touch()
-    assert not copy_database(source, target, 1.0, 1.0, Gathering(b"", CHUNK, lambda _: None)).gathered
+    monkeypatch.delattr(Gathering, "gather")
+    process.take_snapshot(str(source), str(target), CHUNK, 1.0, 1.0, 0, False, False, "", b"", b"")
+    following.forget(source)
     assert target.stat().st_size == source.stat().st_size
 
 

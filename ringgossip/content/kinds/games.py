@@ -14,12 +14,12 @@ import os
 import re
 import sqlite3
 import urllib.parse
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
 from ringgossip.content.kinds import Inspection, open_steady
 from ringgossip.content.metadata import Value
@@ -157,7 +157,13 @@ def verify_game_count(path: str | os.PathLike[str], expected: int) -> CountVerdi
     return CountVerdict(counts.total == expected, counts, f"{counts.total} games, {expected} expected")
 
 
-def count_games(database: sqlite3.Connection, rowids: tuple[int, int] | None = None) -> GameCounts:
+class Queryable(Protocol):
+    """A connection that is used only for queries, such as `sqlite3.Connection`."""
+
+    def execute(self, query: str, parameters: Sequence[Any] = ..., /) -> Any: ...
+
+
+def count_games(database: Queryable, rowids: tuple[int, int] | None = None) -> GameCounts:
     """Count the games, or those in a range of rowids. Raises `sqlite3.Error` if the database is damaged."""
     table = "games"
     if rowids is not None:
@@ -184,7 +190,7 @@ def add_counts(parts: list[GameCounts]) -> GameCounts:
     return GameCounts(total, None if parts[0].completed is None else completed, parts[0].note, configs)
 
 
-def _configs(database: sqlite3.Connection, columns: set[str], table: str) -> str:
+def _configs(database: Queryable, columns: set[str], table: str) -> str:
     """Return the boards and player counts of the games; empty if the games state none."""
     if columns.isdisjoint(("board_type", "num_players")):
         return ""

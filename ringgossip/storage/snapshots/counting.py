@@ -7,13 +7,12 @@ edit that keeps a row's length and changes only its overflow is counted with the
 Source: SQLite, "Database File Format", section 1.6.
 """
 
-import sqlite3
 import struct
 from array import array
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
-from ringgossip.content.kinds.games import GameCounts, add_counts, count_games
+from ringgossip.content.kinds.games import GameCounts, Queryable, add_counts, count_games
 
 _INTERIOR, _LEAF = b"\x05", b"\x0d"  # the first byte of a table's pages
 _MAX_DEPTH: Final = 20  # SQLite's own limit
@@ -41,7 +40,7 @@ class GameCounter:
             if changed.isdisjoint(pages)
         }
 
-    def count(self, database: sqlite3.Connection, read: ReadPage) -> GameCounts:
+    def count(self, database: Queryable, read: ReadPage) -> GameCounts:
         """Like `count_games`. A concurrent write can falsify the result, but not what is kept."""
         table = database.execute("SELECT rootpage, sql FROM sqlite_master WHERE name = 'games'").fetchone()
         if table != self._table:
@@ -54,9 +53,7 @@ class GameCounter:
                 pass  # A single page, a table WITHOUT ROWID, or damage, which SQLite will report.
         return count_games(database)
 
-    def _walk(
-        self, database: sqlite3.Connection, read: ReadPage, node: _Range, depth: int
-    ) -> Iterator[GameCounts]:
+    def _walk(self, database: Queryable, read: ReadPage, node: _Range, depth: int) -> Iterator[GameCounts]:
         if node in self._counted:
             yield self._counted[node][1]
             return
@@ -85,7 +82,7 @@ class GameCounter:
             )
 
     def _count_run(
-        self, database: sqlite3.Connection, read: ReadPage, run: _Range, leaves: Sequence[int]
+        self, database: Queryable, read: ReadPage, run: _Range, leaves: Sequence[int]
     ) -> GameCounts:
         known, counts = self._counted.pop(run, ((), None))
         if counts is None or known != leaves:

@@ -14,6 +14,7 @@ from ringgossip.storage.snapshots.file_events import file_events
 from ringgossip.storage.snapshots.helper import FOLLOWER_THREAD, FullPass
 from ringgossip.storage.snapshots.holding import HEARTBEAT_SECONDS, Hold
 from ringgossip.storage.snapshots.tracking import WalTracker
+from ringgossip.storage.snapshots.wal import CommitReader
 
 _MAX_FOLLOWED: Final = 32
 _POLL_SECONDS: Final = 0.02  # between two reads of a WAL that is only being appended to
@@ -36,6 +37,7 @@ class Followed:
         self.path = path
         self.tracker = WalTracker(path)
         self.counter = GameCounter()
+        self.commits = CommitReader()
         self.hashes = b""
         self.chunk_size = 0
         self.taken_at = 0.0  # when that snapshot began
@@ -55,6 +57,13 @@ class Followed:
             self.tracker.catch_up(index)
         finally:
             os.close(index)
+
+    def finish(self, hashes: bytes, chunk_size: int, started: float) -> None:
+        """Make a finished snapshot the reference for the next one."""
+        self.tracker.finish()
+        self.hashes = hashes
+        self.chunk_size = chunk_size
+        self.taken_at = started
 
     def audit(self, now: float, chunks: int) -> set[int]:
         """Return the chunks whose turn has come since the last snapshot."""

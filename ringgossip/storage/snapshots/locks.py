@@ -19,6 +19,7 @@ SHARED: Final = (0x40000002, 510)
 CHECKPOINTER: Final = (121, 1)  # held during a checkpoint, also while it waits for readers
 NO_CHECKPOINT: Final = (123, 1)  # read lock 0, of a reader that uses only the database file
 NO_RESET: Final = ((124, 1), (125, 1), (126, 1), (127, 1))  # read locks 1 to 4, of readers that use the WAL
+CONNECTED: Final = (128, 1)  # shared by all connections; the first holds it alone to empty a stale `-shm`
 
 _LINUX_LOCK: Final = struct.Struct("hhqqi4x")
 _LOCKF: Final = {
@@ -56,3 +57,9 @@ def lock_owner(fd: int, region: tuple[int, int], kind: int = fcntl.F_RDLCK) -> i
         lock = struct.pack("qqihh", start, length, 0, kind, os.SEEK_SET)
         _, _, process, found, _ = struct.unpack("qqihh", fcntl.fcntl(fd, fcntl.F_GETLK, lock))
     return None if found == fcntl.F_UNLCK else int(process)
+
+
+def is_index_live(index: int) -> bool:
+    """Return whether another process maintains this open `-shm`. One left by a power cut may be wrong."""
+    is_connected = lock_owner(index, CONNECTED, fcntl.F_WRLCK) is not None
+    return is_connected and lock_owner(index, CONNECTED) is None

@@ -22,22 +22,28 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, nullcontext, suppress
 from pathlib import Path
 from queue import SimpleQueue
-from typing import Any, BinaryIO
+from typing import Any, BinaryIO, NamedTuple
 
 from ringgossip._base.durable import sync_file
 from ringgossip.content.chunks import HASH_BYTES, hash_stream
-from ringgossip.content.kinds.games import GameCounts, count_games, schema_too_new, size_with_wal, uri_of
+from ringgossip.content.kinds.games import (
+    GameCounts,
+    Queryable,
+    count_games,
+    schema_too_new,
+    size_with_wal,
+    uri_of,
+)
 from ringgossip.content.manifest import changed_chunks
 from ringgossip.errors import ArtifactRefused, RinggossipError, StoreError
 from ringgossip.storage.files.disk import NoRoom, free_bytes, store_error, sync_data
 from ringgossip.storage.snapshots.changes import MAX_SHARE, Gathering, copy_changed
 from ringgossip.storage.snapshots.counting import GameCounter, ReadPage
-from ringgossip.storage.snapshots.following import follow, followed, start_follower
+from ringgossip.storage.snapshots.following import Followed, follow, followed, start_follower
 from ringgossip.storage.snapshots.hash_lists import HashLists
 from ringgossip.storage.snapshots.samples import Sample, file_identity, is_begun_again, take_sample
 from ringgossip.storage.snapshots.source import copy_database, fingerprint, is_in_wal_mode, real_path
 from ringgossip.storage.snapshots.standalone import make_standalone
-from ringgossip.storage.snapshots.wal import Generation
 
 # A forked child of the peer can keep our stdin open after the peer dies, so also poll the parent pid.
 PARENT_CHECK_SECONDS = 5.0
@@ -55,6 +61,36 @@ BROKEN_RULE = re.compile(
 )
 
 Answer = tuple[dict[str, Any], bytes]
+
+
+class _Written(NamedTuple):
+    """A finished snapshot file. The fields are those of `SnapshotTaken`."""
+
+    size: int
+    hashes: bytes
+    check_note: str
+    only_changes: bool = False
+    overlay: list[int] | None = None
+
+
+class _Examiner:
+    """Counts and samples the games of each state that an attempt reads, and keeps the last result."""
+
+    counts: GameCounts
+    sample: bytes
+    begun_again: bool
+
+    def __init__(self, known: Followed, earlier: bytes) -> None:
+        self._known = known
+        self._earlier = earlier
+        self._file = file_identity(known.path)
+
+    def examine(self, database: Queryable, read: ReadPage | None = None) -> None:
+        self.counts = _count(self._known.path, database, self._known.counter, read)
+        self.sample = take_sample(database, self._file).pack()
+        self.begun_again = False
+        if self._earlier:
+            self.begun_again = is_begun_again(database, self._file, Sample.unpack(self._earlier))
 
 
 def take_snapshot(
@@ -80,80 +116,99 @@ def take_snapshot(
     started = time.monotonic()
     path = real_path(Path(source))
     signature = fingerprint(path)
-    known, gathering = follow(path), None
+    known = follow(path)
     if hold and is_in_wal_mode(path):
         known.acquire()
     target = Path(destination)
-    file = file_identity(path)
-    room = _reserve(path, target, renewed, room)
-    seen: list[tuple[GameCounts, Sample, bool]] = []
+    examiner = _Examiner(known, bytes.fromhex(earlier))
+    _reserve(path, target, renewed, room)
 
-    def examine(database: sqlite3.Connection, read: ReadPage | None = None) -> None:
-        counts = _count(path, database, known.counter, read)
-        begun_again = bool(earlier) and is_begun_again(database, file, Sample.unpack(bytes.fromhex(earlier)))
-        seen.append((counts, take_sample(database, file), begun_again))
-
+    # SQLite's integrity check needs a full file, so a small database is copied in full if that is allowed.
     is_large = path.stat().st_size > check_up_to
-    # SQLite's integrity check needs a full file, so a delta is built directly only for a large database.
-    if is_large or (there and not base) or overlay or room is not None:
+    updates_full_file = bool(there) and not base
+    gathering = None
+    if is_large or updates_full_file or overlay or room is not None:
         before = known.hashes if known.chunk_size == chunk_size else b""
-        audit = known.audit(started, max(0, len(before) // HASH_BYTES - 1))  # The last chunk may grow.
-        gathering = Gathering(base, chunk_size, examine, before, there, often, known.counter, audit)
-        gathering.room, gathering.overlay = room, overlay
-    if renewed and gathering is None:
+        gathering = Gathering(
+            base=base,
+            chunk_size=chunk_size,
+            examine=examiner.examine,
+            counter=known.counter,
+            commits=known.commits,
+            before=before,
+            there=there,
+            often=often,
+            audit=known.audit(started, max(0, len(before) // HASH_BYTES - 1)),  # The last chunk may grow.
+            room=room,
+            overlay=overlay,
+        )
+    elif renewed:
         os.truncate(target, 0)
-    # A full copy that is only examined and then reduced to a delta need not be synced.
-    early = nullcontext() if base and gathering is None else _synced(target)
+
     try:
-        with early, ThreadPoolExecutor(HASHERS) as hashers:
+        # A full copy that is only examined and then reduced to a delta need not be synced.
+        with nullcontext() if base and gathering is None else _synced(target):
             copied = copy_database(
                 path, target, max_stall, lock_timeout, gathering, known.tracker, known.open_index
             )
-            size = make_standalone(target)
             if gathering is not None and copied.gathered:
-                settled = hashers.submit(gathering.settle, target, size)
-                note = _check(path, target) if gathering.whole and size <= check_up_to else TOO_LARGE
-                settled.result()
-                hashes = bytes(gathering.hashes)
+                written = _finish_gathered(path, target, gathering, check_up_to, overlay)
             else:
-                # Hash and sync in parallel with SQLite's integrity check.
-                parts = _parts(size, chunk_size)
-                hashing = [hashers.submit(_hash, target, *part, chunk_size) for part in parts]
-                note = _check(path, target) if size <= check_up_to else TOO_LARGE
-                with _open(target) as database:
-                    examine(database)
-                hashes = b"".join(part.result() for part in hashing)
-        if gathering is not None and copied.gathered:
-            only_changes = not gathering.whole
-        else:
-            only_changes = (
-                base != b"" and not overlay and _keep_changed(target, size, chunk_size, hashes, base)
-            )
+                written = _finish_copy(path, target, chunk_size, check_up_to, examiner)
+        if base and not copied.gathered and not overlay:
+            is_reduced = _keep_changed(target, written.size, chunk_size, written.hashes, base)
+            written = written._replace(only_changes=is_reduced)
     except BaseException:
         target.unlink(missing_ok=True)
         raise
-    known.tracker.finish()
-    known.hashes, known.chunk_size, known.taken_at = hashes, chunk_size, started
-    counts, sample, begun_again = seen[-1]
+
+    known.finish(written.hashes, chunk_size, started)
+    note = written.check_note
     if is_large and known.tracker.unwatched:
         note += f"; most snapshots read all of it, because it cannot be watched: {known.tracker.unwatched}"
     facts = {
-        "size": size,
-        "games_total": counts.total,
-        "games_completed": counts.completed,
-        "count_note": counts.note,
-        "configs": counts.configs,
+        "size": written.size,
+        "games_total": examiner.counts.total,
+        "games_completed": examiner.counts.completed,
+        "count_note": examiner.counts.note,
+        "configs": examiner.counts.configs,
         "check_note": note,
         "journal_mode": copied.journal_mode,
         "writer_stall": copied.writer_stall,
         "seconds": time.monotonic() - started - copied.waited,
         "source_signature": signature.hex(),
-        "only_changes": only_changes,
-        "overlay": sorted(gathering.stored) if gathering and overlay and copied.gathered else None,
-        "sample": sample.pack().hex(),
-        "begun_again": begun_again,
+        "only_changes": written.only_changes,
+        "overlay": written.overlay,
+        "sample": examiner.sample.hex(),
+        "begun_again": examiner.begun_again,
     }
-    return facts, hashes
+    return facts, written.hashes
+
+
+def _finish_gathered(
+    source: Path, target: Path, gathering: Gathering, check_up_to: int, overlay: bool
+) -> _Written:
+    can_check = gathering.whole and gathering.size <= check_up_to
+    return _Written(
+        size=gathering.size,
+        hashes=bytes(gathering.hashes),
+        check_note=_check(source, target) if can_check else TOO_LARGE,
+        only_changes=not gathering.whole,
+        overlay=sorted(gathering.stored) if overlay else None,
+    )
+
+
+def _finish_copy(
+    source: Path, target: Path, chunk_size: int, check_up_to: int, examiner: _Examiner
+) -> _Written:
+    """Hash a full copy while SQLite checks and examines it."""
+    size = make_standalone(target)
+    with ThreadPoolExecutor(HASHERS) as hashers:
+        hashing = [hashers.submit(_hash, target, *part, chunk_size) for part in _parts(size, chunk_size)]
+        note = _check(source, target) if size <= check_up_to else TOO_LARGE
+        with _open(target) as database:
+            examiner.examine(database)
+        return _Written(size, b"".join(part.result() for part in hashing), note)
 
 
 def _keep_changed(target: Path, size: int, chunk_size: int, hashes: bytes, base: bytes) -> bool:
@@ -201,11 +256,11 @@ OPERATIONS: dict[str, Callable[..., Answer]] = {
 }
 
 
-def _reserve(source: Path, target: Path, renewed: bool, room: int | None) -> int | None:
-    """Check the space, and create `target` unless it is `renewed`; return the `room` beside a WAL's copy."""
+def _reserve(source: Path, target: Path, renewed: bool, room: int | None) -> None:
+    """Check the space for a full copy unless `room` rules one out, and create `target` unless `renewed`."""
     try:
-        needed = size_with_wal(source) if room is None else _wal_length(source)
-        if (free_bytes(target.parent) if room is None else room) < needed:
+        needed = size_with_wal(source)
+        if room is None and free_bytes(target.parent) < needed:
             raise NoRoom(
                 f"a snapshot of {source} needs {needed} bytes: {target.parent} has too little free space"
             )
@@ -213,15 +268,6 @@ def _reserve(source: Path, target: Path, renewed: bool, room: int | None) -> int
             os.close(os.open(target, os.O_CREAT | os.O_EXCL | os.O_WRONLY | os.O_CLOEXEC, 0o666))
     except OSError as problem:
         raise StoreError(f"{target} cannot be created: {problem.strerror}") from None
-    return None if room is None else room - needed
-
-
-def _wal_length(source: Path) -> int:
-    try:
-        with Path(f"{source}-wal").open("rb", buffering=0) as wal:
-            return Generation(wal.fileno()).length_in_use()
-    except OSError:
-        return 0  # The copy reports a WAL that exists but cannot be read.
 
 
 def _open(target: Path) -> closing[sqlite3.Connection]:
@@ -246,9 +292,7 @@ def _check(source: Path, target: Path) -> str:
     return "ok" if findings == ["ok"] else f"some rows violate a table constraint: {findings[0]}"
 
 
-def _count(
-    source: Path, database: sqlite3.Connection, counter: GameCounter, read: ReadPage | None
-) -> GameCounts:
+def _count(source: Path, database: Queryable, counter: GameCounter, read: ReadPage | None) -> GameCounts:
     try:
         if read is not None:
             return counter.count(database, read)

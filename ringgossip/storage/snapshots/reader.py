@@ -1,115 +1,155 @@
-"""Query a live database through SQLite without any lock, using our own copy of its WAL.
+"""Query a `CommittedState` through SQLite, without any lock on the user's files.
 
 An ordinary reader holds a lock that stops the last connection from checkpointing when it closes. The main
 file would then lack the newest games until it is opened again, or permanently if it is renamed first.
 
-SQLite accesses files through a VFS. Ours is SQLite's lock-free "unix-none" with two changes: it opens the
-database file and our copy of the WAL, both read-only, and it never deletes a file.
+SQLite accesses files through a VFS. Ours presents the state as an immutable database file, and leaves
+temporary files and everything else to the default VFS.
 
-Source: SQLite, "The OS Interface or VFS", and sqlite3.h for `sqlite3_vfs`.
+Source: SQLite, "The OS Interface or VFS", and sqlite3.h for `sqlite3_vfs` and `sqlite3_io_methods`.
 """
 
-import _sqlite3
 import ctypes
-import os
-import sqlite3
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
-from pathlib import Path
+from ctypes import CFUNCTYPE, c_char_p, c_int, c_int64, c_void_p
+from functools import cache
+from sqlite3 import SQLITE_IOERR_READ, SQLITE_IOERR_SHORT_READ, SQLITE_NOTFOUND, SQLITE_OK, SQLITE_READONLY
+from typing import Final
 
-_NAME = b"ringgossip-snapshot"
-_OPEN_READONLY, _OPEN_MAIN, _OPEN_WAL = 0x1, 0x100, 0x80000
-_OK = 0
+from ringgossip.storage.snapshots.library import LibraryConnection, load_library
+from ringgossip.storage.snapshots.state import CommittedState
 
-_Open = ctypes.CFUNCTYPE(
-    ctypes.c_int, ctypes.c_void_p, ctypes.c_void_p, ctypes.c_void_p, ctypes.c_int, ctypes.c_void_p
-)
-_Delete = ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_void_p, ctypes.c_void_p, ctypes.c_int)
+_NAME: Final = b"ringgossip-snapshot"
+_OPEN_MAIN: Final = 0x100
+_SECTOR_BYTES: Final = 4096
+
+_Open = CFUNCTYPE(c_int, c_void_p, c_void_p, c_void_p, c_int, c_void_p)
+_Transfer = CFUNCTYPE(c_int, c_void_p, c_void_p, c_int, c_int64)
+_Truncate = CFUNCTYPE(c_int, c_void_p, c_int64)
+_Control = CFUNCTYPE(c_int, c_void_p, c_int, c_void_p)
+_Plain = CFUNCTYPE(c_int, c_void_p)
+_WithFlags = CFUNCTYPE(c_int, c_void_p, c_int)
+_WithResult = CFUNCTYPE(c_int, c_void_p, c_void_p)
 
 
 class _Vfs(ctypes.Structure):
-    """`sqlite3_vfs`, versions 1 to 3."""
+    """`sqlite3_vfs`, version 1."""
 
     _fields_ = (
-        ("version", ctypes.c_int),
-        ("file_size", ctypes.c_int),
-        ("longest_path", ctypes.c_int),
-        ("next", ctypes.c_void_p),
-        ("name", ctypes.c_char_p),
-        ("data", ctypes.c_void_p),
-        ("open", ctypes.c_void_p),
-        ("delete", ctypes.c_void_p),
-        ("others", ctypes.c_void_p * 14),
+        ("version", c_int),
+        ("file_size", c_int),
+        ("longest_path", c_int),
+        ("next", c_void_p),
+        ("name", c_char_p),
+        ("data", c_void_p),
+        ("open", _Open),
+        ("others", c_void_p * 11),
+    )
+
+
+class _FileMethods(ctypes.Structure):
+    """`sqlite3_io_methods`, version 1."""
+
+    _fields_ = (
+        ("version", c_int),
+        ("close", _Plain),
+        ("read", _Transfer),
+        ("write", _Transfer),
+        ("truncate", _Truncate),
+        ("sync", _WithFlags),
+        ("size", _WithResult),
+        ("lock", _WithFlags),
+        ("unlock", _WithFlags),
+        ("is_reserved", _WithResult),
+        ("control", _Control),
+        ("sector_size", _Plain),
+        ("characteristics", _Plain),
     )
 
 
 class _Reader:
-    """Our VFS, registered on first use. Supports one connection at a time."""
+    """Our VFS, for one connection at a time. SQLite keeps pointers into it for the life of the process."""
 
-    def __init__(self) -> None:
-        # Symbol lookup also searches the libraries that the module links to.
-        sqlite = ctypes.CDLL(_sqlite3.__file__)
-        sqlite.sqlite3_vfs_find.restype = ctypes.POINTER(_Vfs)
-        found = sqlite.sqlite3_vfs_find(b"unix-none")
-        if not found or not 1 <= found.contents.version <= 3:
-            raise AttributeError("unix-none")
-        self._original = found
-        self._open_original = _Open(found.contents.open)
-        self._names: dict[int, ctypes.Array[ctypes.c_char]] = {}
-        # SQLite keeps pointers to these for the life of the process.
-        self._open = _Open(self._open_file)
-        self._delete = _Delete(lambda *_: _OK)
-        self._vfs = _Vfs()
-        ctypes.memmove(ctypes.byref(self._vfs), found, _size(found.contents.version))
-        self._vfs.name = _NAME
-        self._vfs.open = ctypes.cast(self._open, ctypes.c_void_p)
-        self._vfs.delete = ctypes.cast(self._delete, ctypes.c_void_p)
-        if sqlite.sqlite3_vfs_register(ctypes.byref(self._vfs), 0) != _OK:
-            raise AttributeError("sqlite3_vfs_register")
+    _state: CommittedState  # of the current connection
 
-    def _open_file(self, _vfs: int, name: int, file: int, flags: int, out_flags: int) -> int:
-        for kind, ours in self._names.items():
-            if flags & kind:
-                name, flags = ctypes.addressof(ours), kind | _OPEN_READONLY
-        return int(
-            self._open_original(ctypes.addressof(self._original.contents), name, file, flags, out_flags)
+    def __init__(self, library: ctypes.CDLL) -> None:
+        self._library = library
+        self._failures: list[Exception] = []  # An exception cannot pass through C.
+        self._methods = _FileMethods(
+            version=1,
+            close=_Plain(lambda *_: SQLITE_OK),
+            read=_Transfer(self._read),
+            write=_Transfer(lambda *_: SQLITE_READONLY),
+            truncate=_Truncate(lambda *_: SQLITE_READONLY),
+            sync=_WithFlags(lambda *_: SQLITE_OK),
+            size=_WithResult(lambda _, result: _answer(c_int64, result, self._state.size)),
+            lock=_WithFlags(lambda *_: SQLITE_OK),
+            unlock=_WithFlags(lambda *_: SQLITE_OK),
+            is_reserved=_WithResult(lambda _, result: _answer(c_int, result, 0)),
+            control=_Control(lambda *_: SQLITE_NOTFOUND),
+            sector_size=_Plain(lambda *_: _SECTOR_BYTES),
+            characteristics=_Plain(lambda *_: 0),
         )
+        library.sqlite3_vfs_find.restype = ctypes.POINTER(_Vfs)
+        self._default = library.sqlite3_vfs_find(None).contents
+        self._vfs = _Vfs.from_buffer_copy(self._default)
+        self._vfs.version = 1
+        self._vfs.name = _NAME
+        self._vfs.open = _Open(self._open)
+        library.sqlite3_vfs_register(ctypes.byref(self._vfs), 0)
 
-    def connect(self, database: Path, wal_copy: Path) -> sqlite3.Connection:
-        self._names = {
-            _OPEN_MAIN: ctypes.create_string_buffer(os.fsencode(database)),
-            _OPEN_WAL: ctypes.create_string_buffer(os.fsencode(wal_copy)),
-        }
-        uri = f"file:///database?mode=ro&vfs={_NAME.decode()}"
-        return sqlite3.connect(uri, uri=True, isolation_level=None)
+    @contextmanager
+    def connect(self, state: CommittedState) -> Iterator[LibraryConnection]:
+        self._state = state
+        self._failures = []
+        try:
+            with closing(LibraryConnection(self._library, b"file:/state?immutable=1", _NAME)) as connection:
+                yield connection
+        finally:
+            del self._state
+            if self._failures:
+                raise self._failures[0]
+
+    def _open(self, _vfs: int, name: int | None, file: int, flags: int, out_flags: int | None) -> int:
+        if not flags & _OPEN_MAIN:
+            return int(self._default.open(ctypes.addressof(self._default), name, file, flags, out_flags))
+        if out_flags is not None:
+            _answer(c_int, out_flags, flags)
+        return _answer(c_void_p, file, ctypes.addressof(self._methods))
+
+    def _read(self, _file: int, buffer: int, length: int, offset: int) -> int:
+        preceding, start = divmod(offset, self._state.page_size)  # SQLite never reads across pages.
+        try:
+            data = self._state.read_page(preceding + 1, start + length)[start:]
+        except Exception as failure:
+            self._failures.append(failure)
+            return SQLITE_IOERR_READ
+        memoryview((ctypes.c_char * length).from_address(buffer)).cast("B")[:] = data.ljust(length, b"\0")
+        return SQLITE_OK if len(data) == length else SQLITE_IOERR_SHORT_READ
 
 
-def _size(version: int) -> int:
-    """Return the size of `sqlite3_vfs`, to which each version appended functions."""
-    return _Vfs.others.offset + ctypes.sizeof(ctypes.c_void_p) * {1: 10, 2: 11, 3: 14}[version]
+def _answer(kind: type[c_int | c_int64 | c_void_p], address: int, value: int) -> int:
+    """Store a callback's result where SQLite expects it."""
+    kind.from_address(address).value = value
+    return SQLITE_OK
 
 
-_reader: _Reader | None = None
+@cache
+def _reader() -> _Reader | None:
+    library = load_library()
+    return None if library is None else _Reader(library)
 
 
 def can_read() -> bool:
-    """Return whether our VFS can be registered; it may fail if SQLite is built into the interpreter."""
-    global _reader
-    try:
-        _reader = _reader or _Reader()
-    except (AttributeError, OSError):
-        return False
-    return True
+    """Return whether there is an SQLite library with which our VFS can be registered."""
+    return _reader() is not None
 
 
 @contextmanager
-def reading(database: Path, wal_copy: Path) -> Iterator[sqlite3.Connection]:
-    """Yield a connection that sees `database` together with this copy of its WAL, which may be empty.
-
-    The database file must not be written meanwhile; the caller checks for that.
-    """
-    assert can_read() and _reader is not None
-    with closing(_reader.connect(database, wal_copy)) as connection:
-        # In this mode SQLite keeps the WAL index in memory and needs no `-shm`.
-        connection.execute("PRAGMA locking_mode=EXCLUSIVE")
+def reading(state: CommittedState) -> Iterator[LibraryConnection]:
+    """Yield a connection to `state`. Requires `can_read()`; raises `OSError` at the end if a read failed."""
+    reader = _reader()
+    assert reader is not None
+    with reader.connect(state) as connection:
         yield connection

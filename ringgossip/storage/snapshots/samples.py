@@ -19,6 +19,7 @@ from typing import Any, Final
 import msgspec
 
 from ringgossip.content.chunks import hash_bytes
+from ringgossip.content.kinds.games import Queryable
 
 _SPREAD: Final = 12  # games at even distances
 _NEWEST: Final = 4  # The newest games outlive the pruning of old ones.
@@ -87,7 +88,7 @@ def file_identity(path: Path) -> str:
         return f"{os.fstat(file.fileno()).st_ino} {generation.hex()}"
 
 
-def take_sample(database: sqlite3.Connection, file: str) -> Sample:
+def take_sample(database: Queryable, file: str) -> Sample:
     """Return a sample of the games in `database`, whose file has the identity `file`."""
     with contextlib.suppress(sqlite3.Error, UnicodeError):
         query = "SELECT lower(name) FROM sqlite_master WHERE type = 'table' AND rootpage > 0"
@@ -102,7 +103,7 @@ def take_sample(database: sqlite3.Connection, file: str) -> Sample:
     return Sample(file)
 
 
-def is_begun_again(database: sqlite3.Connection, file: str, earlier: Sample) -> bool:
+def is_begun_again(database: Queryable, file: str, earlier: Sample) -> bool:
     """Return whether `database` does not continue the version that `earlier` was taken from."""
     if earlier.games is None:
         return file != earlier.file and not _has_rows(database, file, earlier)
@@ -120,7 +121,7 @@ def is_begun_again(database: sqlite3.Connection, file: str, earlier: Sample) -> 
 # --- sampling -------------------------------------------------------------------------------------
 
 
-def _sample_games(database: sqlite3.Connection, file: str) -> Sample:
+def _sample_games(database: Queryable, file: str) -> Sample:
     sample = _describe(database, file, "games")
     moves = {name.lower() for name, _ in _columns(database, "game_moves")}
     links = [name for name in ("game_id", *sample.key) if name.lower() in moves]
@@ -132,7 +133,7 @@ def _sample_games(database: sqlite3.Connection, file: str) -> Sample:
     return _filled(database, sample)
 
 
-def _filled(database: sqlite3.Connection, sample: Sample) -> Sample:
+def _filled(database: Queryable, sample: Sample) -> Sample:
     keys, sample.is_ordered = _keys(database, sample)
     games = [_read(database, sample, key) for key in keys if len(repr(key)) <= _MAX_KEY_BYTES]
     found = [game for game in games if game is not None]
@@ -140,7 +141,7 @@ def _filled(database: sqlite3.Connection, sample: Sample) -> Sample:
     return sample
 
 
-def _describe(database: sqlite3.Connection, file: str, table: str) -> Sample:
+def _describe(database: Queryable, file: str, table: str) -> Sample:
     columns = _columns(database, table)
     key = [name for name, position in sorted(columns, key=lambda column: column[1]) if position]
     if not key:
@@ -148,18 +149,18 @@ def _describe(database: sqlite3.Connection, file: str, table: str) -> Sample:
     return Sample(file, None, table, key, [name for name, _ in columns])
 
 
-def _columns(database: sqlite3.Connection, table: str) -> list[tuple[str, int]]:
+def _columns(database: Queryable, table: str) -> list[tuple[str, int]]:
     """Return each column's name and its position in the primary key, or 0."""
     return [(row[1], row[5]) for row in database.execute(f"PRAGMA table_info({_quoted(table)})")]
 
 
-def _is_indexed(database: sqlite3.Connection, table: str, column: str) -> bool:
+def _is_indexed(database: Queryable, table: str, column: str) -> bool:
     query = """SELECT 1 FROM pragma_index_list(?) AS list, pragma_index_info(list.name) AS info
                WHERE NOT list.partial AND info.seqno = 0 AND lower(info.name) = lower(?)"""
     return database.execute(query, (table, column)).fetchone() is not None
 
 
-def _keys(database: sqlite3.Connection, sample: Sample) -> tuple[list[tuple[Any, ...]], bool]:
+def _keys(database: Queryable, sample: Sample) -> tuple[list[tuple[Any, ...]], bool]:
     """Return the keys of the rows to sample, and whether they are in order from the newest to the oldest."""
     run, table, key = database.execute, _quoted(sample.table), [_column(name) for name in sample.key]
     select = f"SELECT {', '.join(key)} FROM {table} AS t"
@@ -178,7 +179,7 @@ def _keys(database: sqlite3.Connection, sample: Sample) -> tuple[list[tuple[Any,
     return list(dict.fromkeys(rows)), True
 
 
-def _read(database: sqlite3.Connection, sample: Sample, key: Sequence[Any]) -> _Game | None:
+def _read(database: Queryable, sample: Sample, key: Sequence[Any]) -> _Game | None:
     row = _row(database, sample, key)
     if row is None:
         return None
@@ -197,7 +198,7 @@ def _read(database: sqlite3.Connection, sample: Sample, key: Sequence[Any]) -> _
 # --- comparing ------------------------------------------------------------------------------------
 
 
-def _has_rows(database: sqlite3.Connection, file: str, earlier: Sample) -> bool:
+def _has_rows(database: Queryable, file: str, earlier: Sample) -> bool:
     """Return whether every row that was sampled from a database without games is still there."""
     with contextlib.suppress(sqlite3.Error, UnicodeError):
         return earlier.tables is not None and all(
@@ -207,7 +208,7 @@ def _has_rows(database: sqlite3.Connection, file: str, earlier: Sample) -> bool:
     return False
 
 
-def _is_rewound(database: sqlite3.Connection, file: str, earlier: Sample) -> bool:
+def _is_rewound(database: Queryable, file: str, earlier: Sample) -> bool:
     """Return whether the newest finished games are gone or have other moves, as after a restore."""
     of_moves = earlier.table == "game_moves"
     count = _NEWEST + 1 if of_moves else _REWOUND  # The newest moves all belong to one game.
@@ -220,7 +221,7 @@ def _is_rewound(database: sqlite3.Connection, file: str, earlier: Sample) -> boo
     return len(newest) == count
 
 
-def _is_same(database: sqlite3.Connection, sample: Sample, game: _Game, file: str) -> bool | None:
+def _is_same(database: Queryable, sample: Sample, game: _Game, file: str) -> bool | None:
     """Return whether the game with this key is still the sampled one; None if there is none."""
     row = _row(database, sample, game.key)
     if row is None:
@@ -232,7 +233,7 @@ def _is_same(database: sqlite3.Connection, sample: Sample, game: _Game, file: st
     return all(then in (None, _digest(now)) for then, now in zip(game.values, row, strict=True))
 
 
-def _row(database: sqlite3.Connection, sample: Sample, key: Sequence[Any]) -> tuple[Any, ...] | None:
+def _row(database: Queryable, sample: Sample, key: Sequence[Any]) -> tuple[Any, ...] | None:
     values = ", ".join(map(_tail, sample.columns))
     where = " AND ".join(f"{_column(name)} = ?" for name in sample.key)
     query = f"SELECT {values} FROM {_quoted(sample.table)} AS t WHERE {where} LIMIT 1"
@@ -240,11 +241,11 @@ def _row(database: sqlite3.Connection, sample: Sample, key: Sequence[Any]) -> tu
     return rows[0] if rows else None
 
 
-def _moves(database: sqlite3.Connection, sample: Sample, game: Any, last: int) -> list[tuple[Any, ...]]:
+def _moves(database: Queryable, sample: Sample, game: Any, last: int) -> list[tuple[Any, ...]]:
     """Return the moves of a game that end with number `last`, the last one first."""
     query = f"""SELECT t.move_number, {_tail("move_json")} FROM game_moves AS t
                 WHERE {_column(sample.link)} = ? AND t.move_number <= ? ORDER BY 1 DESC LIMIT {_MOVES}"""
-    return database.execute(query, (game, last)).fetchall()
+    return list(database.execute(query, (game, last)))
 
 
 def _column(name: str) -> str:

@@ -4,8 +4,8 @@ Runs only in the snapshot helper process: it opens databases as plain files, and
 POSIX locks of a process that also has them open in SQLite.
 
 A copy is a committed state if the database file was not written during the copy, and its WAL or rollback
-journal is copied too. SQLite then recovers our copy as it would after a crash. Writers are therefore normally
-not blocked:
+journal is copied too. SQLite then recovers our copy as it would after a crash. An incremental copy reads the
+WAL in place instead (`state.py`). Writers are therefore normally not blocked:
 
 | database | how the main file is kept stable |
 |---|---|
@@ -52,6 +52,7 @@ from ringgossip.storage.snapshots.locks import (
     NO_CHECKPOINT,
     PENDING,
     SHARED,
+    is_index_live,
     lock_owner,
     try_lock,
     unlock,
@@ -67,6 +68,7 @@ from ringgossip.storage.snapshots.methods import (
 )
 from ringgossip.storage.snapshots.reader import can_read
 from ringgossip.storage.snapshots.standalone import recover
+from ringgossip.storage.snapshots.state import CommittedState
 from ringgossip.storage.snapshots.tracking import WalTracker
 
 # Longer than the granularity of file timestamps (at most 10 ms), so a later write changes the mtime.
@@ -306,19 +308,16 @@ class _Copying:
                 self._prepare(self._method(wal_mode, locking.blocks_writers))
                 database = self._open(held, index, wal_mode, locking)
                 self._begin(database, tracking)
-                needs_recovery = _copy_journal(Path(f"{self._source}{suffix}"), journal)
+                needs_recovery = False
                 # Choose again, because a WAL database that stays open cannot be locked.
                 method = self._method(wal_mode, database.blocks_writers)
                 match method:
                     case Method.CHANGED_PAGES:
-                        self._gather(database, journal, self._tracker)
+                        self._gather(held, database, self._tracker)
                     case Method.ALL_CHUNKS:
-                        if not wal_mode:
-                            _require_no_transaction(journal)
-                            os.truncate(journal, 0)
-                            needs_recovery = False
-                        self._gather(database, journal, None)
+                        self._gather(held, database, None)
                     case _:
+                        needs_recovery = _copy_journal(Path(f"{self._source}{suffix}"), journal)
                         _copy_main(database.fd, self._destination, database.check)
                 locked_for = time.monotonic() - database.opened_at if database.is_locked else 0.0
                 database.require_unchanged()
@@ -382,7 +381,7 @@ class _Copying:
         if self._tracker is not None:
             self._tracker.begin(database.index)
 
-    def _gather(self, database: _OpenDatabase, journal: Path, tracker: WalTracker | None) -> None:
+    def _gather(self, held: ExitStack, database: _OpenDatabase, tracker: WalTracker | None) -> None:
         """Make one pass. A write aborts it only if `tracker` cannot name the changed pages."""
         gathering = self._gathering
         assert gathering is not None
@@ -391,20 +390,15 @@ class _Copying:
             if tracker is None or not tracker.is_following:
                 database.check(done, total)
 
+        commits = _read_commits(held, database, gathering.commits)
         pages = None if tracker is None else tracker.changed(database.index, gathering.resumable)
-        try:
-            gathering.gather(
-                self._source, database.fd, journal, self._destination, pages, check_unless_followed
-            )
-        except NoRoom:
-            raise
-        except (RinggossipError, sqlite3.Error):
-            database.check(1, 1)  # A concurrent write can cause any error; retry in that case.
-            raise
-        finally:
-            if tracker is not None and gathering.resumable:
-                tracker.finish_pass()
-        database.check(1, 1)
+        with _retried_if_disturbed(database, commits, tracker):
+            state = CommittedState(self._source, database.fd, commits)
+            try:
+                gathering.gather(state, self._destination, pages, check_unless_followed)
+            finally:
+                if tracker is not None and gathering.resumable:
+                    tracker.finish_pass()
         if tracker is not None and not gathering.passes_audit():
             tracker.miss()
             raise Again("was written without its WAL")
@@ -460,10 +454,48 @@ def _yielding(index: int | None, locked: FileIO | None, seconds: float) -> Itera
         watcher.join()
 
 
-def _require_no_transaction(journal: Path) -> None:
-    # SQLite zeroes the header of a journal that it keeps after a commit.
-    if any(_read_start(journal, 1)):
-        raise Again("has an unfinished transaction in its journal: open it once with SQLite")
+def _read_commits(held: ExitStack, database: _OpenDatabase, reader: wal.CommitReader) -> wal.Commits | None:
+    """Return the commits that are in the WAL, which stays open until `held` is closed."""
+    journal = _open_journal(Path(f"{database.path}{'-wal' if database.wal_mode else '-journal'}"))
+    if journal is None:
+        return None
+    held.enter_context(journal)
+    if not database.wal_mode:
+        if any(journal.read(1)):  # SQLite zeroes the header of a journal that it keeps after a commit.
+            raise Again("has an unfinished transaction in its journal: open it once with SQLite")
+        return None
+    index = database.index
+    for _attempt in range(FREE_ATTEMPTS):
+        end = wal.read_position(index) if index is not None and is_index_live(index) else None
+        generation = wal.Generation(journal.fileno())
+        commits = reader.read(generation, end)
+        if generation.is_current():
+            return commits
+    raise Again("resets its WAL faster than it can be read")
+
+
+@contextmanager
+def _retried_if_disturbed(
+    database: _OpenDatabase, commits: wal.Commits | None, tracker: WalTracker | None
+) -> Iterator[None]:
+    """Raise `Again` if the block may not have seen one state, also instead of an error that this explains."""
+
+    def require_undisturbed() -> None:
+        doubtful = set() if commits is None else commits.doubtful_pages()
+        if doubtful:
+            if tracker is not None:
+                tracker.doubt(doubtful)
+            raise Again("overwrites its WAL faster than it can be read")
+        database.check(1, 1)
+
+    try:
+        yield
+    except NoRoom:
+        raise
+    except (RinggossipError, sqlite3.Error):
+        require_undisturbed()
+        raise
+    require_undisturbed()
 
 
 def _timestamp_tick(signature: Signature) -> float:
@@ -545,17 +577,23 @@ def _refuse_long_stall(source: Path, wal_mode: bool, elapsed: float, share: floa
         )
 
 
+def _open_journal(path: Path) -> FileIO | None:
+    try:
+        return path.open("rb", buffering=0)
+    except FileNotFoundError:
+        return None
+    except OSError as problem:
+        raise ArtifactRefused(
+            f"{path} cannot be read: {problem.strerror}; it may contain the newest games"
+        ) from None
+
+
 def _copy_journal(side: Path, copy: Path) -> bool:
     """Copy one generation of a WAL or journal to `copy`; return False if it is empty or missing."""
     with copy.open("wb", buffering=0) as writing:
-        try:
-            file = side.open("rb", buffering=0)
-        except FileNotFoundError:
+        file = _open_journal(side)
+        if file is None:
             return False
-        except OSError as problem:
-            raise ArtifactRefused(
-                f"{side} cannot be read: {problem.strerror}; it may contain the newest games"
-            ) from None
         with file:
             for _attempt in range(FREE_ATTEMPTS):
                 header = os.pread(file.fileno(), wal.HEADER_BYTES, 0)

@@ -9,16 +9,16 @@ from pathlib import Path
 
 from ringgossip.content.kinds.games import HEADER_BYTES, schema_too_new
 from ringgossip.errors import ArtifactRefused, StoreError
-from ringgossip.storage.snapshots.changes import wal_pages
+from ringgossip.storage.snapshots.wal import Generation, checksum
 
 
 def recover(source: Path, copy: Path, wal: Path | None) -> None:
     """Have SQLite checkpoint our copy's WAL, or roll back its journal; this reads little of `copy`."""
     # With SQLite's checksum VFS, pages in the WAL have no checksum until they are checkpointed.
-    unsummed = {page[:2] for page in wal_pages(wal)} if wal and _has_checksums(copy) else ()
+    unsummed = _pages_in(wal) if wal and _has_checksums(copy) else ()
     try:
         with closing(sqlite3.connect(copy, isolation_level=None)) as database:
-            # This ignores errors in the schema, whose pages may be holes in a delta.
+            # This ignores errors in the schema, which a later check reports.
             database.execute("PRAGMA writable_schema=ON")
             database.execute("PRAGMA synchronous=OFF")
             database.execute("PRAGMA locking_mode=EXCLUSIVE")
@@ -38,48 +38,64 @@ def recover(source: Path, copy: Path, wal: Path | None) -> None:
 
 
 def make_standalone(copy: Path) -> int:
-    """Switch our copy's header to rollback mode, so that readers create no journals; return its size.
-
-    Also truncate the file after its last page, and fill in the page count: SQLite may grow files in steps,
-    and old versions did not record the count. Source: SQLite's file format, section 1.3.
-    """
+    """Apply `standalone_start` to our copy, and return its size."""
     with copy.open("r+b", buffering=0) as file:
         size = os.fstat(file.fileno()).st_size
         header = file.read(HEADER_BYTES)
-        page_size = _page_size(header)
+        page_size = page_size_of(header)
         if len(header) < HEADER_BYTES or page_size < 512:
             return size  # Damaged; a later check reports it.
-        has_checksum = _has_checksums(copy)
-        first = bytearray(os.pread(file.fileno(), page_size, 0))
-        first[18:20] = b"\1\1"
-        if first[24:28] != first[92:96] or not any(first[28:32]):
-            first[28:32] = (size // page_size).to_bytes(4, "big")
-            first[92:96] = first[24:28]
-        if has_checksum:
-            first[-8:] = page_checksum(first)
-        os.pwrite(file.fileno(), first, 0)
-        size = min(size, int.from_bytes(first[28:32], "big") * page_size)
+        first_page, size = standalone_start(os.pread(file.fileno(), page_size, 0), size)
+        os.pwrite(file.fileno(), first_page, 0)
         file.truncate(size)
         return size
 
 
-def _page_size(header: bytes) -> int:
-    stated = int.from_bytes(header[16:18], "big")
+def standalone_start(first_page: bytes, size: int) -> tuple[bytes, int]:
+    """Return the first page and the size with which a database file is published.
+
+    The header is in rollback mode, so that readers create no journals. It has the page count, and the file
+    ends there: SQLite may grow files in steps, and old versions did not record the count.
+    Source: SQLite's file format, section 1.3.
+    """
+    page_size = max(512, page_size_of(first_page))
+    page = bytearray(first_page)
+    page[18:20] = b"\1\1"
+    if page[24:28] != page[92:96] or not any(page[28:32]):
+        page[28:32] = (size // page_size).to_bytes(4)
+        page[92:96] = page[24:28]
+    if has_checksum(first_page):
+        page[-8:] = page_checksum(page)
+    return bytes(page), min(size, int.from_bytes(page[28:32]) * page_size)
+
+
+def page_size_of(header: bytes) -> int:
+    stated = int.from_bytes(header[16:18])
     return 65536 if stated == 1 else stated
+
+
+def has_checksum(first_page: bytes) -> bool:
+    """Return whether a database was written through SQLite's checksum VFS."""
+    return first_page[20:21] == b"\x08" and first_page[-8:] == page_checksum(first_page)
 
 
 def _has_checksums(copy: Path) -> bool:
     with copy.open("rb", buffering=0) as file:
-        page = os.pread(file.fileno(), _page_size(file.read(HEADER_BYTES)), 0)
-        return page[20:21] == b"\x08" and page[-8:] == page_checksum(page)
+        return has_checksum(os.pread(file.fileno(), page_size_of(file.read(HEADER_BYTES)), 0))
 
 
-def _renew_checksums(copy: Path, pages: Iterable[tuple[int, int]]) -> None:
+def _pages_in(wal: Path) -> set[int]:
+    with wal.open("rb", buffering=0) as file:
+        return {frame.page for frame in Generation(file.fileno()).frames() if frame.page}
+
+
+def _renew_checksums(copy: Path, pages: Iterable[int]) -> None:
     with copy.open("r+b", buffering=0) as file:
-        for start, length in pages:
-            page = os.pread(file.fileno(), length, start)
-            if len(page) == length:
-                os.pwrite(file.fileno(), page_checksum(page), start + length - 8)
+        page_size = page_size_of(file.read(HEADER_BYTES))
+        for page in pages:
+            data = os.pread(file.fileno(), page_size, (page - 1) * page_size)
+            if len(data) == page_size:
+                os.pwrite(file.fileno(), page_checksum(data), page * page_size - 8)
 
 
 def page_checksum(page: bytes | bytearray) -> bytes:
@@ -87,8 +103,4 @@ def page_checksum(page: bytes | bytearray) -> bytes:
 
     Source: SQLite, "The Checksum VFS Shim", section 3.
     """
-    one = two = 0
-    for first, second in struct.iter_unpack("<II", page[:-8]):
-        one = (one + first + two) & 0xFFFFFFFF
-        two = (two + second + one) & 0xFFFFFFFF
-    return struct.pack("<II", one, two)
+    return struct.pack("<II", *checksum(page[:-8], "<"))

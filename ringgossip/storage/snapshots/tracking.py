@@ -109,7 +109,7 @@ class WalTracker:
             self._fresh = Changes()
 
     def changed(self, index: int | None, since_pass: bool = False) -> set[int] | None:
-        """Return all pages that may differ from the last snapshot or pass in a WAL copied since `begin`."""
+        """Return all pages that may differ from the last snapshot or pass in a state read since `begin`."""
         with self._source.lock:
             self.catch_up(index)
             since = self._since_pass if since_pass else self._since_snapshot
@@ -130,6 +130,11 @@ class WalTracker:
         """Note that a page has changed without our notice."""
         with self._source.lock:
             self._fresh.missed = True
+
+    def doubt(self, pages: set[int]) -> None:
+        """Count these pages as changed, because this attempt may have misread them."""
+        with self._source.lock:
+            self._fresh.pages |= pages
 
     def knows_changes(self, since_pass: bool) -> bool:
         """Return whether nothing was found missing since the last snapshot or pass."""
@@ -255,7 +260,8 @@ class WalTracker:
         if end is not None and end.salts != generation.salts:
             end = None  # For example, a program in exclusive locking mode does not update the `-shm`.
         is_same = bool(generation.salts) and generation.salts == wal.salts
-        known = wal.committed if is_same else None
+        # If a user deletes a WAL, all its pages revert to what the main file has.
+        known = wal.committed if is_same and not deleted else None
         commits = self._note(generation.frames(known.frames if known else 0))
         if not generation.is_current():
             if deleted:

@@ -9,8 +9,9 @@ Source: SQLite, "Database File Format", section 4, and "WAL-mode File Format", s
 
 import os
 import struct
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
+from itertools import islice
 from typing import Final, NamedTuple
 
 HEADER_BYTES: Final = 32
@@ -19,6 +20,8 @@ INDEX_HEADER_BYTES: Final = 48  # stored twice at the start of the `-shm`
 _FRAME_HEADER: Final = struct.Struct(">II8s8s")  # page number, database size after a commit, salts, checksum
 _INDEX_HEADER: Final = struct.Struct("=8xIBxHI12x8s2I")
 _PROGRESS: Final = struct.Struct("=16xI12x8s56xI4x4I")
+_SUMS: Final = struct.Struct(">II")
+_BYTE_ORDERS: Final = {b"\x37\x7f\x06\x82": "<", b"\x37\x7f\x06\x83": ">"}  # of checksums, by magic number
 _ATTEMPTS: Final = 10  # of a read that a concurrent write has spoiled
 
 
@@ -77,10 +80,24 @@ class Generation:
         """Return the page in a frame; it is short if the WAL was truncated."""
         return os.pread(self._fd, self.page_size, self._offset(number) + _FRAME_HEADER.size)
 
+    def has_valid_header(self) -> bool:
+        order = _BYTE_ORDERS.get(self.header[:4])
+        if order is None or len(self.header) < HEADER_BYTES:
+            return False
+        return _SUMS.pack(*checksum(self.header[:-8], order)) == self.header[-8:]
+
+    def is_valid(self, number: int, frame: Frame, previous: Frame | None) -> bool:
+        """Return whether a frame's checksum continues that of the `previous` one, or of the header."""
+        page = self.read_page(number)
+        if not frame.page or len(page) < self.page_size:
+            return False
+        start = _SUMS.unpack(self.header[-8:] if previous is None else previous.checksum)
+        summed = _FRAME_HEADER.pack(*frame)[:8] + page
+        return _SUMS.pack(*checksum(summed, _BYTE_ORDERS[self.header[:4]], start)) == frame.checksum
+
     def length_in_use(self) -> int:
         """Return the length in bytes up to the last commit."""
-        commits = (count for count, frame in enumerate(self.frames(), 1) if frame.is_commit)
-        return self._offset(max(commits, default=0))
+        return self._offset(_count_committed(self.frames()))
 
     def _offset(self, number: int) -> int:
         return HEADER_BYTES + number * (_FRAME_HEADER.size + self.page_size)
@@ -133,3 +150,109 @@ def read_progress(index: int) -> CheckpointProgress | None:
         return None
     frames, salts, checkpointed, *read_marks = _PROGRESS.unpack(data)
     return CheckpointProgress(frames, salts, checkpointed, read_marks)
+
+
+# --- the committed pages --------------------------------------------------------------------------
+# A frame is *confirmed* once the index of a live connection counts it; it then stays until the next reset.
+# Later commits count if their checksums are valid, as in SQLite's recovery. Their writer may be about to
+# confirm them, or use no `-shm`, or have died. In the last case another writer may overwrite them.
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Commits:
+    """The first `frames` frames of a generation, which end with a commit."""
+
+    generation: Generation
+    frames: int
+    database_pages: int
+    latest: dict[int, int]  # page -> the last frame that has it
+    unconfirmed: list[Frame]  # the last of the frames
+
+    def read_page(self, page: int) -> bytes | None:
+        """Return a page; None if the WAL never had it, or was reset since."""
+        if page not in self.latest:
+            return None
+        data = self.generation.read_page(self.latest[page])
+        return data if len(data) == self.generation.page_size and self.generation.is_current() else None
+
+    def doubtful_pages(self) -> set[int]:
+        """Return the pages for which `read_page` may have been wrong, because their frames are gone."""
+        count = len(self.unconfirmed)
+        found = list(islice(self.generation.frames(self.frames - count), count))
+        if found == self.unconfirmed and self.generation.is_current():
+            return set()
+        return {frame.page for frame in self.unconfirmed}
+
+
+class CommitReader:
+    """Finds the commits in one database's WAL, at the cost of the frames added since the last call."""
+
+    def __init__(self) -> None:
+        self._start(b"")
+
+    def _start(self, header: bytes) -> None:
+        self._header = header
+        self._confirmed = 0  # frames
+        self._last_confirmed: Frame | None = None
+        self._latest: dict[int, int] = {}  # as in `Commits`, of the confirmed frames
+        self._verified: dict[int, Frame] = {}  # the later frames, by number
+
+    def read(self, generation: Generation, end: Position | None) -> Commits | None:
+        """Return the commits, or None if there are none. `end` is from the index, if that is live.
+
+        The result is valid only if `generation` is still current afterwards.
+        """
+        if not self._continues(generation):
+            self._start(generation.header)
+        if not generation.has_valid_header():
+            return None
+        if end is not None and end.salts == generation.salts:
+            for frame in islice(generation.frames(self._confirmed), max(0, end.frames - self._confirmed)):
+                self._latest[frame.page] = self._confirmed
+                self._last_confirmed = frame
+                self._confirmed += 1
+        if self._last_confirmed is not None and not self._last_confirmed.is_commit:
+            self._start(generation.header)  # The WAL is shorter than its index says.
+        unconfirmed = self._verify_rest(generation)
+        last = unconfirmed[-1] if unconfirmed else self._last_confirmed
+        if last is None:
+            return None
+        return Commits(
+            generation=generation,
+            frames=self._confirmed + len(unconfirmed),
+            database_pages=last.database_pages,
+            latest=self._latest | {frame.page: number for number, frame in self._verified.items()},
+            unconfirmed=unconfirmed,
+        )
+
+    def _continues(self, generation: Generation) -> bool:
+        """Return whether the confirmed frames are still there. An older copy of a WAL has the same header."""
+        if generation.header != self._header:
+            return False
+        return (
+            not self._confirmed or next(generation.frames(self._confirmed - 1), None) == self._last_confirmed
+        )
+
+    def _verify_rest(self, generation: Generation) -> list[Frame]:
+        """Return the valid transactions after the confirmed frames."""
+        valid: list[Frame] = []
+        is_known = True
+        for number, frame in enumerate(
+            _up_to_last_commit(list(generation.frames(self._confirmed))), self._confirmed
+        ):
+            is_known = is_known and self._verified.get(number) == frame
+            previous = valid[-1] if valid else self._last_confirmed
+            if not is_known and not generation.is_valid(number, frame, previous):
+                break
+            valid.append(frame)
+        committed = _up_to_last_commit(valid)
+        self._verified = dict(enumerate(committed, self._confirmed))
+        return committed
+
+
+def _up_to_last_commit(frames: list[Frame]) -> list[Frame]:
+    return frames[: _count_committed(frames)]
+
+
+def _count_committed(frames: Iterable[Frame]) -> int:
+    return max((count for count, frame in enumerate(frames, 1) if frame.is_commit), default=0)
