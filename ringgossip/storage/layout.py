@@ -8,7 +8,6 @@ import stat
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, field
 from functools import lru_cache
 from itertools import count
 from pathlib import Path
@@ -330,14 +329,14 @@ def allocated(path: Path) -> int:
     return length
 
 
-@dataclass(slots=True)
 class Space:
     """Disk space reservations for downloads. Thread-safe."""
 
-    folder: Path
-    min_free_bytes: int
-    _promised: dict[bytes, tuple[int, Path]] = field(default_factory=dict)
-    _lock: RLock = field(default_factory=RLock)
+    def __init__(self, folder: Path, *, min_free_bytes: int) -> None:
+        self.folder = folder
+        self.min_free_bytes = min_free_bytes
+        self._promised: dict[bytes, tuple[int, Path]] = {}  # root -> its size and its file
+        self._lock = RLock()
 
     def reserve(
         self, root: bytes, size: int, path: Path, make_room: Callable[[int], bool] | None = None

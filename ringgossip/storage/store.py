@@ -78,6 +78,7 @@ class Store:
 
     def __init__(
         self,
+        *,
         layout: Layout,
         lock: IO[bytes],
         index: Index,
@@ -94,11 +95,17 @@ class Store:
         self.snapshots = helper
         self._holdings = Holdings(layout=layout, index=index, on_problem=on_problem, on_lost=on_lost)
         self.archive = StoredArchive(index, on_problem)
-        self._space = Space(layout.data, threshold(min_free_bytes))
+        self._space = Space(layout.data, min_free_bytes=threshold(min_free_bytes))
         self._spares = Spares(holdings=self._holdings, space=self._space, in_place=not shared)
-        live = LiveDatabases(self._holdings, self._space, helper, changes_from, in_place=not shared)
-        self._publishing = Publishing(self._holdings, live)
-        self.overlays = Overlays(self._holdings, self._publishing)
+        live = LiveDatabases(
+            holdings=self._holdings,
+            space=self._space,
+            helper=helper,
+            changes_from=changes_from,
+            in_place=not shared,
+        )
+        self._publishing = Publishing(holdings=self._holdings, live=live)
+        self.overlays = Overlays(holdings=self._holdings, publishing=self._publishing)
         self._is_open = False
         self._receiving = Receiving(
             holdings=self._holdings,
@@ -173,15 +180,17 @@ class Store:
                 index = Index.open(layout.index, os.urandom(8))
                 try:
                     return cls(
-                        layout,
-                        lock,
-                        index,
-                        helper(),
-                        min_free_bytes,
-                        shared,
-                        None if shared or whole or changes_from is None else threshold(changes_from),
-                        on_problem,
-                        on_lost,
+                        layout=layout,
+                        lock=lock,
+                        index=index,
+                        helper=helper(),
+                        min_free_bytes=min_free_bytes,
+                        shared=shared,
+                        changes_from=None
+                        if shared or whole or changes_from is None
+                        else threshold(changes_from),
+                        on_problem=on_problem,
+                        on_lost=on_lost,
                     )
                 except BaseException:
                     index.close()

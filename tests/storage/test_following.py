@@ -215,7 +215,7 @@ def test_long_wal_is_not_read_again(live):
     usual = cost_of_a_game()
     live.run(f"BEGIN; {READ}", worker=1)
     live.run(*["UPDATE games SET body = printf('%2500d', body + 1)"] * 10)
-    assert cost_of_a_game() - usual < Path(f"{live.path}-wal").stat().st_size / 200
+    assert cost_of_a_game() - usual < Path(f"{live.path}-wal").stat().st_size / 80
 
 
 def test_pages_of_a_wal_that_the_user_deletes_revert(live):

@@ -14,7 +14,7 @@ import sqlite3
 import stat
 from collections import OrderedDict, deque
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from threading import Lock, get_ident
@@ -118,20 +118,20 @@ class _Waiting:
     sample: bytes = b""  # of a database's games; stored with its record
 
 
-@dataclass(slots=True)
 class Publishing:
     """Prepared sources that wait for their signed record. Thread-safe."""
 
-    holdings: Holdings
-    live: LiveDatabases
-    _waiting: OrderedDict[tuple[str, str, bytes], _Waiting] = field(default_factory=OrderedDict)
-    # By thread id, the place that the thread is preparing and has not added to `_waiting` yet.
-    _in_hand: dict[int, Place] = field(default_factory=dict)
-    _written_over: deque[Record] = field(default_factory=lambda: deque(maxlen=_PENDING))
-    _cloneless: set[int] = field(default_factory=set)  # devices on which a reflink failed
-    _unwritten: WeakValueDictionary[str, Pending[None]] = field(default_factory=WeakValueDictionary)
-    _lock: Lock = field(default_factory=Lock)
-    _expanding: Lock = field(default_factory=Lock)
+    def __init__(self, *, holdings: Holdings, live: LiveDatabases) -> None:
+        self.holdings = holdings
+        self.live = live
+        self._waiting: OrderedDict[tuple[str, str, bytes], _Waiting] = OrderedDict()
+        # By thread id, the place that the thread is preparing and has not added to `_waiting` yet.
+        self._in_hand: dict[int, Place] = {}
+        self._written_over: deque[Record] = deque(maxlen=_PENDING)
+        self._cloneless: set[int] = set()  # devices on which a reflink failed
+        self._unwritten: WeakValueDictionary[str, Pending[None]] = WeakValueDictionary()
+        self._lock = Lock()
+        self._expanding = Lock()
 
     def prepare(
         self,
@@ -165,47 +165,61 @@ class Publishing:
                 taken = self._jsonl(rules, path, progress, inside, recycle, reading)
             else:
                 taken = self._immutable_file(rules, path, progress, inside)
-            place, row = taken.place, taken.row
-            key = (kind, name, place.root)
-            with self._lock:
-                before = self._waiting.pop(key, None)
-                users = 1 + (0 if before is None else before.users)
-                overwritten = taken.overwritten or (before is not None and before.overwritten)
-                self._waiting[key] = _Waiting(place, str(path), users, overwritten, taken.sample)
-                stale = [self._waiting.popitem(last=False)[1] for _ in range(len(self._waiting) - _PENDING)]
+            displaced = self._await_record(kind, name, path, taken)
         except OSError as problem:
             raise store_error(problem, f"{path} cannot be prepared") from None
         finally:
             with self._lock:
                 self._in_hand.pop(get_ident(), None)
-        for waiting in stale if before is None else [before, *stale]:
+        for waiting in displaced:
             self._release(waiting.place)
+        place = taken.place
         files = tuple(_times_and_sizes(path, place, taken.evidence is Evidence.SNAPSHOT))
         return Prepared(
-            kind,
-            name,
-            place.size,
-            place.chunk_size,
-            place.root,
-            with_facts(metadata, row.facts),
-            str(path),
-            (*row.warnings, *_stall_note(taken.writer_stall)),
-            not taken.known,
-            taken.writer_stall,
-            taken.seconds,
-            min(max([0, *(time for time, _ in files)]), 2**63 - 1),
-            taken.begun_again,
-            () if place.listing is None else files,
+            kind=kind,
+            name=name,
+            size=place.size,
+            chunk_size=place.chunk_size,
+            root=place.root,
+            metadata=with_facts(metadata, taken.row.facts),
+            source=str(path),
+            warnings=(*taken.row.warnings, *_stall_note(taken.writer_stall)),
+            read=not taken.known,
+            writer_stall=taken.writer_stall,
+            snapshot_seconds=taken.seconds,
+            modified_ns=min(max([0, *(time for time, _ in files)]), 2**63 - 1),
+            begun_again=taken.begun_again,
+            files=() if place.listing is None else files,
             evidence=taken.evidence,
         )
 
+    def _await_record(self, kind: str, name: str, path: Path, taken: _Read) -> list[_Waiting]:
+        """Retain a source until it is signed; return the entries that this displaces."""
+        key = (kind, name, taken.place.root)
+        waiting = _Waiting(taken.place, str(path), overwritten=taken.overwritten, sample=taken.sample)
+        displaced = []
+        with self._lock:
+            earlier = self._waiting.pop(key, None)
+            if earlier is not None:
+                waiting.users += earlier.users
+                waiting.overwritten |= earlier.overwritten
+                displaced.append(earlier)
+            self._waiting[key] = waiting
+            while len(self._waiting) > _PENDING:
+                displaced.append(self._waiting.popitem(last=False)[1])
+        return displaced
+
     def _needs_snapshot(self, rules: Kind, path: Path, name: str) -> bool:
         """Return whether a file is read as an SQLite database, instead of byte by byte."""
-        if rules.has_games or not is_database_file(path):
-            return rules.has_games and not is_jsonl_name(rules.name, name)
-        # Without a WAL, the bytes of a finished file are whole, and may have been published or checksummed.
+        if rules.has_games:
+            return not is_jsonl_name(rules.name, name)
+        if not is_database_file(path):
+            return False
         found = Signature.of(path.stat())
-        return size_with_wal(path) > found.size or (rules.live and not self._known(rules, path, found.pack()))
+        if size_with_wal(path) > found.size:
+            return True
+        # Without a WAL, the bytes of a finished file are whole, and may have been published or checksummed.
+        return rules.live and not self._known(rules, path, found.pack())
 
     def discard(self, prepared: Prepared) -> None:
         """Release a prepared source that will not be signed."""
@@ -241,21 +255,20 @@ class Publishing:
             # Only the metadata changed, or the version is republished after its history was lost.
             same = (held for held in self.holdings.table.versions(record.key) if held.root == record.root)
             place = next(same, None)
+        if place is None:
+            committed = self.holdings.index.call(lambda database: tables.put_record(database, record))
+            yield
+            committed.result()
+            return None
 
-        changes = None if place is None else self.holdings.copies.changes_row(place)
-        before = self.holdings.table.before(record) if place is not None else None
-        held = None if before is None else self.holdings.table.version(before)
-        can_stay = held is not None and held.kind is not PlaceKind.USER
-        kept = before if before is not None and can_stay and descent(before, record).may_lack_data else None
+        changes = self.holdings.copies.changes_row(place)
+        kept = self._predecessor_to_keep(record)
 
         def work(database: sqlite3.Connection) -> None:
             if kept is not None:
                 tables.pin_holding(database, kept)
-            if place is None:
-                tables.put_record(database, record)
-            else:
-                tables.put_holding(database, self.holdings.copies.row(record, place))
-                self.holdings.copies.put_overlay(database, place)
+            tables.put_holding(database, self.holdings.copies.row(record, place))
+            self.holdings.copies.put_overlay(database, place)
             if changes is not None:
                 tables.put_changes(database, changes)
             if waiting is not None:
@@ -264,13 +277,11 @@ class Publishing:
                 if waiting.sample:
                     tables.put_sample(database, record, waiting.sample)
 
-        if waiting is not None and place is not None and place.own is None:
+        if waiting is not None and place.own is None:
             self.holdings.reader.keep_header(record, place.path)
         committed = self.holdings.index.call(work)
         yield
         committed.result()
-        if place is None:
-            return None
         if kept is not None:
             self.holdings.table.keep_as_predecessor(kept)
         self.holdings.table.link(record, place)
@@ -280,6 +291,16 @@ class Publishing:
         with self._lock:
             self._waiting.pop(key, None)
         return place.path if place.own is None else None
+
+    def _predecessor_to_keep(self, record: Record) -> Record | None:
+        """Return the version before `record`, if our copy of it may have data that `record` lacks."""
+        before = self.holdings.table.before(record)
+        if before is None:
+            return None
+        held = self.holdings.table.version(before)
+        if held is None or held.kind is PlaceKind.USER:
+            return None  # We have no file of our own.
+        return before if descent(before, record).may_lack_data else None
 
     def keep_copies(self) -> None:
         """Make private copies of sources that their writer saves in place.
@@ -369,11 +390,7 @@ class Publishing:
         with self._lock:
             waiting = [entry.place for entry in self._waiting.values() if entry.place.root == root]
             for place in self.holdings.table.places(root) + waiting:
-                whole = place.kind in (PlaceKind.CLONE, PlaceKind.SNAPSHOT) and place.own is None
-                ours = whole or place.kind is PlaceKind.CHANGES
-                ours = ours and (place.source is None or place.source.path == path)
-                same = place.path == path and place.signature == signature
-                if ours or (place.kind is PlaceKind.USER and same):
+                if _serves_source(place, path, signature):
                     self._in_hand[get_ident()] = place
                     return place
         return None
@@ -504,7 +521,7 @@ class Publishing:
                         f"{top} changed while it was read: publish it when its writer is done"
                     )
                 self.holdings.manifests.store(manifest)
-                packed = b"".join(one.pack() for one in signatures)
+                packed = b"".join(signature.pack() for signature in signatures)
                 self.holdings.index.call(
                     lambda database: tables.put_folder(database, manifest.root, listing.packed, packed)
                 )
@@ -557,7 +574,7 @@ class Publishing:
         inside: Path | None,
         recycle: bool,
     ) -> _Read:
-        lies = _locate_inside(inside, path)
+        location = _locate_inside(inside, path)
         fingerprint = self.live.helper.fingerprint(path)
         known = self._known(rules, path, fingerprint)
         last = self.holdings.index.read(partial(tables.last_published, kind=rules.name, name=name))
@@ -573,7 +590,7 @@ class Publishing:
             progress("snapshot", 0, _whole_size(path))
 
         def still() -> None:
-            if _locate_inside(inside, path) != lies:
+            if _locate_inside(inside, path) != location:
                 raise ArtifactRefused(f"{path} was moved while it was read: it is not published")
 
         # A database among `files` continues no earlier bytes. Kinds that are not live have no deltas on disk.
@@ -582,7 +599,8 @@ class Publishing:
         root = None if before is None else before.root
         write = partial(self.live.helper.snapshot, path, earlier=earlier)
         snapshot = self.live.take(path, write, _whole_size(path), rules.chunk_size, root, still, recycle)
-        place, taken = self._keep_snapshot(snapshot, path, root, progress), snapshot.taken
+        place = self._keep_snapshot(snapshot, path, root, progress)
+        taken = snapshot.taken
         inspection = taken.inspection() if rules.has_games else inspection
         row = self._remember(rules, path, taken.source_signature, place, inspection)
         begun_again = taken.begun_again and last is not None and last.root != place.root
@@ -628,10 +646,11 @@ class Publishing:
         try:
             evidence = Evidence.TIMES if has_writer(path) else Evidence.HASHES
             reader = GrowingSource if rules.appends else JsonlSource
-            source = reader(path, fd, found, rules.chunk_size, previous, reading)
+            source = reader(path, fd=fd, found=found, chunk_size=rules.chunk_size, last=previous, how=reading)
             evidence = Evidence.SAMPLES if source.is_sampled else evidence
             state = _to_store(found, evidence)
-            if before and source.has_no_new_line and (place := self._held(before.root, path, None)):
+            place = self._held(before.root, path, None) if before and source.has_no_new_line else None
+            if before and place:
                 if state != before.signature:
                     self._remember(rules, path, state, place, Inspection(before.facts))
                 return _Read(place, before, evidence, known=True)
@@ -705,6 +724,19 @@ class Publishing:
         self._release(old)
 
 
+def _serves_source(place: Place, path: Path, signature: Signature | None) -> bool:
+    """Return whether a place with the right content can also hold a new version of the source at `path`."""
+    match place.kind:
+        case PlaceKind.USER:
+            return place.path == path and place.signature == signature
+        case PlaceKind.CLONE | PlaceKind.SNAPSHOT:
+            return place.own is None  # A thinned file does not survive a restart.
+        case PlaceKind.CHANGES:
+            return place.source is None or place.source.path == path  # An overlay depends on its own source.
+        case _:
+            return False
+
+
 def _open_source(path: Path, inside: Path | None) -> tuple[int, Signature]:
     """Open a regular file of the user; return its descriptor and signature."""
     flags = os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC | os.O_NOCTTY
@@ -732,7 +764,8 @@ def _files(listing: Listing) -> list[str]:
 
 def _hash(files: FolderFiles, known: Mapping[str, bytes], progress: Progress | None) -> bytes:
     """Return the concatenated hashes of all chunks, without reading the whole chunks of `known` files."""
-    listing, done = files.listing, 0
+    listing = files.listing
+    done = 0
 
     def read(view: memoryview) -> int:
         nonlocal done

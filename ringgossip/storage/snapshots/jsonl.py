@@ -54,7 +54,7 @@ class GrowingSource:
     _EPOCH = FILE_EPOCH
 
     def __init__(
-        self, path: Path, fd: int, found: Signature, chunk_size: int, last: Previous | None, how: Reading
+        self, path: Path, *, fd: int, found: Signature, chunk_size: int, last: Previous | None, how: Reading
     ) -> None:
         self._started = time.monotonic()
         self._path = path

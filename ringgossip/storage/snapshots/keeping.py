@@ -22,7 +22,7 @@ import math
 import os
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 from secrets import token_hex
 from threading import get_ident
@@ -67,9 +67,9 @@ class Snapshot:
     taken: SnapshotTaken
     manifest: Manifest
     path: Path
-    base: Place | None
-    own: BitSet | None
-    fresh: BitSet | None  # for a recycled file, the chunks that were hashed just now
+    base: Place | None = None
+    own: BitSet | None = None
+    fresh: BitSet | None = None  # for a recycled file, the chunks that were hashed just now
     source: Path | None = None  # for an overlay, the user's file
 
 
@@ -83,23 +83,39 @@ class _Spare:
     signature: Signature
 
 
-@dataclass(slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Target:
+    """What a snapshot is written over, and compared with."""
+
+    base: Place | None = None  # is held until `base_taken`
+    base_hashes: bytes = b""
+    recycled: bytes | None = None  # the chunk hashes of a recycled file; None for a new one
+    often: bool = False
+
+
 class LiveDatabases:
     """Takes and stores snapshots. Thread-safe."""
 
-    holdings: Holdings
-    space: Space
-    helper: SnapshotHelper
-    changes_from: int | None = CHANGES_FROM  # bytes; None stores every snapshot in full
-    in_place: bool = True  # Old snapshots may be overwritten, because no other machine reads them.
-    _leaning: dict[Place, Place] = field(default_factory=dict)  # unpublished delta -> its base
-    _spares: OrderedDict[Path, _Spare] = field(default_factory=OrderedDict)
-    # For each thread that waits to recycle a full snapshot file, the token that marks that file.
-    _recycling: dict[int, bytes] = field(default_factory=dict)
-    _allowed: dict[ArtifactKey, float] = field(default_factory=dict)  # artifact -> end of `allow_overlays`
-
-    def __post_init__(self) -> None:
-        self.holdings.copies.reuse = self._keep_spare
+    def __init__(
+        self,
+        *,
+        holdings: Holdings,
+        space: Space,
+        helper: SnapshotHelper,
+        changes_from: int | None,
+        in_place: bool,
+    ) -> None:
+        self.holdings = holdings
+        self.space = space
+        self.helper = helper
+        self.changes_from = changes_from  # bytes; None stores every snapshot in full
+        self.in_place = in_place  # Old snapshots may be overwritten, because no other machine reads them.
+        self._held_bases: dict[Place, Place] = {}  # unpublished delta -> its base
+        self._spares: OrderedDict[Path, _Spare] = OrderedDict()
+        # For each thread that waits to recycle a full snapshot file, the token that marks that file.
+        self._recycling: dict[int, bytes] = {}
+        self._allowed: dict[ArtifactKey, float] = {}  # artifact -> end of `allow_overlays`
+        holdings.copies.reuse = self._keep_spare
 
     def allow_overlays(self, key: ArtifactKey) -> None:
         """Let an artifact's next versions be overlays on a tight disk, because a lasting node keeps up."""
@@ -151,66 +167,89 @@ class LiveDatabases:
         promised = str(temporary).encode()
         # Check free space before reserving `size`: a snapshot that reuses an old file needs little of it.
         recycle = recycle and self._can_recycle() and size <= self.space.room()
-        room = None if size <= self.space.room() else self.space.room() // 2
-        if source is None:
-            self.space.reserve(promised, size if room is None else room, temporary)
-        elif room is not None:
-            # An overlay may use the space that must stay free, or `offload` could not relieve a full disk.
-            room = free_bytes(temporary.parent) // 2
-        base = None
+        room = self._reserve(promised, temporary, size, is_overlay=source is not None)
+        target = _Target()
         try:
-            hashes, there, often = b"", None, False
-            if recycle and before is not None:
-                often = any(
-                    place.signature.mtime > (time() - PREVIOUS_SECONDS) * 1e9
-                    for place in self.holdings.table.places(before)
-                )
-                self._recycle(before, promised)
-                there = self._take_spare(promised, temporary)
-                self._drop_spares(promised)
-            if source is not None:
-                hashes = self._common_hashes(before or b"", chunk_size)
-            elif there is None:
-                base, hashes = self._base(before, size, chunk_size)
-                if base is None and room is not None:
-                    raise NoRoom("a full snapshot does not fit")
-                there = None if base is None else self._take_spare(base.root, temporary)
+            if source is None:
+                target = self._target(temporary, before, size, chunk_size, recycle, copy_fits=room is None)
+            else:
+                target = _Target(base_hashes=self._common_hashes(before or b"", chunk_size))
             taken = write(
                 temporary,
                 chunk_size=chunk_size,
-                base=hashes,
-                renewed=there is not None,
-                there=there or b"",
-                often=often,
+                base=target.base_hashes,
+                renewed=target.recycled is not None,
+                there=target.recycled or b"",
+                often=target.often,
                 room=room,
                 overlay=source is not None,
             )
             still()
-            manifest = Manifest(taken.size, chunk_size, taken.hashes)
-            if taken.overlay is not None:
-                return Snapshot(
-                    taken, manifest, temporary, None, _bits(manifest.chunk_count, taken.overlay), None, source
-                )
-            if base is not None and not taken.only_changes:
-                self.holdings.copies.base_taken(base)
-                base = None
-            if base is not None and (older := self.holdings.manifests.cached(before or b"")) is not None:
-                self.holdings.reader.prefetch(older.root, changed_chunks(manifest.hashes, older.hashes))
-            own = None if base is None else _differing(manifest, hashes)
-            fresh = _differing(manifest, there) if there else None
-            return Snapshot(taken, manifest, temporary, base, own, fresh)
+            snapshot = _describe(taken, temporary, chunk_size, target, source)
+            if snapshot.base is not None:
+                self._prefetch_replaced(snapshot.manifest, before or b"")
         except BaseException:
             with contextlib.suppress(OSError):
                 remove(temporary)
-            if base is not None:
-                self.holdings.copies.base_taken(base)
+            if target.base is not None:
+                self.holdings.copies.base_taken(target.base)
             raise
         finally:
             self.space.release(promised)
+        if target.base is not None and snapshot.base is None:
+            self.holdings.copies.base_taken(target.base)
+        return snapshot
+
+    def _reserve(self, promised: bytes, temporary: Path, size: int, is_overlay: bool) -> int | None:
+        """Reserve space; return the bytes that may be written, or None if a full file fits."""
+        available = self.space.room()
+        if is_overlay:
+            # It may use the space that must stay free, or `offload` could not relieve a full disk.
+            return None if size <= available else free_bytes(temporary.parent) // 2
+        if size <= available:
+            self.space.reserve(promised, size, temporary)
+            return None
+        self.space.reserve(promised, available // 2, temporary)
+        return available // 2
+
+    def _target(
+        self,
+        temporary: Path,
+        before: bytes | None,
+        size: int,
+        chunk_size: int,
+        recycle: bool,
+        copy_fits: bool,
+    ) -> _Target:
+        """Choose a recycled full file, else a delta, else a new full file; move a spare to `temporary`."""
+        often = False
+        if recycle and before is not None:
+            recently = (time() - PREVIOUS_SECONDS) * 1e9
+            often = any(place.signature.mtime > recently for place in self.holdings.table.places(before))
+            mark = str(temporary).encode()
+            self._recycle(before, mark)
+            recycled = self._take_spare(mark, temporary)
+            self._drop_spares(mark)
+            if recycled is not None:
+                return _Target(recycled=recycled, often=often)
+        base, base_hashes = self._base(before, size, chunk_size)
+        if base is not None:
+            recycled = self._take_spare(base.root, temporary)
+            return _Target(base=base, base_hashes=base_hashes, recycled=recycled, often=often)
+        if not copy_fits:
+            raise NoRoom("a full snapshot does not fit")
+        return _Target(often=often)
+
+    def _prefetch_replaced(self, manifest: Manifest, before: bytes) -> None:
+        """Read ahead the old chunks against which the new ones will be sent as deltas."""
+        older = self.holdings.manifests.cached(before)
+        if older is not None:
+            self.holdings.reader.prefetch(older.root, changed_chunks(manifest.hashes, older.hashes))
 
     def _common_hashes(self, before: bytes, chunk_size: int) -> bytes:
         """Return the chunk hashes of `before`, spoiled where a version that peers still pull differs."""
-        table, manifests = self.holdings.table, self.holdings.manifests
+        table = self.holdings.table
+        manifests = self.holdings.manifests
         if (last := manifests.get(before)) is None or last.chunk_size != chunk_size:
             return b""
         hashes = bytearray(last.hashes)
@@ -260,21 +299,21 @@ class LiveDatabases:
 
     def keep(self, snapshot: Snapshot) -> Place:
         """Rename a snapshot to its final name; return its place, which has no versions yet."""
-        manifest, base = snapshot.manifest, snapshot.base
+        manifest = snapshot.manifest
+        base = snapshot.base
         try:
             place = _named(snapshot.path, manifest.root, manifest.chunk_size)
         except StoreError:
             self._release(base)
             raise
+        if snapshot.own is not None:
+            place.kind = PlaceKind.CHANGES
+            place.own = snapshot.own
         if base is not None:
-            place.kind, place.base, place.own = PlaceKind.CHANGES, base.root, snapshot.own
-            self._leaning[place] = base
+            place.base = base.root
+            self._held_bases[place] = base
         if snapshot.source is not None:
-            place.kind, place.source, place.own = (
-                PlaceKind.CHANGES,
-                live_source(snapshot.source),
-                snapshot.own,
-            )
+            place.source = live_source(snapshot.source)
             self.open_source(place)
         # Recycled chunks are hashed before they are sent, or disk corruption would persist across versions.
         place.verified = snapshot.fresh
@@ -306,7 +345,9 @@ class LiveDatabases:
                 sync_file(file.fileno())
             new = _named(temporary, place.root, place.chunk_size)
             if source is not None:
-                new.kind, new.source, new.own = PlaceKind.CHANGES, live_source(source), _bits(count, own)
+                new.kind = PlaceKind.CHANGES
+                new.source = live_source(source)
+                new.own = _bits(count, own)
             return new
         except OSError as problem:
             raise store_error(problem, f"{temporary} cannot be written") from None
@@ -317,10 +358,10 @@ class LiveDatabases:
 
     def keep_base(self, place: Place) -> None:
         """Keep this delta's base until `settled` is called, even if no version uses the delta."""
-        if place.base is not None and place not in self._leaning:
+        if place.base is not None and place not in self._held_bases:
             base = self.holdings.reader.await_base(place.base)
             if base is not None:
-                self._leaning[place] = base
+                self._held_bases[place] = base
 
     def forget(self, snapshot: Snapshot) -> None:
         """Delete a snapshot that was not kept."""
@@ -350,17 +391,24 @@ class LiveDatabases:
             return False
         path = place.path.with_name(f"{token_hex(8)}.tmp")
         try:
-            manifest = None if place.unsure else self.holdings.manifests.get(place.root)
-            if manifest is not None and place.own is None and not _has_first_chunk(place.path, manifest):
-                manifest = None  # The hashes are stale: a reader switched the file to WAL mode.
+            hashes = self._trusted_hashes(place)
             place.path.rename(path)
         except (OSError, StoreError):
             return False
-        self._spares[path] = _Spare(base, b"" if manifest is None else manifest.hashes, place.signature)
+        self._spares[path] = _Spare(base, hashes, place.signature)
         while len(self._spares) > _MAX_SPARES:
             with contextlib.suppress(OSError):
                 remove(self._spares.popitem(last=False)[0])
         return True
+
+    def _trusted_hashes(self, place: Place) -> bytes:
+        """Return a file's chunk hashes; empty if it may have been modified."""
+        manifest = None if place.unsure else self.holdings.manifests.get(place.root)
+        if manifest is None:
+            return b""
+        if place.own is None and not _has_first_chunk(place.path, manifest):
+            return b""  # A reader switched the file to WAL mode.
+        return manifest.hashes
 
     def _drop_spares(self, base: bytes) -> None:
         for path in [path for path, spare in list(self._spares.items()) if spare.base == base]:
@@ -371,23 +419,40 @@ class LiveDatabases:
     def _take_spare(self, base: bytes, path: Path) -> bytes | None:
         """Move a spare to `path` and return its hashes; None unless one is unchanged and has no readers."""
         newest_first = reversed(list(self._spares.items()))
-        lies = next((lies for lies, spare in newest_first if spare.base == base), None)
-        if lies is None or (spare := self._spares.pop(lies, None)) is None:
+        old_path = next((old_path for old_path, spare in newest_first if spare.base == base), None)
+        if old_path is None:
             return None
+        spare = self._spares.pop(old_path, None)
+        if spare is None:
+            return None  # Another thread took it.
         with contextlib.suppress(OSError):
-            with lies.open("r+b") as file:
+            with old_path.open("r+b") as file:
                 alone = is_sole_opener(file.fileno())
                 found = os.fstat(file.fileno())
             if alone and found.st_nlink == 1 and Signature.of(found).same_file(spare.signature):
-                lies.rename(path)
+                old_path.rename(path)
                 return spare.hashes
         with contextlib.suppress(OSError):
-            remove(lies)
+            remove(old_path)
         return None
 
     def settled(self, place: Place) -> None:
         """Release the temporary hold on a delta's base, after the delta was published or abandoned."""
-        self._release(self._leaning.pop(place, None))
+        self._release(self._held_bases.pop(place, None))
+
+
+def _describe(
+    taken: SnapshotTaken, path: Path, chunk_size: int, target: _Target, source: Path | None
+) -> Snapshot:
+    """Return the snapshot in the form that it has got: an overlay, a delta or a full file."""
+    manifest = Manifest(taken.size, chunk_size, taken.hashes)
+    if taken.overlay is not None:
+        return Snapshot(taken, manifest, path, own=_bits(manifest.chunk_count, taken.overlay), source=source)
+    fresh = _differing(manifest, target.recycled) if target.recycled else None
+    if target.base is not None and taken.only_changes:
+        own = _differing(manifest, target.base_hashes)
+        return Snapshot(taken, manifest, path, base=target.base, own=own, fresh=fresh)
+    return Snapshot(taken, manifest, path, fresh=fresh)
 
 
 def _named(temporary: Path, root: bytes, chunk_size: int) -> Place:
@@ -449,7 +514,8 @@ def _successor(holdings: Holdings, place: Place) -> Place | None:
 
 
 def _thin(holdings: Holdings, place: Place, successor: Place) -> bool:
-    old, new = holdings.manifests.get(place.root), holdings.manifests.get(successor.root)
+    old = holdings.manifests.get(place.root)
+    new = holdings.manifests.get(successor.root)
     if old is None or new is None or place.root == successor.root:
         return False
     differing = changed_chunks(old.hashes, new.hashes)

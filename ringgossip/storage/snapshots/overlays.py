@@ -13,7 +13,6 @@ A new version is an overlay if nothing else fits (`keeping.py`). This module giv
 
 import contextlib
 from collections.abc import Callable
-from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
@@ -34,14 +33,14 @@ IDLE_SECONDS: Final = 20.0  # A younger snapshot is likely to be superseded, or 
 _RETRY_SECONDS: Final = 3600.0  # Each attempt reads the whole file, and its next change may undo the saving.
 
 
-@dataclass(slots=True)
 class Overlays:
     """Replaces snapshots by overlays. For one caller at a time."""
 
-    holdings: Holdings
-    publishing: Publishing
-    shedding: Record | None = None  # The caller sets it before `shed`, so that it is not pledged meanwhile.
-    _tried: dict[Path, float] = field(default_factory=dict)
+    def __init__(self, *, holdings: Holdings, publishing: Publishing) -> None:
+        self.holdings = holdings
+        self.publishing = publishing
+        self.shedding: Record | None = None  # The caller sets it before `shed`, so that it is not pledged.
+        self._tried: dict[Path, float] = {}
 
     def survey(self) -> dict[Record, Place]:
         """Return the versions that are overlays, or large enough to become one."""
@@ -59,10 +58,16 @@ class Overlays:
 
     def shed(self, record: Record, source: Path, wanted: Callable[[], bool]) -> None:
         """If the disk is tight, keep only those chunks of an idle snapshot that differ from `source`."""
-        holdings, live, now = self.holdings, self.publishing.live, monotonic()
+        holdings = self.holdings
+        live = self.publishing.live
+        now = monotonic()
         old = holdings.table.version(record)
         self._tried = {path: at for path, at in self._tried.items() if now < at + _RETRY_SECONDS}
-        if old is None or old.records != [record] or source in self._tried or live.changes_from is None:
+        if old is None or old.records != [record]:
+            return  # It is gone, or another name uses the same file.
+        if live.changes_from is None:
+            return  # Programs open the snapshots of this store.
+        if source in self._tried:
             return
         if abs(wall_time() - old.signature.mtime / 1e9) < IDLE_SECONDS or not live.space.is_tight():
             return
@@ -88,7 +93,8 @@ class Overlays:
     def _differing(self, place: Place, source: Path, wanted: Callable[[], bool]) -> list[int]:
         if (manifest := self.holdings.manifests.get(place.root)) is None:
             raise StoreError(f"the manifest of {place.path} is gone")
-        buffer, hashes = memoryview(bytearray(place.chunk_size)), bytearray()
+        buffer = memoryview(bytearray(place.chunk_size))
+        hashes = bytearray()
         with contextlib.closing(live_source(source).open()) as handle, handle as fd:
             for offset in range(0, place.size, place.chunk_size):
                 if wanted():
