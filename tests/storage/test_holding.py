@@ -11,6 +11,7 @@ from waiting import until
 
 from ringgossip.storage.snapshots import following
 from ringgossip.storage.snapshots.helper import SnapshotHelper
+from ringgossip.storage.snapshots.wal import read_position
 
 pytestmark = pytest.mark.linux
 
@@ -128,6 +129,66 @@ def test_renamed_database_gets_its_last_games(path, helper):
     path.rename(moved := path.with_name("finished.db"))
     until(lambda: Path(f"{path}-wal").stat().st_size == 0, "the holder's checkpoint")
     assert alone(moved, "SELECT count(*) FROM games") == 1
+
+
+def other_database(path, games):
+    other = path.with_name("other.db")
+    alone(other, "PRAGMA journal_mode=WAL")
+    alone(other, "CREATE TABLE games(body)")
+    for _ in range(games):
+        alone(other, INSERT)
+    return other
+
+
+def wait_for_idle_holder(known):
+    def is_blank():
+        known.hold.step(known.tracker.catch_up)
+        position = read_position(known.hold.index)
+        return position is not None and not position.frames and not position.transactions
+
+    known.hold.process.send_signal(signal.SIGCONT)
+    until(is_blank, "the holder to connect again")
+    known.hold.process.send_signal(signal.SIGSTOP)
+
+
+@pytest.mark.parametrize("last", [INSERT, TRUNCATE])
+def test_idle_database_can_be_replaced_before_the_holder_notices(path, stepped, last):
+    alone(path, INSERT)
+    alone(path, last)
+    wait_for_idle_holder(following.followed[path])
+    other_database(path, 9).replace(path)
+    assert alone(path, "PRAGMA integrity_check") == "ok"
+    assert alone(path, "SELECT count(*) FROM games") == 9
+
+
+def test_pauses_cost_no_pass_and_the_locks_return(path, stepped):
+    tracker, step = stepped
+    for _pause in range(2):
+        step()
+        alone(path, INSERT)
+        assert alone(path, TRUNCATE, timeout=0) == 1
+        wait_for_idle_holder(following.followed[path])
+    tracker.catch_up(None)
+    assert tracker.misses == 0
+
+
+def test_wal_is_emptied_when_a_busy_database_is_replaced(path, stepped):
+    alone(path, INSERT)
+    other_database(path, 9).replace(path)
+    holder = following.followed[path].hold.process
+    holder.send_signal(signal.SIGCONT)
+    until(lambda: holder.poll() is not None, "the holder to let go")
+    assert alone(path, "SELECT count(*) FROM games") == 9
+
+
+def test_games_of_a_new_database_are_not_checkpointed_into_the_old(path, stepped):
+    other_database(path, 9).replace(path)
+    holder = following.followed[path].hold.process
+    with closing(sqlite3.connect(path, isolation_level=None)) as database:
+        database.execute(INSERT)
+        holder.send_signal(signal.SIGCONT)
+        until(lambda: holder.poll() is not None, "the holder to let go")
+    assert alone(path, "SELECT count(*) FROM games") == 10
 
 
 def test_database_is_not_held_during_an_offload(path, helper):

@@ -60,7 +60,7 @@ _CAUSES_AND_REMEDIES = {
     FullPass.MISSED: (
         "its writer deletes or resets the WAL before it can be read",
         "set `hold: true` in its `share:` entry, unless a program renames, replaces, deletes or copies "
-        "the file, or changes its journal mode",
+        "the file right after writing it, or changes its journal mode",
     ),
     FullPass.NOT_HELD: ("`hold` cannot open it: {}", "run the peer as the user that writes the database"),
     FullPass.OVERLOADED: ("a WAL was missed in spite of `hold`", "give the peer more CPU time"),

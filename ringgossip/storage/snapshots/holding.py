@@ -14,6 +14,12 @@ its whole busy timeout. The locks prove nothing: the tracker judges the events a
 The connection lives in a process of its own, the *holder*, because closing any descriptor of a file drops a
 process's POSIX locks on it. The holder shares the descriptors that carry our locks, and releases those when
 our heartbeat stops. It is in its own session, so it goes on when the peer's process group is suspended.
+
+SQLite finds journals by name, so it would apply a WAL that we keep alive to any file that is moved into the
+database's place. After an idle second in which it is the only connection, the holder therefore closes and
+connects again. That completes the main file, and leaves a `-wal` and a `-shm` that describe no database. (A
+truncating checkpoint would leave the old size in the `-shm`.) Within that second, a replaced file is safe
+only if the holder notices it before a program opens it.
 """
 
 import os
@@ -29,11 +35,12 @@ from pathlib import Path
 from typing import Final
 
 from ringgossip._base.processes import command
-from ringgossip.storage.snapshots.locks import NO_CHECKPOINT, NO_RESET, try_lock, unlock
-from ringgossip.storage.snapshots.wal import CheckpointProgress, read_progress
+from ringgossip.storage.snapshots.locks import NO_CHECKPOINT, NO_RESET, is_index_live, try_lock, unlock
+from ringgossip.storage.snapshots.wal import CheckpointProgress, read_position, read_progress
 
 HEARTBEAT_SECONDS: Final = 0.1
-_RELEASE_SECONDS: Final = 0.7  # without a heartbeat. SQLite may then sleep 0.1 s more.
+_RELEASE_SECONDS: Final = 0.6  # without a heartbeat. The holder and SQLite may each sleep 0.1 s more.
+_IDLE_SECONDS: Final = 1.0
 _TIMEOUT: Final = 10.0  # for the holder's start and end
 _MAX_MESSAGE: Final = 1 << 16
 # A writer that never pauses commits again before the locks have changed, so its WAL would grow without end.
@@ -62,15 +69,26 @@ class Hold:
             self.close()
             raise
         self._socket.setblocking(False)
-        self.index, self.snapshot_index = self._descriptors  # of the `-shm`, with separate locks
         self._salts = b""
         self._checkpoints: set[int] = set()  # where those of this generation ended
         self._heartbeat_at = 0.0
         self._locked_for: CheckpointProgress | None = None  # the state of the `-shm` that the locks suit
 
+    @property
+    def index(self) -> int:
+        """The descriptor of the `-shm` that carries the locks of the table."""
+        return self._descriptors[0]
+
+    @property
+    def snapshot_index(self) -> int:
+        """Another descriptor of the `-shm`, for a snapshot's lock."""
+        return self._descriptors[1]
+
     def step(self, catch_up: Callable[[int], None]) -> None:
         """Change the locks if the WAL's state has changed. Call this at least every `HEARTBEAT_SECONDS`."""
-        if (now := time.monotonic()) >= self._heartbeat_at:
+        self._adopt_new_index()
+        now = time.monotonic()
+        if now >= self._heartbeat_at:
             if now > self._heartbeat_at + _RELEASE_SECONDS / 2:
                 self._locked_for = None  # The holder may have released them.
             self._heartbeat_at = now + HEARTBEAT_SECONDS / 2
@@ -83,6 +101,20 @@ class Hold:
         state = read_progress(self.index)
         if state is not None and state != self._locked_for:
             self._locked_for = state if self._change_locks(state, catch_up) else None
+
+    def _adopt_new_index(self) -> None:
+        """Take over the descriptors that the holder sends each time it has connected again."""
+        while True:
+            try:
+                _, descriptors, _, _ = socket.recv_fds(self._socket, _MAX_MESSAGE, 2)
+            except OSError:
+                return
+            if len(descriptors) < 2:  # The holder has ended, or we may open no more files.
+                _close_all(descriptors)
+                return
+            _close_all(self._descriptors)
+            self._descriptors = descriptors
+            self._locked_for = None
 
     def _change_locks(self, state: CheckpointProgress, catch_up: Callable[[int], None]) -> bool:
         """Take the next lock, read the WAL, and only then release the others; return False to be retried."""
@@ -106,10 +138,17 @@ class Hold:
     def close(self) -> None:
         """Release the locks, and wait until the connection is closed."""
         self._socket.close()
-        for descriptor in self._descriptors:
-            os.close(descriptor)
+        _close_all(self._descriptors)
         with suppress(subprocess.TimeoutExpired):
             self.process.wait(_TIMEOUT)
+
+
+def _close_all(descriptors: list[int]) -> None:
+    for descriptor in descriptors:
+        os.close(descriptor)
+
+
+# --- the holder -----------------------------------------------------------------------------------
 
 
 def main() -> None:
@@ -123,17 +162,64 @@ def main() -> None:
 
 
 def _hold(path: Path, parent: socket.socket) -> None:
-    with closing(sqlite3.connect(f"{path.as_uri()}?mode=rw", uri=True, isolation_level=None)) as database:
-        database.execute("PRAGMA schema_version").fetchall()
-        descriptors = [os.open(f"{path}-shm", os.O_RDONLY) for _ in range(2)]
-        socket.send_fds(parent, [b"."], descriptors)
-        is_needed = True
-        while is_needed:
-            if select.select([parent], [], [], _RELEASE_SECONDS)[0] and (is_needed := bool(parent.recv(1))):
-                continue
-            for descriptor in descriptors:
-                unlock(descriptor)
-        # SQLite does not complete a renamed file when it closes. If the name is in use again, the WAL may
-        # have frames of the new database, which must not be written into the old one.
-        if not path.exists():
-            database.execute("PRAGMA wal_checkpoint(TRUNCATE)")
+    file = path.stat()
+    is_needed = True
+    while is_needed and _is_at(path, file):
+        with closing(sqlite3.connect(f"{path.as_uri()}?mode=rw", uri=True, isolation_level=None)) as database:
+            database.execute("PRAGMA schema_version").fetchall()
+            wal = Path(f"{path}-wal").stat()
+            descriptors = [os.open(f"{path}-shm", os.O_RDONLY) for _ in range(2)]
+            try:
+                socket.send_fds(parent, [b"."], descriptors)
+                is_needed = _wait_until_idle(path, file, parent, descriptors)
+            finally:
+                _unlock_all(descriptors)
+                # SQLite neither completes a file that has lost its name when it closes, nor deletes its WAL.
+                if not _is_at(path, file) and _is_wal_ours(path, wal, descriptors[0]):
+                    database.execute("PRAGMA wal_checkpoint(TRUNCATE)")
+        _close_all(descriptors)  # Any earlier, this would drop the connection's locks.
+
+
+def _wait_until_idle(path: Path, file: os.stat_result, parent: socket.socket, descriptors: list[int]) -> bool:
+    """Return True when it is time to connect again, or False when the helper lets go."""
+    index = descriptors[0]
+    position = read_position(index)
+    heartbeat_at = committed_at = time.monotonic()
+    while True:
+        if select.select([parent], [], [], HEARTBEAT_SECONDS)[0]:
+            if not parent.recv(1):
+                return False
+            heartbeat_at = time.monotonic()
+        now = time.monotonic()
+        if now > heartbeat_at + _RELEASE_SECONDS:
+            _unlock_all(descriptors)
+            if not _is_at(path, file):
+                return False  # The helper is frozen, or it would have noticed.
+        latest = read_position(index)
+        if latest != position:
+            position = latest
+            committed_at = now
+        was_written = position is not None and bool(position.frames or position.transactions)
+        # While another program is connected, the WAL would be there without us too.
+        if was_written and now > committed_at + _IDLE_SECONDS and not is_index_live(index):
+            return True
+
+
+def _is_wal_ours(path: Path, wal: os.stat_result, index: int) -> bool:
+    """Return whether the WAL has only frames of the held file, which is no longer at `path`."""
+    if not path.exists():
+        return True
+    # A program that has opened the new file is still connected, or has deleted the WAL when it closed.
+    return not is_index_live(index) and _is_at(Path(f"{path}-wal"), wal)
+
+
+def _is_at(path: Path, file: os.stat_result) -> bool:
+    try:
+        return os.path.samestat(path.stat(), file)
+    except OSError:
+        return False
+
+
+def _unlock_all(descriptors: list[int]) -> None:
+    for descriptor in descriptors:
+        unlock(descriptor)
