@@ -3,6 +3,7 @@
 import errno
 import io
 import os
+import shutil
 import sqlite3
 import sys
 import zipfile
@@ -381,6 +382,66 @@ def test_deliveries_stay_ours_with_another_path_or_data_folder(site: Site, moved
     site.files.adopt(())
     assert site.files.ledger.entries["m.pth"].sequence == (1 if moved == "folder" else 0)
     assert site.deliver(b"two") and site.tree() == {"m.pth": b"two"}
+
+
+def lose_data_folder(site: Site) -> None:
+    if not hasattr(os, "listxattr") or not os.listxattr(site.folder):
+        pytest.skip("no extended attributes here")
+    site.files.ledger.close()
+    shutil.rmtree(site.top / "data")
+    (site.top / "data").mkdir()
+    site.start()
+    site.files.adopt(())
+
+
+def test_file_and_sidecar_stay_ours_without_the_data_folder(site: Site, staging: str) -> None:
+    site.deliver(b"one", {".sha256": b"1"}, path="run/m.pth")
+    lose_data_folder(site)
+    assert site.deliver(b"two", {".sha256": b"2"}, path="run/m.pth")
+    assert site.tree() == {"run/m.pth": b"two", "run/m.pth.sha256": b"2"}
+
+
+def test_folder_stays_ours_without_the_data_folder_and_keeps_additions(site: Site) -> None:
+    site.deliver({"a": b"one"})
+    (site.folder / "m.pth/notes").write_bytes(b"mine")
+    lose_data_folder(site)
+    assert site.deliver({"b": b"two"}) and site.tree() == {"m.pth/b": b"two", "m.pth/notes": b"mine"}
+
+
+def test_folder_whose_listing_fits_no_label_stays_ours(site: Site) -> None:
+    site.deliver({f"{7**number:x}"[:200]: b"1" for number in range(300, 360)})
+    lose_data_folder(site)
+    assert site.files.ledger.entries["m.pth"].contents[0].files is None
+    assert site.deliver({"b": b"two"}) and site.tree() == {"m.pth/b": b"two"}
+
+
+def test_link_stays_ours_without_the_data_folder(site: Site) -> None:
+    order = site.order(b"one", path="m", link=True)
+    replica = site.top / "data/replicas" / order.source.record.key.text
+    replica.parent.mkdir(parents=True)
+    site.fulfil(replace(order, source=replace(order.source, path=order.source.path.rename(replica))))
+    lose_data_folder(site)
+    assert site.deliver(b"two", path="m") and site.tree() == {"m": b"two"}
+
+
+@pytest.mark.parametrize("change", ["modified", "renamed", "from another folder"])
+def test_label_does_not_make_a_users_file_ours(site: Site, change: str) -> None:
+    site.deliver(b"one", path="m.pth" if change == "modified" else "other.pth")
+    file = site.folder / "m.pth"
+    if change == "modified":
+        before = file.stat()
+        file.write_bytes(b"own")
+        os.utime(file, ns=(before.st_atime_ns, before.st_mtime_ns))
+    elif change == "renamed":
+        (site.folder / "other.pth").rename(file)
+    else:
+        other = Site(site.top / "other")
+        with closing(other.files.ledger):
+            other.deliver(b"one")
+        shutil.copy2(other.folder / "m.pth", file)
+    lose_data_folder(site)
+    with pytest.raises(Blocked):
+        site.deliver(b"two")
 
 
 def test_copy_of_a_database_survives_readers_but_not_writers(site: Site) -> None:

@@ -203,6 +203,7 @@ class Delivery:
     def _replace(self, found: Found, outdated: Sequence[str], lane: Lane) -> Steps[Placed]:
         """Take steps 1 to 4."""
         unsynced = self._stage(lane.new)
+        self._batch.label(lane.new, self._path, Entry.of(self._record)._replace(contents=(self._wanted,)))
         intent = self._intent(found)
         if self._order.once:  # After a crash, a staged file with this inode proves that it was not placed.
             unsynced.append(lane.new.parent)
@@ -281,9 +282,10 @@ class Delivery:
             raise Unsettled(RACED)
         append(fd, chunks, signature.size)
         set_mtime(fd, self._record.life.modified_ns)
+        after = Entry.of(self._record)._replace(contents=(new,), run_due=self._order.run)
+        self._batch.label(fd, self._path, after)
         sync_file(fd)
         written = Signature.of(os.fstat(fd))
-        after = Entry.of(self._record)._replace(contents=(new,), run_due=self._order.run)
         # With another size, a program has appended too, and the file is no longer ours.
         self._ledger.put(self._path, after._replace(signature=written if written.size == new.size else None))
         self._ownership.forget(self._path)

@@ -31,7 +31,7 @@ class Ledger:
     """The entries of one folder, by relative path. Methods block, and raise `StoreError`."""
 
     def __init__(self, file: Path) -> None:
-        """Open or create the ledger. A damaged one is started afresh, so its files count as the user's."""
+        """Open or create the ledger. A damaged one is started afresh."""
         self._file = file
         try:
             file.parent.mkdir(mode=0o700, exist_ok=True)
@@ -40,7 +40,7 @@ class Ledger:
             except sqlite3.OperationalError:
                 raise  # a full or failing disk
             except (sqlite3.DatabaseError, TypeError, ValueError) as error:
-                log.warning("%s is damaged (%s): earlier deliveries now count as your own files", file, error)
+                log.warning("%s is damaged (%s): it is rebuilt from the delivered files", file, error)
                 file.replace(file.with_suffix(".damaged"))
                 remove(Path(f"{file}-wal"))
                 self._open()
@@ -57,7 +57,7 @@ class Ledger:
                 "CREATE TABLE IF NOT EXISTS delivered (path TEXT PRIMARY KEY, entry TEXT) WITHOUT ROWID"
             )
             for path, text in self._database.execute(_ALL):
-                self.entries.put(path, _parse(text))
+                self.entries.put(path, parse_entry(text))
         except BaseException:
             self._database.close()
             raise
@@ -112,12 +112,12 @@ def read_entries(file: Path) -> dict[str, Entry]:
     uri = f"{file.absolute().as_uri()}?mode=rw"
     try:
         with _READING, closing(sqlite3.connect(uri, timeout=0, uri=True)) as database:
-            return {path: _parse(text) for path, text in database.execute(_EXCLUSIVE).execute(_ALL)}
+            return {path: parse_entry(text) for path, text in database.execute(_EXCLUSIVE).execute(_ALL)}
     except (sqlite3.Error, TypeError, ValueError):
         return {}
 
 
-def _parse(text: str) -> Entry:
+def parse_entry(text: str) -> Entry:
     """Read an entry of any release: earlier ones have fewer fields, and later ones may have more."""
     entry = Entry(*json.loads(text)[: len(Entry._fields)])
     rows: Sequence[Any] = entry.contents

@@ -117,6 +117,7 @@ class Sidecars:
         if found.ours != wanted:
             lane = self._batch.lane(order)
             write_file(lane.new, self._new[path], modified_ns)
+            self._batch.label(lane.new, path, entry._replace(contents=(wanted,)))
             self._ledger.put(order.path, subject._replace(run_due=order.run))
             intent = entry._replace(contents=found.until_replaced_by(wanted), signature=None)
             yield from self._batch.rounds.commit([lane.new], path, intent, durable=True)
