@@ -52,6 +52,7 @@ CODES: Final = {
     "plain_text": WARNING,
     "not_published": WARNING,
     "lagging": WARNING,
+    "games_continued": WARNING,
     "leftover_file": WARNING,
     "delivery_incomplete": WARNING,
     "keep_withholds": WARNING,

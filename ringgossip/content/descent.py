@@ -127,6 +127,11 @@ def _lost_games(earlier: Record, later: Record) -> _LostGames | None:
 # --- what follows from the answer -----------------------------------------------------------------
 
 
+def has_fewer_games(earlier: Record, other: Record) -> bool:
+    """Return whether the counts rule out that another artifact has all games of `earlier`."""
+    return _lost_games(earlier, other) is not None
+
+
 def outlasts_expiry(earlier: Record, expired: Record) -> bool:
     """Return whether a version was offloaded for good, and the record that expired is of a later file."""
     return earlier.life.is_offloaded_for_good and earlier.root != expired.root

@@ -18,6 +18,7 @@ from ringgossip.events import ArtifactCompleted, ArtifactRejected, Event, Storag
 from ringgossip.identity.member import Member, MemberState
 from ringgossip.kinds import KINDS
 from ringgossip.node.collecting import Collector
+from ringgossip.node.continued_games import ContinuedGames
 from ringgossip.node.delivery.deliveries import Deliveries
 from ringgossip.node.disk_forecast import DiskForecast
 from ringgossip.node.engine import Engine
@@ -91,6 +92,7 @@ class Monitor:
         self.skipped = shares.skipped
         self.deliveries = deliveries
         self.unsent = UnsentData(engine, shares)
+        self.continued_games = ContinuedGames(engine)
         self.forecast = DiskForecast()
         self.overlays = OverlayWatch(engine)
         self._outcomes = _Outcomes()
@@ -226,6 +228,7 @@ class Monitor:
             *self._collector.problems(),
             *self._shares.problems(),
             *self.unsent.problems(),
+            *self.continued_games.problems(),
             *self.deliveries.problems(),
             *self.overlays.problems(),
             *self.forecast.problems(self.config.disk),

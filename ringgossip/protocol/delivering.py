@@ -68,7 +68,8 @@ class Planner:
         self.may_have_older: dict[Slot, None] = {}  # waiting pointers for which other nodes are to be asked
         self._awaiting: dict[Slot, list[Target]] = {}  # pointers, with the targets that are missing
         self._bare_since: dict[Slot, float] = {}  # when a new version began to wait for its sidecars
-        self._old_names: dict[str, dict[Slot, None]] = {}  # by root: renamed files that await their new name
+        # Renamed files that await their new name: by root, and games by author.
+        self._old_names: dict[str, dict[Slot, None]] = {}
         self._contested: dict[Slot, list[str]] = {}  # the authors of slots that have several
         self._living: dict[str, bool] = {}  # of those authors, at the last check
 
@@ -230,15 +231,24 @@ class Planner:
         root = "" if end is None else end.root.hex()
         if any(not self.query.is_unlisted(other.key) for other in self.entries.with_root(root)):
             return Otherwise.REMOVE
-        self._old_names.setdefault(root, {})[slot] = None
+        # Games may have grown since. Their author has verified that the new name has them all.
+        has_games = KINDS[slot.kind].has_games
+        if has_games and any(self._may_continue(entry, other) for other in list(self.entries.values())):
+            return Otherwise.REMOVE
+        self._old_names.setdefault(entry.key.origin if has_games else root, {})[slot] = None
         return Otherwise.RENAMED
+
+    def _may_continue(self, old: Entry, other: Entry) -> bool:
+        is_sibling = (other.key.kind, other.key.origin) == (old.key.kind, old.key.origin)
+        return is_sibling and other.saved_ns >= old.saved_ns and not self.query.is_unlisted(other.key)
 
     def placed(self, slot: Slot, record: Record) -> None:
         """Note that a `Place` was carried out, or that the user's own file made it unnecessary."""
         self._bare_since.pop(slot, None)
         if not ((entry := self.entry(slot)) and entry.holds(record)):
             self.users[slot.path] = record
-        for old in self._old_names.pop(record.root.hex(), ()):
+        awaited = record.origin if KINDS[slot.kind].has_games else record.root.hex()
+        for old in self._old_names.pop(awaited, ()):
             self.mark(old)
 
     def checked(self, slot: Slot, before: Entry | None, now: float) -> None:

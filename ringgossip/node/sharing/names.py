@@ -15,6 +15,7 @@ from ringgossip.errors import OperationFailed, StoreError, TimedOut
 from ringgossip.net.thread_pools import Workers
 from ringgossip.node.engine import Engine
 from ringgossip.node.publisher import Publisher
+from ringgossip.node.sharing.renamed_games import RenamedGames
 from ringgossip.node.sharing.scanning import selection_of
 from ringgossip.protocol.sharing.folders import is_one_version
 from ringgossip.protocol.sharing.records import ShareRecords
@@ -32,6 +33,9 @@ class SharedNames:
     def __init__(self, share: ShareFolder, engine: Engine, publisher: Publisher) -> None:
         self.records = ShareRecords(share, engine.core)
         self.mirror = self.records.mirror
+        self.renamed_games = RenamedGames(
+            share=share, engine=engine, records=self.records, withdraw=self._withdraw
+        )
         self._engine = engine
         self._publisher = publisher
 

@@ -116,6 +116,8 @@ class SharedFolder:
                 if first and not self._complained:
                     first = False
                     await self._first_scan(found, now)
+                if self._names is not None and KINDS[self.share.kind].has_games:
+                    await self._names.renamed_games.scanned(found, self._workers, nursery)
                 absent = [] if self._names is None else self._names.mirror.absent(settling, found)
                 settling.unfinished = self._completion.unfinished(self.scanner.folders.found, settling.seen)
                 backlog.add(settling.finished(found, now))

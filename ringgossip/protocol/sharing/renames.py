@@ -4,11 +4,13 @@ A rename keeps a file's size, mtime and inode. A published name that disappears 
 appears with those three was renamed. Any other disappearance is a deletion, which withdraws nothing.
 """
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final
 
 from ringgossip._base.signature import Signature
+from ringgossip.content.descent import descent
+from ringgossip.content.record import EPOCH, Record
 
 _MAX_MISSES: Final = 2  # A scan that races with a rename can miss both names.
 
@@ -50,3 +52,40 @@ class Renames:
     def forget(self, name: str) -> None:
         """Stop following an old name."""
         del self._old[name]
+
+
+# --- files of games -------------------------------------------------------------------------------
+
+
+class InodeRenames(Renames):
+    """Follows files that are written until their rename. A match is only a candidate: inodes are reused."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._files: dict[str, Signature] = {}
+
+    def had_inode(self, name: str, inode: int) -> None:
+        """Note the inode that a name had before the next scan."""
+        self._files[name] = Signature(0, 0, 0, inode)
+
+    def scanned(self, names: Collection[str], inodes: Mapping[str, int]) -> None:
+        """Process a scan that found `names`. `inodes` has those that are new, or may have been replaced."""
+        gone = [name for name in self._files if name not in names]
+        links: dict[Signature, list[str]] = {}
+        for name, file in self._files.items() if gone else ():
+            links.setdefault(file, []).append(name)
+        for name in gone:
+            file = self._files.pop(name)
+            self.disappeared(name, file, links[file])
+        for name, inode in inodes.items():
+            self.had_inode(name, inode)
+        self.update(self._files)
+
+
+def has_earlier_files(record: Record, held: Iterable[Record]) -> bool:
+    """Return whether a name also stands for games that its newest version lacks."""
+    if record.life.offloaded or record.life.last_offloaded:
+        return True
+    if not record.is_jsonl and EPOCH in record.metadata:
+        return True  # The first epoch of a database has no mark.
+    return any(descent(earlier, record).may_lack_data for earlier in held)

@@ -118,6 +118,15 @@ def is_begun_again(database: Queryable, file: str, earlier: Sample) -> bool:
     return bool(found) and sum(present) < max(1, _MIN_SAME * len(present))
 
 
+def has_sampled_rows(database: sqlite3.Connection, sample: Sample) -> bool:
+    """Return whether the sample of another database has finished games or rows, and all are in this one."""
+    tables = sample.tables or [sample]
+    rows = [(table, row) for table in tables for row in table.games or () if not row.in_progress]
+    with contextlib.suppress(sqlite3.Error, UnicodeError):
+        return bool(rows) and all(_is_same(database, table, row, "") for table, row in rows)
+    return False
+
+
 # --- sampling -------------------------------------------------------------------------------------
 
 

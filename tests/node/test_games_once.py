@@ -1,0 +1,136 @@
+"""Games do not count twice unnoticed: after a rename, and after their machine has become a new node."""
+
+import sqlite3
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+from peer_configs import config as config
+from waiting import until_async
+
+from ringgossip.config import DeliverRule, ShareFolder
+from ringgossip.node import continued_games
+from ringgossip.node.opening import open_runtime_peer
+from ringgossip.node.sharing import watcher
+from ringgossip.node.sharing.renamed_games import RenamedGames
+
+pytestmark = [pytest.mark.trio, pytest.mark.usefixtures("publishes_at_once")]
+
+
+@pytest.fixture(params=["a.jsonl", "a.db"])
+def file(request, tmp_path, monkeypatch) -> Path:
+    monkeypatch.setattr(watcher, "POLL_INTERVAL", 0.02)
+    monkeypatch.setattr(continued_games, "CHECK_INTERVAL", 0.02)
+    (tmp_path / "games").mkdir()
+    play(tmp_path / "games" / request.param, range(20))
+    return tmp_path / "games" / request.param
+
+
+def play(file: Path, games: range) -> None:
+    if file.suffix == ".jsonl":
+        with file.open("a") as lines:
+            lines.write("".join(f'{{"moves": {game}}}\n' for game in games))
+        return
+    with closing(sqlite3.connect(file)) as database, database:
+        database.execute("pragma journal_mode=wal")
+        database.execute("create table if not exists games(id integer primary key, moves)")
+        database.executemany("insert into games(moves) values(?)", [(game,) for game in games])
+
+
+def other_games(file: Path) -> Path:
+    """Return a file outside the shared folder, with more games than `file` and the same ids."""
+    play(file.parent.parent / file.name, range(100, 130))
+    return file.parent.parent / file.name
+
+
+@pytest.fixture
+def trainer(config, tmp_path):
+    return open_runtime_peer(config("alice", deliver=(DeliverRule(kind="games", folder=tmp_path / "out"),)))
+
+
+@pytest.fixture
+def player(config, file):
+    share = (ShareFolder(kind="games", folder=file.parent),)
+    return lambda name, seed: open_runtime_peer(
+        config(name, seed.address, share=share, min_interval_seconds=0)
+    )
+
+
+@pytest.fixture
+def delivered(tmp_path):
+    return lambda: sorted(f"{path.parent.name}/{path.stem}" for path in tmp_path.glob("out/*/*"))
+
+
+def games_at(peer) -> list[int]:
+    return sorted(artifact.metadata["games_total"] for artifact in peer.artifacts("games", complete=True))
+
+
+@pytest.fixture
+def verdicts(monkeypatch) -> list[bool]:
+    found, verify = [], RenamedGames._verify
+
+    async def noting(*arguments) -> bool:
+        found.append(await verify(*arguments))
+        return found[-1]
+
+    monkeypatch.setattr(RenamedGames, "_verify", noting)
+    return found
+
+
+@pytest.mark.parametrize("total", [20, 25])
+async def test_renamed_file_is_delivered_once(trainer, player, file, delivered, total):
+    async with trainer as alice, player("bob", alice):
+        await until_async(delivered)
+        play(file, range(20, total))
+        file.rename(file.with_stem("b"))
+        await until_async(lambda: delivered() == ["bob/b"])
+        assert games_at(alice) == [total]
+
+
+async def test_rename_while_no_peer_runs_is_noticed(trainer, player, file, delivered):
+    async with trainer as alice:
+        async with player("bob", alice):
+            await until_async(delivered)
+        file.rename(file.with_stem("b"))
+        async with player("bob", alice):
+            await until_async(lambda: delivered() == ["bob/b"])
+
+
+async def test_other_games_with_the_same_inode_withdraw_nothing(trainer, player, file, delivered, verdicts):
+    async with trainer as alice, player("bob", alice):
+        await until_async(delivered)
+        aside = file.rename(file.with_suffix(".tmp"))
+        aside.write_bytes(other_games(file).read_bytes())
+        aside.rename(file.with_stem("b"))
+        await until_async(lambda: verdicts and games_at(alice) == [20, 30])
+        assert verdicts == [False]
+
+
+async def test_name_with_an_earlier_epoch_stays(trainer, player, file, delivered, verdicts):
+    async with trainer as alice, player("bob", alice):
+        await until_async(delivered)
+        other_games(file).rename(file)
+        await until_async(lambda: games_at(alice) == [30])
+        file.rename(file.with_stem("b"))
+        await until_async(lambda: verdicts)
+        assert verdicts == [False]
+
+
+@pytest.mark.parametrize("continues", [True, False])
+async def test_status_warns_only_of_a_file_that_continues_a_gone_nodes(
+    trainer, player, file, delivered, continues
+):
+    async with trainer as alice:
+        async with player("bob", alice):
+            await until_async(delivered)
+        if continues:
+            play(file, range(20, 30))
+        else:
+            other_games(file).rename(file)
+        async with player("carol", alice):
+            watch = alice.monitor.continued_games
+            await until_async(lambda: watch._continued or any(watch._compared.values()))
+            await until_async(lambda: delivered() == ["bob/a", "carol/a"])
+            warnings = " ".join(alice.status()["warnings"])
+            facts = (f"games/bob/{file.name}", f"games/carol/{file.name}", "--node bob")
+            assert [fact in warnings for fact in facts] == [continues] * 3
