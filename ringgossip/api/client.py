@@ -39,9 +39,9 @@ def connect(data: str | os.PathLike[str] | None = None, *, patience: float = SIL
     """
     # Trying the variable first saves each worker process the import of `config`.
     if data is None and not (data := os.environ.get("RINGGOSSIP_DATA", "").strip()):
-        from ringgossip.config.environment import local_data
+        from ringgossip.config.environment import program_data
 
-        data = local_data()
+        data = program_data()
         if data is None:
             raise UsageError("no data folder was given: pass the peer's data folder, or set RINGGOSSIP_DATA")
     client = Client(data, patience=patience)

@@ -62,6 +62,28 @@ def local_data(config: Path | None = None) -> Path | None:
     return found or used_data()
 
 
+def program_data() -> Path | None:
+    """Like `local_data`, for `connect()`. A program's working folder may have a node.yaml of its own."""
+    default = used_data()
+    if default is None or _path_in("RINGGOSSIP_CONFIG") or _path_in("RINGGOSSIP_DATA"):
+        return local_data()
+    try:
+        found = local_data()
+    except UsageError:
+        return default  # It cannot be read, or has YAML that we never write.
+    if found is None or found == default or os.path.exists(found / "index.db"):  # noqa: PTH110
+        return found
+    return default if _has_foreign_keys(Path("node.yaml")) else found
+
+
+def _has_foreign_keys(path: Path) -> bool:
+    from ringgossip.config.yaml_nodes import read_document
+
+    ours = {name for key in top_keys().values() for name in (key.name, key.attribute)}
+    keys = read_document(path).value
+    return not isinstance(keys, dict) or not keys.keys() <= ours
+
+
 def _path_in(variable: str) -> Path | None:
     return Path(text) if (text := os.environ.get(variable, "").strip()) else None
 
