@@ -1,7 +1,9 @@
-"""How training frameworks name their checkpoint folders, and which file they write last."""
+"""How frameworks name their checkpoints, which file they write last, and which name follows which."""
 
 import re
-from typing import Final
+from typing import Final, NamedTuple
+
+from ringgossip.content.order import numbers, template
 
 _LAST_FILES: Final = {
     re.compile(r"checkpoint-\d+"): "trainer_state.json",  # the Hugging Face Trainer
@@ -12,6 +14,10 @@ _LAST_FILES: Final = {
 # Orbax uses bare numbers, which also name the folders of seeds and jobs. Only this file tells them apart.
 ORBAX_FILE: Final = "_CHECKPOINT_METADATA"
 ORBAX_COMMIT: Final = "commit_success.txt"  # written too shortly before the rename for file times to show it
+
+_STEP: Final = re.compile(r"(?<![a-z])(step|epoch|iter|iteration|checkpoint|ckpt)s?[-_=]?\d", re.IGNORECASE)
+_RUN: Final = re.compile(r"(run|exp|experiment|seed|trial|job)(?![a-z])", re.IGNORECASE)
+_SHARD: Final = re.compile(r"(rank|shard|part|states?|-of)[-_=]?\d|\.distcp$", re.IGNORECASE)
 
 
 def last_file(folder: str) -> str | None:
@@ -24,3 +30,52 @@ def checkpoint_of(name: str) -> str:
     """Return the outermost checkpoint folder in a name, with its slash; the name itself if it has none."""
     folders = (name[: slash.end()] for slash in re.finditer("/", name))
     return next((folder for folder in folders if last_file(folder) is not None), name)
+
+
+def numbered_folders(name: str) -> list[str]:
+    """Return the folders above a name that have a counter of their own, with slashes, the outermost first."""
+    return [name[: folder.end()] for folder in re.finditer("[^/]+/(?=.)", name) if numbers(folder[0])]
+
+
+def checkpoint_in(folder: str, name: str) -> str:
+    """Return the checkpoint of a name below a folder, which may be one checkpoint or a run with several.
+
+    `run-1/step-5.pth` is a checkpoint, but `epoch-5/rank-1.pth` only a file of one. In doubt it is the
+    folder, because that keeps more. Neither `folder` nor the result ends in a slash.
+    """
+    title = folder.rpartition("/")[2]
+    if _STEP.search(title):
+        return folder
+    path = folder
+    for part in name.removeprefix(folder).strip("/").split("/"):
+        path = f"{path}/{part}"
+        if _SHARD.search(part):
+            break
+        if _STEP.search(part) or (numbers(part) and _RUN.match(title)):
+            return path
+    return folder
+
+
+class Step(NamedTuple):
+    """What tells whether one name follows another."""
+
+    template: str
+    counters: list[tuple[int, ...]]  # of each part of a model's path
+    run: str  # the parent of a numbered checkpoint folder: one seed of a sweep does not replace another
+
+    @classmethod
+    def of(cls, kind: str, name: str) -> "Step":
+        """Return the step of a name. Only those of models have an order."""
+        if kind != "models":
+            return cls(template(name), [], "")
+        checkpoint = checkpoint_of(name)
+        parent, _, folder = checkpoint.removesuffix("/").rpartition("/")
+        run = parent if checkpoint.endswith("/") and numbers(folder) else ""
+        return cls(template(name), [numbers(part) for part in name.removesuffix("/").split("/")], run)
+
+    def succeeds(self, old: "Step") -> bool:
+        """No part may go back: `run-2/step-1` is a new run. A folder also succeeds files published singly."""
+        is_whole = self.template.endswith("/") and old.template.startswith(self.template)
+        rises = [new > before for new, before in zip(self.counters, old.counters) if new != before]
+        is_higher = not self.counters or (bool(rises) and all(rises))
+        return is_higher and self.run == old.run and (is_whole or self.template == old.template)

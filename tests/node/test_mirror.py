@@ -227,3 +227,9 @@ async def test_mirror_continues_after_its_folder_has_moved(run: Run) -> None:
     await run.save("step-2", "last", delete="step-1", size=200)
     assert run.delivered() == {"step-2", "last"}
     assert (run.b.inbox / "models/last").read_bytes() == (run.folder / "last").read_bytes()
+
+
+@on_peers(share=[{"kind": "models"}], retention=[{"kind": "models", "match": "run-*/*", "newest": 2}])
+async def test_newest_counts_the_checkpoints_in_the_folder_of_a_run(run: Run) -> None:
+    await run.save("run-1/step-1.pth", "run-1/step-2.pth", "run-1/step-3.pth")
+    assert run.listed() == {"run-1/step-2.pth", "run-1/step-3.pth"}

@@ -13,7 +13,7 @@ from dataclasses import replace
 from typing import Final, NamedTuple
 
 from ringgossip.config.settings import RetentionRule
-from ringgossip.content.checkpoints import checkpoint_of
+from ringgossip.content.checkpoints import checkpoint_in, checkpoint_of
 from ringgossip.content.order import Position, mirror_series, position
 from ringgossip.content.pointers import target_of
 from ringgossip.content.record import FROM_PUBLISHER, FROM_RULE, ArtifactKey, Life, Record, series_id
@@ -327,10 +327,10 @@ def _checkpoint_of(rule: RetentionRule, name: str) -> str:
     """Return a name's checkpoint folder, by a pattern such as `epoch-*` or its usual name; else the name."""
     globs = (glob.removesuffix("/*") for glob in globs_of(rule.match))
     patterns = tuple(glob for glob in globs if "*" in (last := glob.rpartition("/")[2]) and last != "*")
-    folders = (name[:end] for end, letter in enumerate(name) if letter == "/")
-    return next(
-        (folder for folder in folders if fits(folder, patterns)), checkpoint_of(name).removesuffix("/")
-    )
+    for folder in (name[:end] for end, letter in enumerate(name) if letter == "/"):
+        if fits(folder, patterns):
+            return checkpoint_in(folder, name)
+    return checkpoint_of(name).removesuffix("/")
 
 
 def _checkpoints(rule: RetentionRule, records: list[Record]) -> list[_Files]:
