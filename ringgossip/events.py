@@ -225,6 +225,14 @@ class ArtifactExpired(Event):
 
 
 @frozen
+class ArtifactSetAside(Event):
+    """A mirror has ended it. It is no longer delivered, but the last one of its series stays for a while."""
+
+    artifact: str
+    sequence: int
+
+
+@frozen
 class NodeRetired(Event):
     """The authority retired a node name up to this generation. The node's artifacts are unlisted."""
 

@@ -88,6 +88,7 @@ _TEMPLATES: dict[type[Event], str] = {
     events.ArtifactNotPermitted: "{artifact}@{sequence} is not listed: its author may not publish it",
     events.PublicationWithdrawn: "{artifact}@{sequence} is no longer served from here: {reason}",
     events.ArtifactLost: "{artifact} is lost: no living node holds any version of it",
+    events.ArtifactSetAside: "{artifact}@{sequence} is set aside; `rollback` can still bring it back",
     events.ArtifactExpired: "{artifact}@{sequence} expired; its replicas are removed unless they are pinned",
     events.NodeRetired: "{name} was retired: its artifacts are no longer listed; files stay where they are",
     events.TransferStalled: "{artifact}@{sequence} makes no progress: {reason}",

@@ -334,6 +334,15 @@ class Catalog:
         """Return whether a name is withdrawn only because its file was renamed."""
         return self.unlisted(record) is Unlisted.WITHDRAWN and record.life.renamed
 
+    def has_history(self, newest: Record) -> bool:
+        """Return whether the older versions of an artifact can be listed, fetched and rolled back to."""
+        unlisted = self.unlisted(newest)
+        return (
+            not unlisted
+            or self.is_renamed(newest)
+            or (unlisted is Unlisted.EXPIRED and newest.is_undoable_end)
+        )
+
     def retired_certificates(self, name: str) -> int:
         """Return how many certificates of a node are retired, by its name or by their token."""
         if not self._orders:

@@ -140,6 +140,7 @@ class Life(NamedTuple):
     resumed_at: int = 0
     last_offloaded: int = 0  # the latest earlier sequence that was offloaded for good, and has not ended
     earlier_runs: bytes = b""  # `resumed_from` and `resumed_at` of the runs before, newest first
+    undoable: bool = False  # Holders keep what this version or end replaces: `protocol/replicas/undo.py`.
 
     @property
     def runs(self) -> list[tuple[int, ...]]:
@@ -270,6 +271,11 @@ class Record:
         return _life_of(self.body)
 
     @property
+    def is_undoable_end(self) -> bool:
+        """Whether a mirror has ended the name, so that its last version may still be kept."""
+        return self.withdrawn and self.life.undoable
+
+    @property
     def is_folder(self) -> bool:
         """Whether its content is a whole folder (`content/folders.py`)."""
         return is_folder_name(self.name)
@@ -336,6 +342,9 @@ def make_record(
             kind, origin, name, sequence, stamp, store, size, chunk_size, root, packed_metadata, signer,
         )  # fmt: skip
         extended = (*fields, withdrawn, _encoded(life))
+        if life.undoable and _length(msgpack.packb(extended)) > MAX_RECORD_BYTES:
+            life = life._replace(undoable=False)  # rather than refuse a name that fitted in 0.5.0
+            extended = (*fields, withdrawn, _encoded(life))
         while life.earlier_runs and _length(msgpack.packb(extended)) > MAX_RECORD_BYTES:
             life = life._replace(earlier_runs=life.earlier_runs[: -_RUN.size])
             extended = (*fields, withdrawn, _encoded(life))

@@ -45,6 +45,11 @@ def belongs_to(bundle: Record, record: Record) -> bool:
     return bundle.metadata.get(_OF) == record.root[:12].hex()
 
 
+def content_id(record: Record) -> Scalar:
+    """Return what identifies a version's content; for a bundle, the content that it was made for."""
+    return record.metadata[_OF] if is_bundle(record) else record.root[:12].hex()
+
+
 def bundle_metadata(record: Record) -> dict[str, Scalar]:
     """Return the metadata of a bundle for this version."""
     return {**record.metadata, _OF: record.root[:12].hex()}
@@ -57,7 +62,9 @@ def bundle_life(bundle: Life, subject: Life) -> Life:
     """
     versions = min(2 * subject.versions, MAX_VERSIONS) if subject.versions > 1 else 1
     bundle = bundle._replace(series=subject.series, newest=subject.newest, position=subject.position)
-    return bundle._replace(versions=versions, lifetime=subject.lifetime, pinned=subject.pinned)
+    return bundle._replace(
+        versions=versions, lifetime=subject.lifetime, pinned=subject.pinned, undoable=subject.undoable
+    )
 
 
 def pack(sidecars: Mapping[str, bytes]) -> bytes:

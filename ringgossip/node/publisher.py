@@ -258,6 +258,9 @@ class Publisher:
         life = life._replace(
             preexisting=what.preexisting, one_version=what.versions == 1, offloaded=what.offloaded
         )
+        # Also if a command publishes the file, as it does to override a refusal.
+        shared = (share.folder / one.name for share in self._engine.config.share if share.kind == one.kind)
+        life = life._replace(undoable=what.inside is not None or what.source in shared)
         mirrors = (share for share in self._engine.config.share if share.mirror and share.kind == one.kind)
         if not what.offloaded and any(what.source == share.folder / one.name for share in mirrors):
             life = life._replace(series=mirror_series(one.kind, one.name))

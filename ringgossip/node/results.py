@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 from ringgossip.collecting.faults import printable
 from ringgossip.config import PeerConfig
 from ringgossip.content.record import Record
+from ringgossip.content.sidecars import is_bundle
 from ringgossip.identity.member import Member, MemberState
 from ringgossip.kinds import KINDS
 from ringgossip.net.tcp import congestion_control
@@ -367,7 +368,9 @@ def folders_to_json(config: PeerConfig) -> list[dict[str, str]]:
 
 def kept_to_json(core: "PeerCore") -> dict[str, Any]:
     """Return the `kept` section of `status`: count, total size, and the largest with why they stay."""
-    kept = sorted(core.query.predecessors(), key=lambda one: -one[0].size)
+    undo = Stays("`rollback` can bring it back, for a week or until room is short")
+    undo_copies = [(record, undo) for record in core.query.undo_copies() if not is_bundle(record)]
+    kept = sorted([*core.query.predecessors(), *undo_copies], key=lambda row: -row[0].size)
     return {
         "count": len(kept),
         "bytes": sum(record.size for record, _ in kept),

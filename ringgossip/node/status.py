@@ -251,7 +251,7 @@ class Monitor:
     def report(self) -> None:
         """Give the core the problems and figures that other members show for this node."""
         core, delivered = self._engine.core, self.deliveries.to_json()
-        kept = [record for record in core.query.kept() if not is_bundle(record)]
+        kept = [record for record in (*core.query.kept(), *core.query.undo_copies()) if not is_bundle(record)]
         figures = {
             "delivered": delivered["count"],
             "not_delivered": delivered["blocked"],

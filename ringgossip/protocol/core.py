@@ -620,6 +620,7 @@ class Cause(Enum):
     GC = auto()
     FORCED_GC = auto()
     SOURCE_DELETED = auto()
+    UNDO_OVER = auto()
     CONTAINED = auto()
     OUTLIVED = auto()
 

@@ -13,6 +13,7 @@ restored rows, and a `store_` function that returns the effect that writes it. T
     pending offer            the artifact                              for NODE        sequence * 8 + priority
     removed version          the artifact                              had SEQUENCE    the reason
     first seen               the artifact                              first_seen      Unix milliseconds
+    set aside                the artifact                              set_aside       the end's sequence
     failed disk writes       the artifact                              tries           their count
 
 Requests, pins and evictions are in `policy/persisted_flags.py`.
@@ -40,6 +41,7 @@ _OFFER = "for "
 _PRIORITIES = 8
 _REMOVED = "had "
 _FIRST_SEEN = "first_seen"
+_SET_ASIDE = "set_aside"
 _TRIES = "tries"
 
 
@@ -169,6 +171,16 @@ def first_seen(rows: FlagRows) -> dict[ArtifactKey, int]:
 def store_first_seen(key: ArtifactKey, milliseconds: int) -> Remember:
     """Persist when the held version of an artifact was first seen; 0 deletes the row."""
     return Remember(key, _FIRST_SEEN, milliseconds)
+
+
+def set_aside(rows: FlagRows) -> dict[ArtifactKey, int]:
+    """Return the expired checkpoints that are set aside, each with the sequence of its end."""
+    return _numbers(rows, _SET_ASIDE)
+
+
+def store_set_aside(key: ArtifactKey, sequence: int) -> Remember:
+    """Persist that a checkpoint was set aside after the end with this sequence; 0 deletes the row."""
+    return Remember(key, _SET_ASIDE, sequence)
 
 
 def failed_tries(rows: FlagRows) -> dict[ArtifactKey, int]:

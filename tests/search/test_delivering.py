@@ -204,7 +204,7 @@ async def test_deliveries_are_not_published_after_their_folder_has_moved(start: 
     assert (b.disk / "larger/best").read_text() == "two" and authors(a) == {"a"}
 
 
-@on(a={"share": [MODELS]}, b={})
+@on(a={"retention": [MODELS | {"versions": 1}], "share": [MODELS]}, b={})
 async def test_wait_returns_the_next_version_if_its_own_was_just_replaced(start: Start, a, b) -> None:
     await save(a, "models/best", text="one")
     request = Engine.request

@@ -69,6 +69,7 @@ class SharedNames:
             for name, at in paths
             if (selection.matches(at) or (name != at and is_one_version(share, at, lambda: True)))
             and not selection.ignores_any(at)
+            and not self.records.is_rolled_back(name)  # That has undone its deletion.
         )
         return done
 

@@ -19,6 +19,7 @@ from ringgossip.protocol.context import Context
 from ringgossip.protocol.replicas.guard import Guard
 from ringgossip.protocol.replicas.history import History
 from ringgossip.protocol.replicas.shared_storage import SharedStorage
+from ringgossip.protocol.replicas.undo import Undo
 
 # After startup, an author that is not in the member list yet counts as living for this many seconds.
 _MEETING_SECONDS: Final = 30.0
@@ -71,12 +72,14 @@ class Choice:
         history: History,
         shared_storage: SharedStorage,
         guard: Guard,
+        undo: Undo,
         is_reading: Callable[[str, str, float], bool],
     ) -> None:
         self._membership = context.membership
         self._started_at = context.started_at
         self._is_reading = is_reading
         self._guard = guard
+        self._undo = undo
         self._name = context.name
         self._catalog = context.catalog
         self._flags = context.flags
@@ -235,6 +238,8 @@ class Choice:
         if newest is None:
             return local or Otherwise.LEAVE  # The index was lost, and the record has yet to come back.
         copy = self._versions.visible(newest.key) or self._shared_storage.shown(newest.key)
+        if self._undo.is_set_aside(newest.key):
+            copy = None
         if delivered.is_link and copy is None:
             return local or Otherwise.REMOVE  # The link dangles.
         if local is not None and not self._is_ahead(delivered, local, listed):
@@ -251,7 +256,9 @@ class Choice:
     def _last_of_series(self, slot: Slot) -> Record | None:
         """Return the expired checkpoint of this name that we keep until we have a newer one."""
         newest = next(filter(self._catalog.is_counted_out, self._in_play(slot)), None)
-        held = None if newest is None or is_bundle(newest) else self.readable(newest)
+        if newest is None or is_bundle(newest) or self._undo.is_set_aside(newest.key):
+            return None
+        held = self.readable(newest)
         return held if held is not None and self._guard.is_last_of_series(held) else None
 
     def sidecars(self, record: Record) -> tuple[Record | None, Record | None]:

@@ -98,6 +98,11 @@ class RetentionRules:
             fits(key.name.removesuffix("/"), rule.match) for rule in rules
         )
 
+    def _allows_undo(self, key: ArtifactKey, life: Life) -> bool:
+        """Return whether this is a model for which the user has not asked for exactly one version."""
+        by_rule = next((rule.versions for rule in self._matching(key.kind, key.name) if rule.versions), None)
+        return key.kind == "models" and not life.one_version and by_rule != 1
+
     def will_expire(self, key: ArtifactKey, life: Life) -> bool:
         """Return whether an artifact of ours with these terms can expire, by age or by count."""
         if life.is_exempt and not life.series:
@@ -116,8 +121,12 @@ class RetentionRules:
         if not life.position and subject_of(key.name) == key.name:
             life = life._replace(position=self._positions.assign(draft, life))
         subject = self._catalog.get(key._replace(name=subject_of(key.name)))
-        if subject is not None and subject.key != key and subject.series:
+        if subject is None or subject.key == key:
+            life = life._replace(undoable=life.undoable and self._allows_undo(key, life))
+        elif subject.series:
             life = bundle_life(life, subject.life)
+        else:
+            life = life._replace(undoable=subject.life.undoable)
         return replace(draft, life=life)
 
     # --- passes -----------------------------------------------------------------------------------
@@ -194,6 +203,8 @@ class RetentionRules:
         is_current = self._catalog.get(record.key) == record and not self._authorship.is_busy(record.key)
         if not (is_current and self._may_sign(now)):
             return []
+        is_guess = bool(end.series) and not end.renamed  # The command `expire` gives no series.
+        end = end._replace(undoable=is_guess and self._allows_undo(record.key, record.life))
         return self._authorship.withdraw(REPUBLICATION, record.key, now, end)
 
     def _may_sign(self, now: float) -> bool:

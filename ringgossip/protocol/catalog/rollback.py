@@ -28,7 +28,9 @@ def rollback_draft(ticket: int, target: Record, current: Record, own: Record | N
     # Keep the current retention settings: with the defaults, holders would delete the older versions that the
     # next rollback needs.
     terms = current.life
-    life = Life(modified_ns=int(wall * 1e9), versions=terms.versions, lifetime=terms.lifetime)
+    life = Life(
+        modified_ns=int(wall * 1e9), versions=terms.versions, lifetime=terms.lifetime, undoable=terms.undoable
+    )
     life = life._replace(
         one_version=terms.one_version, lifetime_from=terms.lifetime_from if current == own else 0
     )

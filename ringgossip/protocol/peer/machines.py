@@ -78,6 +78,7 @@ from ringgossip.protocol.replicas.retention import Retention
 from ringgossip.protocol.replicas.shared_storage import SharedStorage
 from ringgossip.protocol.replicas.stragglers import Stragglers
 from ringgossip.protocol.replicas.survivors import Substitution, Survivors
+from ringgossip.protocol.replicas.undo import Undo
 from ringgossip.protocol.replicas.unsent import UnsentVersions
 from ringgossip.protocol.replicas.verification import Verification
 from ringgossip.protocol.reports import Reports
@@ -305,7 +306,8 @@ class Machines:
         self.shared_storage = SharedStorage(context)
         self.keep = KeepRules(context)
         self.guard = Guard(context, caught_up=self._has_compared)
-        self.expiry = Expiry(context, guard=self.guard, caught_up=self._has_compared)
+        self.undo = Undo(context, guard=self.guard, keep=self.keep)
+        self.expiry = Expiry(context, guard=self.guard, undo=self.undo, caught_up=self._has_compared)
         self.predecessors = Predecessors(
             flags=self.flags,
             inventory=self.inventory,
@@ -359,7 +361,9 @@ class Machines:
     def _build_requests(self, context: Context, restored: Restored) -> None:
         """Construct the machines that answer users and other nodes."""
         self.tasks = Tasks()
-        self.choice = Choice(context, self.history, self.shared_storage, self.guard, self.bucket.is_reading)
+        self.choice = Choice(
+            context, self.history, self.shared_storage, self.guard, self.undo, self.bucket.is_reading
+        )
         self.needs: DeliveryNeeds = DeliveryNeeds(context, self.choice)
         self.explainer = Explainer(context, self.shared_storage)
         self.fetching = Fetching(context, self.shared_storage)
@@ -420,7 +424,7 @@ class Machines:
             self.breakers, self.dialing, self.overlay, self.rules, self.serving, self.replica_map,
             self.transfer, self.rumors, self.anti_entropy, self.authorship, self.requests, self.pushes,
             self.repair, self.retention, self.relaying, self.shared_storage, self.key_rotation, self.expiry,
-            self.retention_rules, self.refusal_summary, self.history, self.survivors, self.bucket,
+            self.retention_rules, self.refusal_summary, self.history, self.survivors, self.bucket, self.undo,
             self.remembered, self.predecessors, self.stragglers, self.earlier, self.archiving, self.drain,
         )  # fmt: skip
         of_transfers = (self.breakers, self.dialing, self.serving, self.transfer, self.survivors, self.bucket)
@@ -448,6 +452,7 @@ class Machines:
             self.unsent_versions.published(own, self.context.started_at)
         self.replica_map.restore()
         self.expiry.restore(restored.flags)
+        self.undo.restore(restored.flags)
         self.series.restore()
         self.keep.restore(restored.flags, restored.holdings)
         self.membership.catalog_changed()

@@ -70,6 +70,8 @@ def became_visible(m: Machines, record: Record, now: float) -> Out:
     m.bucket.kept.check(record, now)
     out += m.requests.held(m.me, record.key.hash, record.sequence, now)
     m.expiry.check(record, now)
+    if (m.versions.visible(record.key) or record).life.undoable:
+        m.undo.changed(now)
     if keeps_before or record in m.inventory.as_predecessors or m.placement.is_irreplaceable(record):
         m.earlier.changed(now)
     m.relaying.held(record, now)
@@ -130,6 +132,9 @@ def no_longer_held(m: Machines, record: Record, now: float) -> Out:
         m.repair.gone(record.key)
     out = m.replica_map.dropped(record, m.shared_storage.concerned(record), now)
     out += m.serving.root_lost(record.root, now) + m.keep.gone(record)
+    if m.undo.is_set_aside(record.key) and m.versions.visible(record.key) is None:
+        out += m.undo.forget(record.key)
+        m.expiry.check(record, now)  # Its sidecars may go now.
     if not m.replica_map.has(entry_of(record)):
         m.relaying.dropped(record, now)
     return out

@@ -121,6 +121,7 @@ def admitted(m: Machines, record: Record, before: Record | None, sender: PeerId 
     m.bucket.kept.check(record, now)
     if before is not None:
         m.history.replaced(before, record)
+        out += m.undo.forget(record.key)
         if m.flags.is_evicted(before) and publication_of(before) == publication_of(record):
             out += m.flags.evict(record)  # An amendment brings back nothing that was offloaded or evicted.
         if (held := m.versions.visible(record.key)) is not None and m.placement.is_irreplaceable(held):

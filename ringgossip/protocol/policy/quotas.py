@@ -127,6 +127,13 @@ class Quotas:
                 return account, limit
         return None
 
+    def is_short(self, record: Record) -> bool:
+        """Return whether an account of this held version is over its limit, or has no room for another."""
+        return any(
+            account in self._waiting or self._used.get(account, 0) + charge_of(record) > limit
+            for account, limit in self._limits(record)
+        )
+
     def verdict(self, record: Record) -> Verdict:
         """Return whether a version that we lack fits into the quotas."""
         exceeded = self._exceeded(record)

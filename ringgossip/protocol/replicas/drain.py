@@ -208,7 +208,7 @@ class Drain:
                 reason = Reason.HISTORY  # It may have been, until `keep:` evicted the newest version.
             if reason is Reason.HISTORY and KINDS[key.kind].live:
                 continue  # Its successor has all its data.
-            if reason not in (Reason.LEASED, Reason.PASSING):
+            if reason not in (Reason.LEASED, Reason.UNDO, Reason.PASSING):
                 is_exact = reason in (Reason.PREDECESSOR, Reason.HISTORY)
                 item = before.pop(record, None) or _Item(record, self._repair.short_since(key, now), is_exact)
                 items.append(item)

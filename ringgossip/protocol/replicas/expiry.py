@@ -4,7 +4,7 @@ The catalog unlists every record that expires by `catalog.expired_until`. This s
 horizon, but only while the cluster confirms our clock, and persists it so that a restart relists nothing.
 Expired replicas are removed without pledges from other holders, since the author signed the expiry time. They
 are removed only after the first catalog exchange since startup: a newer version may have been published while
-this peer was down.
+this peer was down. What a mirror has ended is set aside first (`undo.py`).
 
 While no member has sent its clock, ours alone decides one thing, which deletes nothing: a version that it
 calls expired is downloaded only on request (`Rules.is_overdue`).
@@ -21,6 +21,7 @@ from ringgossip.protocol.cluster_clock import MAX_SKEW
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, Cause, Expired, Out, RemoveCopy
 from ringgossip.protocol.replicas.guard import LAST_OF_SERIES, RELIED_ON, WITH_SUBJECT, Guard
+from ringgossip.protocol.replicas.undo import Undo
 from ringgossip.protocol.timers import Deadlines
 
 _SWEEP_DELAY: Final = 1.0  # seconds to wait, so that one sweep removes many expired replicas
@@ -32,11 +33,13 @@ _BATCH: Final = 200  # replicas removed per sweep
 class Expiry:
     """The state machine for expiry by age and for the removal of expired replicas."""
 
-    def __init__(self, context: Context, *, guard: Guard, caught_up: Callable[[], bool]) -> None:
+    def __init__(self, context: Context, *, guard: Guard, undo: Undo, caught_up: Callable[[], bool]) -> None:
         self._catalog = context.catalog
         self._clock = context.clock
         self._inventory = context.inventory
+        self._versions = context.versions
         self._guard = guard
+        self._undo = undo
         self._rules = context.rules
         self._caught_up = caught_up
         self._deadlines = Deadlines()  # each artifact's expiry time in Unix seconds, by key hash
@@ -137,7 +140,8 @@ class Expiry:
         """Expire what is due, and remove replicas."""
         out = self._advance(now) if now >= self._advance_at else []
         if now >= self._sweep_at:
-            out += self._sweep(now)
+            for removal in self._sweep(now):
+                out += self._undo.expire(removal, now)
         return out
 
     def _sweep(self, now: float) -> list[RemoveCopy]:
@@ -147,6 +151,8 @@ class Expiry:
         self._kept_series.clear()
         for record in self._inventory.versions():
             if not self._is_expired(record.key):
+                continue
+            if self._undo.is_set_aside(record.key) and self._versions.visible(record.key) == record:
                 continue
             removal = RemoveCopy(record, Cause.EXPIRED, "it has expired")
             obstacle = self._guard.obstacle(removal, now)

@@ -10,6 +10,7 @@ that it is carried out, so whatever happened since the proposal counts. A propos
 | `GC` | its artifact has ended, and another disk has pledged it; or it is a superseded model |
 | `FORCED_GC` | its artifact has ended |
 | `SOURCE_DELETED` | the version is safe, and another disk has pledged it |
+| `UNDO_OVER` | it is kept only to undo a step (`undo.py`), and no program has just requested it |
 | `CONTAINED` | it is a predecessor whose games are all in versions that are still here |
 | `OUTLIVED` | it is an earlier epoch whose last version is older than the artifact's lifetime |
 
@@ -53,6 +54,7 @@ LAST_OF_SERIES: Final = "it is the newest checkpoint of its series on this node"
 WITH_SUBJECT: Final = "the file of these sidecars is still here"
 RENAMED: Final = "its file was renamed, and `versions` keeps the history"
 OFFLOADED: Final = "it was offloaded, and only a later file of its name has ended"
+LEASED: Final = "a program requested this very version in the last minutes"
 UNREAD: Final = "the collector has yet to read it"
 
 _SUPERSEDED: Final = "superseded"  # how a kept model has ended, beside the words of `Unlisted`
@@ -117,6 +119,8 @@ class Guard:
                 return ""
             case Cause.EXPIRED:
                 return self._outlasts_end(record) or self._expiry_obstacle(record)
+            case Cause.UNDO_OVER:
+                return self._undo_obstacle(record, now)
             case Cause.OUTLIVED:
                 return "" if self.is_outlived(record) else LISTED
             case Cause.GC:
@@ -152,6 +156,13 @@ class Guard:
             is_coming = any(partial.key == subject for partial, _ in self._inventory.partial.values())
             return WITH_SUBJECT if is_coming or self._versions.visible(subject) else ""
         return RELIED_ON if self._is_pulled(record.root) or record in self._inventory.retained else ""
+
+    def _undo_obstacle(self, record: Record, now: float) -> str:
+        if self._versions.is_leased(record):
+            return LEASED
+        if self._versions.reason(record) is Reason.UNDO:
+            return RELIED_ON if record in self._inventory.retained else self._relied_on(record, now)
+        return self._expiry_obstacle(record)  # It had a successor here when it was set aside.
 
     def _gc_obstacle(self, removal: RemoveCopy, now: float) -> str:
         record = removal.record
@@ -233,7 +244,7 @@ class Guard:
         if self._is_pledged(record, now):
             return f"{RELIED_ON}; wait, or free some space"
         if self._versions.is_leased(record):
-            return "a program requested this very version in the last minutes; wait, or free some space"
+            return f"{LEASED}; wait, or free some space"
         return ""
 
     # --- what has ended, and what still matters ---------------------------------------------------
@@ -252,13 +263,13 @@ class Guard:
         return Unlisted.WITHDRAWN if record.sequence <= newest.life.since else ""
 
     def is_last_of_series(self, record: Record) -> bool:
-        """Return whether a checkpoint that expired by count is the newest that we have of a wanted series."""
+        """Return whether a checkpoint that expired by count is the newest that we have of its series."""
         newest = self._catalog.get(record.key)
         if not record.series or newest is None or not self._catalog.is_counted_out(newest):
             return False
         if 0 < newest.expires_at <= self._catalog.expired_until or newest.life.renamed:
             return False  # It has expired by age as well, or has another name now.
-        if is_bundle(record) or self._versions.is_ours(record) or not self._rules.takes(record):
+        if is_bundle(record) or self._versions.is_ours(record):
             return False
         return not any(self._succeeds(other, record) for other in self._inventory.of_series(record.series))
 

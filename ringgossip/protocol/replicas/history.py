@@ -8,6 +8,7 @@ message, verified like any other. An older record never enters the catalog or a 
 - Holders are queried first, then other linked peers, which may have seen the record: peers without the
   `LIFECYCLE` ability serve older content, but cannot be queried.
 - History ends at the last withdrawal or expiry of an artifact, but not because its file was renamed.
+  After a mirror has ended a name, its history lasts until the name is used again.
 - Nothing happens here unless a caller requests it, so an idle peer pays only for the bounded cache.
 """
 
@@ -109,7 +110,7 @@ class History:
     def _sequences(self, key: ArtifactKey) -> range:
         """Return the sequences since the last withdrawal or expiry; none for an unlisted artifact."""
         newest = self._catalog.get(key)
-        if newest is None or (self._catalog.unlisted(newest) and not self._catalog.is_renamed(newest)):
+        if newest is None or not self._catalog.has_history(newest):
             return range(0)
         return range(self.ended_at(newest) + 1, newest.sequence + 1)
 
@@ -164,7 +165,8 @@ class History:
             self._ended_at.pop(record.key, None)
             if record.life.since < before.sequence and not before.life.renamed:
                 put_newest(self._ended_at, record.key, before.sequence, MAX_CACHED)
-        if any(version.withdrawn and not version.life.renamed for version in (before, record)):
+        has_ended = record.withdrawn and not (record.life.renamed or record.life.undoable)
+        if has_ended or (before.withdrawn and not before.life.renamed):
             self._cached -= len(self._cache.pop(record.key, ()))
         elif not before.withdrawn:
             self._remember(before)

@@ -13,6 +13,7 @@ from enum import Enum, auto
 from ringgossip._base.bit_set import BitSet
 from ringgossip.content.descent import descent, is_overtaken
 from ringgossip.content.record import ArtifactKey, Record, publication_of
+from ringgossip.content.sidecars import content_id
 from ringgossip.identity import PeerId
 from ringgossip.protocol.core import NEVER, Drop, Effect, Finalise, Notice
 
@@ -30,6 +31,7 @@ class Reason(Enum):
     # not: they are the user's file, which the next version replaces.
     HISTORY = auto()
     LEASED = auto()  # A caller requested this exact version in the last `LEASE` seconds.
+    UNDO = auto()  # It is the previous version of a model from a shared folder: see `undo.py`.
     ONLY_ONE_LEFT = auto()  # The newest version was lost.
     PASSING = auto()  # It goes as soon as no peer is downloading it.
 
@@ -151,10 +153,16 @@ class Versions:
         found = {} if visible is None else {visible: Reason.NEWEST}
         if key in self._older:
             history = self._history(key)
+            previous = self._previous(key)
             for record, reason in self._older[key].items():
-                if reason is not Reason.PREDECESSOR and (record in history or record in self._leases):
-                    reason = Reason.HISTORY if record in history else Reason.LEASED
-                found[record] = reason
+                if reason is Reason.PREDECESSOR:
+                    found[record] = reason
+                elif record in history:
+                    found[record] = Reason.HISTORY
+                elif record in self._leases:
+                    found[record] = Reason.LEASED
+                else:
+                    found[record] = Reason.UNDO if record == previous else reason
         return found
 
     def reason(self, record: Record) -> Reason | None:
@@ -238,6 +246,20 @@ class Versions:
                 # An amendment (a pin, for example) takes the place of the version that it amends.
                 distinct.setdefault(publication_of(record), record)
         return list(distinct.values())[1 : life.versions]
+
+    def previous_versions(self) -> list[Record]:
+        """Return the versions that stay as `Reason.UNDO`, or will once their lease ends."""
+        return list(filter(None, map(self._previous, self._older)))
+
+    def _previous(self, key: ArtifactKey) -> Record | None:
+        """Return the last version that we received with another content, if its replacement is undoable."""
+        visible = self._visible.get(key)
+        if visible is None or not visible.life.undoable or visible.life.versions > 1:
+            return None
+        received = (record for record in self._superseded(key) if not self.is_ours(record))
+        valid = (record for record in received if record.sequence > visible.life.since)
+        different = (record for record in valid if content_id(record) != content_id(visible))
+        return max(different, key=lambda record: record.sequence, default=None)
 
     def lease(self, record: Record, now: float) -> None:
         """Keep an older version for `LEASE` seconds, also if it has yet to arrive."""

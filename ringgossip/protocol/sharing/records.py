@@ -16,6 +16,7 @@ from ringgossip.content.pointers import Target, target_of
 from ringgossip.content.record import ArtifactKey, Record, without_epoch
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.catalog.authorship import LEFTOVER_STAMP
+from ringgossip.protocol.catalog.rollback import is_rollback
 from ringgossip.protocol.peer import PeerCore
 from ringgossip.protocol.replicas.copies import Purpose
 from ringgossip.protocol.sharing.mirror import Mirror
@@ -43,6 +44,11 @@ class ShareRecords:
         """Return our record of a name, unless it has ended."""
         key = ArtifactKey(self._share.kind, self._core.name, name)
         return None if self._query.is_unlisted(key) else self._query.record(key)
+
+    def is_rolled_back(self, name: str) -> bool:
+        """Return whether our listed version of a name is from `rollback`, and not from a file."""
+        record = self.listed(name)
+        return record is not None and is_rollback(record)
 
     def has_ended(self, name: str) -> bool:
         """Return whether a name was published, and no author lists it any more."""

@@ -1,5 +1,6 @@
 """Show the oracle what happens in a world: every disk, every signed record, every deletion."""
 
+from ringgossip.config.settings import Quota
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.events import ArtifactCompleted
 from ringgossip.identity.readers import Reader
@@ -118,6 +119,7 @@ class Witness:
             machine.stores = [kind for kind in kinds if kind in machine.reads]
         if node.core is not None:
             machine.running, machine.unlisted = True, node.core.query.unlisted
+            machine.is_short_of_room = node.core.query.disk() is not None or spec.rules.quota != Quota()
         return machine
 
     # --- records ----------------------------------------------------------------------------------

@@ -40,6 +40,7 @@ class Machine:
     retention: Sequence[RetentionRule] = ()
     copies: int = 1
     collects: bool = False
+    is_short_of_room: bool = False  # A story has limited its disk or its quota.
     behind: float = 0.0  # seconds by which its wall clock is late
     reads: Collection[str] = ()  # the kinds that it may read
     takes: Collection[str] = ()  # the kinds of which it wants everything

@@ -195,11 +195,16 @@ class Outcome:
             is_overdue = 0 < newest.expires_at < ledger.now - ledger.slack - here.behind
             if is_overdue and not shown.explains_expiry:
                 yield Violation("reports_true", "a lifetime has passed, and `status` is silent", what)
+            elif is_expired and held[-1] in ledger.rotated and newest.life.undoable:
+                if self._has_later_end(here, newest) and not self._may_be_leased(here, key):
+                    yield Violation("space_returns", "more than one ended checkpoint stays", what)
             elif is_expired and self._has_newer(here, held[-1]):
                 yield Violation("space_returns", "an expired copy stays", what)
             if newest.life.pinned or here.unlisted(newest) or self._may_be_leased(here, key):
                 continue
             versions = max(ledger.max_versions(ledger.version_of[one]) for one in held)
+            if held[-1].life.undoable:
+                versions = max(versions, 2)
             roots = {one.root for one in held if not one.life.offloaded}
             if not KINDS[key.kind].live and len(roots) > versions:
                 yield Violation("space_returns", "more versions stay than `versions` keeps", what)
@@ -215,6 +220,16 @@ class Outcome:
         requesters = [name for name, artifact in self._oracle.fetched if artifact == key.name]
         is_wanted = bool(requesters) or (KINDS[key.kind].has_games and self._oracle.has_collectors)
         return here.name in requesters or (is_wanted and BUCKET in self._oracle.machines)
+
+    def _has_later_end(self, here: Machine, end: Record) -> bool:
+        """Return whether a node also keeps a checkpoint of that series which the mirror ended afterwards."""
+        unpinned = (record for record in here.held if (here.name, record.key) not in self._oracle.pins)
+        known = (here.known.get(record.key, record) for record in unpinned)
+        series = [other for other in known if (other.origin, other.series) == (end.origin, end.series)]
+        last = max(series, key=lambda other: other.life.position)
+        after = end.life.published_at + 1000 * self._ledger.slack
+        ends = (other for other in series if other.withdrawn and other.life.undoable)
+        return not here.unlisted(last) and any(other.life.published_at > after for other in ends)
 
     def _has_newer(self, here: Machine, record: Record) -> bool:
         """Return whether a node holds a listed member of an expired version's series that is newer."""

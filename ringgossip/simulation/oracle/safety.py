@@ -193,6 +193,10 @@ class Oracle:
         newer = {ledger.version_of[one] for one in rest if one.sequence >= record.sequence}
         if len(newer) < min(one.versions[0] for one in later) and not may_go:
             raise Violation("space_returns", "a version that `versions` keeps was removed", what)
+        is_undoable = all(one.records[-1].life.undoable for one in successors)
+        is_previous = len({one.root for one in rest}) == 1 and rest[0].sequence > record.sequence
+        if is_undoable and is_previous and not (may_go or here.is_short_of_room):
+            raise Violation("nothing_lost", "the previous version of a shared model was removed", what)
 
     def _expired_by_count(self, here: Machine, record: Record, what: str) -> None:
         """Check that a node which wants checkpoints is not left without any."""

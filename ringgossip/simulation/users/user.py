@@ -123,6 +123,7 @@ class User:
         preexisting: bool = False,
         restores: bool = False,
         offloaded: bool = False,
+        is_shared: bool = False,
         target: Target | None = None,
         then: _Then = _nothing,
     ) -> None:
@@ -157,7 +158,9 @@ class User:
             cause = Cause.PIN if restores else Cause.FOUND if is_found else Cause.USER
             self._witness.asks(node, ticket, cause, versions)
         life = Life(modified_ns=file.modified_ns, versions=versions or 1, lifetime=lifetime)
-        life = life._replace(preexisting=preexisting, one_version=versions == 1, offloaded=offloaded)
+        life = life._replace(
+            preexisting=preexisting, one_version=versions == 1, offloaded=offloaded, undoable=is_shared
+        )
         if not offloaded and any(
             one.mirror and one.kind == name[0] for one in self._world.specs[node.index].share
         ):
@@ -173,7 +176,13 @@ class User:
         name, preexisting, revive, target = found
         versions = None if target is None else KEPT_VERSIONS
         self.publish(
-            name, versions=versions, revive=revive, preexisting=preexisting, target=target, then=then
+            name,
+            versions=versions,
+            revive=revive,
+            preexisting=preexisting,
+            is_shared=True,
+            target=target,
+            then=then,
         )
 
     def _is_begun_again(self, name: Name, file: File) -> bool:

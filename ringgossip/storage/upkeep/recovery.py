@@ -176,8 +176,8 @@ def _drop_superseded(holdings: Holdings, rows: list[tables.HoldingRow]) -> froze
             continue
         older = holdings.table.version(row.record)
         is_received = older is not None and older.kind in (PlaceKind.REPLICA, PlaceKind.KEPT)
-        if is_received and not row.is_predecessor and last.life.versions > 1:
-            history.append(row.record)  # The core drops those in excess of `life.versions`.
+        if is_received and not row.is_predecessor and (last.life.versions > 1 or last.life.undoable):
+            history.append(row.record)  # The core drops those that it has no reason to keep.
             continue
         successor = holdings.table.version(last)
         if successor is None or successor.unsure:

@@ -56,7 +56,7 @@ def why_unavailable(m: Machines, slot: Slot, sequence: int) -> str:
     newest = m.choice.records(slot)
     if not newest:
         return f"{slot.origin} has not published it" if slot.origin else "no node has published it"
-    if all(m.catalog.unlisted(record) and not m.catalog.is_renamed(record) for record in newest):
+    if not any(map(m.catalog.has_history, newest)):
         return f"it is {m.catalog.unlisted(newest[0])}"
     numbers = sorted({record.sequence for record, _ in m.choice.available(slot)})
     listing = "..., " * (len(numbers) > _MAX_NAMED) + ", ".join(map(str, numbers[-_MAX_NAMED:]))

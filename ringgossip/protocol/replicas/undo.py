@@ -1,0 +1,188 @@
+"""Keep one step of a model's past, so that a bad save or a mistaken deletion can be undone.
+
+A shared folder guesses that a new file is good, and a mirror that a deleted one is replaced. The author marks
+such a step as `Life.undoable`, and each holder then keeps what it had before:
+
+- the *previous version* of the name (`Reason.UNDO` in `inventory.py`);
+- the last checkpoint that the mirror ended in each series. Expiry *sets it aside* instead of removing it.
+
+These copies serve `versions`, `wait --version` and `rollback`. They are not delivered, repaired or handed
+over. They go a week after the step, or when the disk, a quota or `keep:` needs their room.
+"""
+
+from collections.abc import Iterator
+from typing import Final
+
+from ringgossip.content.order import numbers, position
+from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.content.sidecars import is_bundle
+from ringgossip.events import ArtifactSetAside
+from ringgossip.protocol import flag_rows
+from ringgossip.protocol.context import Context
+from ringgossip.protocol.core import NEVER, Cause, Out, RemoveCopy, Tell
+from ringgossip.protocol.policy.eligibility import DiskUse, disk_stops
+from ringgossip.protocol.replicas.guard import Guard
+from ringgossip.protocol.replicas.keep_rules import KeepRules
+
+WEEK: Final = 7 * 86400.0
+_DELAY: Final = 0.5  # seconds to wait, so that one check handles many steps
+_INTERVAL: Final = 30.0
+_TOGETHER: Final = 2000  # milliseconds within which an author signs the ends of one deletion
+
+
+class Undo:
+    """The state machine that sets ended checkpoints aside, and proposes the removal of all undo copies."""
+
+    def __init__(self, context: Context, *, guard: Guard, keep: KeepRules) -> None:
+        self._context = context
+        self._catalog = context.catalog
+        self._rules = context.rules
+        self._versions = context.versions
+        self._guard = guard
+        self._keep = keep
+        self._ends: dict[ArtifactKey, Record] = {}  # of the names whose visible version is set aside
+        self._freed = 0  # bytes removed since the last reading of the disk
+        self._due = NEVER
+
+    def restore(self, flags: flag_rows.FlagRows) -> None:
+        """Load what is set aside, so that it is not delivered again. The catalog and copies come first."""
+        for key, sequence in flag_rows.set_aside(flags).items():
+            end = self._catalog.get(key)
+            if end is not None and end.sequence == sequence and self._versions.visible(key) is not None:
+                self._ends[key] = end
+        if self.copies():
+            self.changed(self._context.started_at)
+
+    def copies(self) -> list[Record]:
+        """Return the versions that are here only so that a step can be undone."""
+        return [*self._versions.previous_versions(), *self._set_aside()]
+
+    def _set_aside(self) -> Iterator[Record]:
+        return filter(None, map(self._versions.visible, self._ends))
+
+    def is_set_aside(self, key: ArtifactKey) -> bool:
+        """Return whether an artifact has expired, and its copy counts as removed for `deliver:`."""
+        return key in self._ends
+
+    # --- inputs -----------------------------------------------------------------------------------
+
+    def expire(self, removal: RemoveCopy, now: float) -> Out:
+        """Carry out an expiry that the guard allows: remove the copy, or set it aside."""
+        record = removal.record
+        end = self._catalog.get(record.key)
+        if end is None or not end.is_undoable_end or self._versions.visible(record.key) != record:
+            return [removal]
+        # Sidecars stay as long as their file does. An author's copy is the file that the user has deleted.
+        if (is_bundle(record) or self._versions.is_ours(record)) and not self._versions.is_leased(record):
+            return [removal]
+        self._ends[record.key] = end
+        self.changed(now)
+        return [
+            flag_rows.store_set_aside(record.key, end.sequence),
+            Tell(ArtifactSetAside(record.key.text, record.sequence)),
+        ]
+
+    def forget(self, key: ArtifactKey) -> Out:
+        """Stop treating an artifact as set aside: it has a new record, or its copy is gone."""
+        end = self._ends.pop(key, None)
+        return [] if end is None else [flag_rows.store_set_aside(key, 0)]
+
+    def changed(self, now: float) -> None:
+        """Schedule a check, because there may be a new undo copy."""
+        self._due = min(self._due, now + _DELAY)
+
+    def disk_measured(self, now: float) -> None:
+        """Handle a new reading of the disk."""
+        self._freed = 0
+        if self._due != NEVER and self._is_disk_short(self._largest_failed_download()):
+            self._due = now
+
+    # --- what goes --------------------------------------------------------------------------------
+
+    def wake(self, now: float) -> Out:
+        """Remove the undo copies that are displaced, too old or in the way."""
+        if now < self._due:
+            return []
+        copies = self.copies()
+        self._due = now + _INTERVAL if copies else NEVER
+        displaced = self._displaced()
+        limited = self._kinds_beyond_keep(copies, displaced)
+        failed_download = self._largest_failed_download()
+        out: Out = []
+        # The displaced ones go anyway, and may make enough room. Of the others, the largest goes first.
+        for record in sorted(copies, key=lambda record: (record not in displaced, -record.size)):
+            if record in displaced:
+                reason = "it has expired"
+            elif self._is_too_old(record, now):
+                reason = "the time to undo its replacement has passed"
+            elif record.kind in limited or self._context.transfer.quotas.is_short(record):
+                reason = "`keep:` or `quota:` leaves no room for it"
+            elif self._is_disk_short(max(record.size, failed_download)):  # The next save must fit too.
+                reason = "the disk is short of space"
+            else:
+                continue
+            removal = RemoveCopy(record, Cause.UNDO_OVER, reason)
+            if not self._guard.obstacle(removal, now):
+                self._freed += record.size
+                out.append(removal)
+        return out
+
+    def _displaced(self) -> set[Record]:
+        """Return the copies that are set aside, except the last checkpoint of each author's series."""
+        by_series: dict[tuple[str, int], list[Record]] = {}
+        for record in self._set_aside():
+            if not is_bundle(record) and not self._versions.is_ours(record):
+                by_series.setdefault((record.origin, self._ends[record.key].series), []).append(record)
+        staying = {record for ended in by_series.values() for record in self._last_checkpoint(ended)}
+        return set(self._set_aside()) - staying
+
+    def _last_checkpoint(self, ended: list[Record]) -> list[Record]:
+        """Return the files of the checkpoint that ended last; of several that ended at once, the newest."""
+        ended_at = {record: self._ends[record.key].life.published_at for record in ended}
+        latest = max(ended_at.values())
+        together = [record for record in ended if ended_at[record] >= latest - _TOGETHER]
+        last = max(together, key=position)
+        # The shards `step-5/rank-0.pt` and `step-5/rank-1.pt` are one series. The counters that they share
+        # are those up to the first that differs from every name that stays, such as `step-6/rank-0.pt`.
+        members = self._context.inventory.of_series(self._ends[last.key].series)
+        staying = [numbers(member.name) for member in members if member.key not in self._ends]
+        counters = numbers(last.name)
+        for length in range(1, len(counters)):
+            step = counters[:length]
+            if all(other[:length] != step for other in staying):
+                return [record for record in together if numbers(record.name)[:length] == step]
+        return [last]
+
+    def _is_too_old(self, record: Record, now: float) -> bool:
+        clock = self._context.clock
+        wall = clock.confirmed(now) or clock.uncontested(now)  # 0 while the members disagree with our clock
+        step = self._ends.get(record.key) or self._versions.visible(record.key) or record
+        if step.withdrawn and 0 < record.expires_at <= wall:
+            return True  # `seconds` would have ended it by now.
+        return wall >= step.life.published_at / 1000 + WEEK
+
+    def _kinds_beyond_keep(self, copies: list[Record], displaced: set[Record]) -> set[str]:
+        """Return the kinds whose `keep:` is exceeded if undo copies count too."""
+        rules = self._rules.settings.keep
+        if not rules:
+            return set()
+        held = dict.fromkeys((*self._versions.all_visible(), *self._versions.kept(), *copies))
+        staying = [record for record in held if record not in displaced]
+        return {rule.kind for rule in rules if self._keep.beyond(rule, staying)}
+
+    def _largest_failed_download(self) -> int:
+        failed = self._context.transfer.progress.refused()
+        return max((record.size for _, record, _ in failed), default=0)
+
+    def _is_disk_short(self, needed: int) -> bool:
+        """Return whether the disk would pass a limit of `disk:` with `needed` more bytes."""
+        me = self._rules.myself()
+        if me.disk is None:
+            return False
+        growth = needed - self._freed
+        after = DiskUse(me.disk.used + growth, me.disk.free - growth)
+        return disk_stops(me.disk_stopped, after, self._rules.settings.disk)
+
+    def next_wakeup(self) -> float:
+        """Return the nearest deadline."""
+        return self._due
