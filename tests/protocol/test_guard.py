@@ -1,0 +1,263 @@
+"""Each condition of the guard, on a real core whose catalog and copies are set directly."""
+
+from itertools import count
+
+import pytest
+from cores import core, world_of
+
+from ringgossip.config.bucket import Bucket
+from ringgossip.content.record import EPOCH, Life, make_record
+from ringgossip.content.sidecars import bundle_metadata
+from ringgossip.protocol.core import Cause, RemoveCopy
+from ringgossip.protocol.replicas import guard
+from ringgossip.protocol.replicas.replica_map import entry_of
+from ringgossip.protocol.settings import RuleSettings
+from ringgossip.simulation.world import PeerSpec
+from ringgossip.wire.messages import Holding
+
+SERIES = 7
+PAST = {"published_at": 1000, "lifetime": 1}
+FUTURE = {"published_at": 10**13, "lifetime": 1}
+
+
+class Node:
+    """The node `here`. Beside it are `author`, `lasting` and `spot`; the simulation stands still."""
+
+    def __init__(self, zone="", **rules):
+        home = zone and "home"
+        here = PeerSpec("here", zone=zone, role="backbone", rules=RuleSettings(copies=1, **rules))
+        others = [
+            PeerSpec(name, zone=home, ephemeral=name == "spot") for name in ("author", "lasting", "spot")
+        ]
+        world = world_of(here, *others)
+        self.cores = {node.name: core(world, node.index) for node in world.nodes}
+        self.own_store = world.nodes[0].disk.store
+        self.m = self.cores["here"].machines
+        self.m.catalog.set_horizon(100)
+        self.guard = self.m.guard
+        self.serial = count(1)
+
+    def sign(self, name="a", kind="models", by="author", metadata=(), withdrawn=False, **life):
+        """Return the next record of a name. Its content is new, unless it is a withdrawal."""
+        known = next(iter(self.m.catalog.named(kind, name)), None)
+        serial = next(self.serial)
+        return make_record(
+            kind=kind, origin=by, name=name, sequence=known.sequence + 1 if known else 1, stamp=serial,
+            store=self.own_store if by == "here" else b"another!", size=1, chunk_size=2**20,
+            root=known.root if withdrawn else serial.to_bytes(32, "little"), metadata=dict(metadata),
+            signer=self.cores[by].me, cluster="", sign=lambda _: bytes(64), withdrawn=withdrawn,
+            life=Life(**{"published_at": serial} | life),
+        )  # fmt: skip
+
+    def know(self, *name, **terms):
+        self.m.catalog.admit(record := self.sign(*name, **terms))
+        return record
+
+    def hold(self, *name, keep=False, **terms):
+        record = self.know(*name, **terms)
+        self.m.versions.became_visible(record, keep or self.m.versions.keeps_visible(record), 0.0)
+        return record
+
+    def withdraw(self, record, **life):
+        self.know(record.name, record.kind, record.origin, record.metadata, withdrawn=True, **life)
+        return record
+
+    def count_out(self, record, **life):
+        return self.withdraw(record, expired=True, series=SERIES, **life)
+
+    def copy_to(self, name, record):
+        self.m.replica_map.note(Holding(entry_of(record), b""), self.cores[name].me)
+
+    def obstacle(self, record, cause, *pledged, within=()):
+        holders = tuple(self.cores[name].me for name in pledged)
+        return self.guard.obstacle(RemoveCopy(record, cause, "", holders, within), 0.0)
+
+
+@pytest.fixture
+def node():
+    return Node()
+
+
+def test_copy_that_is_gone_is_not_removed_again(node):
+    assert node.obstacle(node.withdraw(node.know()), Cause.FORCED_GC) == guard.NOT_HERE
+
+
+def test_listed_copy_stays_even_by_force(node):
+    record = node.hold()
+    causes = (Cause.GC, Cause.FORCED_GC, Cause.EXPIRED, Cause.OUTLIVED, Cause.UNDO_OVER)
+    assert {node.obstacle(record, cause, "lasting") for cause in causes} == {guard.LISTED}
+
+
+def test_pinned_copy_stays_even_by_force(node):
+    record = node.withdraw(node.hold())
+    node.m.flags.pin(record.key, True)
+    assert node.obstacle(record, Cause.FORCED_GC) == guard.PINNED
+
+
+def test_pledged_copy_stays(node):
+    record = node.withdraw(node.hold())
+    node.guard.pledge(record, 10.0, 0.0)
+    assert {node.obstacle(record, cause, "lasting") for cause in (Cause.KEEP, Cause.GC)} == {guard.RELIED_ON}
+
+
+def test_no_pledge_is_given_that_could_not_be_remembered(node, monkeypatch):
+    monkeypatch.setattr(guard, "_MAX_PLEDGES", 1)
+    assert [node.guard.pledge(node.hold(name), 10.0, 0.0) for name in "ab"] == [True, False]
+
+
+# --- expiry ---------------------------------------------------------------------------------------
+
+
+def test_nothing_expires_before_the_first_comparison_of_catalogs(node):
+    record = node.hold(**PAST)
+    assert not node.obstacle(record, Cause.EXPIRED)
+    node.m.anti_entropy.exchanges = 0
+    assert node.obstacle(record, Cause.EXPIRED) == guard.LISTED
+
+
+def test_offloaded_version_outlasts_the_expiry_of_a_later_file(node):
+    offloaded = node.hold(offloaded=True)
+    node.hold(**PAST)
+    assert node.obstacle(offloaded, Cause.EXPIRED) == guard.OFFLOADED
+
+
+def test_upload_delays_an_expiry_by_count_but_not_one_by_age(node):
+    records = node.count_out(node.hold("counted")), node.hold("aged", **PAST)
+    for record in records:
+        node.m.versions.retain(record)
+    assert [node.obstacle(record, Cause.EXPIRED) for record in records] == [guard.RELIED_ON, ""]
+
+
+def test_sidecars_stay_as_long_as_their_file(node):
+    model = node.count_out(node.hold(series=SERIES))
+    bundle = node.count_out(node.hold("a.sidecars", series=SERIES, metadata=bundle_metadata(model)))
+    assert node.obstacle(bundle, Cause.EXPIRED) == guard.WITH_SUBJECT
+    node.m.versions.lost(model)
+    assert not node.obstacle(bundle, Cause.EXPIRED)
+
+
+def test_sidecars_succeed_no_checkpoint(node):
+    last = node.count_out(node.hold("step-1", series=SERIES))
+    node.hold("step-2.sidecars", series=SERIES, metadata=bundle_metadata(node.know("step-2")))
+    assert node.obstacle(last, Cause.EXPIRED) == guard.LAST_OF_SERIES
+
+
+def test_renamed_checkpoint_is_not_the_last_of_its_series(node):
+    assert not node.obstacle(node.count_out(node.hold(series=SERIES), renamed=True), Cause.EXPIRED)
+
+
+@pytest.mark.parametrize("name", ["step-9", "step-1"])
+def test_later_publication_succeeds_a_checkpoint_whatever_the_times_of_their_files(node, name):
+    first = node.hold("step-9", series=SERIES, position=500)
+    node.hold(name, series=SERIES, position=100)
+    assert not node.obstacle(node.count_out(first), Cause.EXPIRED)
+
+
+def test_previous_version_stays_while_it_is_uploaded_or_leased(node):
+    previous = node.hold()
+    node.hold(undoable=True)
+    assert not node.obstacle(previous, Cause.UNDO_OVER)
+    node.m.versions.retain(previous)
+    assert node.obstacle(previous, Cause.UNDO_OVER) == guard.RELIED_ON
+    node.m.versions.lease(previous, 0.0)
+    assert node.obstacle(previous, Cause.UNDO_OVER) == guard.LEASED
+
+
+# --- older versions -------------------------------------------------------------------------------
+
+
+def test_gc_removes_a_kept_model_without_pledges_but_no_history(node):
+    kept = node.hold()
+    history = node.hold(keep=True, versions=3)
+    node.hold(versions=3)
+    assert [node.obstacle(record, Cause.GC) for record in (kept, history)] == ["", guard.LISTED]
+
+
+def test_predecessor_ends_only_by_a_withdrawal_up_to_it(node):
+    first = node.hold(kind="games")
+    second = node.hold(kind="games", keep=True)
+    node.hold(kind="games", keep=True, since=1)
+    assert [node.guard.ended(record) for record in (first, second)] == ["withdrawn", ""]
+
+
+def test_copy_without_a_record_has_not_ended(node):
+    assert not node.guard.ended(node.sign())
+
+
+def test_predecessor_stays_if_a_version_with_its_games_is_gone(node):
+    first, second, third = (node.hold(kind="games", keep=True) for _ in range(3))
+    node.m.versions.lost(second)
+    assert node.obstacle(first, Cause.CONTAINED, within=(third, second)) == guard.NOT_CONTAINED
+
+
+@pytest.mark.parametrize(("metadata", "expected"), [({}, ""), ({EPOCH: 3}, guard.NOT_CONTAINED)])
+def test_only_a_continuation_stands_in_for_the_version_that_was_compared(node, metadata, expected):
+    first, compared = (node.hold(kind="games", keep=True) for _ in range(2))
+    node.hold(kind="games", metadata=metadata)
+    assert not node.obstacle(first, Cause.CONTAINED, within=(compared,))
+    node.m.versions.lost(compared)
+    assert node.obstacle(first, Cause.CONTAINED, within=(compared,)) == expected
+
+
+def test_only_an_earlier_epoch_is_outlived_and_only_after_a_comparison_of_catalogs(node):
+    old = node.hold(kind="games", **PAST)
+    node.know(kind="games", **FUTURE)
+    assert not node.guard.is_outlived(old)
+    node.know(kind="games", metadata={EPOCH: 3}, **FUTURE)
+    assert node.guard.is_outlived(old)
+    node.m.anti_entropy.exchanges = 0
+    assert not node.guard.is_outlived(old)
+
+
+# --- pledges --------------------------------------------------------------------------------------
+
+
+def test_eviction_names_what_its_pledges_lack():
+    node = Node(zone="abroad")
+    record = node.hold()
+    assert node.obstacle(record, Cause.KEEP) == guard.NO_HOLDER
+    assert node.obstacle(record, Cause.KEEP, "author") == guard.TOO_FEW
+    assert node.obstacle(record, Cause.KEEP, "lasting") == guard.LAST_OUTSIDE
+
+
+def test_snapshot_of_a_deleted_database_needs_a_lasting_copy_and_its_pledge(node):
+    record = node.hold(kind="games", by="here")
+    assert node.obstacle(record, Cause.SOURCE_DELETED, "lasting") == guard.TOO_FEW
+    node.copy_to("lasting", record)
+    assert node.obstacle(record, Cause.SOURCE_DELETED, "spot") == guard.ONLY_EPHEMERAL
+    assert not node.obstacle(record, Cause.SOURCE_DELETED, "lasting")
+
+
+# --- files that change in place, and the user's files -----------------------------------------------
+
+
+@pytest.mark.parametrize("promise", ["pin", "pledge"])
+def test_promised_version_keeps_a_file_of_its_own(node, promise):
+    record = node.hold(kind="games", by="here")
+    node.copy_to("lasting", record)
+    assert node.guard.may_be_overlay(record, False, 0.0)
+    assert not node.guard.overwrite_obstacle(record.key, 0.0)
+    if promise == "pin":
+        node.m.flags.pin(record.key, True)
+    else:
+        node.guard.pledge(record, 10.0, 0.0)
+    assert not node.guard.may_be_overlay(record, False, 0.0)
+    assert node.guard.overwrite_obstacle(record.key, 0.0)
+
+
+def test_version_that_we_have_yet_to_upload_keeps_a_file_of_its_own():
+    node = Node(bucket=Bucket(url="s3://bucket"))
+    record = node.hold(kind="games", by="here")
+    node.copy_to("lasting", record)
+    assert [node.guard.may_be_overlay(record, uploads, 0.0) for uploads in (False, True)] == [True, False]
+
+
+def test_first_version_overwrites_nothing(node):
+    assert not node.guard.overwrite_obstacle(node.know().key, 0.0)
+
+
+def test_original_stays_if_its_version_will_end_or_has_ended(node):
+    record = node.hold(by="here")
+    assert not node.guard.original_obstacle(record.key, may_expire=False)
+    assert node.guard.original_obstacle(record.key, may_expire=True)
+    assert node.guard.original_obstacle(node.withdraw(record).key, may_expire=False)
