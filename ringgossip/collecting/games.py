@@ -89,7 +89,7 @@ class Shape:
             pairs = each.joins or ((each.link, "source_id"),)
             on = " AND ".join(f"{here}.{quoted(own)} = {above}.{quoted(other)}" for own, other in pairs)
             if each.scanned:
-                text += f" CROSS JOIN temp.{_index_of(each)} AS found{depth}"
+                text += f" CROSS JOIN temp.{index_of(each)} AS found{depth}"
                 text += f" ON found{depth}.link = {above}.{quoted(pairs[0][1])}"
                 on = f"{here}.rowid = found{depth}.row AND {on}"
             text += f" CROSS JOIN {schema}.{quoted(each.name)} AS {here} ON {on}"
@@ -104,20 +104,26 @@ def index_rows(database: sqlite3.Connection, schema: str, shape: Shape) -> None:
     """
     for table in shape.tables():
         if table.scanned:
-            column = table.joins[0][0] if table.joins else table.link
-            type_ = next(each.type for each in table.columns if same(each.name, column))
-            name = _index_of(table)
+            name = index_of(table)
             database.execute(f"DROP TABLE IF EXISTS temp.{name}")
-            database.execute(
-                f"CREATE TABLE temp.{name}(link {type_}, row INTEGER, PRIMARY KEY(link, row)) WITHOUT ROWID"
-            )
-            database.execute(
-                f"INSERT INTO temp.{name} SELECT {quoted(column)}, rowid FROM {schema}.{quoted(table.name)} "
-                f"WHERE {quoted(column)} IS NOT NULL ORDER BY 1, 2"
-            )
+            extend_index(database, schema, table, f"temp.{name}", "true")
 
 
-def _index_of(table: Table) -> str:
+def extend_index(database: sqlite3.Connection, schema: str, table: Table, index: str, where: str) -> None:
+    """Add the selected rows of a `scanned` table to the table `index`, which is created if necessary."""
+    column = table.joins[0][0] if table.joins else table.link
+    type_ = next(each.type for each in table.columns if same(each.name, column))
+    database.execute(
+        f"CREATE TABLE IF NOT EXISTS {index}(link {type_}, row INTEGER, PRIMARY KEY(link, row)) WITHOUT ROWID"
+    )
+    database.execute(
+        f"INSERT INTO {index} SELECT {quoted(column)}, rowid FROM {schema}.{quoted(table.name)} "
+        f"WHERE {quoted(column)} IS NOT NULL AND {where} ORDER BY 1, 2"
+    )
+
+
+def index_of(table: Table) -> str:
+    """Return the quoted name of a `scanned` table's index in `temp`, whose columns are `link` and `row`."""
     return quoted(f"rows of {table.name}")
 
 

@@ -2,7 +2,8 @@
 
 The previous version is gone when the next one is uploaded, so the two cannot be compared. Instead each
 upload adds its new games to a ledger, and a new base is checked against the whole ledger. An upload reads
-the ids of all games, but the moves of only the new and the unfinished ones, and of a small sample.
+the new and the unfinished games, and a small sample. It reads the ids of all games only if the games at the
+table's end, and the loss of the lowest ids, do not explain the number of games in the record.
 
 When a finished game is lost, the version before is kept, unless a version that is kept already has that game.
 This is the greedy cover of the games' lifetimes by versions, so no smaller set of versions has them all.
@@ -17,6 +18,7 @@ from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
+from ringgossip.collecting import growth
 from ringgossip.collecting.games import FINISHED, Shape, Table, index_rows, moves_of, quoted, read_shape, same
 from ringgossip.collecting.source import connect
 from ringgossip.content.chunks import hash_bytes
@@ -29,13 +31,20 @@ _MAX_VERSIONS: Final = 30_000  # three times the longest chain
 _QUICK: Final = 64 * 2**20  # bytes of a database whose games are all read even while a drain waits
 _SAMPLE: Final = 8  # finished games that each upload reads again: those with the highest ids
 _BY_MOVES, _BY_ROWS, _BY_ID = range(3)  # what a fingerprint covers; a game gets the first that applies
+# Without moves, only its id identifies an unfinished game. So there a game with any other status is finished.
+_RUNNING: Final = ("active", "in_progress", "pending", "playing", "running", "started")
 _ERRORS: Final = (sqlite3.Error, OSError, OperationFailed, UnicodeError)
 # `top` is the highest move number that `digest` covers, and `seen` the sequence that it was taken from.
+# `counted` has the number of games of the last version. `unordered` has a row if new games may be anywhere.
 _SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS ledger.games(
     id PRIMARY KEY, method, top, digest, is_open, seen, is_lost DEFAULT 0) WITHOUT ROWID;
 CREATE TABLE IF NOT EXISTS ledger.versions(sequence, root, PRIMARY KEY(sequence, root));
 CREATE TABLE IF NOT EXISTS ledger.kept(sequence PRIMARY KEY);
+CREATE TABLE IF NOT EXISTS ledger.counted(sequence, games);
+CREATE TABLE IF NOT EXISTS ledger.unordered(is_so PRIMARY KEY);
+CREATE INDEX IF NOT EXISTS ledger.open ON games(id) WHERE is_open;
+CREATE INDEX IF NOT EXISTS ledger.lost ON games(id) WHERE is_lost;
 CREATE TEMP TABLE plan(source_id PRIMARY KEY, top) WITHOUT ROWID;
 CREATE TEMP TABLE found(id, method, top, digest, PRIMARY KEY(id, method)) WITHOUT ROWID;
 """
@@ -73,12 +82,25 @@ class GameLedger:
         with suppress(*_ERRORS), self._opened(record) as (database, shape):
             run = database.execute
             run("BEGIN")
-            _find_lost(database, shape)
+            growth.index_added_rows(database, shape)
+            added = _compare_ids(database, shape, record.metadata.get("games_total"))
+            _find_changed(database, shape)
             kept = _keep(database, stored)
+            # Unfinished games are added again with their new moves, and so are the ids that were reused.
+            run("CREATE TEMP TABLE again AS SELECT id FROM ledger.games WHERE is_lost")
             if run("DELETE FROM ledger.games WHERE is_lost").rowcount:
                 run("DELETE FROM ledger.versions")  # No later base covers them.
-            run("DELETE FROM ledger.games WHERE is_open")  # They are added with their new moves.
-            _add_new(database, shape, record.sequence)
+            run("INSERT INTO temp.again SELECT id FROM ledger.games WHERE is_open")
+            run("DELETE FROM ledger.games WHERE is_open")
+            _add(
+                database, shape, record.sequence, f"{_unknown(shape, added)} UNION SELECT id FROM temp.again"
+            )
+            growth.move_bookmarks(database, shape)
+            run("DELETE FROM ledger.counted")
+            run(
+                "INSERT INTO ledger.counted VALUES(?, ?)",
+                (record.sequence, record.metadata.get("games_total")),
+            )
             run("INSERT OR IGNORE INTO ledger.versions VALUES(?, ?)", (record.sequence, record.root))
             run("COMMIT")
             return kept
@@ -91,6 +113,7 @@ class GameLedger:
         """
         with suppress(*_ERRORS), self._opened(record) as (database, shape):
             run, sequence = database.execute, record.sequence
+            index_rows(database, "main", shape)
             _check(database, shape, f"seen < {sequence} AND NOT is_lost")
             run("BEGIN IMMEDIATE")
             if run("SELECT 1 FROM ledger.games WHERE is_lost").fetchone():
@@ -98,7 +121,9 @@ class GameLedger:
                 is_last = not run("SELECT 1 FROM ledger.versions WHERE sequence > ?", (sequence,)).fetchone()
                 run("DELETE FROM ledger.versions WHERE sequence < ? OR NOT ?", (sequence, is_last))
                 run("DELETE FROM ledger.games WHERE is_lost")
-                _add_new(database, shape, sequence)
+                run("DELETE FROM ledger.counted")
+                _add(database, shape, sequence, _unknown(shape, "true"))
+            growth.discard_indices(database, shape)
             latest = f"SELECT sequence FROM ledger.versions ORDER BY 1 DESC LIMIT {_MAX_VERSIONS}"
             run(f"DELETE FROM ledger.versions WHERE sequence NOT IN ({latest})")
             run("COMMIT")
@@ -118,7 +143,7 @@ class GameLedger:
             database.create_function("digest", 1, _digest, deterministic=True)
             try:
                 database.execute("ATTACH ? AS ledger", (f"{uri_of(self._file(record))}?mode=rwc",))
-                database.executescript(_SCHEMA)
+                database.executescript(_SCHEMA + growth.SCHEMA)
                 yield database, shape
             except sqlite3.DatabaseError as error:
                 if type(error) is sqlite3.DatabaseError:  # A file is damaged; it may be the ledger.
@@ -126,14 +151,51 @@ class GameLedger:
                 raise
 
 
-def _find_lost(database: sqlite3.Connection, shape: Shape) -> None:
-    """Mark the games that the version lacks, as far as that shows without reading all moves."""
-    run, finished = database.execute, f"method = {_BY_MOVES} AND NOT is_open AND NOT is_lost"
-    ids = f"SELECT +{quoted(shape.root.link)} FROM main.games"
+def _compare_ids(database: sqlite3.Connection, shape: Shape, total: object) -> str:
+    """Mark the games whose ids a version of `total` games lacks. Return a condition for its new rows."""
+    run = database.execute
+    link = quoted(shape.root.link)
+    added = growth.added_rows(database, shape.root)
+    before = run(
+        "SELECT games FROM ledger.counted WHERE sequence = (SELECT max(sequence) FROM ledger.versions) "
+        "AND NOT EXISTS (SELECT 1 FROM ledger.unordered)"
+    ).fetchone()
+    if added is not None and before is not None and isinstance(before[0], int):
+        new = run(f"SELECT count(*) FROM ({_unknown(shape, added)})").fetchone()[0]
+        # A clean-up usually takes the oldest games.
+        if not shape.root.scanned:
+            _check(database, shape, f"id < (SELECT min({link}) FROM main.games)")
+        lost = run("SELECT count(*) FROM ledger.games WHERE is_lost").fetchone()[0]
+        if before[0] + new - lost == total:
+            return added
+    ids = f"SELECT +{link} FROM main.games"
     run(f"UPDATE ledger.games SET is_lost = 1 WHERE NOT is_lost AND id NOT IN ({ids})")
+    if added is not None and run(_unknown(shape, f"NOT ({added})")).fetchone():
+        # Its ids are random, so an unchanged count may hide as many new games as deleted ones.
+        run("INSERT OR IGNORE INTO ledger.unordered VALUES(1)")
+    return "true"
+
+
+def _unknown(shape: Shape, where: str) -> str:
+    """Return a query for the ids that the ledger lacks, among the selected rows of the root."""
+    link = f"+theirs.{quoted(shape.root.link)}"  # The sign removes the column's affinity.
+    is_known = f"EXISTS (SELECT 1 FROM ledger.games AS known WHERE known.id = {link})"
+    return f"SELECT {link} AS id FROM main.games AS theirs WHERE {where} AND NOT {is_known}"
+
+
+def _find_changed(database: sqlite3.Connection, shape: Shape) -> None:
+    """Mark the games that have lost moves, as far as that shows without reading all of them."""
+    run = database.execute
+    _check(database, shape, "is_open AND NOT is_lost")
+    if moves_of(shape) is None:
+        return
     # SQLite gives the highest row ids out again after their rows were deleted.
-    sample = f"SELECT id FROM ledger.games WHERE {finished} ORDER BY id DESC LIMIT {_SAMPLE}"
-    _check(database, shape, f"NOT is_lost AND (is_open OR id IN ({sample}))")
+    finished = f"method = {_BY_MOVES} AND NOT is_open AND NOT is_lost"
+    _check(
+        database,
+        shape,
+        f"id IN (SELECT id FROM ledger.games WHERE {finished} ORDER BY id DESC LIMIT {_SAMPLE})",
+    )
     if run(f"SELECT 1 FROM ledger.games AS known WHERE is_lost AND NOT is_open AND {_PLANNED}").fetchone():
         _check(database, shape, finished)
 
@@ -160,16 +222,19 @@ def _check(database: sqlite3.Connection, shape: Shape, which: str) -> None:
     )
 
 
-def _add_new(database: sqlite3.Connection, shape: Shape, sequence: int) -> None:
-    """Add the games whose ids the ledger lacks. A game without an id raises `sqlite3.IntegrityError`."""
-    link = f"+theirs.{quoted(shape.root.link)}"  # The sign removes the column's affinity.
-    is_known = f"EXISTS (SELECT 1 FROM ledger.games AS known WHERE known.id = {link})"
-    _fingerprint(
-        database, shape, f"SELECT DISTINCT {link}, NULL FROM main.games AS theirs WHERE NOT {is_known}"
-    )
-    is_open = "0"
-    if moves_of(shape) is not None and any(same(one.name, "game_status") for one in shape.root.columns):
-        is_open = f"coalesce(lower(theirs.game_status) NOT IN {tuple(sorted(FINISHED))}, 1)"
+def _is_open(shape: Shape) -> str:
+    """Return a condition for the unfinished games among the root's rows, `theirs`."""
+    if not any(same(column.name, "game_status") for column in shape.root.columns):
+        return "0"
+    if moves_of(shape) is None:
+        return f"coalesce(lower(theirs.game_status) IN {_RUNNING}, 0)"
+    return f"coalesce(lower(theirs.game_status) NOT IN {tuple(sorted(FINISHED))}, 1)"
+
+
+def _add(database: sqlite3.Connection, shape: Shape, sequence: int, ids: str) -> None:
+    """Add the games whose ids a query gives. A game without an id raises `sqlite3.IntegrityError`."""
+    _fingerprint(database, shape, f"SELECT DISTINCT id, NULL FROM ({ids})")
+    is_open = _is_open(shape)
     database.execute(
         "INSERT OR IGNORE INTO ledger.games(id, method, top, digest, is_open, seen) "
         f"SELECT found.id, found.method, found.top, found.digest, {is_open}, ? "
@@ -185,7 +250,6 @@ def _fingerprint(database: sqlite3.Connection, shape: Shape, games: str) -> None
     run("DELETE FROM temp.plan")
     run("DELETE FROM temp.found")
     run(f"INSERT INTO temp.plan {games}")
-    index_rows(database, "main", shape)
     root = shape.rows(shape.root, "main")
     run(f"INSERT INTO temp.found SELECT DISTINCT plan.source_id, {_BY_ID}, NULL, '' FROM {root}")
     if moves is not None:
