@@ -14,11 +14,11 @@ from ringgossip.bucket.index import Damaged, Index
 from ringgossip.bucket.layout import Description, Form, Stored, short
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.kinds import KINDS
-from ringgossip.protocol.bucket.jobs import Prune
-from ringgossip.protocol.bucket.pruning import Chain, bases_to_leave, is_spared, removable
+from ringgossip.protocol.bucket.jobs import Prune, Unproven
+from ringgossip.protocol.bucket.pruning import Chain, bases_to_leave, count_unproven, is_spared, removable
 
 
-def prune(index: Index, job: Prune, require_present: Callable[[Record], object]) -> None:
+def prune(index: Index, job: Prune, require_present: Callable[[Record], object]) -> Unproven | None:
     """Delete what is no longer needed of one artifact.
 
     `require_present` raises `Damaged` unless a version can be read. So does this, for the newest version.
@@ -26,7 +26,7 @@ def prune(index: Index, job: Prune, require_present: Callable[[Record], object])
     record = job.record
     groups = _by_base(list(index.versions(record.key.hash, record.sequence)))
     if not job.expired and len(groups) <= bases_to_leave(record):
-        return
+        return None
     read = partial(_verified, index)
     firsts = prefetched(read, [group[0] for group in groups], index.threads)
     ours = [(group, first.covers) for group, first in zip(groups, firsts) if first is not None]
@@ -52,6 +52,8 @@ def prune(index: Index, job: Prune, require_present: Callable[[Record], object])
         versions = prefetched(read, groups[at], index.threads)
         if all(one is not None and not is_spared(one.record, record, job.expired) for one in versions):
             _delete(index, record.key, groups[at])
+    unproven = 0 if job.expired else count_unproven(record, chains, kept)
+    return Unproven(unproven) if unproven else None
 
 
 def _verified(index: Index, stored: Stored) -> Description | None:

@@ -112,8 +112,7 @@ class Uploader:
                 self._index.mark(key_hash, to_keep)
                 description = description._replace(kept=(*tip.kept, to_keep)[-layout.MAX_KEPT :])
                 kept = tip.record if to_keep == tip.record.sequence and not shrank else None
-        # Release 0.3.0 prunes on the assumption that the number of games never falls within a chain.
-        if job.repair or (shrank and not job.is_urgent) or (tip is not None and not tip.is_complete):
+        if tip is not None and not _may_build_on(job, tip):
             tip = None
         if tip is not None and tip.record.root == record.root:
             if tip.record.sequence != record.sequence:
@@ -136,7 +135,7 @@ class Uploader:
         """Show a version to the ledger. Return the latest sequence that has games of its own, or 0."""
         stored, lost = 0 if tip is None else tip.record.sequence, 0
         if self._ledger is not None and not _is_not_sqlite(job.record):
-            if tip is None or shrank:
+            if tip is None or (shrank and not _is_same_file(tip.record, job.record)):
                 self._ledger.forget(job.record)
             lost = self._ledger.add(job.record, stored, job.is_urgent)
         return stored if shrank else lost
@@ -155,9 +154,8 @@ class Uploader:
         record, index = job.record, self._index
         # A base that was completed during this version's upload has shortened the chain already.
         if record.key.hash not in self._rebased:
-            covered = self._covered(
-                record
-            )  # First, because a superseded version soon has no file of its own.
+            # First, because a superseded version soon has no file of its own.
+            covered = self._covered(record)
             description = index.read(index.chain(entry_of(record))[0])[0]
             self._put_whole(self._noted(description._replace(patch_bytes=0), record, covered))
             self._rebased.add(record.key.hash)
@@ -169,9 +167,8 @@ class Uploader:
         """Add the note to a base's description if no game of the chain that ends in `tip` is lost."""
         with suppress(Damaged):
             chain = self._index.chain(entry_of(tip))
-            if _is_not_sqlite(
-                description.record
-            ):  # Within an epoch, each version begins with the one before.
+            if _is_not_sqlite(description.record):
+                # Within an epoch, each version begins with the one before.
                 base = self._index.read(chain[-1])[0].record
                 is_covered = descent(base, description.record) is Descent.CONTINUES
             else:
@@ -329,6 +326,20 @@ def _is_not_sqlite(record: Record) -> bool:
 
 def _is_begun_again(before: Record, record: Record) -> bool:
     return before.store != record.store or before.metadata.get(EPOCH) != record.metadata.get(EPOCH)
+
+
+def _is_same_file(before: Record, record: Record) -> bool:
+    """Return whether a version continues the file of another, even if games were deleted from it."""
+    return descent(before, record) in (Descent.CONTINUES, Descent.FEWER_GAMES)
+
+
+def _may_build_on(job: Upload, tip: _Tip) -> bool:
+    """Return whether the version of a job may go up as a patch to the stored one."""
+    if job.repair or not tip.is_complete:
+        return False
+    if job.is_urgent or not may_lack_games(job, tip.record):
+        return True
+    return _is_same_file(tip.record, job.record) and not job.rebase_if_shrunk
 
 
 def may_lack_games(job: Upload, tip: Record) -> bool:

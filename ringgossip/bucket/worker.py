@@ -2,12 +2,14 @@
 
 import os
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Final, Protocol
 from urllib.parse import unquote
 
 from ringgossip._base.bit_set import bits_of, set_of
+from ringgossip._base.log import log
 from ringgossip.bucket import layout
 from ringgossip.bucket.backend import PAGE, PART_BYTES, Backend, BucketError
 from ringgossip.bucket.download import Content, Download, require_present
@@ -122,20 +124,28 @@ class Worker:
                 self._fetch(job, copied, throttle)
             case Announce():
                 self._index.announce(job, self._name)
-                script = Path(__file__).with_name(layout.SCRIPT).read_bytes()
-                if job.meta and self._index.backend.size(layout.SCRIPT) != len(
-                    script
-                ):  # or another release's
-                    self._index.put(layout.SCRIPT, script)
+                if job.meta:
+                    self._put_script()
             case Verify():
                 Download(self._index, job.record, self._folder).verify(throttle)
             case Prune():
                 if job.expired:
                     self._uploader.forget(job.record)
-                prune(self._index, job, partial(require_present, self._index))
+                return prune(self._index, job, partial(require_present, self._index))
             case Rebase():
                 self._uploader.rebase(job)
         return None
+
+    def _put_script(self) -> None:
+        """Store the restore script. The package has it too, so a failure must not stop uploads."""
+        script = Path(__file__).with_name(layout.SCRIPT).read_bytes()
+        with suppress(OperationFailed):  # Keys for one prefix may get 403 for a missing object.
+            if self._index.backend.size(layout.SCRIPT) == len(script):
+                return
+        try:
+            self._index.put(layout.SCRIPT, script)
+        except OperationFailed as error:
+            log.warning("the bucket does not take %s, so use the package's: %s", layout.SCRIPT, error)
 
     def _download(self, record: Record) -> Download:
         return Download(self._index, record, self._folder, self._store)

@@ -14,7 +14,7 @@ from typing import Any, Final
 import trio
 
 from ringgossip._base.clock import monotonic
-from ringgossip._base.text import printable
+from ringgossip._base.text import printable, seconds_text
 from ringgossip.bucket.backend import Backend, BucketError, Counted
 from ringgossip.bucket.index import Index
 from ringgossip.bucket.marker import FileMemory, Marker
@@ -30,11 +30,12 @@ from ringgossip.node.disk_effects import DiskHost
 from ringgossip.node.faults import Faults
 from ringgossip.node.signer import CredentialsSigner
 from ringgossip.problems import Problem, problem
+from ringgossip.protocol.bucket.bucket import BucketView
 from ringgossip.protocol.bucket.jobs import Culprit, Failed, FetchChunks, Progress, Result
 from ringgossip.protocol.core import NEVER, UseBucket
 from ringgossip.storage.store import Store
 
-_THREADS: Final = 36  # more than the core ever runs jobs; they start on demand
+_THREADS: Final = 48  # more than the core ever runs jobs; they start on demand
 _YIELDS: Final = 3
 _STOP_POLL: Final = 0.5
 _SIGN_OF_LIFE: Final = 1.0  # seconds between a job's reports of progress
@@ -190,8 +191,19 @@ class BucketDriver:
     # --- status -----------------------------------------------------------------------------------
 
     def problems(self) -> list[Problem]:
-        """Return what is wrong with the bucket: the first fault, if there are several."""
-        settings, view = self._settings, self._host.core.query.bucket(trio.current_time())
+        """Return what is wrong with the bucket."""
+        view = self._host.core.query.bucket(trio.current_time())
+        found = self._failure(view)
+        if (delay := view.delay) is not None:
+            text = f"{delay.artifact} is {seconds_text(delay.seconds)} ahead of the bucket: {delay.cause}"
+            found.append(
+                problem("lagging", text, "if this lasts, check the link to the bucket and `bandwidth:`")
+            )
+        return found
+
+    def _failure(self, view: BucketView) -> list[Problem]:
+        """Return why the bucket fails: the first fault, if there are several."""
+        settings = self._settings
         # One node.yaml may serve all nodes, so lacking keys is fine while another member has them.
         why = "" if self._lacks_keys and view.readers else view.problem
         if settings is None or not (why := why or next(iter(view.faults), "")):
@@ -209,7 +221,7 @@ class BucketDriver:
         return {
             "url": None if settings is None else settings.url,
             "access": view.access,
-            "problem": next((one.text for one in self.problems()), None),
+            "problem": next((failure.text for failure in self._failure(view)), None),
             "faults": [printable(line) for line in view.faults],
             "readers": list(view.readers),
             "writers": list(view.writers),

@@ -159,7 +159,7 @@ class BucketJobs:
                     self._manifest(job.record)
                     self._bucket.bytes_downloaded += job.record.size
                 case jobs.Prune():
-                    prune(self._index, job, self._manifest)
+                    return prune(self._index, job, self._manifest)
         except BucketError as error:
             return Failed(Culprit.BUCKET, str(error))
         except Damaged as error:

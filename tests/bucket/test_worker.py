@@ -400,14 +400,43 @@ def test_database_that_shrank_names_the_versions_that_have_its_games(folder: Pat
     assert [one.sequence for one in found.records] == [4, 2]
 
 
-def test_kept_version_is_named_although_the_database_has_grown_again(folder: Path, tmp_path: Path) -> None:
+@pytest.mark.parametrize("rebase", [False, True])
+def test_kept_version_is_named_although_the_database_has_grown_again(
+    folder: Path, tmp_path: Path, rebase: bool
+) -> None:
     writer, reader = pair(folder, tmp_path)
     writer.publish(content(CHUNK), metadata={"games_total": 100})
     manifest = manifest_of(data := content(CHUNK, 1), CHUNK)
     writer.held = {manifest.root: (data, manifest)}
     record = ALICE.record(manifest, "games.db", "games", sequence=3, metadata={"games_total": 200})
-    assert writer.worker.run(jobs.Upload(record, ALICE.signer.certificate.der, kept=(1,))).is_base
+    job = jobs.Upload(record, ALICE.signer.certificate.der, kept=(1,), rebase_if_shrunk=rebase)
+    assert writer.worker.run(job).is_base == rebase
     assert [one.sequence for one in reader.newest(record, history=True).records] == [3, 1]
+
+
+def test_clean_up_costs_a_patch_and_the_deleted_games_come_back(folder: Path, tmp_path: Path) -> None:
+    writer, reader = pair(folder, tmp_path)
+    before = writer.publish(data := content(8 * CHUNK), metadata={"games_total": 100})
+    after = writer.publish(changed(data, 3), metadata={"games_total": 90})
+    assert (writer.bases(), kept(reader, after)) == ([1], [1])
+    assert (reader.fetch(before), reader.fetch(after)) == (data, changed(data, 3))
+
+
+@pytest.mark.parametrize("refused", ["size", "put"])
+def test_refusal_of_the_script_stops_no_upload(
+    folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, refused: str
+) -> None:
+    writer, _ = pair(bucket := FolderBackend(folder), tmp_path)
+    real = getattr(bucket, refused)
+
+    def request(key: str, *more: object) -> object:
+        if key == "restore.py":
+            raise BucketError("access is denied")
+        return real(key, *more)
+
+    monkeypatch.setattr(bucket, refused, request)
+    assert writer.worker.run(jobs.Announce(b"metadata", b"certificate", ())) is None
+    assert (folder / "restore.py").exists() == (refused == "size")
 
 
 # --- pruning --------------------------------------------------------------------------------------
@@ -448,7 +477,9 @@ def history(writer: Node, path: Path, *changes: str) -> None:
     for change in changes:
         with closing(sqlite3.connect(path)) as database:
             database.executescript(f"{change}; PRAGMA user_version = {random.getrandbits(30)}")
-        writer.publish(path.read_bytes())
+            [[total]] = database.execute("SELECT count(*) FROM games")
+        # The ledger gets the count, but the records show no loss.
+        writer.publish(path.read_bytes(), metadata={"games_total": total, "games_completed": 0})
 
 
 @pytest.mark.parametrize(
@@ -472,11 +503,28 @@ def test_prune_keeps_exactly_the_chain_that_lost_a_game_and_downloads_no_content
     history(writer, tmp_path / "games.db", PLAYED, second, third, *[""] * 7)
     assert reader.worker.run(jobs.Prune(writer.last, expired=True)) is None
     assert writer.bases() == [1, 4, 7, 10]
-    assert reader.worker.run(jobs.Prune(writer.last, expired=False)) is None
+    is_unproven = is_lost and not kept(reader, writer.last)
+    assert reader.worker.run(jobs.Prune(writer.last, expired=False)) == (
+        jobs.Unproven(1) if is_unproven else None
+    )
     assert writer.bases() == [1] * is_lost + [7, 10]
     assert len(writer.keys("patches")) == 3 + 3 * is_lost
     assert reader.backend.bytes_downloaded < writer.last.size
     assert isinstance(reader.fetch(writer.last), bytes)
+
+
+@pytest.mark.parametrize(("status", "result"), [("active", None), ("done", jobs.Unproven(2))])
+def test_without_a_table_of_moves_only_running_games_may_change(
+    folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, status: str, result: jobs.Unproven | None
+) -> None:
+    writer, _ = pair(folder, tmp_path)
+    monkeypatch.setattr(upload, "_MAX_PATCHES", 3)
+    step = f"UPDATE games SET game_status = 'completed'; INSERT INTO games VALUES(NULL, '{status}')"
+    history(
+        writer, tmp_path / "games.db", "CREATE TABLE games(id INTEGER PRIMARY KEY, game_status)", *[step] * 9
+    )
+    assert writer.worker.run(jobs.Prune(writer.last, expired=False)) == result
+    assert writer.bases() == ([1, 4, 7, 10] if result else [7, 10])
 
 
 def finished(*ids: int, move: str = "x") -> str:
@@ -545,7 +593,7 @@ def test_prune_keeps_a_chain_with_a_version_that_its_writer_never_saw(
     history(first, tmp_path / "games.db", PLAYED, ADD)
     second.last = first.last
     history(second, tmp_path / "games.db", "DELETE FROM games WHERE game_id = 9", *[""] * 7)
-    assert second.worker.run(jobs.Prune(second.last, expired=False)) is None
+    assert second.worker.run(jobs.Prune(second.last, expired=False)) == jobs.Unproven(1)
     assert second.bases() == [1, 7, 10]
 
 

@@ -10,6 +10,7 @@ from facts import says
 from lifecycle_stories import play
 
 from ringgossip.bucket import layout
+from ringgossip.bucket.backend import BucketError
 from ringgossip.config.bucket import Bucket
 from ringgossip.config.settings import Keep, RetentionRule
 from ringgossip.content.order import mirror_series
@@ -111,6 +112,63 @@ def test_patches_and_a_drain_do_not_wait_for_a_new_base(monkeypatch: pytest.Monk
     for _ in range(3):
         record = publish(world, 0, "games", "games.db", changed=0.1)
     assert drain(world, 0, 5.0).below == () and bucket_of(world).has(record) and bases == [1]
+
+
+@pytest.mark.parametrize("is_first_upload", [True, False])
+def test_patch_does_not_wait_behind_whole_databases(is_first_upload: bool) -> None:
+    world = started(spec("alice", replace(KEYS, interval_seconds=0)))
+    others = [f"other-{number}.db" for number in range(4)]
+    for name in ["live.db"] if is_first_upload else ["live.db", *others]:
+        publish(world, 0, "games", name, size=50 * MB)
+    bucket_of(world).bytes_per_second = 200_000
+    for name in others:
+        publish(world, 0, "games", name, size=50 * MB, wait=1.0)
+    record = publish(
+        world, 0, "games", "live.db", size=50 * MB, changed=0.01, wait=8.0 if is_first_upload else 20.0
+    )
+    assert bucket_of(world).has(record) and len(uploads(world)) == (2 if is_first_upload else 6)
+
+
+def test_delay_is_the_age_of_the_oldest_change_that_the_bucket_lacks() -> None:
+    world = started(spec("alice", KEYS))
+    view = core(world, 0).query.bucket
+    for _ in range(30):
+        publish(world, 0, "games", "games.db", changed=0.1, wait=10.0)
+        assert view(world.now).delay is None, "it keeps up, though it never has the newest version for long"
+    world.run(60.0)
+    bucket_of(world).bytes_per_second = 10_000
+    for _ in range(15):
+        publish(world, 0, "games", "games.db", size=2 * MB, wait=10.0)
+    assert view(world.now).delay == (
+        pytest.approx(150, abs=2),
+        "games/alice/games.db",
+        "it is still being uploaded",
+    )
+    world.run(400.0)
+    assert view(world.now).delay is None
+
+
+@pytest.mark.parametrize("refused", ["files/", ""], ids=["content", "every object"])
+def test_full_bucket_is_pruned_and_then_takes_the_newest_version(
+    monkeypatch: pytest.MonkeyPatch, refused: str
+) -> None:
+    world = started(spec("alice", KEYS), spec("bob", replace(KEYS, prune=True)), first=1)
+    bucket = bucket_of(world)
+    records = [publish(world, 0, "models", "net.pt") for _ in range(5)]
+    real = bucket.put
+
+    def put(key: str, *more: Any) -> None:
+        if key.startswith(refused) and sum(map(bucket.has, records)) >= 5:
+            raise BucketError("no space is left")
+        real(key, *more)
+
+    monkeypatch.setattr(bucket, "put", put)
+    records.append(publish(world, 0, "models", "net.pt", wait=100.0))
+    world.start(1)
+    world.run(10.0)
+    give_back(world, 0)
+    world.run(1400.0)
+    assert [record.sequence for record in records if bucket.has(record)] == [5, 6]
 
 
 def test_writer_uploads_a_deleted_source_before_it_releases_its_copy() -> None:

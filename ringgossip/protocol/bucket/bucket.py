@@ -21,7 +21,7 @@ from ringgossip.protocol.bucket.jobs import key_hash_of
 from ringgossip.protocol.bucket.kept_versions import KeptVersions
 from ringgossip.protocol.bucket.key_holders import READS, WRITES, ability, bucket_id
 from ringgossip.protocol.bucket.pending_fetches import PendingFetches
-from ringgossip.protocol.bucket.uploads import Uploads
+from ringgossip.protocol.bucket.uploads import Delay, Uploads
 from ringgossip.protocol.bucket.verification import Verification
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import LINK, NEVER, BucketProgressed, Out, Send
@@ -41,6 +41,8 @@ class BucketView(NamedTuple):
     writers: tuple[str, ...]
     artifacts: int
     waiting: int  # artifacts whose upload this node performs or waits for
+    delay: Delay | None  # of the oldest of this node's uploads, if it is overdue
+    unproven: dict[str, int]  # artifact -> its superseded bases that pruning had to leave
 
 
 class BucketMachine:
@@ -162,6 +164,8 @@ class BucketMachine:
             tuple(sorted(map(name_of, self._holders.writers()))),
             len(self.contents.newest),
             self.uploads.waiting(),
+            self.uploads.delay(now),
+            dict(self.uploads.to_prune.unproven.values()),
         )
 
     # --- the first read; `BucketProgressed` follows whenever one of these answers may have changed ---
@@ -288,7 +292,9 @@ class BucketMachine:
                 out += self.first_read.listed(job.kind, result, now)
             case jobs.Scan():
                 out += self.discovery.scanned(result, now)
-                self.uploads.to_prune.listed(result.heads if isinstance(result, jobs.Scanned) else ())
+                out += self.uploads.to_prune.listed(
+                    result.heads if isinstance(result, jobs.Scanned) else (), now
+                )
             case jobs.Describe():
                 out += self.discovery.described(job, result, now)
             case jobs.Upload() | jobs.Rebase() | jobs.Prune():

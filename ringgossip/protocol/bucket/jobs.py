@@ -48,6 +48,7 @@ class Upload:
     nothing that the bucket already has is relied on. `kept` has the sequences of the older versions that we
     keep because a later one shrank; the game count does not show that once the database has grown again.
     With `is_earlier` the version is itself such a one. `is_urgent` means that a drain waits for it.
+    With `rebase_if_shrunk` a database that has lost games goes up whole, unless it is urgent.
     """
 
     record: Record
@@ -57,6 +58,7 @@ class Upload:
     kept: tuple[int, ...] = ()
     is_earlier: bool = False
     is_urgent: bool = False
+    rebase_if_shrunk: bool = False
 
 
 @frozen
@@ -100,7 +102,10 @@ class Audit:
 
 @frozen
 class Prune:
-    """Delete the superseded bases of an artifact, or with `expired` all its content. The result is None."""
+    """Delete the superseded bases of an artifact, or with `expired` all its content.
+
+    The result is `Unproven` if superseded bases stay for lack of proof, and otherwise None.
+    """
 
     record: Record
     expired: bool
@@ -193,6 +198,13 @@ class Uploaded:
     kept: Record | None = None  # the version before, if it lost games although the records do not show it
 
 
+@frozen
+class Unproven:
+    """A result of `Prune`: the number of old bases whose games are not known to be in later versions."""
+
+    bases: int
+
+
 class Culprit(Enum):
     """What is at fault for a failed job."""
 
@@ -210,4 +222,4 @@ class Failed:
     is_foreign: bool = False  # The bucket answers, but its marker is gone or is not ours.
 
 
-Result = Scanned | Names | Described | Uploaded | Manifest | Progress | int | Failed | None
+Result = Scanned | Names | Described | Uploaded | Unproven | Manifest | Progress | int | Failed | None

@@ -1,19 +1,23 @@
 """Find the artifacts that are worth a `Prune` job: after a new base, and in each scan's listing.
 
-The job itself decides what may go, by the rule in `pruning.py`.
+The job itself decides what may go, by the rule in `pruning.py`. Deleting needs no space, so pruning goes on
+while uploads fail, and starts from the newest version that the bucket has.
 """
 
 from collections.abc import Callable, Container
 from typing import Final
 
 from ringgossip._base.bounded import put_newest
+from ringgossip.config.bucket import Bucket
 from ringgossip.content.catalog import Unlisted
 from ringgossip.content.record import Record
 from ringgossip.kinds import KINDS
-from ringgossip.protocol.bucket.jobs import Head, Prune
+from ringgossip.protocol.bucket.discovery import Discovery
+from ringgossip.protocol.bucket.jobs import Failed, Head, Prune, Unproven
 from ringgossip.protocol.bucket.pruning import MIN_BASES, bases_to_leave, goes_at_expiry
 from ringgossip.protocol.bucket.successors import Successors
 from ringgossip.protocol.context import Context
+from ringgossip.protocol.core import Out
 from ringgossip.protocol.replicas.replica_map import entry_of
 
 _MAX_STORED: Final = 4096
@@ -23,16 +27,25 @@ class PruneQueue:
     """The artifacts that wait to be pruned. Without `prune: true` it stays empty."""
 
     def __init__(
-        self, context: Context, *, is_enabled: bool, successors: Successors, is_caught_up: Callable[[], bool]
+        self,
+        context: Context,
+        *,
+        settings: Bucket | None,
+        discovery: Discovery,
+        successors: Successors,
+        is_caught_up: Callable[[], bool],
     ) -> None:
         """`is_caught_up` returns whether our catalog has been compared with another member's."""
         self._catalog = context.catalog
         self._flags = context.flags
         self._contents = context.placement.bucket
-        self._is_enabled = is_enabled
+        self._is_enabled = settings is not None and settings.prune and settings.write
+        self._kinds = () if settings is None else settings.stored_kinds
+        self._discovery = discovery
         self._successors = successors
         self._is_caught_up = is_caught_up
         self._queue: dict[bytes, None] = {}  # key hashes
+        self.unproven: dict[bytes, tuple[str, int]] = {}  # key hash -> (artifact, bases that had to stay)
         self._stored: dict[bytes, Record] = {}  # the version of a database that we last uploaded
         self._pruned: dict[bytes, int] = {}  # key hash -> the number of bases when we last pruned it
 
@@ -46,18 +59,38 @@ class PruneQueue:
         if self._is_enabled and record.sequence > MIN_BASES:
             self._queue[record.key.hash] = None
 
-    def listed(self, heads: tuple[Head, ...]) -> None:
+    def listed(self, heads: tuple[Head, ...], now: float) -> Out:
         """Queue the artifacts of a scan that have too many bases, once for each number of bases."""
         if not self._is_enabled:
-            return
+            return []
         bases = {head.key_hash: head.bases for head in heads}
         self._pruned = {key: count for key, count in self._pruned.items() if bases.get(key) == count}
+        out: Out = []
         for head in heads:
             if head.key_hash not in self._pruned and self._has_excess(head):
                 self._pruned[head.key_hash] = head.bases
                 self._queue[head.key_hash] = None
+                out += self._find_stored(head.key_hash, now)
+        return out
 
-    def postpone(self, key_hash: bytes) -> None:
+    def _find_stored(self, key_hash: bytes, now: float) -> Out:
+        """Read the record of the newest stored version, if we are to prune from it and lack it."""
+        newest = self._catalog.in_memory(key_hash)
+        if newest is None or self._catalog.unlisted(newest) or self._newest_stored(newest) is not None:
+            return []
+        return self._discovery.describe(key_hash, now) if self._is_responsible(newest) else []
+
+    def done(self, job: Prune, result: object) -> None:
+        """Handle the end of a job."""
+        key = job.record.key
+        if isinstance(result, Failed):
+            self._postpone(key.hash)
+        elif isinstance(result, Unproven):
+            put_newest(self.unproven, key.hash, (key.text, result.bases), _MAX_STORED)
+        else:
+            self.unproven.pop(key.hash, None)
+
+    def _postpone(self, key_hash: bytes) -> None:
         """Let the next scan find an artifact again."""
         self._pruned.pop(key_hash, None)
 
@@ -74,18 +107,30 @@ class PruneQueue:
         newest = self._catalog.with_key_hash(key_hash)
         if newest is None or newest.life.pinned or self._flags.is_pinned(newest.key):
             return None
-        if not self._contents.key_holders.is_ours_to_write(newest):
+        if not self._is_responsible(newest):
             return None
         is_over = self._is_expired(newest) and not self._successors.are_missing(newest)
         if is_over and self._is_caught_up():  # Else its author may have pinned it since.
             return Prune(newest, expired=True)
-        # A database that changes every minute is rarely stored in its newest version.
-        entry = self._contents.newest.get(key_hash)
-        stored = newest if entry == entry_of(newest) else self._stored.get(key_hash)
-        if stored is not None and entry_of(stored) == entry and not self._catalog.unlisted(newest):
+        stored = None if self._catalog.unlisted(newest) else self._newest_stored(newest)
+        # The author may have asked for more versions since the stored one.
+        if stored is not None and bases_to_leave(stored) >= bases_to_leave(newest):
             return Prune(stored, expired=False)
-        self.postpone(key_hash)
+        self._postpone(key_hash)
         return None
+
+    def _is_responsible(self, newest: Record) -> bool:
+        holders = self._contents.key_holders
+        if holders.can_write(newest.kind):
+            return holders.is_ours_to_write(newest)
+        return newest.kind in self._kinds  # A full bucket has no working writer.
+
+    def _newest_stored(self, newest: Record) -> Record | None:
+        """Return the record of the bucket's newest version. A full or slow bucket lacks the catalog's."""
+        key = newest.key
+        known = filter(None, (newest, self._stored.get(key.hash), *self._contents.records(key)))
+        entry = self._contents.newest.get(key.hash)
+        return next((record for record in known if entry_of(record) == entry and not record.withdrawn), None)
 
     def _has_excess(self, head: Head) -> bool:
         """Return whether the bucket has more whole copies of an artifact than pruning leaves."""

@@ -23,6 +23,10 @@ class Chain(NamedTuple):
     is_linear: bool = True  # Each version builds on the one before, so no second writer has added any.
     covers: tuple[int, ...] = ()  # the note in its base: (first, last) of an earlier chain
 
+    def has_any(self, sequences: Collection[int]) -> bool:
+        """Return whether one of these versions is in the chain."""
+        return any(self.first <= sequence <= self.last for sequence in sequences)
+
     def vouches_for(self, other: "Chain") -> bool:
         """Return whether the note in this chain's base covers all versions of another chain."""
         if len(self.covers) != 2 or not other.is_linear or other.first >= self.first:
@@ -61,5 +65,11 @@ def removable(newest: Record, expired: bool, chains: Sequence[Chain], kept: Coll
         index
         for index in older
         if any(later.vouches_for(chains[index]) for later in chains[:index])
-        and not any(chains[index].first <= sequence <= chains[index].last for sequence in kept)
+        and not chains[index].has_any(kept)
     ]
+
+
+def count_unproven(newest: Record, chains: Sequence[Chain], kept: Collection[int]) -> int:
+    """Return how many chains of a listed artifact stay only because no later base vouches for them."""
+    superseded = [chain for chain in chains[bases_to_leave(newest) :] if not chain.has_any(kept)]
+    return len(superseded) - len(removable(newest, False, chains, kept))

@@ -11,9 +11,9 @@ offers it to a writer.
 """
 
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import islice
-from typing import Final
+from typing import Final, NamedTuple
 
 from ringgossip._base.backoff import Backoff
 from ringgossip.config.bucket import Bucket
@@ -26,12 +26,14 @@ from ringgossip.protocol.bucket.claims import Claims
 from ringgossip.protocol.bucket.contents import Contents
 from ringgossip.protocol.bucket.discovery import Discovery
 from ringgossip.protocol.bucket.gaps import Gaps
-from ringgossip.protocol.bucket.jobs import Culprit, Failed, Prune, Rebase, Upload, Uploaded
+from ringgossip.protocol.bucket.jobs import Culprit, Failed, Prune, Rebase, Unproven, Upload, Uploaded
 from ringgossip.protocol.bucket.prune_queue import PruneQueue
+from ringgossip.protocol.bucket.slots import LARGE, Length, UploadSlots
 from ringgossip.protocol.bucket.successors import Successors
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, Out
-from ringgossip.protocol.membership.node_metadata import EPOCHS
+from ringgossip.protocol.lateness import Timeline
+from ringgossip.protocol.membership.node_metadata import EPOCHS, LIFECYCLE
 from ringgossip.protocol.replicas.replica_map import entry_of, version_of
 from ringgossip.protocol.timers import Deadlines
 from ringgossip.wire.messages import HURRY, STORE, BucketWanted, EarlierOffer
@@ -39,9 +41,7 @@ from ringgossip.wire.messages import HURRY, STORE, BucketWanted, EarlierOffer
 # Seconds per rank; longer than a scan interval, so that missed news cause no takeover.
 TAKEOVER: Final = 900.0
 _RECHECK: Final = Backoff(15.0, 600.0)
-_AT_ONCE: Final = 4
-_LARGE_AT_ONCE: Final = 3  # per kind, so that a new checkpoint never waits behind the bases of databases
-_LARGE: Final = 8 * 2**20
+_MAX_DELAY: Final = 60.0  # seconds beyond `interval_seconds` until the bucket counts as behind
 _BASES_AT_ONCE: Final = 2
 _BASE_RETRY: Final = 600.0
 _BATCH: Final = 200
@@ -58,11 +58,20 @@ class _Pending:
     is_urgent: bool = False
     attempts: int = 0
     not_before: float = -NEVER  # after a failure
+    versions: Timeline = field(default_factory=Timeline)
 
     def back_off(self, now: float) -> float:
         """Count an attempt, and return the time of the next one."""
         self.attempts += 1
         return now + _RECHECK.delay(self.attempts)
+
+
+class Delay(NamedTuple):
+    """The age of a change that the bucket lacks, and what it waits for."""
+
+    seconds: float
+    artifact: str
+    cause: str
 
 
 class Uploads:
@@ -102,13 +111,18 @@ class Uploads:
         self._gaps = Gaps(context, successors=self._successors)
         self.to_prune = PruneQueue(
             context,
-            is_enabled=settings is not None and settings.prune,
+            settings=settings,
+            discovery=discovery,
             successors=self._successors,
             is_caught_up=is_caught_up,
         )
         self._deferred: dict[bytes, None] = {}  # key hashes that wait for a successor or a target
         self._deadlines = Deadlines()
-        self._ready: dict[str, dict[bytes, None]] = {kind: {} for kind in kinds_by_rank()}
+        self._ready: dict[tuple[str, Length], dict[bytes, None]] = {
+            (kind, length): {} for kind in kinds_by_rank() for length in Length
+        }
+        self._slots = UploadSlots()
+        self._slot_at = NEVER
         self._running: dict[bytes, _WriteJob] = {}
         self._beside: dict[bytes, _WriteJob] = {}  # jobs that do not hold up a database's uploads
         self._base_at = -NEVER  # the earliest time for a `Rebase`, after one has failed
@@ -128,7 +142,9 @@ class Uploads:
         if not self._holders.can_write(record.kind):
             self._forget(record.key)
         elif urgent or is_ours or self._is_writer() or key_hash in self._pending:
-            self._pending.setdefault(key_hash, _Pending(now)).is_urgent |= urgent
+            pending = self._pending.setdefault(key_hash, _Pending(now))
+            pending.is_urgent |= urgent
+            pending.versions.add(record.sequence, now, held=self._contents.sequence(record.key))
             self._deadlines.set(("", key_hash), now)
 
     def progressed(self, record: Record, now: float) -> None:
@@ -167,11 +183,15 @@ class Uploads:
                 out += self._decide(record.key.hash, now)
         return out
 
-    def done(self, job: _WriteJob, result: Uploaded | Failed | None, now: float) -> Out:
+    def done(self, job: _WriteJob, result: Uploaded | Unproven | Failed | None, now: float) -> Out:
         """Handle the end of a job."""
         record = job.record
         key_hash = record.key.hash
         del self._lane(job)[key_hash]
+        if isinstance(job, Upload):
+            self._slots.release(key_hash)
+        elif isinstance(job, Prune):
+            self.to_prune.done(job, result)
         out: Out = []
         match job, result:
             case _, Failed() as failed:
@@ -182,6 +202,8 @@ class Uploads:
                 out += self._uploaded(record, uploaded, now)
             case Rebase(), _:
                 self.to_prune.base_added(record)
+            case Prune(), _:
+                self._access.retry(now)  # A full bucket may have room again.
         self._versions.release(record)
         self.changed(record, now)
         for affected in (key_hash, *self._deferred):
@@ -212,9 +234,7 @@ class Uploads:
         record = job.record
         key_hash = record.key.hash
         self._began.pop(key_hash, None)
-        if isinstance(job, Prune):
-            self.to_prune.postpone(key_hash)
-        elif isinstance(job, Rebase):
+        if isinstance(job, Rebase):
             self._base_at = now + _BASE_RETRY
         if failed.cause is Culprit.OBJECT:
             return self._discovery.found_damaged(record, failed.reason, now)
@@ -243,7 +263,11 @@ class Uploads:
 
     def _forget(self, key: ArtifactKey) -> None:
         self._pending.pop(key.hash, None)
-        self._ready.get(key.kind, {}).pop(key.hash, None)
+        self._unqueue(key)
+
+    def _unqueue(self, key: ArtifactKey) -> None:
+        for length in Length:
+            self._ready.get((key.kind, length), {}).pop(key.hash, None)
 
     def _decide(self, key_hash: bytes, now: float) -> Out:
         """Queue an artifact for upload, pull it, ask its writer, or set a time to look again."""
@@ -257,7 +281,7 @@ class Uploads:
         if lacking is None or not writers:
             self._forget(newest.key)
             return []
-        self._ready[newest.kind].pop(key_hash, None)
+        self._unqueue(newest.key)
         if key_hash in self._running:
             return []
         record = self._gaps.uploadable(lacking)
@@ -290,7 +314,7 @@ class Uploads:
             return self._discovery.describe(key_hash, now)
         due = self._due(record, pending, writers) if self._me in writers else NEVER
         if now >= due and self._claims.claimant(key_hash, now) is None:
-            self._ready[record.kind][key_hash] = None
+            self._ready[record.kind, self._length(record)][key_hash] = None
             return []
         if not now < due < NEVER:  # Another member uploads it.
             due = pending.back_off(now)
@@ -341,27 +365,32 @@ class Uploads:
     # --- starting jobs ----------------------------------------------------------------------------
 
     def _start(self, now: float) -> Out:
-        """Start uploads while slots are free, checkpoints first; then prune."""
+        """Start uploads while slots are free, checkpoints first."""
         out: Out = []
         if not (self._access.writing.works and self._discovery.first_read.is_loaded):
             return out
-        for ready in self._ready.values():
-            for key_hash in list(islice(ready, _BATCH if len(self._running) < _AT_ONCE else 0)):
-                if len(self._running) >= _AT_ONCE:
-                    return out
+        for (kind, length), ready in self._ready.items():
+            for key_hash in list(islice(ready, _BATCH)):
+                if not self._slots.is_free(kind, length, now):
+                    break
+                del ready[key_hash]
                 record = self._next_version(key_hash)
-                if record is None:
+                if record is None or key_hash in self._running:
                     out += self._decide(key_hash, now)
-                    ready.pop(key_hash, None)
-                elif self._has_slot(record):
-                    del ready[key_hash]
+                else:
+                    self._slots.take(key_hash, kind, length, now)
                     out += self._upload(record, now)
-        return out + self._start_pruning(now)
+        return out
 
     def _start_pruning(self, now: float) -> Out:
-        if self._access.count(lambda job: isinstance(job, Prune)):
+        access = self._access
+        if not (access.reading.works and self._discovery.first_read.is_loaded):
             return []
-        job = self.to_prune.pop(busy=self._running.keys() | self._beside.keys())
+        if not access.writing.works and not access.writing.problem:
+            return []  # It is not known yet who writes.
+        if access.count(lambda job: isinstance(job, Prune)):
+            return []
+        job = self.to_prune.pop(busy={*self._running, *self._beside, *self._contents.describing})
         return [] if job is None else self._run(job, now)
 
     def _next_version(self, key_hash: bytes) -> Record | None:
@@ -372,13 +401,18 @@ class Uploads:
             return None
         return self._gaps.uploadable(lacking)
 
-    def _has_slot(self, record: Record) -> bool:
-        large = [
-            job
-            for job in self._running.values()
-            if job.record.kind == record.kind and job.record.size > _LARGE
-        ]
-        return record.size <= _LARGE or len(large) < _LARGE_AT_ONCE
+    def _length(self, record: Record) -> Length:
+        if record.withdrawn or record.size <= LARGE:
+            return Length.SHORT
+        if not KINDS[record.kind].live or record.is_folder or self._gaps.is_earlier(record):
+            return Length.LONG
+        has_base = self._contents.sequence(record.key) > record.life.since
+        return Length.SHORT if has_base and record.key.hash not in self._discovery.damaged else Length.LONG
+
+    def _has_member_of_0_3(self) -> bool:
+        """That release prunes on the assumption that the number of games never falls within a chain."""
+        abilities = (member.facts.abilities for member in self._membership.members())
+        return any(LIFECYCLE in able and EPOCHS not in able for able in abilities)
 
     def _upload(self, record: Record, now: float) -> Out:
         assert self._settings is not None
@@ -398,7 +432,16 @@ class Uploads:
         previous = self._contents.newest.get(key_hash, b"")
         repair = key_hash in self._discovery.damaged
         kept = tuple(older.sequence for older in self._versions.predecessors_of(record.key))
-        return self._run(Upload(record, certificate.der, previous, repair, kept, is_urgent=is_urgent), now)
+        job = Upload(
+            record,
+            certificate.der,
+            previous,
+            repair,
+            kept,
+            is_urgent=is_urgent,
+            rebase_if_shrunk=self._has_member_of_0_3(),
+        )
+        return self._run(job, now)
 
     def _lane(self, job: _WriteJob) -> dict[bytes, _WriteJob]:
         """Return the table of running jobs that a job belongs in. An artifact has at most one in each."""
@@ -432,6 +475,37 @@ class Uploads:
         """Return how many artifacts that we track are newer than the bucket's."""
         return len(self._pending)
 
+    def delay(self, now: float) -> Delay | None:
+        """Return the oldest change that this node has to upload, if it is overdue."""
+        if self._settings is None:
+            return None
+        limit = self._settings.interval_seconds + _MAX_DELAY
+        # A checkpoint may have expired since its upload began, and is then no longer pending.
+        ages = [
+            (now - began, job.record)
+            for job, began in self._access.running.values()
+            if isinstance(job, Upload)
+        ]
+        for key_hash, pending in islice(self._pending.items(), _BATCH):  # The oldest come first.
+            newest = self._catalog.in_memory(key_hash)
+            if newest is not None and self._holders.is_ours_to_write(newest):
+                ages.append((pending.versions.age(now, held=self._contents.sequence(newest.key)), newest))
+        overdue = (
+            Delay(age, record.key.text, self._why_waiting(record.key.hash))
+            for age, record in ages
+            if age > limit
+        )
+        return max(overdue, default=None)
+
+    def _why_waiting(self, key_hash: bytes) -> str:
+        if key_hash in self._running:
+            return "it is still being uploaded"
+        if self._access.problem or self._pending[key_hash].not_before != -NEVER:
+            return "its upload has failed"
+        if key_hash in self._deferred or any(key_hash in ready for ready in self._ready.values()):
+            return "it waits for other uploads"
+        return "this node has not received it, or another is uploading it"
+
     def stuck(self, now: float) -> list[Record]:
         """Return the versions that we should upload, but that no setting or right lets this node receive."""
         old = (
@@ -463,7 +537,9 @@ class Uploads:
             else:
                 is_busy = True
             self._next_at = now + _PAUSE if is_busy else now
-        return out + self._start(now)
+        out += self._start(now) + self._start_pruning(now)
+        self._slot_at = self._slots.next_release(now) if any(self._ready.values()) else NEVER
+        return out
 
     def _continue_scan(self, now: float) -> None:
         batch = list(islice(self._scan or (), 5 * _BATCH))
@@ -474,4 +550,6 @@ class Uploads:
 
     def next_wakeup(self) -> float:
         """Return the nearest deadline."""
-        return self._next_at if self._scan is not None else max(self._next_at, self._deadlines.next())
+        if self._scan is not None:
+            return self._next_at
+        return max(self._next_at, min(self._deadlines.next(), self._slot_at))

@@ -1,0 +1,153 @@
+"""How late the versions are that a node wants and lacks.
+
+Under a steady writer the newest version is always young, and a node that keeps up nearly always lacks it. So
+an artifact's lag is the age of the first version after the one that the node has.
+
+Backup copies follow slowly on purpose, and are never late. Times count from when this node learned of a
+version, so they need no other machine's clock.
+"""
+
+from collections.abc import Iterable, Iterator
+from itertools import chain, islice
+from typing import Final, NamedTuple
+
+from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.identity import PeerId
+from ringgossip.kinds import KINDS
+from ringgossip.protocol.context import Context
+from ringgossip.protocol.policy.wanting import first_match, wanted_kinds
+from ringgossip.protocol.replicas.replica_map import version_of
+
+_MAX_VERSIONS: Final = 64  # of a timeline; beyond that, neighbours are merged, which can only overstate a lag
+_MAX_ARREARS: Final = 1024
+
+
+class _Learned(NamedTuple):
+    sequence: int
+    at: float
+
+
+class Timeline:
+    """When we learned of each version of one artifact."""
+
+    __slots__ = ("_versions",)
+
+    def __init__(self) -> None:
+        self._versions: list[_Learned] = []  # the oldest first
+
+    def add(self, sequence: int, now: float, *, held: int) -> None:
+        """Note a version unless it is known, and forget those up to the sequence `held`."""
+        versions = self._versions = [version for version in self._versions if version.sequence > held]
+        if not versions or versions[-1].sequence < sequence:
+            versions.append(_Learned(sequence, now))
+        if len(versions) > _MAX_VERSIONS:
+            closest = min(range(len(versions) - 2), key=lambda at: versions[at + 2].at - versions[at].at)
+            versions[closest] = _Learned(versions.pop(closest + 1).sequence, versions[closest].at)
+
+    def age(self, now: float, *, held: int) -> float:
+        """Return the age of the first version after the sequence `held`; 0 if there is none."""
+        return next((now - version.at for version in self._versions if version.sequence > held), 0.0)
+
+
+class Arrear(NamedTuple):
+    """A version that a node wants and lacks."""
+
+    record: Record
+    peer: PeerId
+    held: int  # the sequence that the node has; 0 for none
+
+
+class Arrears:
+    """Finds what this node wants and lacks, and what others want and lack of its live files."""
+
+    def __init__(self, context: Context) -> None:
+        self._me = context.me
+        self._name = context.name
+        self._catalog = context.catalog
+        self._dialing = context.dialing
+        self._rules = context.rules
+        self._versions = context.versions
+        self._replica_map = context.replica_map
+        self._placement = context.placement
+        self._transfer = context.transfer
+
+    def all(self) -> Iterator[Arrear]:
+        """Yield the arrears, some of them twice. This passes over all versions that we hold."""
+        transfer = self._transfer
+        incoming = chain(
+            (pull.record for pull in transfer.pulls()),
+            (record for _, record, _ in transfer.progress.refused()),
+            (parked.record for parked in transfer.unserved),
+            transfer.progress.queued(),
+        )
+        yield from filter(None, (self.of(record.key, self._me) for record in incoming))
+        for record in self._versions.all_visible():
+            if record.origin == self._name and KINDS[record.kind].live:
+                for entry, holders in self._replica_map.versions_of(record.key.hash).items():
+                    if version_of(entry)[0] < record.sequence:
+                        yield from filter(None, (self.of(record.key, holder) for holder in holders))
+
+    def of(self, key: ArtifactKey, peer: PeerId) -> Arrear | None:
+        """Return a node's arrear of one artifact, if it has any."""
+        newest = self._catalog.get(key)
+        if newest is None or self._catalog.unlisted(newest):
+            return None
+        current = self._placement.current(newest)
+        if current is None:
+            return None  # It is lost, not late.
+        held = self._held_here(current) if peer == self._me else self._held_by(peer, current)
+        return None if held is None or held >= current.sequence else Arrear(current, peer, held)
+
+    def _held_here(self, record: Record) -> int | None:
+        """Return the sequence that we have; None unless we wait for the artifact for our own use."""
+        if self._transfer.wanted(record.key) is None or self._rules.is_backup_copy(record):
+            return None
+        return self._placement.held_sequence(record.key)
+
+    def _held_by(self, peer: PeerId, record: Record) -> int | None:
+        """Return the sequence that a member has; None unless it is known to follow the artifact."""
+        member = self._rules.candidate(peer)
+        if member is None or not self._dialing.linked(peer):
+            return None  # Only a link keeps us informed of its copies.
+        if record.kind not in wanted_kinds(member) and first_match(member.filters, record) is None:
+            return None
+        versions = self._replica_map.versions_of(record.key.hash)
+        # A member without any version may have evicted the artifact on purpose.
+        return max(
+            (version_of(entry)[0] for entry, holders in versions.items() if peer in holders), default=None
+        )
+
+
+class Late(NamedTuple):
+    """An arrear, and its age."""
+
+    seconds: float
+    arrear: Arrear
+
+
+class Lateness:
+    """The ages of the arrears. The caller samples every few seconds, so a version costs nothing."""
+
+    def __init__(self, arrears: Arrears) -> None:
+        self._arrears = arrears
+        self._timelines: dict[tuple[ArtifactKey, PeerId], Timeline] = {}
+
+    def _remaining(self) -> Iterable[Arrear]:
+        return filter(None, (self._arrears.of(key, peer) for key, peer in self._timelines))
+
+    def sample(self, now: float) -> None:
+        """Note the new arrears, and forget those that have ended. Of too many, the oldest are followed."""
+        timelines = {}
+        for record, peer, held in islice(chain(self._remaining(), self._arrears.all()), _MAX_ARREARS):
+            timeline = self._timelines.get((record.key, peer)) or Timeline()
+            timeline.add(record.sequence, now, held=held)
+            timelines[record.key, peer] = timeline
+        self._timelines = timelines
+
+    def worst(self, now: float) -> Late | None:
+        """Return the oldest arrear, if there is any."""
+        ages = (
+            Late(self._timelines[arrear.record.key, arrear.peer].age(now, held=arrear.held), arrear)
+            for arrear in self._remaining()
+        )
+        return max(ages, key=lambda late: late.seconds, default=None)
