@@ -6,7 +6,6 @@ seeds and lists the configured bucket. It contacts no other host, and never a cl
 
 import contextlib
 import os
-import re
 import socket
 import time
 from collections import Counter
@@ -19,6 +18,7 @@ import click
 import trio
 
 from ringgossip._base.text import bytes_text, names_text, printable, seconds_text
+from ringgossip.cli.data_disk import LAYERS, check_data_disk, file_system_of
 from ringgossip.cli.last_run import with_last_flags
 from ringgossip.cli.options import beside_options, config_option, data_folder, json_option
 from ringgossip.cli.output import emit
@@ -46,7 +46,6 @@ from ringgossip.node.housekeeping import expiry
 from ringgossip.node.membership_problems import address_taken
 from ringgossip.node.results import folders_to_json
 from ringgossip.node.seed_names import addresses_of
-from ringgossip.node.shared_disk import mount_of
 from ringgossip.problems import ERROR, HEALTHY, Problem
 from ringgossip.protocol.core import Dial
 from ringgossip.protocol.policy.eligibility import disk_stops
@@ -107,7 +106,6 @@ def unknown(name: str, text: str) -> Finding:
 # need no running peer, so they also help when the peer does not start.
 
 _MEMORY = ("tmpfs", "ramfs")
-_LAYERS = ("overlay", "aufs")
 _NETWORK = ("nfs", "nfs4", "cifs", "smb3", "ceph", "lustre", "beegfs", "gpfs", "9p", "glusterfs", "afs")
 _SMALL_FILES = ("vfat", "msdos")
 
@@ -182,7 +180,10 @@ def check_data(config: PeerConfig) -> list[Finding]:
     if kind in _MEMORY:
         do = "choose a folder on a disk for `data:`"
         return [wrong("data folder", f"{where}, which is memory: a restart empties it", do)]
-    if kind in _LAYERS and not config.ephemeral:
+    unsuitable = check_data_disk(config)
+    if unsuitable and unsuitable.is_certain:
+        return [wrong("data folder", unsuitable.text, unsuitable.remedy)]
+    if kind in LAYERS and not config.ephemeral:
         do = f"mount a volume at {data}, or set `ephemeral: true` to replicate its data sooner"
         return [wrong("data folder", f"{where}: it is deleted with the container", do)]
     if kind in _SMALL_FILES:
@@ -190,6 +191,8 @@ def check_data(config: PeerConfig) -> list[Finding]:
     if (kind in _NETWORK or kind.startswith("fuse.")) and config.storage_group is None:
         do = "set `storage_group:` to the same word on all nodes that use this disk, or to this node's name"
         return [wrong("data folder", f"{where}, which other machines can use as well", do)]
+    if unsuitable:
+        return [Finding("data folder", True, f"warning: {unsuitable.text}", unsuitable.remedy)]
     group = f", shared by the nodes of {config.storage_group}" if config.storage_group else ""
     return [well("data folder", where + group)]
 
@@ -201,21 +204,6 @@ def check_updates(config: PeerConfig) -> list[Finding]:
     reason = "other nodes use this disk" if config.storage_group else why_readers_are_unknown(config.data)
     cost = "unless the disk has reflinks, each new version of a database is written in full"
     return [well("disk writes", f"{cost}, because {reason}")] if reason else []
-
-
-def file_system_of(folder: Path, table: Path = Path("/proc/self/mountinfo")) -> str:
-    """Return the type of the file system that holds `folder`, as `mount` names it; empty if unknown."""
-    try:
-        lines = table.read_text(encoding="utf-8", errors="surrogateescape").splitlines()
-    except OSError:
-        return ""
-    mount, found = str(mount_of(folder)), ""
-    for line in lines:
-        before, _, after = line.partition(" - ")
-        place = re.sub(r"\\([0-7]{3})", lambda code: chr(int(code[1], 8)), before.split()[4])
-        if place == mount:
-            found = after.split()[0]  # Keep the last match: a later mount hides earlier ones at that path.
-    return found
 
 
 def check_disk(config: PeerConfig) -> list[Finding]:

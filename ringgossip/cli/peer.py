@@ -254,6 +254,7 @@ def run(
     """
     import trio
 
+    from ringgossip.cli.data_disk import check_data_disk
     from ringgossip.config import load_config
     from ringgossip.config.loading import EARLIER_RUN, load_config_apart
 
@@ -271,6 +272,8 @@ def run(
             for share in (one for one in shares if not one.folder.exists()):
                 share.folder.mkdir(parents=True, exist_ok=True)
                 journal.tell(f"created the folder {share.folder}")
+            if unsuitable := check_data_disk(config):
+                journal.tell(f"{unsuitable.text}; {unsuitable.remedy}", "warning")
         started = True
         for notice in config.notices:
             journal.tell(f"notice: {notice}", "warning")

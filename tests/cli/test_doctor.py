@@ -254,7 +254,7 @@ def test_last_mount_on_a_path_determines_the_file_system(
         f"2 1 0:5 / {place} rw - xfs /dev/sdb rw\n"
         f"3 1 0:6 / {place} rw,noatime master:1 - nfs4 host:/data rw\n"
     )
-    monkeypatch.setattr("ringgossip.cli.doctor.mount_of", lambda folder: mounted)
+    monkeypatch.setattr("ringgossip.cli.data_disk.mount_of", lambda folder: mounted)
     assert file_system_of(mounted / "below", table) == "nfs4"
     assert file_system_of(mounted, tmp_path / "none") == ""
 

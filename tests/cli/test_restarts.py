@@ -5,12 +5,13 @@ import shutil
 import sqlite3
 from contextlib import closing
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from peer_configs import config as config
 from waiting import until_async
 
-from ringgossip.cli import earlier_cluster, last_run, main, start
+from ringgossip.cli import data_disk, doctor, earlier_cluster, last_run, main, start
 from ringgossip.config import ShareFolder, load_config
 from ringgossip.identity.authority import create_cluster
 from ringgossip.identity.tokens import join, make_token
@@ -154,3 +155,21 @@ def test_start_warns_if_the_data_folder_of_its_cluster_is_lost(started, capsys):
     shutil.rmtree("small")
     assert main(START) == 0
     assert "help recovery" in capsys.readouterr().err
+
+
+# --- the data folder's disk -----------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("data_is_on", "free", "warns"), [("overlay", 10**9, True), ("ext4", 10**9, False), ("ext4", 1000, True)]
+)
+def test_doctor_names_the_data_flag_for_an_unsuitable_disk(
+    joined, folder, monkeypatch, data_is_on, free, warns
+):
+    (folder / "a.db").write_bytes(bytes(100_000))
+    monkeypatch.setattr(data_disk, "mount_of", lambda path: path)
+    monkeypatch.setattr(data_disk, "disk_use", lambda _: SimpleNamespace(free=free))
+    for module in (data_disk, doctor):
+        monkeypatch.setattr(module, "file_system_of", lambda path: "xfs" if path == folder else data_is_on)
+    [found] = doctor.check_data(last_run.with_last_flags(load_config(None, data="b"), None))
+    assert (f"--data {folder}/" in found.do) == warns
