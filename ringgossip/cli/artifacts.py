@@ -1,7 +1,7 @@
 """The commands on artifacts: artifacts, publish, withdraw, wait, sync, drain and explain."""
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from ringgossip._base.text import bytes_text, count_text, nodes_text, printable, rate_text, seconds_text
+from ringgossip.cli.members import node_named
 from ringgossip.cli.options import KINDS_HELP, Seconds, data_option, duration, json_option, local_client
 from ringgossip.cli.output import Bar, count_only, emit, note, table
 from ringgossip.errors import UsageError
@@ -308,10 +309,13 @@ def sync_command(
     artifact is still copied as soon as that becomes possible.
     """
     with local_client(data) as client:
+        members = client.members()
+        if options["source_node"]:
+            options["source_node"] = node_named(options["source_node"], members)
         result = client.sync(
             kind,
-            None if options["source_node"] else _names(targets),
-            exclude_nodes=_names(exclude),
+            None if options["source_node"] else _nodes(targets, members),
+            exclude_nodes=_nodes(exclude, members),
             bandwidth_limit=bandwidth,
             progress=_SyncProgress() if wait else None,
             **options,
@@ -320,8 +324,9 @@ def sync_command(
     return 0 if result["success"] else 1
 
 
-def _names(words: str) -> list[str]:
-    return [word.strip() for word in words.split(",") if word.strip()]
+def _nodes(text: str, members: Sequence[Mapping[str, Any]]) -> list[str]:
+    words = [word.strip() for word in text.split(",") if word.strip()]
+    return [word if word == "all" else node_named(word, members) for word in words]
 
 
 class _SyncProgress:
@@ -434,5 +439,5 @@ def _copies_text(result: dict[str, Any], bucket_problem: str | None) -> str:
 def explain_command(artifact: str, node: str, data: Path | None, as_json: bool) -> None:
     """Explain why NODE has, lacks or will get ARTIFACT (kind/origin/name)."""
     with local_client(data) as client:
-        answer = client.explain(artifact, node)
+        answer = client.explain(artifact, node_named(node, client.members()))
     emit(answer, as_json, lambda: f"{answer['code']}\n{answer['sentence']}")

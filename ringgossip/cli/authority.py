@@ -245,7 +245,7 @@ def token_command(
     ends = utc_text(token.grant.not_after)
     name = token.grant.token
     if output is not None:
-        write_token(output, token.text())
+        write_token(output, token.text(), folder)
     result = {
         "token": token.text() if output is None else None,
         "name": name,
@@ -267,18 +267,18 @@ def token_command(
         emit(result, as_json, token.text)
 
 
-def write_token(file: Path, text: str) -> None:
-    write_output(file, f"{text}\n".encode(), secret=True)
+def write_token(file: Path, text: str, authority: Path) -> None:
+    write_output(file, f"{text}\n".encode(), secret=True, authority=authority)
 
 
-def write_output(file: Path, content: bytes, *, secret: bool) -> None:
+def write_output(file: Path, content: bytes, *, secret: bool, authority: Path | None = None) -> None:
     """Write the file of `-o`. Missing folders are created, unless it is secret."""
     from ringgossip.identity.files import PRIVATE, PUBLIC, write_atomic
 
     try:
         if not secret:
             file.absolute().parent.mkdir(parents=True, exist_ok=True)
-        write_atomic(file.absolute(), content, PRIVATE if secret else PUBLIC)
+        write_atomic(file.absolute(), content, PRIVATE if secret else PUBLIC, authority)
     except OSError as error:
         raise UsageError(f"{file} cannot be written: {error.strerror}") from None
 

@@ -19,7 +19,7 @@ from typing import Any
 
 import click
 
-from ringgossip._base.locations import last_command
+from ringgossip._base.locations import default_data, last_command
 from ringgossip.cli.options import Seconds, json_option
 from ringgossip.cli.output import emit, note
 from ringgossip.errors import OperationFailed, RinggossipError, UsageError
@@ -256,7 +256,7 @@ def export_command(
     grafana      a dashboard to import
     """
     chosen = TARGETS[target]
-    arguments = _peer_arguments(config, data) if target == "systemd" else []
+    arguments = _peer_arguments(config, data, user) if target == "systemd" else []
     file = dict(pairwise(arguments)).get("--config")
     longest = max(drain, _configured_drain(Path(file))) if file else drain
     # A peer without a file must find the node.yaml that the user writes here later.
@@ -277,10 +277,12 @@ def export_command(
     if output is None or as_json:
         emit(result, as_json, lambda: text.rstrip("\n"), is_file=True)
     if not as_json:
+        if file and not os.path.exists(file):  # noqa: PTH110 (never raises)
+            note(f"warning: there is no {file} here: write it, or give the --data DIR of a peer that has run")
         note(f"Next: {chosen.next}." if place is None else f"{place} is written. Next: {chosen.next}.")
 
 
-def _peer_arguments(config: str | None, data: str | None) -> list[str]:
+def _peer_arguments(config: str | None, data: str | None, user: str | None) -> list[str]:
     """Return the arguments that repeat the local peer's last run, or else run a peer from a file."""
     from ringgossip.config.environment import existing_config, local_data
 
@@ -290,6 +292,9 @@ def _peer_arguments(config: str | None, data: str | None) -> list[str]:
     folder: Path | str | None = data
     with suppress(RinggossipError):  # The file may exist only on another machine.
         folder = data or local_data(file)
+    if user and not (data or file) and folder in (None, default_data()):
+        home = os.path.expanduser(f"~{user}/.local/share/ringgossip")  # noqa: PTH111 (never raises)
+        folder = home if last_command(home) else folder
     words = last_command(folder)[1:] if folder else []
     if not words and data:
         raise UsageError(f"no command has run a peer on {data}: run it once, or give only --config FILE")
@@ -318,7 +323,7 @@ def _plain(word: str, option: str) -> str:
 def _unit_word(path: Path | str) -> str:
     """Return `path` as one word of a command line in a unit; see systemd.service(5)."""
     text = str(path)
-    if re.search(r"[\x00-\x1f\\\"'$]", text):
+    if re.search(r"[\x00-\x1f\\\"'$]", text) or text == ";":  # A lone semicolon begins another command.
         raise UsageError(f"{text!r} contains special characters that a unit cannot hold: use another path")
     text = text.replace("%", "%%")
     return f'"{text}"' if " " in text else text

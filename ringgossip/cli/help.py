@@ -7,6 +7,7 @@ configuration | grep seeds` finds whole lines.
 import difflib
 import re
 import sys
+from collections import Counter
 from importlib.resources import files
 
 import click
@@ -63,8 +64,9 @@ PARTS = {
     },
 }
 TOPICS = {topic: about for topics in PARTS.values() for topic, about in topics.items()}
-# released topic -> the page that covers it now
+# a released topic, or a word that users try -> the page that covers it
 ALIASES = {
+    "backup": "recovery",
     "collector": "collecting",
     "experiments": "stories",
     "facade": "migration",
@@ -79,6 +81,7 @@ ALIASES = {
     "simulators": "simulation",
     "space": "retention",
     "spot": "renting",
+    "systemd": "operation",
     "tables": "collecting",
 }
 
@@ -112,10 +115,12 @@ def page(topic: str) -> str:
     """Return the Markdown of one page. For an unknown topic, raise `UsageError` with the closest match."""
     topic = ALIASES.get(topic, topic)
     if topic not in TOPICS:
+        if mentions := _pages_with(topic):
+            raise UsageError(f"there is no page about {topic!r}; it is mentioned in {', '.join(mentions)}")
         close = difflib.get_close_matches(topic, [*TOPICS, *ALIASES, *COMMANDS], n=1, cutoff=0.5)
         hint = f"did you mean {close[0]!r}?" if close else f"the topics are {', '.join(TOPICS)}"
         raise UsageError(f"there is no page about {topic!r}; {hint}")
-    text = (files("ringgossip") / "docs" / f"{topic}.md").read_text(encoding="utf-8")
+    text = _source(topic)
     # Strip HTML comments: they are directives for the tests that run the examples.
     text = re.sub(r"^<!--.*?-->\n", "", text, flags=re.MULTILINE | re.DOTALL)
 
@@ -125,6 +130,19 @@ def page(topic: str) -> str:
         return words if target == topic else f"{words} (`ringgossip help {target}`)"
 
     return re.sub(r"\[([^]]+)\]\((\w+)\.md(?:#[\w-]+)?\)", reference, text)
+
+
+def _source(topic: str) -> str:
+    return (files("ringgossip") / "docs" / f"{topic}.md").read_text(encoding="utf-8")
+
+
+def _pages_with(word: str) -> list[str]:
+    """Return the three pages that use a word most often, unless it is nearly the name of one."""
+    if difflib.get_close_matches(word, [*TOPICS, *ALIASES, *COMMANDS], cutoff=0.8):
+        return []
+    pattern = re.compile(rf"\b{re.escape(word)}\b", re.IGNORECASE)
+    counts = Counter(topic for topic in TOPICS for _ in pattern.finditer(_source(topic)))
+    return [topic for topic, _ in counts.most_common(3)]
 
 
 def _list_of_topics() -> str:

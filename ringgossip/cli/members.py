@@ -8,6 +8,7 @@ import click
 
 from ringgossip.cli.options import data_option, json_option, local_client
 from ringgossip.cli.output import emit, table
+from ringgossip.errors import UsageError
 
 
 @click.command("members")
@@ -39,6 +40,16 @@ def role_column(members: Sequence[Mapping[str, Any]]) -> list[str]:
 def name_and_host(member: Mapping[str, Any]) -> str:
     """Return the member's name, plus its host name if it reports one because its name contains a hash."""
     return f"{member['name']} ({member['host']})" if member.get("host") else str(member["name"])
+
+
+def node_named(word: str, members: Sequence[Mapping[str, Any]]) -> str:
+    """Return the member that `word` is the host of; else `word`. Raises `UsageError` if there are several."""
+    if any(member["name"] == word for member in members):
+        return word
+    names = sorted(str(member["name"]) for member in members if word and member.get("host") == word)
+    if len(names) > 1:
+        raise UsageError(f"{word} is the host of {', '.join(names)}: give one of these names")
+    return names[0] if names else word
 
 
 def _state(member: dict[str, Any]) -> str:

@@ -14,10 +14,11 @@ import click
 from ringgossip._base.text import bytes_text, names_text
 from ringgossip.cli.authority import locate, name_of_token, order_option, write_output
 from ringgossip.cli.kept_games import KeptGames
+from ringgossip.cli.members import node_named
 from ringgossip.cli.options import data_option, json_option, local_client, read_input
 from ringgossip.cli.output import emit, note
 from ringgossip.config.environment import local_data
-from ringgossip.errors import PeerMisbehaved, UsageError
+from ringgossip.errors import CredentialsError, OperationFailed, PeerMisbehaved, UsageError
 
 if TYPE_CHECKING:
     from ringgossip.client import Artifact
@@ -57,9 +58,37 @@ def retire_command(
         else:
             deliver(order.der, "", output, data, as_json)
     elif dry_run:  # This needs no authority, so it works on any node.
-        _preview(node, None, data, as_json)
+        _preview(_node_of_host(node, data, may_be_alive=True), None, data, as_json)
     else:
+        node = _node_to_end(place, node, data, may_be_alive=False)
         deliver(retire(place, node)[0], node, output, data, as_json)
+
+
+def _node_to_end(authority: Path, word: str, data: Path | None, *, may_be_alive: bool) -> str:
+    """Return the node that `word` means. Members report their own hosts, so real names go first."""
+    from ringgossip.identity.authority import retire
+
+    try:
+        retire(authority, word)  # This only signs.
+    except (CredentialsError, UsageError):
+        return _node_of_host(word, data, may_be_alive=may_be_alive)
+    return word
+
+
+def _node_of_host(word: str, data: Path | None, *, may_be_alive: bool) -> str:
+    try:
+        with local_client(data) as client:
+            members = [] if client.artifacts(origin=word) else client.members()
+    except (OperationFailed, UsageError):  # Without a peer, no hosts are known.
+        return word
+    node = node_named(word, members)
+    if node == word:
+        return word
+    # A rebuilt machine has the host name of its earlier node, which may have left the member list.
+    if not may_be_alive and any(member["name"] == node and member["state"] == "alive" for member in members):
+        raise UsageError(f"{word} is the host of {node}, which is alive: to retire that node, give its name")
+    note(f"{word} is the host of {node}.")
+    return node
 
 
 def _preview(
@@ -235,7 +264,7 @@ def revoke_command(
     from ringgossip.identity.certificate import MAX_GENERATION, TOKEN_NAMES
 
     authority, data = locate(authority, data, output)
-    name = name_of_token(name)
+    name = _node_to_end(authority, name_of_token(name), data, may_be_alive=True)
     order, generation = retire(authority, name, replaced=replaced)
     games = None if excepted is None else KeptGames(authority, name, generation, excepted)
     if games is not None and output is not None:

@@ -213,7 +213,7 @@ class _Invitation:
         is_replacement = bool(issued_tokens(self._authority))
         rights: dict[str, Any] = {"may": DEFAULT_RIGHTS, **self._rights}
         self._token = make_token(self._authority, validity=VALIDITY, seeds=seeds, **rights)
-        write_token(self._file, self._token.text())
+        write_token(self._file, self._token.text(), self._authority)
         if is_replacement:
             self._warn(
                 f"{self._file} is a new token. Earlier ones are no longer extended: give this one to every "

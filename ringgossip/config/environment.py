@@ -1,8 +1,11 @@
 """Read configuration from the environment: node.yaml keys, default folders and providers' port mappings."""
 
 import os
+import re
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -11,7 +14,7 @@ from ringgossip.config.model import Key, keys_of
 from ringgossip.config.proxy import is_socks
 from ringgossip.config.settings import PeerConfig
 from ringgossip.config.values import SWITCH
-from ringgossip.errors import UsageError
+from ringgossip.errors import ConfigError, UsageError
 from ringgossip.identity import Address
 
 # --- default locations ----------------------------------------------------------------------------
@@ -27,10 +30,21 @@ def existing_config(path: Path | None = None) -> Path | None:
     """
     if (path := path or _path_in("RINGGOSSIP_CONFIG")) is None:
         here = Path("node.yaml")
-        return here if here.exists() else None
+        if here.exists():
+            return here
+        if Path("node.yml").exists():
+            _warn_of_ignored(Path("node.yml").absolute())
+        return None
     if not path.exists():
         raise UsageError(f"there is no file {path}: write it, or name the right one with --config FILE")
     return path
+
+
+@cache
+def _warn_of_ignored(file: Path) -> None:
+    from ringgossip._base.log import log
+
+    log.warning("%s is ignored: rename it to node.yaml, or give it with --config", file)
 
 
 def configured_data(config: Path | None = None) -> Path | None:
@@ -42,7 +56,26 @@ def configured_data(config: Path | None = None) -> Path | None:
         return None
     from ringgossip.config.yaml_nodes import read_document
 
-    return folder_named_in(path, read_document(path).value, "data")
+    try:
+        keys = read_document(path).value
+    except ConfigError as error:
+        keys = _data_line(path, error)
+    return folder_named_in(path, keys, "data")
+
+
+def _data_line(path: Path, error: ConfigError) -> object:
+    """Parse only `data:` of a file with a syntax error. Raises `error` rather than guess another peer."""
+    from ringgossip.config.yaml_nodes import MAX_FILE_BYTES, read_text
+
+    with suppress(OSError, UnicodeError, ConfigError), path.open(encoding="utf-8") as file:
+        text = file.read(MAX_FILE_BYTES)
+        lines = re.findall(r"""^(?:[^#\n]*[{,])?[ \t"']*data\b.*""", text, re.MULTILINE)
+        if not lines and len(text) < MAX_FILE_BYTES:
+            return {}
+        keys = read_text("\n".join(lines), str(path)).value
+        if len(lines) == 1 and lines[0].startswith("data:") and folder_named_in(path, keys, "data"):
+            return keys
+    raise error
 
 
 def folder_named_in(path: Path, keys: object, key: str) -> Path | None:

@@ -55,6 +55,7 @@ from ringgossip.identity.extension import Extension
 from ringgossip.identity.files import (
     PRIVATE,
     PUBLIC,
+    make_private_folder,
     pem_of,
     private_key_from_pem,
     private_pem,
@@ -132,16 +133,16 @@ def enroll(
     try:
         with _authority(folder) as authority:
             _refuse_foreign(target, folder, authority.certificate, node)
-            target.mkdir(parents=True, exist_ok=True, mode=0o700)
+            make_private_folder(target, folder)
             generation = authority.next_generation(node)
             key = Ed25519PrivateKey.generate()
             start = now - EARLIER if not_before is None else not_before
             der = authority.sign_node(key, node, generation, start, now + validity, may, reads)
             # Write the certificate first: a later run reads it to see which node owns the folder.
-            write_atomic(target / NODE_CERTIFICATE, pem_of(der), PUBLIC)
-            write_atomic(target / AUTHORITY_CERTIFICATE, pem_of(authority.certificate.der), PUBLIC)
-            write_atomic(target / GOSSIP_KEYS, authority.gossip_keys, PRIVATE)
-            write_atomic(target / NODE_KEY, private_pem(key), PRIVATE)
+            write_atomic(target / NODE_CERTIFICATE, pem_of(der), PUBLIC, folder)
+            write_atomic(target / AUTHORITY_CERTIFICATE, pem_of(authority.certificate.der), PUBLIC, folder)
+            write_atomic(target / GOSSIP_KEYS, authority.gossip_keys, PRIVATE, folder)
+            write_atomic(target / NODE_KEY, private_pem(key), PRIVATE, folder)
     except OSError as error:
         raise CredentialsError(f"cannot enroll {node} into {target}: {error.strerror}") from error
     return target
@@ -203,7 +204,7 @@ def keep_gossip_key(folder: Path, order: KeyOrder) -> None:
             before = KeyRing.parse(authority.gossip_keys.decode("ascii"))
             used = before.get(before.used)
             assert used is not None  # a ring always holds the key in use
-            write_atomic(folder / GOSSIP_KEYS, KeyRing([order.key, used]).text().encode(), PRIVATE)
+            write_atomic(folder / GOSSIP_KEYS, KeyRing([order.key, used]).text().encode(), PRIVATE, folder)
     except (UsageError, UnicodeDecodeError) as error:
         raise CredentialsError(f"{folder / GOSSIP_KEYS} is damaged: restore it from a backup") from error
     except OSError as error:
@@ -435,7 +436,7 @@ def _with_rights(builder: x509.CertificateBuilder, may: Rights, reads: Rights) -
 def _write_ledger(folder: Path, key: Ed25519PrivateKey, generations: dict[str, int]) -> None:
     signature = key.sign(_LEDGER_DOMAIN + _canonical(generations))
     text = json.dumps({"generations": generations, "signature": signature.hex()}, indent=1, sort_keys=True)
-    write_atomic(folder / LEDGER, text.encode() + b"\n", PRIVATE)
+    write_atomic(folder / LEDGER, text.encode() + b"\n", PRIVATE, folder)
 
 
 def _read_ledger(folder: Path, key: Ed25519PrivateKey) -> dict[str, int]:

@@ -30,10 +30,11 @@ PUBLIC = 0o644
 MAX_FILE_BYTES = 1 << 20
 
 
-def write_atomic(path: Path, content: bytes, mode: int) -> None:
+def write_atomic(path: Path, content: bytes, mode: int, authority: Path | None = None) -> None:
     """Atomically replace `path` with `content` and set its permissions to `mode`.
 
     A crash leaves either the old file or the new one. Raises `OSError`.
+    `authority` is the folder whose key signed the content: see `_give_to_owner`.
     """
     temporary = path.with_name(f".{path.name}.{secrets.token_hex(4)}")
     descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, PRIVATE)
@@ -41,6 +42,8 @@ def write_atomic(path: Path, content: bytes, mode: int) -> None:
         with os.fdopen(descriptor, "wb") as file:
             with contextlib.suppress(OSError):  # Some volumes have no modes; see `ignores_modes`.
                 os.fchmod(descriptor, mode)
+            if authority is not None:
+                _give_to_owner(descriptor, path.parent, authority)
             file.write(content)
             file.flush()
             sync_file(descriptor)
@@ -49,6 +52,22 @@ def write_atomic(path: Path, content: bytes, mode: int) -> None:
         temporary.unlink(missing_ok=True)
         raise
     sync_folder(path.parent)
+
+
+def make_private_folder(folder: Path, authority: Path) -> None:
+    """Create a folder for credentials, with its parents. Raises `OSError`."""
+    for missing in reversed([path for path in (folder, *folder.parents) if not path.exists()]):
+        missing.mkdir(mode=0o700 if missing == folder else 0o777, exist_ok=True)
+        with open_fd(missing, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC) as descriptor:
+            _give_to_owner(descriptor, missing.parent, authority)
+
+
+def _give_to_owner(descriptor: int, parent: Path, authority: Path) -> None:
+    """What root makes from a user's authority, in a folder of that user, is for that user's peer to read."""
+    with contextlib.suppress(OSError):  # Some volumes have no owners.
+        owner = authority.stat()
+        if os.geteuid() == 0 != owner.st_uid and parent.stat().st_uid == owner.st_uid:
+            os.fchown(descriptor, owner.st_uid, owner.st_gid)
 
 
 def sync_folder(folder: Path) -> None:

@@ -14,6 +14,7 @@ import pytest
 from manual import REPOSITORY
 from waiting import until
 
+from ringgossip._base.locations import default_data
 from ringgossip.content.record import ArtifactKey
 from ringgossip.identity.authority import create_cluster, enroll
 from ringgossip.identity.tokens import make_token
@@ -21,7 +22,9 @@ from ringgossip.protocol.catalog.delivered import Entry
 from ringgossip.storage.delivery.ledger import Ledger, read_entries
 
 GUIDE = (REPOSITORY / "ringgossip/docs/recovery.md").read_text()
-BACK_UP, UNPACK, START, MOVE = "".join(re.findall(r"```bash\n(.*?)```", GUIDE, re.DOTALL)).splitlines()
+SET_DATA, BACK_UP, UNPACK, START, MOVE = "".join(
+    re.findall(r"```bash\n(.*?)```", GUIDE, re.DOTALL)
+).splitlines()
 
 
 class Machine:
@@ -31,7 +34,7 @@ class Machine:
         self.process: subprocess.Popen[bytes] | None = None
 
     def run(self, line: str) -> None:
-        subprocess.run(["sh", "-c", line.replace("/var/lib/ringgossip", "data")], cwd=self.folder, check=True)
+        subprocess.run(["sh", "-c", f"DATA=data; {line}"], cwd=self.folder, check=True)
 
     def start(self, line: str) -> None:
         log = self.folder / "log"
@@ -109,3 +112,17 @@ def test_several_folders_read_a_former_ledger_at_once(tmp_path: Path) -> None:
         ledger.put("model.pth", Entry(ArtifactKey("models", "a", "model.pth"), 1, 1))
     with ThreadPoolExecutor(4) as threads:
         assert all(threads.map(read_entries, [file] * 100))
+
+
+def test_backup_names_the_default_data_folder() -> None:
+    assert (
+        subprocess.check_output(["sh", "-c", f'{SET_DATA}; echo "$DATA"'], text=True) == f"{default_data()}\n"
+    )
+
+
+def test_backup_is_private(tmp_path: Path) -> None:
+    machine = Machine(tmp_path / "a")
+    for name in ("authority", "credentials", "join.token"):
+        (machine.data / name).mkdir(parents=True)
+    machine.run(BACK_UP)
+    assert (machine.folder / "cluster.tgz").stat().st_mode & 0o077 == 0
