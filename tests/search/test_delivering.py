@@ -256,3 +256,18 @@ async def test_own_published_file_in_a_mirror_gives_way_to_the_next_trainers(sta
         await rest()
         assert (reader.work / "models/last").read_text() == f"turn {turn}" and tree(reader) == ["models/last"]
     assert Path((await a.peer.wait_for("models", "last", origin="b")).path).read_text() == "turn 1"
+
+
+SPOT = {"share": [MODELS | {"mirror": True}], "deliver": [MODELS]}
+
+
+@on(a=SPOT, b=SPOT)
+async def test_fail_back_keeps_one_backup_of_each_original(start: Start, a, b) -> None:
+    for turn, trainer in enumerate((a, b, a, b), 1):
+        await save(trainer, "models/last", "models/checkpoint_0/weights", text=f"turn {turn}")
+    assert {path: (a.work / path).read_text() for path in tree(a)} == {
+        "models/last": "turn 4",
+        "models/checkpoint_0/weights": "turn 4",
+        "models/.ringgossip-backup.last.superseded": "turn 3",
+        "models/.ringgossip-backup.checkpoint_0.superseded/weights": "turn 3",
+    }

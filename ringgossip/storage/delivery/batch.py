@@ -98,7 +98,7 @@ class Batch:
             self._ownership.require_unchanged(path, found)
         journals = sqlite_files.JOURNAL_SUFFIXES if is_database else ()
         if found.users:
-            back_up(target, journals, keep_name=True)
+            back_up(target, journals, keep_name=True, is_superseded=found.is_superseded)
         if found.ours and is_database and has_commits(target):
             raise Unsettled(RACED)  # A commit in WAL mode leaves the signature unchanged.
         # SQLite would apply the journal of the old file to the new one.

@@ -157,12 +157,12 @@ class Delivery:
         return is_watched or self._ownership.has(self._path, users, self._content)
 
     def _take_from_user(self, users: Signature) -> Found:
-        """Raise `Blocked` unless the user's file may go. It counts as ours if it needs no backup."""
+        """Raise `Blocked` unless the user's file may become a backup."""
         order = self._order
         if order.published is not None and order.supersedes:
             published = Content.of(order.published)
             if self._ownership.has(self._path, users, published):
-                return Found(users, published)
+                return Found(users, is_superseded=True)
         self._ownership.require_replaceable(self._path, users, order, self._is_new)
         return Found(users)
 
@@ -175,7 +175,7 @@ class Delivery:
         placed = Placed(found.signature)
         if changes:
             after = after._replace(run_due=self._order.run)
-            outdated = self._sidecars.outdated(self._is_new)
+            outdated = self._sidecars.outdated(self._is_new, found.is_superseded)
             lane = self._batch.lane(self._order)
             if self._order.link and found.ours is not None and found.ours.target == self._wanted.target:
                 yield from self._keep_link(found, outdated)
@@ -198,7 +198,7 @@ class Delivery:
         """Take steps 2 and 3 for a version to which the delivered link already leads."""
         yield from self._batch.rounds.commit([], self._path, self._intent(found), durable=False)
         self._ownership.require_unchanged(self._path, found)
-        self._sidecars.vacate(outdated)
+        self._sidecars.vacate(outdated, found.is_superseded)
 
     def _replace(self, found: Found, outdated: Sequence[str], lane: Lane) -> Steps[Placed]:
         """Take steps 1 to 4."""
@@ -211,7 +211,7 @@ class Delivery:
         yield from self._batch.rounds.commit(unsynced, self._path, intent, durable=True)
         if outdated:
             self._ownership.require_unchanged(self._path, found)
-            self._sidecars.vacate(outdated)
+            self._sidecars.vacate(outdated, found.is_superseded)
         # The files of a folder get their names last, because a program may search hidden folders.
         inner = name_files(lane.new, self._listing, self._record.life.modified_ns) if self._listing else ()
         is_database = bool(self._content.header) or KINDS[self._record.kind].has_games

@@ -56,7 +56,7 @@ class Order:
     # `published`, our own newest version of this name.
     grace: float = 0.0
     published: Record | None = None
-    supersedes: bool = False  # A file with that content is replaced like a delivery.
+    supersedes: bool = False  # A file with that content becomes a backup, even without `replace`.
     suffixes: tuple[str, ...] = ()  # Files with these suffixes are sidecars, delivered or not.
     once: bool = False  # Note what a program takes away, instead of delivering it again.
     mirrored: bool = False  # The same for what a program is seen to delete.

@@ -36,6 +36,7 @@ class Found(NamedTuple):
 
     signature: Signature | None  # None if nothing is there
     ours: Content | None = None  # What is left of a partly deleted folder has no root.
+    is_superseded: bool = False  # It is a user's file that may give way: see `Order.supersedes`.
 
     @property
     def users(self) -> Signature | None:

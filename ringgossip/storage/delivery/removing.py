@@ -66,7 +66,7 @@ class Remover:
     def remove_one(self, path: str) -> bool:
         """Like `remove`, without its sidecars and its empty parents."""
         entry = self._ledger.entries.get(path)
-        signature, ours = self._ownership.inspect(path)
+        signature, ours, _ = self._ownership.inspect(path)
         if entry is None:
             return False
         if ours is not None and not entry.contents:

@@ -57,7 +57,7 @@ class Sidecars:
             raise SourceChanged(bundle.record, bundle.path)
         self._new = {self._order.path + suffix: data for suffix, data in unpack(packed).items()}
 
-    def outdated(self, is_new: bool) -> list[str]:
+    def outdated(self, is_new: bool, is_superseded: bool) -> list[str]:
         """Return the sidecars that must go before a new file is placed; raise `Blocked` if one may not."""
         order = self._order
         by_suffix = [order.path + suffix for suffix in order.suffixes]
@@ -66,6 +66,8 @@ class Sidecars:
             with contextlib.suppress(Blocked):  # `place` reports it.
                 self._remover.claim(path, order.source.record.kind)
         paths = list(filter(self._is_free, known))
+        if is_superseded:
+            return paths  # The user's sidecars give way with their file.
         for path in paths:
             if users := self._ownership.inspect(path).users:
                 self._ownership.require_replaceable(path, users, order, is_new)
@@ -75,12 +77,12 @@ class Sidecars:
         """Return False if `path` was delivered as an artifact of its own, or with another file."""
         return path not in self._ledger.entries or self._ledger.entries[path].subject == self._order.path
 
-    def vacate(self, paths: Iterable[str]) -> None:
+    def vacate(self, paths: Iterable[str], is_superseded: bool) -> None:
         """Delete those of the `outdated` sidecars that are ours, and rename the others to backups."""
         for path in paths:
             is_deleted = self._remover.remove_one(path)
             if not is_deleted and os.path.lexists(self._folder / path):
-                back_up(self._folder / path)
+                back_up(self._folder / path, is_superseded=is_superseded)
 
     def place(self) -> Steps[bool]:
         """Make the delivered sidecars equal the bundle; return whether that changed anything."""

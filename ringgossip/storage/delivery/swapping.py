@@ -79,10 +79,13 @@ def _is_same(path: Path, expected: Signature | None, files: Files | None = None)
     return False
 
 
+def _backup_stem(path: Path) -> str:
+    return BACKUP + os.fsencode(path.name)[:_MAX_BACKUP_STEM].decode(errors="ignore")
+
+
 def _backup_path(path: Path) -> Path:
     """Return a free, hidden name that ends in a time, so that no pattern for the original matches it."""
-    stem = os.fsencode(path.name)[:_MAX_BACKUP_STEM].decode(errors="ignore")
-    name = f"{BACKUP}{stem}.{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}"
+    name = f"{_backup_stem(path)}.{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}"
     names = (path.with_name(f"{name}.{number}" if number else name) for number in count())
     return next(free for free in names if not os.path.lexists(free))
 
@@ -94,12 +97,19 @@ def _rescue(taken: Path, path: Path) -> Path:
     return backup
 
 
-def back_up(path: Path, journals: Iterable[str] = (), keep_name: bool = False) -> None:
+def back_up(
+    path: Path, journals: Iterable[str] = (), keep_name: bool = False, is_superseded: bool = False
+) -> None:
     """Rename a user's file to a backup.
 
     With `keep_name` it also keeps its name where hard links work, so that it can be replaced atomically.
+    A superseded file is safe on other nodes, so its name has only one such backup.
     """
-    backup = _backup_path(path)
+    if is_superseded and len(os.fsencode(path.name)) <= _MAX_BACKUP_STEM:  # Longer names may share a stem.
+        backup = path.with_name(f"{_backup_stem(path)}.superseded")
+        remove_all(backup)
+    else:
+        backup = _backup_path(path)
     try:
         if keep_name:
             os.link(path, backup, follow_symlinks=False)
@@ -110,4 +120,5 @@ def back_up(path: Path, journals: Iterable[str] = (), keep_name: bool = False) -
     for suffix in journals:
         with contextlib.suppress(FileNotFoundError):
             Path(f"{path}{suffix}").rename(f"{backup}{suffix}")
-    log.warning("%s was not from ringgossip, or was modified: it is now %s", path, backup.name)
+    why = "gives way to a later version" if is_superseded else "was not from ringgossip, or was modified"
+    log.warning("%s %s: it is now %s", path, why, backup.name)
