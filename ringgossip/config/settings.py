@@ -146,8 +146,12 @@ class ShareFolder:
     @property
     def has_folders(self) -> bool:
         """Whether any subfolders are one version each. In a mirror of models, checkpoints are by default."""
-        by_default = self.mirror and self.kind == "models" and not (self.as_ or self.after)
-        return by_default if self.folders is None else bool(self.folders)
+        return self.mirrors_models if self.folders is None else bool(self.folders)
+
+    @property
+    def mirrors_models(self) -> bool:
+        """Whether checkpoints, checksum files, pointers and shards are recognised without any setting."""
+        return self.mirror and self.kind == "models" and not (self.as_ or self.after)
 
     def name_of(self, path: str) -> str:
         """Return the artifact name for a matching file or folder. `path` is relative to the shared folder."""

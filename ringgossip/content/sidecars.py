@@ -6,6 +6,8 @@ uncompressed zip archive with one member per suffix, which passes the checks of 
 release: older peers replicate it like any other artifact.
 
 A sidecar never appears under its own name in `replicas/`, where nothing could keep it in step with its file.
+The exception is a checksum file that a mirror finds by itself: it is also an artifact of its own, so that
+`wait` and `match:` find it. Where its model is delivered, the bundle decides what that path holds.
 """
 
 import io
@@ -20,6 +22,7 @@ from ringgossip.errors import ArtifactRefused
 from ringgossip.identity.certificate import BUNDLE_SUFFIX
 
 MAX_BUNDLE_BYTES: Final = 16 * 2**20  # A bundle is packed and unpacked in memory.
+CHECKSUMS: Final = (".md5", ".sha1", ".sha256", ".sha512")
 
 _OF: Final = "sidecars_of"
 _SUFFIX: Final = re.compile(SIDECAR_SUFFIX)

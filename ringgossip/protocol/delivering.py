@@ -16,11 +16,13 @@ from ringgossip.config.settings import DeliverRule
 from ringgossip.content.order import is_older
 from ringgossip.content.pointers import Target, target_of
 from ringgossip.content.record import ArtifactKey, Record
-from ringgossip.content.sidecars import belongs_to
+from ringgossip.content.shards import index_of
+from ringgossip.content.sidecars import CHECKSUMS, belongs_to, bundle_key
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.catalog.choice import Otherwise, Slot
 from ringgossip.protocol.catalog.delivered import Entries, Entry
 from ringgossip.protocol.catalog.pointing import first_usable
+from ringgossip.protocol.delivering_shards import Shards
 from ringgossip.protocol.peer.queries import Queries
 from ringgossip.protocol.requests.answers import VersionsRequest, WaitRequest
 
@@ -48,6 +50,11 @@ def may_link(rule: DeliverRule, mirrored: bool = False) -> bool:
     return rule.links and not (rule.once or mirrored)
 
 
+def _is_of_later_version(bundle: Record, record: Record) -> bool:
+    """Return whether sidecars have outrun their model, whose upload may never complete."""
+    return not belongs_to(bundle, record) and bundle.life.published_at > record.life.published_at
+
+
 class Planner:
     """The decisions for one folder, for all rules that name it."""
 
@@ -65,8 +72,10 @@ class Planner:
         self.notes: dict[str, str] = {}  # path -> a warning about what it holds
         self.users: dict[str, Record] = {}  # paths for which the user's own file is the version that counts
         self.held: set[Slot] = set()  # those that keep an earlier version, because a pointer names it
-        self.may_have_older: dict[Slot, None] = {}  # waiting pointers for which other nodes are to be asked
+        self.may_have_older: dict[Slot, None] = {}  # slots for which `searches` is to ask other nodes
         self._awaiting: dict[Slot, list[Target]] = {}  # pointers, with the targets that are missing
+        self._shards = Shards(query=query, folder=self)
+        self._behind_bundle: dict[Slot, Record] = {}  # versions whose listed sidecars are of a later one
         self._bare_since: dict[Slot, float] = {}  # when a new version began to wait for its sidecars
         # Renamed files that await their new name: by root, and games by author.
         self._old_names: dict[str, dict[Slot, None]] = {}
@@ -109,6 +118,9 @@ class Planner:
 
     def satisfies(self, slot: Slot, record: Record, exactly: bool) -> bool:
         """Return whether a slot got this version or, unless `exactly`, a later one."""
+        if (model := self._model_of_checksum(slot)) is not None:
+            counting = self.query.counting_of(self.query.rivals(model))
+            return counting is None or self.satisfies(model, counting, exactly=False)
         if (shown := self.users.get(slot.path) or self.entry(slot)) is None:
             return False
         if target_of(record) and is_older(shown, record) and slot in self._awaiting:
@@ -117,6 +129,11 @@ class Planner:
         if not exactly and is_comparable and is_older(record, shown):
             return True
         return self.has(slot, record.root.hex())
+
+    def _model_of_checksum(self, slot: Slot) -> Slot | None:
+        """Return the slot of the file with which this checksum file was delivered as a sidecar, if it was."""
+        entry = self.entries.get(slot.path) if slot.name.endswith(CHECKSUMS) else None
+        return self.slot_of(entry.key) if entry and entry.subject and entry.key.kind == slot.kind else None
 
     def stays_away(self, slot: Slot, record: Record) -> bool:
         """Return whether a program took a version from an inbox, or deleted it from a mirrored folder."""
@@ -144,11 +161,12 @@ class Planner:
         ]
 
     def check_authors(self, now: float) -> None:
-        """Mark the contested slots of which an author has left or returned."""
+        """Mark the contested slots of which an author has left or returned, and shards that may go on."""
         authors = {author for authors in self._contested.values() for author in authors}
         living = {author: self.query.is_living(author, now) for author in authors}
         changed = {author for author, _ in living.items() - self._living.items()}
         self._living = living
+        self._shards.check_all(now)
         for slot, rivals in self._contested.items():
             if not changed.isdisjoint(rivals):
                 self.mark(slot)
@@ -168,21 +186,39 @@ class Planner:
 
     def decide(self, slot: Slot, rule: DeliverRule, now: float, mirrored: bool = False) -> Place | Otherwise:
         """Return what to do at a slot's path. Of `Otherwise`, only `REMOVE` and `LATER` need any action."""
+        if self._model_of_checksum(slot) is not None:
+            return Otherwise.LEAVE
         entry = self.entry(slot)
+        was_behind = self._behind_bundle.pop(slot, None)
         since = self._bare_since.pop(slot, now)
         record = self._choose(slot, rule, entry, now)
         if record is Otherwise.REMOVE or isinstance(record, Record) or (entry and entry.is_away):
             self.users.pop(slot.path, None)
         if not isinstance(record, Record):
             return record
+        if (otherwise := self._hold_shard(slot, record, now)) is not None:
+            return otherwise
         newest, bundle = self.query.sidecars(record)
+        if newest is not None and bundle is None and _is_of_later_version(newest, record):
+            self._behind_bundle[slot] = record
+            if record != was_behind and not (
+                entry and entry.holds(record) and self.entries.sidecars(slot.path)
+            ):
+                self.may_have_older[slot] = None
         due = now
         if newest is not None and bundle is None and not (entry and entry.holds(record)):
             self._bare_since[slot] = since
             due = since + (_BUNDLE_SECONDS if belongs_to(newest, record) else _SIDECAR_SECONDS)
         # A replica changes under its link before we could remove the old sidecars, and heeds no pointer.
-        is_bound = bundle or target_of(record) or self._pointers_to(slot)
+        is_bound = bundle or target_of(record) or self._pointers_to(slot) or self._shards.has_index(slot)
         return Place(record, bundle, may_link(rule, mirrored) and not is_bound, due)
+
+    def _hold_shard(self, slot: Slot, record: Record, now: float) -> Otherwise | None:
+        otherwise = self._shards.instead_of(slot, record, now)
+        if otherwise is Otherwise.HELD:
+            self.held.add(slot)
+            self.notes[slot.path] = f"waits for all shards of one save, which ends with {index_of(slot.name)}"
+        return otherwise
 
     def _choose(self, slot: Slot, rule: DeliverRule, entry: Entry | None, now: float) -> Record | Otherwise:
         """Return the catalog's choice, amended by the pointers and renames in the delivery folders."""
@@ -254,6 +290,10 @@ class Planner:
     def checked(self, slot: Slot, before: Entry | None, now: float) -> None:
         """Mark what depends on a slot that had the entry `before`, and warn of rivals that it leaves out."""
         self._follow_pointers(slot, before)
+        self._shards.checked(slot, now)
+        for path in self.entries.sidecars(slot.path):
+            if path.endswith(CHECKSUMS):  # A caller may be waiting for it under its own name.
+                self.mark(slot._replace(name=slot.name + path.removeprefix(slot.path)))
         if len(rivals := self.query.rivals(slot)) < 2:
             return
         self._contested[slot] = [record.origin for record in rivals]
@@ -301,18 +341,28 @@ class Planner:
                 self.mark(slot)
 
     def searches(self) -> dict[Slot, VersionsRequest]:
-        """Take the due searches for versions of waiting pointers that this node has missed."""
-        due, self.may_have_older = self.may_have_older, {}
-        return {
-            slot: VersionsRequest(slot.kind, slot.name, slot.origin or None)
-            for slot in due
-            if slot in self._awaiting and [rival.sequence for rival in self.query.rivals(slot)] != [1]
-        }
+        """Take the due searches for versions that this node has missed: of waiting pointers, or sidecars."""
+        found = {}
+        for slot in self.may_have_older:
+            if slot in self._behind_bundle:
+                bundle = bundle_key(self._behind_bundle[slot].key)
+                found[slot] = VersionsRequest(bundle.kind, bundle.name, bundle.origin)
+            elif slot in self._awaiting and [rival.sequence for rival in self.query.rivals(slot)] != [1]:
+                found[slot] = VersionsRequest(slot.kind, slot.name, slot.origin or None)
+        self.may_have_older = {}
+        return found
 
-    def older_pointer(self, slot: Slot, found: Iterable[tuple[Record, object]]) -> WaitRequest | None:
-        """Return the request for the newest version that a search found, of those whose target is here."""
-        entry = self.entry(slot)
-        record = first_usable((version for version, _ in found), entry, self.is_there)
-        if record is None or not (entry is None or is_older(entry, record)):
+    def older_version(self, slot: Slot, found: Iterable[tuple[Record, object]]) -> WaitRequest | None:
+        """Return the request for the newest version that a search found, of those that fit what is here."""
+        versions = [version for version, _ in found]
+        if slot in self._behind_bundle:
+            record = next(
+                (bundle for bundle in versions if belongs_to(bundle, self._behind_bundle[slot])), None
+            )
+        else:
+            entry = self.entry(slot)
+            later = (version for version in versions if entry is None or is_older(entry, version))
+            record = first_usable(later, entry, self.is_there)
+        if record is None:
             return None
-        return WaitRequest(slot.kind, slot.name, record.origin, None, record.sequence, _FETCH_SECONDS)
+        return WaitRequest(record.kind, record.name, record.origin, None, record.sequence, _FETCH_SECONDS)

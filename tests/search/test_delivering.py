@@ -254,7 +254,8 @@ async def test_own_published_file_in_a_mirror_gives_way_to_the_next_trainers(sta
     for turn, (writer, reader) in enumerate([(a, b), (b, a), (a, b)]):
         await save(writer, "models/last", text=f"turn {turn}")
         await rest()
-        assert (reader.work / "models/last").read_text() == f"turn {turn}" and tree(reader) == ["models/last"]
+        assert (reader.work / "models/last").read_text() == f"turn {turn}"
+        assert tree(reader) == ["models/.ringgossip-backup.last.superseded"] * bool(turn) + ["models/last"]
     assert Path((await a.peer.wait_for("models", "last", origin="b")).path).read_text() == "turn 1"
 
 
@@ -271,3 +272,44 @@ async def test_fail_back_keeps_one_backup_of_each_original(start: Start, a, b) -
         "models/.ringgossip-backup.last.superseded": "turn 3",
         "models/.ringgossip-backup.checkpoint_0.superseded/weights": "turn 3",
     }
+
+
+@on(a=SPOT, b=SPOT, c={"deliver": [MODELS]}, d={"deliver": [MODELS | {"match": ["*1-of-*", "*.sha256"]}]})
+async def test_shards_and_checksums_follow_each_trainer_that_takes_over(start: Start, a, b, c, d) -> None:
+    names = [
+        "models/m-00001-of-00002.bin",
+        "models/m-00002-of-00002.bin",
+        "models/last",
+        "models/last.sha256",
+    ]
+    index = "models/m.bin.index.json"
+    for turn, trainer in enumerate((a, b, a), 1):
+        for name in (*names, index):
+            (trainer.work / name).write_text("{}" if name == index else f"turn {turn}")
+            virtual_time.touch(trainer.work / name)
+            await trio.sleep(0.1)
+        await rest()
+        for machine in (a, b, c):
+            assert {(machine.work / name).read_text() for name in (*names, index)} == {f"turn {turn}", "{}"}
+            assert len(await everything(machine)) == 5
+        assert [(d.work / name).read_text() for name in tree(d)] == [f"turn {turn}"] * 2
+
+
+@on(
+    a=SPOT | {"bandwidth": {"send_bytes_per_second": 20_000}},
+    b={"deliver": [MODELS]},
+    c={"deliver": [MODELS]},
+)
+async def test_model_gets_its_own_sidecars_if_those_of_a_lost_upload_are_newer(start: Start, a, b, c) -> None:
+    await c.stop()
+    for size in (100, 5_000_000):
+        for name, content in (("best", Random(0).randbytes(size)), ("best.sha256", b"of %d" % size)):
+            (a.work / "models" / name).write_bytes(content)
+            virtual_time.touch(a.work / "models" / name)
+            await trio.sleep(0.1)
+        await rest()
+    await a.stop()
+    await start(c)
+    await trio.sleep(150)
+    assert (c.work / "models/best").stat().st_size == 100
+    assert (c.work / "models/best.sha256").read_text() == "of 100"

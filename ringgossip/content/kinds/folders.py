@@ -13,12 +13,12 @@ from ringgossip.content.folders import BLOCK_BYTES, DISK_BYTES, Listing
 from ringgossip.content.kinds import Inspection, check_arrival, distcp, inspect_source
 from ringgossip.content.kinds.models import inspect_if_zip
 from ringgossip.content.metadata import Value
+from ringgossip.content.shards import INDEXES
 from ringgossip.errors import ArtifactRefused
 from ringgossip.kinds import KINDS
 
 # File suffixes that are checked, by kind. For other kinds, every file is checked.
 _CHECKED: Final = {"models": (".safetensors", ".pth", ".pt", ".ckpt", ".bin"), "npz": (".npz",)}
-_INDEXES: Final = (".safetensors.index.json", ".bin.index.json")  # Hugging Face shard indexes
 _MAX_INDEX_BYTES: Final = 64 * 2**20
 _MAX_WARNINGS: Final = 5
 
@@ -76,7 +76,7 @@ def _missing(top: Path, listing: Listing) -> str | None:
     """Return a message if a shard named by an index, or a shard's metadata, is missing; else None."""
     names = {entry.path for entry in listing.entries if not entry.is_folder}
     for path in sorted(names):
-        if path.endswith(_INDEXES):
+        if path.endswith(INDEXES):
             for shard in _shards(top / path):
                 if str(PurePosixPath(path).parent / shard) not in names:
                     return f"{path} names {shard!r}, which is missing"

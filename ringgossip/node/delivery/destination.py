@@ -214,7 +214,7 @@ class Destination:
         files = await self._open_eventually()
         await self.mark_all()
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._fetch_older_pointers)
+            nursery.start_soon(self._fetch_older_versions)
             await self._deliver(files)
 
     async def _deliver(self, files: DeliveryFolder) -> None:
@@ -452,13 +452,13 @@ class Destination:
             self._engine.perform([Tell(event)])
             self._announcer.announced.pop(path, None)
 
-    async def _fetch_older_pointers(self) -> None:
-        """Get the versions of waiting pointers that this node has missed, if their targets are here."""
+    async def _fetch_older_versions(self) -> None:
+        """Get the versions of pointers and sidecars that this node has missed, if they fit what is here."""
         while True:
             await trio.sleep(_OLDER_SECONDS)
             for slot, search in self.planner.searches().items():
                 try:
-                    if request := self.planner.older_pointer(slot, await self._engine.request(search)):
+                    if request := self.planner.older_version(slot, await self._engine.request(search)):
                         await self._engine.request(request)
                         self.planner.mark(slot)
                 except RinggossipError:

@@ -28,6 +28,7 @@ from ringgossip.node.sharing.sidecars import Sidecars
 from ringgossip.protocol.sharing.pacing import SnapshotPacer
 from ringgossip.protocol.sharing.reading import Evidence, Unfinished
 from ringgossip.protocol.sharing.records import ShareRecords
+from ringgossip.protocol.sharing.references import References
 from ringgossip.protocol.sharing.settling import Settling
 from ringgossip.protocol.sharing.targets import find_target
 from ringgossip.storage.snapshots.helper import PassVoided
@@ -55,6 +56,7 @@ class Attempts:
     contain: Callable[[str, Exception], None] | None
     deliveries: Deliveries | None
     sidecars: Sidecars | None
+    references: References | None
 
     async def publish(
         self,
@@ -71,6 +73,7 @@ class Attempts:
             name: state
             for name, state in files.items()
             if not self._skip_superseded(name, state)
+            if self.references is None or self.references.prepare(name, started)
             if not (real and await self._skip_delivered(name, state, real[name]))
             if not self.share.after
             or find_target(name, state, self.settling, self.entries, self.records, started)
@@ -92,17 +95,18 @@ class Attempts:
         self, name: str, signature: Signature, after: trio.Event | None, signed: trio.Event | None
     ) -> Publication:
         share, seen, is_folder = self.share, self.settling.seen[name], name.endswith("/")
+        reference = seen.target if self.references is None else self.references.found.get(name)
         return Publication(
             share.kind,
             share.folder / name,
             share.name_of(name),
-            share.metadata if seen.target is None else {**share.metadata, **seen.target.metadata},
+            share.metadata if reference is None else {**share.metadata, **reference.metadata},
             replace=bool(share.as_),
             revive=self.settling.revives(name),
             inside=share.folder,
             preexisting=seen.preexisting,
-            versions=KEPT_VERSIONS if share.after else 0,
-            modified_ns=max(0, self.scanner.modified(name, signature)) if share.after or is_folder else None,
+            versions=KEPT_VERSIONS if isinstance(reference, Target) else 0,
+            modified_ns=max(0, self.scanner.modified(name, signature)) if reference or is_folder else None,
             size=signature.size if is_folder else None,
             reading=seen.reading,
             after=after,
@@ -125,6 +129,8 @@ class Attempts:
     async def _skip_delivered(self, name: str, signature: Signature, real: Path) -> bool:
         """Skip a file that `deliver:` put there: publishing it would send it around in circles."""
         seen = self.settling.seen[name]
+        if self.references is not None and self.references.is_new_save(name):
+            return False
         try:
             paths = dict.fromkeys((self.share.folder / name, self.scanner.top / name, real))
             if self.deliveries is None or not any([await self.deliveries.owns(one) for one in paths]):

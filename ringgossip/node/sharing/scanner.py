@@ -5,16 +5,20 @@ on to its sidecars. File times cannot show a rename within the clock tick of tha
 writer also counts as renamed if inotify says so, or if it has replaced another.
 """
 
+import os
 from collections.abc import Mapping
+from contextlib import suppress
 
 from ringgossip.config import ShareFolder
+from ringgossip.errors import ArtifactRefused
 from ringgossip.kinds import KINDS
 from ringgossip.node.delivery.deliveries import Deliveries
 from ringgossip.node.sharing.scanning import scan_folder
 from ringgossip.node.sharing.sidecars import Sidecars
 from ringgossip.node.sharing.whole_folders import FoundFolders
+from ringgossip.protocol.sharing.references import MAX_POINTER_BYTES, is_pointer_name
 from ringgossip.protocol.sharing.settling import Marks, Seen
-from ringgossip.storage.files.disk import Signature
+from ringgossip.storage.files.disk import Signature, open_inside
 from ringgossip.storage.files.openers import has_writer
 from ringgossip.storage.files.sqlite_files import is_database_file
 from ringgossip.storage.snapshots.file_events import file_events
@@ -48,10 +52,26 @@ class Scanner(Marks):
             self._note_renames(found, known)
         at_rest = (name for name, seen in known.items() if seen.is_in_doubt and seen.done == found.get(name))
         self.closed = {name for name in at_rest if has_writer(self.top / name) is False}
+        if self._share.mirrors_models:
+            self.pointers = self._read_pointers(found)
         if self._sidecars is not None:
             waiting = (name for name in found if name in known and known[name].done != found[name])
             self._described = {name for name in waiting if self._sidecars.follow(name, found[name])}
         return found | self.folders.finish(self.top, skipped, self.left_out), skipped
+
+    def _read_pointers(self, found: Mapping[str, Signature]) -> dict[str, str]:
+        texts = {}
+        folder = self._share.folder
+        flags = os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC
+        for name, signature in found.items():
+            if signature.size <= MAX_POINTER_BYTES and is_pointer_name(name):
+                # Its publication reports a file that cannot be read.
+                with (
+                    suppress(OSError, ArtifactRefused),
+                    os.fdopen(open_inside(folder, folder / name, flags), "rb") as file,
+                ):
+                    texts[name] = os.fsdecode(file.read(MAX_POINTER_BYTES))
+        return texts
 
     def _note_renames(self, found: Mapping[str, Signature], known: Mapping[str, Seen]) -> None:
         file_events().take_rename(self.top)

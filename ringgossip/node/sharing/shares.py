@@ -90,7 +90,7 @@ class Shares:
         names = self._names[share] = SharedNames(share, engine, self._publisher)
         scanners, readers, tiny = engine.pools.for_folder()
         publish_tiny, sidecars = partial(self._publish, tiny, hold=share.hold), None
-        if share.sidecars:
+        if share.sidecars or share.mirrors_models:
             sidecars = Sidecars(share, engine, publish_tiny, scanners, self.skipped, self._deliveries.knows)
             nursery.start_soon(keep_running, f"sidecars in {share.folder}", sidecars.run)
         folder = self._folders[share] = SharedFolder(

@@ -4,6 +4,8 @@ A file is never held back for its sidecars. Once it is published, they are polle
 unchanged, and the bundle is published again when one appears or changes. A sidecar that is older than its
 file describes an earlier content, and is left out. A file can get an old time, as with `cp -p`, so a sidecar
 is also left out if it is unchanged since it was bundled with another content, or is a wrong checksum.
+
+In a mirror of models, a checksum file becomes a sidecar once it has been published under its own name.
 """
 
 import hashlib
@@ -26,6 +28,7 @@ from ringgossip.config import ShareFolder
 from ringgossip.content.chunks import hash_bytes
 from ringgossip.content.record import ArtifactKey, Life, Record
 from ringgossip.content.sidecars import (
+    CHECKSUMS,
     MAX_BUNDLE_BYTES,
     belongs_to,
     bundle_key,
@@ -50,7 +53,6 @@ _QUIET_SECONDS: Final = 0.25  # A first sidecar is complete once it has been unc
 _RETRY_SECONDS: Final = 5.0
 _PRUNE_SECONDS: Final = 600.0
 _FLUSH_POLL: Final = 0.05
-_CHECKSUMS: Final = ("md5", "sha1", "sha256", "sha512")
 _BATCH: Final = 64
 _MAX_SIDECAR_BYTES: Final = MAX_BUNDLE_BYTES - 4096  # of one file's together; the rest is for zip headers
 
@@ -99,13 +101,18 @@ class Sidecars:
         self._staging = engine.store.data / BUNDLES / hash_bytes(os.fsencode(entry))[:8].hex()
         self._files: dict[ArtifactKey, _File] = {}
         self._wake = trio.Event()
+        self._may_have_sidecars = bool(share.sidecars)  # Until then, rare polls only forget deleted files.
         self._all_at = 0.0  # when to poll all files again
         self._all_polled_at = -math.inf  # when the last completed poll of all files began
 
     def published(self, name: str, signature: Signature, record: Record) -> None:
         """Note that the file `name`, while it has this signature, is the content of `record`."""
+        if record.is_folder:
+            return
         self._files[record.key] = _File(self._share.folder / name, signature, record, trio.current_time())
-        self._wake.set()
+        self._may_have_sidecars |= name.endswith(CHECKSUMS)
+        if self._may_have_sidecars:
+            self._wake.set()
 
     def unchanged(self, files: Mapping[str, Signature]) -> None:
         """Like `published`, for the files that were published before this peer started."""
@@ -116,6 +123,8 @@ class Sidecars:
 
     async def flush(self) -> None:
         """Return once the sidecars that exist now are published, or have failed."""
+        if not self._may_have_sidecars:
+            return
         began = trio.current_time()
         while self._all_polled_at < began or any(one.is_pending(began) for one in self._files.values()):
             self._all_at = 0.0
@@ -144,7 +153,7 @@ class Sidecars:
                 prune_at = started + _PRUNE_SECONDS
                 await self._workers.call(partial(self._prune, {self._staged(key) for key in self._files}))
             await trio.sleep(4 * spent)
-            with trio.move_on_after(_POLL_SECONDS):
+            with trio.move_on_after(_POLL_SECONDS if self._may_have_sidecars else _PRUNE_SECONDS):
                 await self._wake.wait()
 
     def _report(self) -> None:
@@ -187,7 +196,7 @@ class Sidecars:
     def _sidecars_of(self, file: _File) -> dict[str, Signature] | None:
         """Return the sidecars that belong to the file's content; None while one is being written."""
         found, problems, settle = {}, {}, self._share.settle_seconds
-        for suffix in self._share.sidecars:
+        for suffix in (*self._share.sidecars, *self._checksums_of(file.record.key)):
             path = Path(f"{file.path}{suffix}")
             try:
                 state = path.stat()
@@ -216,14 +225,19 @@ class Sidecars:
                     problems[suffix] = f"it belongs to another content of {file.path.name}; write it again"
                     continue
             found[suffix] = signature
-        file.problems = problems
+        # A checksum file that is left out here still travels under its own name.
+        file.problems = {suffix: why for suffix, why in problems.items() if suffix in self._share.sidecars}
         return found
+
+    def _checksums_of(self, key: ArtifactKey) -> list[str]:
+        suffixes = CHECKSUMS if self._share.mirrors_models else ()
+        return [suffix for suffix in suffixes if key._replace(name=key.name + suffix) in self._files]
 
     def _fits(self, file: _File, suffix: str, signature: Signature) -> bool:
         """Return whether a sidecar whose time is late enough describes the file's content."""
         if signature.ctime > file.signature.ctime:
             return True  # It was written or moved here after the file.
-        if suffix[1:] in _CHECKSUMS and file.signature.ctime > file.signature.mtime:
+        if suffix in CHECKSUMS and file.signature.ctime > file.signature.mtime:
             digest = hashlib.new(suffix[1:], usedforsecurity=False)
             with Path(f"{file.path}{suffix}").open("rb") as sidecar:
                 stated = re.findall(

@@ -26,6 +26,7 @@ from ringgossip.node.sharing.scanning import reason, selected_among
 from ringgossip.node.sharing.sidecars import Sidecars
 from ringgossip.node.sharing.skipped import MAX_LISTED, MAX_SKIPPED, Skipped
 from ringgossip.protocol.sharing.folders import Completion
+from ringgossip.protocol.sharing.references import References
 from ringgossip.protocol.sharing.settling import Settling
 
 POLL_INTERVAL = 0.5
@@ -64,6 +65,9 @@ class SharedFolder:
         self.share = share
         self.scanner = Scanner(share, deliveries, sidecars)
         self.settling = Settling(share, self.scanner)
+        self._references: References | None = None
+        if names is not None and share.mirrors_models:
+            self._references = References(settling=self.settling, records=names.records)
         self.attempts = Attempts(
             share=share,
             scanner=self.scanner,
@@ -78,6 +82,7 @@ class SharedFolder:
             contain=contain,
             deliveries=deliveries,
             sidecars=sidecars,
+            references=self._references,
         )
         self._sidecars = sidecars
         self._ended = ended
@@ -122,6 +127,8 @@ class SharedFolder:
                 settling.unfinished = self._completion.unfinished(self.scanner.folders.found, settling.seen)
                 backlog.add(settling.finished(found, now))
                 settling.scanned_at = started
+                if self._references is not None:
+                    self._references.scanned()
                 if self._names is not None:
                     self._names.scanned(settling, nursery)
                 skipped.update(settling.skipped(MAX_SKIPPED))

@@ -10,9 +10,11 @@ from typing import Final, NamedTuple
 
 from ringgossip.content.descent import Descent, descent, outlasts_expiry
 from ringgossip.content.record import Record
+from ringgossip.content.sidecars import is_bundle
 from ringgossip.kinds import KINDS
 
 MIN_BASES: Final = 2  # whole copies of an artifact that pruning leaves
+_MIN_BUNDLES: Final = 32  # Sidecars are small, so they may be many versions ahead of their model.
 
 
 class Chain(NamedTuple):
@@ -36,7 +38,7 @@ class Chain(NamedTuple):
 
 def bases_to_leave(newest: Record) -> int:
     """Return how many chains of a listed artifact always stay."""
-    return max(MIN_BASES, newest.life.versions)
+    return max(_MIN_BUNDLES if is_bundle(newest) else MIN_BASES, newest.life.versions)
 
 
 def goes_at_expiry(kind: str) -> bool:

@@ -111,6 +111,7 @@ class Queries(MemberQueries):
         self.visible = m.versions.visible
         self.all_visible = m.versions.all_visible
         self.kept = m.versions.kept
+        self.is_ours = m.versions.is_ours
         self.undo_copies = m.undo.copies
         self.predecessors = m.predecessors.kept
         self.is_pinned = m.flags.is_pinned

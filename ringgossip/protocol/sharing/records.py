@@ -50,6 +50,15 @@ class ShareRecords:
         record = self.listed(name)
         return record is not None and is_rollback(record)
 
+    def counting(self, name: str) -> Record | None:
+        """Return the latest version of a name, by any author."""
+        return self._query.latest(self._share.kind, name)
+
+    def is_counting(self, name: str) -> bool:
+        """Return whether the latest version of a name was published from a file of ours."""
+        record = self.counting(name)
+        return record is not None and record.origin == self._core.name and not is_rollback(record)
+
     def has_ended(self, name: str) -> bool:
         """Return whether a name was published, and no author lists it any more."""
         records = self._query.named(self._share.kind, name)

@@ -80,6 +80,7 @@ class Marks:
     """What the last scan has found out besides signatures; by default, nothing."""
 
     closed: Collection[str] = ()  # the files in doubt that have no writer
+    pointers: Mapping[str, str] = {}  # the text of each file that may be a pointer (`references.py`)
 
     def is_marked(self, name: str, signature: Signature) -> bool:
         """Return whether the writer has shown that this state of the file is final."""

@@ -78,7 +78,7 @@ class DeliveryFolder:
                 state = planner, slot, planner.entry(slot), may_link(rule), planner.is_there
                 self._node.give(VERB, 0, core.delivery_checked, *state)
         for slot, search in planner.searches().items():
-            self._user.request("deliver", search, partial(self._fetch_older_pointer, planner, slot))
+            self._user.request("deliver", search, partial(self._fetch_older_version, planner, slot))
 
     def _place(self, entries: Entries, slot: Slot, rule: DeliverRule, place: Place) -> None:
         record, present = place.record, self.files.get(slot)
@@ -99,7 +99,7 @@ class DeliveryFolder:
         if not slot.origin and not (present and present.root == record.root):
             oracle.handed_out(self._node.name, record, EPOCH + self._world.now, delivered=True)
 
-    def _fetch_older_pointer(self, planner: Planner, slot: Slot, found: list[tuple[Record, object]]) -> None:
-        if request := planner.older_pointer(slot, found):
+    def _fetch_older_version(self, planner: Planner, slot: Slot, found: list[tuple[Record, object]]) -> None:
+        if request := planner.older_version(slot, found):
             self._witness.oracle.fetched.add((self._node.name, slot.name))
             self._user.request("deliver", request)

@@ -5,7 +5,7 @@ import os
 from collections.abc import Iterable
 from pathlib import Path, PurePosixPath
 
-from ringgossip.content.sidecars import MAX_BUNDLE_BYTES, unpack
+from ringgossip.content.sidecars import CHECKSUMS, MAX_BUNDLE_BYTES, unpack
 from ringgossip.errors import ArtifactRefused
 from ringgossip.protocol.catalog.delivered import Content, Entry
 from ringgossip.storage.delivery.batch import Batch, Placed
@@ -75,7 +75,18 @@ class Sidecars:
 
     def _is_free(self, path: str) -> bool:
         """Return False if `path` was delivered as an artifact of its own, or with another file."""
-        return path not in self._ledger.entries or self._ledger.entries[path].subject == self._order.path
+        order = self._order
+        entry = self._ledger.entries.get(path)
+        if entry is None or entry.subject == order.path:
+            return True
+        # A mirror sends a checksum file both ways, and it follows its model as soon as a bundle has it.
+        is_checksum = path in self._new and path.endswith(CHECKSUMS)
+        return (
+            is_checksum
+            and not entry.subject
+            and entry.key.kind == order.source.record.kind
+            and not order.once
+        )
 
     def vacate(self, paths: Iterable[str], is_superseded: bool) -> None:
         """Delete those of the `outdated` sidecars that are ours, and rename the others to backups."""
@@ -108,7 +119,8 @@ class Sidecars:
         order = self._order
         wanted = Content.of_bytes(self._new[path])
         found = self._ownership.inspect(path)
-        entry = self._ledger.entries.get(path, Entry(subject.key, subject=order.path))
+        entry = self._ledger.entries.get(path, Entry(subject.key))
+        entry = Entry(subject.key, contents=entry.contents, signature=entry.signature, subject=order.path)
         if order.once and found.ours is None and entry.signature and wanted in entry.contents:
             return False  # A program took it from the inbox.
         if found.users:

@@ -1,0 +1,63 @@
+"""The shards of one model, as `save_pretrained` writes them: numbered files, and then their index.
+
+Shards of two saves load together without any error. So where a mirror publishes them as single names, the
+metadata of the index says which contents make one save. To an older peer these are ordinary artifacts.
+"""
+
+import re
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+from ringgossip.content.chunks import hash_bytes
+from ringgossip.content.pointers import Target
+from ringgossip.content.record import Record, Scalar
+
+INDEXES: Final = (".safetensors.index.json", ".bin.index.json")
+
+_SHARD: Final = re.compile(r"(?P<stem>.+)-\d{5}-of-00(?P<count>\d{3})\.(?P<format>safetensors|bin)", re.ASCII)
+_SAVE: Final = re.compile(r"(\d{1,3}) ([0-9a-f]{24})", re.ASCII)
+_LABEL: Final = "shards_of_save"
+
+
+class Save(NamedTuple):
+    """The number of shards, and a hash of their contents."""
+
+    shards: int
+    digest: str
+
+    @classmethod
+    def of(cls, contents: Sequence[Target]) -> "Save":
+        """Return the save that consists of these contents, in the order of `shard_names`."""
+        roots = "".join(content.root for content in contents)
+        return cls(len(contents), hash_bytes(roots.encode())[:12].hex())
+
+    @property
+    def metadata(self) -> dict[str, Scalar]:
+        """What the index of this save adds to its metadata."""
+        return {_LABEL: f"{self.shards} {self.digest}"}
+
+
+def save_of(index: Record) -> Save | None:
+    """Return the save that a version of an index names; None for any other record."""
+    found = _SAVE.fullmatch(str(index.metadata.get(_LABEL)))
+    return None if found is None else Save(int(found[1]), found[2])
+
+
+def index_of(name: str) -> str | None:
+    """Return the name of a shard's index, or that of an index itself; None for any other name."""
+    if name.endswith(INDEXES):
+        return name
+    shard = _SHARD.fullmatch(name)
+    return None if shard is None else f"{shard['stem']}.{shard['format']}.index.json"
+
+
+def shard_count(name: str) -> int:
+    """Return the 3 of `model-00001-of-00003.safetensors`; 0 if the name is no shard's."""
+    shard = _SHARD.fullmatch(name)
+    return 0 if shard is None else int(shard["count"])
+
+
+def shard_names(index: str, count: int) -> list[str]:
+    """Return the names of an index's shards."""
+    stem, _, suffix = index.removesuffix(".index.json").rpartition(".")
+    return [f"{stem}-{number:05}-of-{count:05}.{suffix}" for number in range(1, count + 1)]

@@ -1,0 +1,155 @@
+"""In a mirror of models, publish the files that refer to others after those, and name what they refer to.
+
+- A small file called `latest...` whose text names a checkpoint is a pointer (`content/pointers.py`).
+- A shard index names the contents of its shards (`content/shards.py`).
+
+Such a file is published again when what it refers to has changed. One that refers to nothing in the folder is
+an ordinary file.
+"""
+
+from enum import Enum, auto
+from typing import Final, NamedTuple
+
+from ringgossip.content.pointers import Target
+from ringgossip.content.shards import INDEXES, Save, index_of, save_of, shard_count, shard_names
+from ringgossip.protocol.sharing.records import ShareRecords
+from ringgossip.protocol.sharing.settling import Settling
+
+MAX_POINTER_BYTES: Final = 1024
+
+
+class _Unknown(Enum):
+    YET = auto()  # What the file refers to awaits its own publication.
+
+
+class _Refusal(NamedTuple):
+    reason: str
+
+
+_Obstacle = _Unknown | _Refusal
+
+
+def is_pointer_name(name: str) -> bool:
+    """Return whether a file may be a pointer, such as DeepSpeed's `latest`."""
+    return name.rpartition("/")[2].startswith("latest")
+
+
+class References:
+    """Finds what the pointers and shard indexes of one mirror refer to."""
+
+    def __init__(self, *, settling: Settling, records: ShareRecords) -> None:
+        self._settling = settling
+        self._records = records
+        self.found: dict[str, Target | Save] = {}  # by name, for its next or last publication
+
+    def prepare(self, name: str, now: float) -> bool:
+        """Update `found` for a finished file. Return False if its publication has to wait."""
+        seen = self._settling.seen[name]
+        self.found.pop(name, None)
+        reference = self._save(name) if name.endswith(INDEXES) else self._target(name)
+        if isinstance(reference, _Refusal):
+            self._settling.refused[name] = reference.reason
+            seen.done_at = now  # A drain does not wait for it.
+        if isinstance(reference, _Refusal | _Unknown):
+            seen.busy = False
+            return False
+        if reference is not None:
+            self.found[name] = reference
+        return True
+
+    def is_new_save(self, name: str) -> bool:
+        """Return whether this node has saved other shards. Their index may have the delivered bytes."""
+        save = self.found.get(name)
+        if not isinstance(save, Save):
+            return False
+        counting = self._records.counting(name)
+        is_known = counting is not None and save_of(counting) == save
+        return not is_known and any(map(self._records.is_counting, shard_names(name, save.shards)))
+
+    def scanned(self) -> None:
+        """Have the files published again whose reference is outdated."""
+        for name, before in list(self.found.items()):
+            seen = self._settling.seen.get(name)
+            if seen is None:
+                del self.found[name]
+                continue
+            # After another trainer has taken over, our old file must not displace its newer one.
+            if seen.busy or seen.done != seen.signature or not self._records.is_counting(name):
+                continue
+            reference = self._save(name) if isinstance(before, Save) else self._target(name)
+            if isinstance(reference, Target | Save) and reference != before:
+                seen.done = None
+
+    def _contents(self, names: list[str]) -> list[Target] | _Obstacle:
+        """Return the published contents of these files, as they are in the folder."""
+        contents = []
+        for name in names:
+            seen = self._settling.seen[name]
+            if seen.done != seen.signature:
+                return _Unknown.YET
+            if seen.content is None:
+                return _Refusal(f"it refers to {name}, which is not published")
+            contents.append(seen.content)
+        return contents
+
+    # --- pointers ---------------------------------------------------------------------------------
+
+    def _target(self, pointer: str) -> Target | _Obstacle | None:
+        text = self._settling.scanner.pointers.get(pointer)
+        if text is None:
+            return None
+        files = self._named_by(pointer, text)
+        if not files:  # After a restart, the target of an unchanged pointer may have been deleted.
+            return self._records.target_then(pointer, self._settling.modified(pointer))
+        # Of a folder whose files travel singly, the largest usually arrives last.
+        files.sort(key=lambda name: (self._settling.seen[name].signature.size, name))
+        contents = self._contents(files)
+        return contents[-1] if isinstance(contents, list) else contents
+
+    def _named_by(self, pointer: str, text: str) -> list[str]:
+        """Return the names of the checkpoint that a pointer's text means, by its path or its number."""
+        seen = self._settling.seen
+        folder = pointer[: pointer.rfind("/") + 1]
+        path = text.strip().removeprefix("./").removesuffix("/")
+        meanings = [path, path.rpartition("/")[2]]
+        if path.isascii() and path.isdigit():
+            meanings += [f"iter_{path:0>7}", f"global_step_{path}"]  # Megatron, verl
+        for name in (folder + meaning for meaning in meanings if meaning and not is_pointer_name(meaning)):
+            whole = [other for other in (name, f"{name}/") if other in seen]
+            files = whole or [other for other in seen if other.startswith(f"{name}/")]
+            if files:
+                return files
+        return []
+
+    # --- shard indexes ----------------------------------------------------------------------------
+
+    def _save(self, index: str) -> Save | _Obstacle | None:
+        settling = self._settling
+        written = settling.modified(index)
+        record = self._records.counting(index)
+        before = None if record is None else save_of(record)
+        if record is not None and before is not None and record.life.modified_ns == written:
+            shards = shard_names(index, before.shards)
+            # A save writes the index last. A copying program may skip it, because it is the same.
+            since = max(written, record.life.published_at * 10**6)
+            if not all(name in settling.seen and settling.modified(name) > since for name in shards):
+                return before
+        else:
+            shards = self._shards(index)
+        if not shards:
+            return None
+        contents = self._contents(shards)
+        if not isinstance(contents, list):
+            return contents
+        later = [name for name in shards if settling.modified(name) > written]
+        if before is not None and 0 < len(later) < len(shards):
+            return _Refusal("only some of its shards were saved again; if they belong together, touch it")
+        return Save.of(contents)
+
+    def _shards(self, index: str) -> list[str]:
+        """Return the shards of the latest save; none if the entry does not select all of them."""
+        seen = self._settling.seen
+        found = (name for name in seen if name != index and index_of(name) == index)
+        newest = max(found, key=self._settling.modified, default="")
+        shards = shard_names(index, shard_count(newest))
+        return shards if all(name in seen for name in shards) else []

@@ -1,0 +1,166 @@
+"""A mirror keeps checksum files, pointers and shards in step with their models."""
+
+import hashlib
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+import trio
+
+from tests.node.test_mirror import REST, Run, on_peers
+from tests.search import virtual_time
+
+pytestmark = pytest.mark.linux
+SLOW = {"send_bytes_per_second": 100_000}
+LARGE = 3_000_000  # It takes at least 20 seconds, because only its first chunk goes at once.
+SHARDS = ("best/model-00001-of-00002.bin", "best/model-00002-of-00002.bin")
+INDEX = "best/model.bin.index.json"
+
+
+async def write(folder: Path, name: str, content: bytes) -> None:
+    (folder / name).parent.mkdir(parents=True, exist_ok=True)
+    (folder / name).write_bytes(content)
+    virtual_time.touch(folder / name)
+    await trio.sleep(0.05)
+
+
+def read(run: Run, name: str) -> bytes:
+    path = run.b.inbox / "models" / name
+    return path.read_bytes() if path.exists() else b""
+
+
+async def always(holds: Callable[[], object], seconds: int = 45) -> None:
+    for _ in range(4 * seconds):
+        assert holds()
+        await trio.sleep(0.25)
+
+
+def checksum(content: bytes) -> bytes:
+    return hashlib.sha256(content).hexdigest().encode()
+
+
+async def save_with_checksum(run: Run, name: str, size: int) -> bytes:
+    await run.save(name, size=size, rest=0.1)
+    await write(run.folder, f"{name}.sha256", digest := checksum((run.folder / name).read_bytes()))
+    return digest
+
+
+@on_peers(bandwidth=SLOW)
+async def test_checksum_changes_with_its_model_and_keeps_its_own_name(run: Run) -> None:
+    await save_with_checksum(run, "best", 100)
+    await trio.sleep(REST)
+    digest = await save_with_checksum(run, "best", LARGE)
+    await always(lambda: read(run, "best.sha256") in (b"", checksum(read(run, "best"))))
+    assert read(run, "best.sha256") == digest
+    for delivered in (False, True):
+        found = await run.b.peer.wait_for("models", "best.sha256", timeout=5, delivered=delivered)
+        assert Path(found.path).read_bytes() == digest
+    assert not run.b.peer.status()["delivered"]["files"]
+
+
+@on_peers()
+async def test_rollback_brings_back_the_checksum_too(run: Run) -> None:
+    first = await save_with_checksum(run, "best", 100)
+    await trio.sleep(REST)
+    await save_with_checksum(run, "best", 200)
+    await trio.sleep(REST)
+    await run.a.peer.rollback("models", "best", to=1)
+    await trio.sleep(REST)
+    assert read(run, "best.sha256") == checksum(read(run, "best")) == first
+
+
+@on_peers()
+async def test_checksums_rotate_with_their_checkpoints(run: Run) -> None:
+    for step in (1, 2, 3):
+        await save_with_checksum(run, f"step-{step}", 100)
+        await run.save(delete=f"step-{step - 1} step-{step - 1}.sha256" if step > 1 else "")
+    assert run.delivered() == {"step-3", "step-3.sha256"}
+    assert not list(run.b.disk.rglob("step-1*"))
+
+
+@on_peers(share=[{"kind": "models", "mirror": True, "exclude": ["*.sha256"]}])
+async def test_excluded_checksum_stays_on_its_machine(run: Run) -> None:
+    await save_with_checksum(run, "best", 100)
+    await trio.sleep(REST)
+    assert run.delivered() == {"best"}
+
+
+@on_peers(bandwidth=SLOW)
+async def test_latest_waits_for_the_checkpoint_that_it_names(run: Run) -> None:
+    for step, size in ((1, 100), (2, LARGE)):
+        await run.save(f"iter_000000{step}/weights", size=size, rest=0.1)
+        await write(run.folder, "latest_checkpointed_iteration.txt", b"%d\n" % step)
+        await write(run.folder, "latest", b"iter_000000%d" % step)
+        await always(lambda: read(run, "latest").decode() in {"", *run.delivered()})
+    assert read(run, "latest") == b"iter_0000002"
+    pointers = [artifact for artifact in run.b.peer.artifacts() if artifact.name.startswith("latest")]
+    assert ["iter_0000002@" in pointer.metadata["after_target"] for pointer in pointers] == [True, True]
+
+
+@on_peers()
+async def test_checkpoint_that_latest_names_can_still_change(run: Run) -> None:
+    await run.save("global_step1/weights", rest=0.1)
+    await write(run.folder, "latest", b"global_step1")
+    await write(run.folder, "latest_loss", b"0.25")
+    await trio.sleep(REST)
+    await run.save("global_step1/results")
+    assert read(run, "global_step1/results") and read(run, "latest_loss")
+
+
+async def save_shards(run: Run, *sizes: int, index: bool = True) -> None:
+    for name, size in zip(SHARDS, sizes):
+        await run.save(name, size=size - len("weights"), rest=0.1)
+    if index:
+        await write(run.folder, INDEX, b"{}")
+
+
+def loaded(run: Run) -> tuple[int, ...] | None:
+    return tuple(len(read(run, name)) for name in SHARDS) if read(run, INDEX) else None
+
+
+@on_peers(bandwidth=SLOW)
+async def test_shards_change_together_under_their_own_names(run: Run) -> None:
+    await save_shards(run, 100, 100)
+    await trio.sleep(REST)
+    await save_shards(run, 200, LARGE)
+    await always(lambda: loaded(run) == (100, 100), 15)
+    await always(lambda: loaded(run) in ((100, 100), None, (200, LARGE)), 30)
+    assert loaded(run) == (200, LARGE)
+    assert run.listed() == {*SHARDS, INDEX} and not run.b.peer.status()["delivered"]["files"]
+
+
+@on_peers()
+async def test_interrupted_save_changes_no_shard_until_the_index_is_touched(run: Run) -> None:
+    await save_shards(run, 100, 100)
+    await trio.sleep(REST)
+    await save_shards(run, 200, index=False)
+    for machine in (run.a, run.b):
+        await machine.stop(cleanly=True)
+        await run.nursery.start(machine.run)
+        await trio.sleep(REST)
+    assert loaded(run) == (100, 100)
+    assert INDEX in str(run.b.peer.status())
+    await save_shards(run)
+    await trio.sleep(REST)
+    assert loaded(run) == (200, 100)
+
+
+@on_peers()
+async def test_all_shards_may_be_replaced_without_their_index(run: Run) -> None:
+    for size in (100, 200):
+        await save_shards(run, size, size, index=size == 100)
+        await trio.sleep(REST)
+    assert loaded(run) == (200, 200)
+
+
+@on_peers()
+async def test_index_is_away_while_a_shard_cannot_be_replaced(run: Run) -> None:
+    await save_shards(run, 100, 100)
+    await trio.sleep(REST)
+    await write(run.b.inbox / "models", SHARDS[1], b"modified")
+    await save_shards(run, 200, 200)
+    await trio.sleep(REST)
+    assert loaded(run) is None
+    (run.b.inbox / "models" / SHARDS[1]).unlink()
+    await trio.sleep(60)
+    assert loaded(run) == (200, 200)
