@@ -141,6 +141,8 @@ class Life(NamedTuple):
     last_offloaded: int = 0  # the latest earlier sequence that was offloaded for good, and has not ended
     earlier_runs: bytes = b""  # `resumed_from` and `resumed_at` of the runs before, newest first
     undoable: bool = False  # Holders keep what this version or end replaces: `protocol/replicas/undo.py`.
+    # Marks a routine version (`protocol/routine/`), and names the last one that was not.
+    anchor: int = 0
 
     @property
     def runs(self) -> list[tuple[int, ...]]:
@@ -276,6 +278,11 @@ class Record:
         return self.withdrawn and self.life.undoable
 
     @property
+    def is_routine(self) -> bool:
+        """Whether it only continues a live file, and is not gossiped (`protocol/routine/`)."""
+        return self.life.anchor != 0 and KINDS[self.kind].live
+
+    @property
     def is_folder(self) -> bool:
         """Whether its content is a whole folder (`content/folders.py`)."""
         return is_folder_name(self.name)
@@ -301,6 +308,11 @@ def is_jsonl_name(kind: str, name: str) -> bool:
 def without_epoch(metadata: Mapping[str, Scalar]) -> dict[str, Scalar]:
     """Return a record's metadata without the mark of its epoch."""
     return {label: value for label, value in metadata.items() if label != EPOCH}
+
+
+def anchor_of(record: Record) -> int:
+    """Return the number that a version shares with the routine versions after it. It is never 0."""
+    return record.life.anchor or int.from_bytes(record.hash[:7]) | 1
 
 
 def publication_of(record: Record) -> tuple[bytes, int, int]:
@@ -342,6 +354,9 @@ def make_record(
             kind, origin, name, sequence, stamp, store, size, chunk_size, root, packed_metadata, signer,
         )  # fmt: skip
         extended = (*fields, withdrawn, _encoded(life))
+        if life.anchor and _length(msgpack.packb(extended)) > MAX_RECORD_BYTES:
+            life = life._replace(anchor=0)  # It only saves messages.
+            extended = (*fields, withdrawn, _encoded(life))
         if life.undoable and _length(msgpack.packb(extended)) > MAX_RECORD_BYTES:
             life = life._replace(undoable=False)  # rather than refuse a name that fitted in 0.5.0
             extended = (*fields, withdrawn, _encoded(life))

@@ -812,6 +812,7 @@ class Draft:
     forced: bool = False  # Sign it even if nothing has changed.
     stamp: int | None = None  # None: above every stamp of the name
     files: tuple[tuple[int, int], ...] = ()  # (mtime in nanoseconds, size) of each file of a folder
+    scanned: bool = False  # A scan of a shared folder found it, so no caller waits for it.
 
 
 @frozen

@@ -168,11 +168,27 @@ class RumorSettings:
 
 
 @dataclass(frozen=True, slots=True)
+class RoutineSettings:
+    """How fast routine versions reach the nodes that do not want them."""
+
+    interval: Seconds = 60.0  # between two batches, and so between two updates of a backup copy
+    # A node that wants a file is current while it lacks nothing older than this. Several times the usual lag.
+    current_within: Seconds = 10.0
+
+    @property
+    def spread_within(self) -> float:
+        """The seconds until all have a record even after one missed batch, and backups have its version."""
+        return 2.5 * self.interval
+
+
+@dataclass(frozen=True, slots=True)
 class AntiEntropySettings:
     """When catalogs are compared."""
 
     settle: Pause = 0.6  # time for rumors to resolve a difference before a Merkle walk starts
     interval: Seconds = 15.0  # how often to compare with a peer even if no probe carried its root
+    # While routine versions arrive, those rounds compare outlines, and exact roots only this often.
+    exact_interval: Seconds = 300.0
     walk_timeout: Seconds = 10.0  # timeout for each reply during a Merkle tree walk
     # Max duration of a Merkle tree walk, so that one slow peer cannot block walks with the others.
     longest_walk: Seconds = 60.0
@@ -293,6 +309,7 @@ class ProtocolSettings:
     links: LinkSettings = field(default_factory=LinkSettings)
     breakers: BreakerSettings = field(default_factory=BreakerSettings)
     rumors: RumorSettings = field(default_factory=RumorSettings)
+    routine: RoutineSettings = field(default_factory=RoutineSettings)
     anti_entropy: AntiEntropySettings = field(default_factory=AntiEntropySettings)
     download: DownloadSettings = field(default_factory=DownloadSettings)
     upload: UploadSettings = field(default_factory=UploadSettings)

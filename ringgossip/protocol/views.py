@@ -7,6 +7,7 @@ from heapq import nsmallest
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.sidecars import is_bundle, subject_of
 from ringgossip.identity import PeerId
+from ringgossip.kinds import KINDS
 from ringgossip.protocol.breakers import BreakerView
 from ringgossip.protocol.bucket.contents import BUCKET_NAME
 from ringgossip.protocol.context import Context
@@ -75,7 +76,7 @@ class Views:
     def artifact_view(self, record: Record) -> ArtifactView:
         """Return one artifact with its holders."""
         complete, shown = self._inventory.holds(record), self._shared_storage.shown(record.key)
-        holders = set(map(self._name_of, self._placement.living(self._replica_map.holders(record))))
+        holders = set(map(self._name_of, self._placement.living(self._holders(record))))
         if complete:
             holders.add(self._name)
         if self._placement.bucket.has_exactly(record) and not record.withdrawn:
@@ -94,6 +95,12 @@ class Views:
             return view
         readable = complete or shown.record == record
         return replace(view, complete=readable, path=shown.path, via=self._name_of(shown.via))
+
+    def _holders(self, record: Record) -> list[PeerId]:
+        """Return the other holders. Those of a live file may have a routine version that we do not know."""
+        if KINDS[record.kind].live and self._catalog.get(record.key) == record:
+            return self._replica_map.confirmed(record)
+        return self._replica_map.holders(record)
 
     def receipt(self, key: ArtifactKey, record: Record) -> ReceiptView:
         """Return the living members that confirmed a copy of this or a later version."""

@@ -289,6 +289,23 @@ class Records(Message):
 
 
 @frozen
+class BatchWanted(Message):
+    """Requests the routine records that the receiver admitted lately, and has not sent on this link.
+
+    With `follow_seconds`, an empty `Batch` ends the answer, and further records are sent at once for so long.
+    """
+
+    follow_seconds: Count = 0
+
+
+@frozen
+class Batch(Message):
+    """Records of routine versions. Sent only to members with the ability `batches`."""
+
+    records: Annotated[tuple[Packed, ...], Items(500)]
+
+
+@frozen
 class CertificatesWanted(Message):
     """Requests certificates, by concatenated peer ids, to verify records or node metadata."""
 
@@ -849,6 +866,8 @@ MESSAGES: dict[int, type[Message]] = {
     34: Certificates,
     35: SetRoots,
     36: NewGossipKey,
+    37: BatchWanted,
+    38: Batch,
     40: Holding,
     41: HoldingsDigest,
     42: HoldingsWanted,

@@ -8,6 +8,10 @@ beyond the root.
 That root excludes the optional sets: kinds that not every release knows, and the records of token nodes. Two
 members that share optional sets exchange those roots when they connect, and periodically afterwards.
 
+Routine versions reach most nodes late on purpose, so probes carry the root of the outline, which ignores them
+(`protocol/routine/outline.py`). A root that matches our outline starts no walk. New links, and the periodic
+rounds of a quiet node, compare exact roots.
+
 A walk finds records in the order of their key hashes, so a newcomer to an old cluster would get the few
 listed ones late, among the many that have ended. A peer that is far behind is therefore sent those first.
 Models lead, and an empty `Records`, which older releases ignore, follows the last of them.
@@ -27,6 +31,7 @@ from ringgossip.identity import Address, PeerId
 from ringgossip.protocol.catalog.backlog import BATCH, Backlog
 from ringgossip.protocol.core import LINK, NEVER, Draw, LimitHit, LinkId, NeedLink, Out, Send, SendArchived
 from ringgossip.protocol.rate_limits import PeerQuota
+from ringgossip.protocol.routine.outline import Outline
 from ringgossip.protocol.settings import AntiEntropySettings
 from ringgossip.wire.messages import (
     CatalogRoot,
@@ -71,11 +76,15 @@ class AntiEntropy:
         now: float,
         shared: Callable[[PeerId], Sequence[str]] = lambda peer: (),
         unverified: Callable[[], int] = lambda: 0,
+        outline: Outline | None = None,
     ) -> None:
         """`shared` returns the optional sets that both a member and this node support."""
         self._settings = settings
         self._shared = shared
         self._catalog = catalog
+        self._outline = outline or Outline(catalog)
+        self._routine_until = -NEVER  # Until then, other nodes may lack routine records that we have.
+        self._exact_at = now + settings.exact_interval
         self._rng = rng
         self.backlog = Backlog(catalog, unverified)
         self._linked: dict[PeerId, bool] = {}  # -> whether it was sent the listed records
@@ -114,6 +123,17 @@ class AntiEntropy:
             self.exchanges += 1
         return True
 
+    def expect_differences(self, until: float) -> None:
+        """Compare only outlines for a while, because a routine version is on its way to the others."""
+        self._routine_until = until
+
+    def matches_outline(self, root: bytes) -> bool:
+        """Return whether a root is that of our outline, and so says nothing about routine versions."""
+        return root != self._catalog.root and root == self._outline.root()
+
+    def _root(self, is_exact: bool) -> CatalogRoot:
+        return CatalogRoot(self._catalog.root if is_exact else self._outline.root())
+
     def acquainted(self, now: float) -> None:
         """Wait for no optional set: the members of a formed cluster have already compared them."""
         self._sets_due = now
@@ -129,28 +149,38 @@ class AntiEntropy:
             self._differs.pop(peer, None)
             self.agrees(peer, root, now)
             return []
+        if self.matches_outline(root):
+            return []
         since = self._differs.get(peer)
         # Store the latest root, but keep the time at which the roots first differed.
         if since is None or since[1] != root:
             self._differs[peer] = (since[0] if since is not None else now, root)
         return self.wake(now)
 
-    def greeted(self, peer: PeerId) -> Out:
+    def greeted(self, peer: PeerId, is_exact: bool = True) -> Out:
         """Send the roots of the optional sets to a peer whose abilities are now known."""
         shared = self._shared(peer) if peer in self._linked else ()
         # Omit empty token-node and folder sets: a peer that has such records announces them itself.
         listed = [set_ for set_ in shared if len(self._catalog.digest(set_)) or set_ in self._catalog.kinds]
-        roots = tuple((set_, self._catalog.added_root(set_)) for set_ in listed)
+        root_of = self._catalog.added_root if is_exact else self._outline.set_root
+        roots = tuple((set_, root_of(set_)) for set_ in listed)
         return [Send(peer, SetRoots(roots), LINK)] if roots else []
 
     def _heard_set_roots(self, message: SetRoots, peer: PeerId, now: float) -> Out:
         shared = self._shared(peer)
-        if all(set_ not in shared or root == self._catalog.added_root(set_) for set_, root in message.roots):
+        differing = [
+            (set_, root)
+            for set_, root in message.roots
+            if set_ in shared and root != self._catalog.added_root(set_)
+        ]
+        if not differing:
             self._apart.pop(peer, None)
             if not self._apart:
                 self._sets_due = now
                 if not self.exchanges and peer in self._agreed:
                     self.agrees(peer, self._catalog.root, now)
+            return []
+        if all(root == self._outline.set_root(set_) for set_, root in differing):
             return []
         self._sets_due = now + self._settings.walk_timeout
         self._apart.setdefault(peer, now)
@@ -221,9 +251,12 @@ class AntiEntropy:
     def _ask_roots(self, now: float) -> Out:
         """Send our root to one linked peer that probes have not covered (UDP blocked, large cluster)."""
         out: Out = []
+        is_exact = now >= self._routine_until or now >= self._exact_at
+        if is_exact:
+            self._exact_at = now + self._settings.exact_interval
         sharing = [peer for peer in self._linked if self._shared(peer)]
         if sharing:
-            out += self.greeted(self._any_of(sharing))
+            out += self.greeted(self._any_of(sharing), is_exact)
         quiet = [
             peer
             for peer in self._linked
@@ -232,7 +265,7 @@ class AntiEntropy:
         if not quiet:
             return out
         peer = self._any_of(quiet)
-        return [*out, Send(peer, CatalogRoot(self._catalog.root), LINK)]
+        return [*out, Send(peer, self._root(is_exact), LINK)]
 
     def next_wakeup(self) -> float:
         """Return the nearest deadline."""
@@ -291,13 +324,14 @@ class AntiEntropy:
         self._walk_after = self.backlog.taken + len(self.backlog)
         if self._credit_at == NEVER:
             self._credit_at, self._credit_after = now + 2.0, self._walk_after
-        return [Send(walking.partner, CatalogRoot(self._catalog.root), LINK), *self.greeted(walking.partner)]
+        is_exact = now >= self._routine_until
+        return [Send(walking.partner, self._root(is_exact), LINK), *self.greeted(walking.partner, is_exact)]
 
     def receive(self, message: Message, sender: PeerId, source: Address | LinkId, now: float) -> Out:
         """Handle an anti-entropy message. May raise `PeerMisbehaved`, which `PeerCore` handles."""
         match message:
             case CatalogRoot():
-                differed = message.root != self._catalog.root
+                differed = message.root not in (self._catalog.root, self._outline.root())
                 aware = self._agreed.get(sender) == now or sender in self._differs
                 out = self.heard_root(sender, message.root, now)
                 if differed and not aware and sender in self._linked:

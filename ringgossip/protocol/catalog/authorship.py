@@ -21,11 +21,12 @@ content, unless a user has published or pinned it since.
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
+from functools import partial
 
 from ringgossip.content.catalog import Unlisted
 from ringgossip.content.descent import Descent, descent
 from ringgossip.content.order import is_older, mirror_series
-from ringgossip.content.record import NO_LIFE, ArtifactKey, Life, Record, make_record
+from ringgossip.content.record import NO_LIFE, ArtifactKey, Life, Record, anchor_of, make_record
 from ringgossip.content.sidecars import bundle_key, bundle_life, is_bundle
 from ringgossip.errors import UsageError
 from ringgossip.identity.certificate import allows
@@ -64,12 +65,14 @@ class Authorship:
         with_terms: Callable[[Draft], Draft] = lambda draft: draft,
         is_reading: Callable[[str, str, float], bool] = lambda kind, name, now: False,
         has_token_expired: Callable[[float], bool] = lambda now: False,
+        may_be_routine: Callable[[Record, Record], bool] = lambda previous, record: False,
     ) -> None:
         """`with_terms` applies our `retention:` to a new version.
 
         `is_reading(kind, name, now)` returns whether the first read of the bucket may still find that name.
         """
         self._has_token_expired = has_token_expired
+        self._may_be_routine = may_be_routine
         self._is_expired = False  # as of the latest draft
         self._is_reading = is_reading
         self._unread: list[Draft] = []  # drafts that wait for that
@@ -245,7 +248,8 @@ class Authorship:
         sequence = self._catalog.sequence_after(key)
         # At the maximum sequence, release 0.1.0 orders records by hash alone.
         is_at_maximum = known is not None and known.sequence == sequence
-        return make_record(
+        sign = partial(
+            make_record,
             kind=draft.kind,
             origin=key.origin,
             name=draft.name,
@@ -261,8 +265,11 @@ class Authorship:
             sign=self._signer.sign,
             withdrawn=draft.withdrawn,
             above=known if is_at_maximum else None,
-            life=draft.life,
         )
+        record = sign(life=draft.life._replace(anchor=0))
+        if draft.scanned and known is not None and self._may_be_routine(known, record):
+            return sign(life=draft.life._replace(anchor=anchor_of(known)))
+        return record
 
     def _completed(self, key: ArtifactKey, draft: Draft, known: Record | None) -> Draft:
         """Return a draft with its terms, its epoch, and what it inherits."""

@@ -59,6 +59,7 @@ from ringgossip.protocol.core import Signer
 # lifecycle        Supports expiry and older versions, and the related messages.
 # epochs           Accepts offers of the earlier versions of databases.
 # offloads         Keeps and repairs offloaded versions of every kind when their names are reused.
+# batches          Knows routine versions: requests and serves their records, and compares outlines.
 # extend           Accepts the orders that extend tokens.
 # leaving          Has begun a drain, so no node may rely on its copies.
 # streams:<count>  Accepts chunks in segments, on up to <count> bulk connections.
@@ -84,6 +85,7 @@ NDJSON = "ndjson"
 LIFECYCLE = "lifecycle"
 EPOCHS = "epochs"
 OFFLOADS = "offloads"
+BATCHES = "batches"
 EXTENSIONS = "extend"
 LEAVING = "leaving"
 _KIND = "kind:"
@@ -106,6 +108,7 @@ def our_abilities(
         PROBLEMS,
         NDJSON,
         OFFLOADS,
+        BATCHES,
         f"{_STREAMS}{streams}",
     )
     words = (TOKENS, SHOWS_ITSELF, REPORTS, KNOCKS, BRIDGES, FOLDERS, JSONL, LIFECYCLE, EPOCHS, *others)

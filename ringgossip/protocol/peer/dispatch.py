@@ -44,8 +44,8 @@ def _tagged(first: int, last: int) -> list[type[Message]]:
     return [kind for tag, kind in wire.MESSAGES.items() if first <= tag <= last]
 
 
-_FROM_HOLDERS = (wire.Have, wire.HaveMore, wire.Page, wire.Busy, wire.NoChunks)
-_FROM_REQUESTERS = [kind for kind in _tagged(50, 59) if kind not in _FROM_HOLDERS]
+_FROM_HOLDERS = (wire.Have, wire.HaveMore, wire.Page, wire.Busy)
+_FROM_REQUESTERS = [kind for kind in _tagged(50, 59) if kind not in (*_FROM_HOLDERS, wire.NoChunks)]
 _ANTI_ENTROPY = (
     wire.CatalogRoot,
     wire.SetRoots,
@@ -77,6 +77,8 @@ _MESSAGES: dict[type, _Row] = {
     **_message([wire.News], on_records.news_received, MEMBERSHIP),
     **_message([wire.NewsKnown], lambda m, x, peer, source, now: m.rumors.receive(x, peer, source, now)),
     **_message([wire.Records], on_records.received, MEMBERSHIP),
+    **_message([wire.Batch], on_records.batch_received),
+    **_message([wire.BatchWanted], lambda m, x, peer, _, now: m.batches.requested(x, peer, now), MEMBERSHIP),
     **_message(_ANTI_ENTROPY, on_records.comparison_received),
     **_message([wire.VersionsWanted], lambda m, x, peer, _, now: m.history.answer(x, peer)),
     # Chunks.
@@ -88,6 +90,7 @@ _MESSAGES: dict[type, _Row] = {
     **_message(
         _FROM_REQUESTERS, lambda m, x, peer, source, now: m.serving.receive(x, peer, source, now), TRANSFERS
     ),
+    **_message([wire.NoChunks], on_copies.not_served, TRANSFERS),
     # Copies.
     **_message([wire.Holding], on_copies.holding_received, TRANSFERS),
     **_message([wire.HoldingsDigest], on_copies.holdings_received, MEMBERSHIP),

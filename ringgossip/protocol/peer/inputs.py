@@ -117,6 +117,7 @@ class PeerCore:
         m = self.machines
         m.retention_rules.changed(None, now)
         m.bucket.start(now)
+        m.batches.start(now)
         m.earlier.changed(now)
         proof = m.catalog.ended(m.signer.certificate)
         out: Out = [] if proof is None else on_certificates.ours_ended(m, proof)
@@ -250,7 +251,9 @@ class PeerCore:
     def need_copies(self, record: Record, copies: int, tried: dict[PeerId, None], now: float) -> list[Effect]:
         """Offer our version to more nodes for a caller that awaits `copies`; `tried` tracks those asked."""
         m = self.machines
-        return finish(m, m.placement.offer_to_spots(record, copies, tried), now)
+        return finish(
+            m, m.announcing.notify_all(record.key) + m.placement.offer_to_spots(record, copies, tried), now
+        )
 
     def bucket_done(self, ticket: int, result: Result, now: float) -> list[Effect]:
         """Handle the result of `UseBucket`."""
@@ -294,6 +297,7 @@ class PeerCore:
         See `replicas/drain.py` for `is_stop` and `own_only`.
         """
         m = self.machines
+        m.announcing.check_now(now)
         out = m.drain.set_leaving(True, now) + m.bucket.drain(now, own_only)
         return finish(m, out + m.drain.begin(ticket, seconds, now, awaits_more, is_stop, own_only), now)
 
@@ -429,6 +433,8 @@ class PeerCore:
         """Publish content that the store has prepared; `Published` or `PublishRefused` answers."""
         m = self.machines
         out = m.bucket.awaited(draft.kind, draft.name, now) if m.bucket.is_loading() else []
+        if not draft.scanned:  # A scan may have published the same content just before.
+            out += m.announcing.notify_all(ArtifactKey(draft.kind, m.name, draft.name))
         return finish(m, out + m.authorship.publish(draft, now), now)
 
     def withdraw(

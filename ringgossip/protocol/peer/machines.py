@@ -73,7 +73,7 @@ from ringgossip.protocol.replicas.placement import Placement
 from ringgossip.protocol.replicas.predecessors import Predecessors
 from ringgossip.protocol.replicas.relaying import Relaying
 from ringgossip.protocol.replicas.repair import Pushes, Repair
-from ringgossip.protocol.replicas.replica_map import ReplicaMap
+from ringgossip.protocol.replicas.replica_map import ReplicaMap, entry_of
 from ringgossip.protocol.replicas.retention import Retention
 from ringgossip.protocol.replicas.shared_storage import SharedStorage
 from ringgossip.protocol.replicas.stragglers import Stragglers
@@ -85,6 +85,10 @@ from ringgossip.protocol.reports import Reports
 from ringgossip.protocol.requests.offers import Fetching, Offers, PendingOffers
 from ringgossip.protocol.requests.requests import Requests, Signals
 from ringgossip.protocol.requests.tasks import Tasks
+from ringgossip.protocol.routine.announcing import Announcing
+from ringgossip.protocol.routine.audience import Audience
+from ringgossip.protocol.routine.batches import Batches
+from ringgossip.protocol.routine.outline import Outline
 from ringgossip.protocol.settings import ProtocolSettings
 from ringgossip.protocol.token_extensions import TokenExtensions
 from ringgossip.protocol.upload.budget import Forwarding
@@ -125,6 +129,7 @@ class Machines:
 
         # The catalog, local copies, and per-artifact flags.
         self.catalog = catalog = Catalog(cluster, kinds=kinds_of(facts.abilities), store=restored.archive)
+        self.outline: Outline = Outline(catalog, lambda: self.audience.is_supported())
         self.inventory = inventory = Inventory(on_change=lambda *change: self.quotas.held(*change))
         self.flags = flags = PersistedFlags(restored.flags)
 
@@ -170,7 +175,7 @@ class Machines:
             certificates=catalog.certificate,
             ended=catalog.ended,
             extended=self.extensions.extended,
-            catalog_root=lambda: catalog.root,
+            catalog_root=self.outline.root,
             choose=choose,
         )
 
@@ -218,7 +223,12 @@ class Machines:
         )
         self.forwarding = Forwarding(settings.rules.forward, now)
         self.versions = versions = Versions(inventory, serving.is_pulled, restored.store)
-        self.replica_map = replica_map = ReplicaMap(inventory, rng, settings.replicas.compare_interval)
+        self.replica_map = replica_map = ReplicaMap(
+            inventory,
+            rng,
+            settings.replicas.compare_interval,
+            is_ahead=lambda record: self.batches.is_ahead_of_holdings(record),
+        )
         self.placement = placement = Placement(
             name=name,
             catalog=catalog,
@@ -284,6 +294,17 @@ class Machines:
             now=self.started_at,
             shared=self._shared_sets,
             unverified=lambda: self.admission.waiting(),
+            outline=self.outline,
+        )
+        self.audience: Audience = Audience(context)
+        self.announcing = Announcing(context, audience=self.audience, knows_set=self.knows_set)
+        self.batches: Batches = Batches(
+            context,
+            audience=self.audience,
+            outline=self.outline,
+            knows_set=self.knows_set,
+            unverified=lambda: self.admission.waiting(),
+            recount=lambda record, now: self.survivors.copy_dropped(entry_of(record), now),
         )
         self.history: History = History(context, self.placement.bucket)
         self.admission = Admission(
@@ -299,6 +320,7 @@ class Machines:
             lambda draft: self.retention_rules.applied(draft),
             lambda kind, name, now: self.bucket.is_reading(kind, name, now),
             self._has_token_expired,
+            may_be_routine=self.announcing.may_be_routine,
         )
 
     def _build_replicas(self, context: Context, restored: Restored) -> None:
@@ -322,7 +344,7 @@ class Machines:
         self.earlier: EarlierVersions = EarlierVersions(
             context, history=self.history, guard=self.guard, retention=self.retention, flags=restored.flags
         )
-        self.repair = Repair(context)
+        self.repair = Repair(context, due_at_backups=self.announcing.due_at_backups)
         self.unsent_versions = UnsentVersions(context, lambda: not self.remembered.all_failed())
         self.drain = Drain(
             context,
@@ -374,7 +396,9 @@ class Machines:
             fetching=self.fetching,
             pending_offers=self.pending_offers,
         )
-        self.requests = Requests(context, self.fetching, self.pending_offers)
+        self.requests = Requests(
+            context, fetching=self.fetching, pending_offers=self.pending_offers, batches=self.batches
+        )
         self.pushes = Pushes(self.name, self.settings.replicas.spread_within)
         self.token_admission = TokenAdmission(
             catalog=self.catalog,
@@ -426,6 +450,7 @@ class Machines:
             self.repair, self.retention, self.relaying, self.shared_storage, self.key_rotation, self.expiry,
             self.retention_rules, self.refusal_summary, self.history, self.survivors, self.bucket, self.undo,
             self.remembered, self.predecessors, self.stragglers, self.earlier, self.archiving, self.drain,
+            self.announcing, self.batches,
         )  # fmt: skip
         of_transfers = (self.breakers, self.dialing, self.serving, self.transfer, self.survivors, self.bucket)
         return Schedule(
@@ -454,6 +479,8 @@ class Machines:
         self.expiry.restore(restored.flags)
         self.undo.restore(restored.flags)
         self.series.restore()
+        for record in self.catalog.records():
+            self.outline.update(record)
         self.keep.restore(restored.flags, restored.holdings)
         self.membership.catalog_changed()
         for key, sequence, priority in self.flags.asked():

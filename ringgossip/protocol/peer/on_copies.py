@@ -2,7 +2,7 @@
 
 from ringgossip.config.settings import PRIORITIES
 from ringgossip.content.descent import descent_text
-from ringgossip.content.record import Record, unpack_record
+from ringgossip.content.record import Record, anchor_of, unpack_record
 from ringgossip.events import (
     ArtifactCompleted,
     ArtifactEvicted,
@@ -20,6 +20,7 @@ from ringgossip.wire.messages import (
     EarlierOffer,
     Holding,
     Message,
+    NoChunks,
     OfferAnswered,
     PlaceWanted,
     Pledged,
@@ -48,6 +49,7 @@ def found(m: Machines, record: Record, now: float) -> Out:
 
 def became_visible(m: Machines, record: Record, now: float) -> Out:
     """Handle a complete version that became readable here, by download or by publication."""
+    is_asked = m.rules.is_asked(record)  # Then a caller on any node may be waiting for this copy.
     m.history.arrived(record, now)
     m.earlier.arrived(record, now)
     m.shared_storage.forget(record.key)
@@ -56,7 +58,9 @@ def became_visible(m: Machines, record: Record, now: float) -> Out:
     if record.origin != m.name:
         m.rules.weights.saved(m.placement.sources(record), now)
     replaced = m.versions.became_visible(record, keeps_before, now)
-    out = m.replica_map.held(record, m.shared_storage.concerned(record), now)
+    is_update = before is not None and record.is_routine and anchor_of(before) == anchor_of(record)
+    concerned, audience = _to_notify(m, record, is_update and not is_asked, now)
+    out = m.replica_map.held(record, concerned, now, audience)
     out += m.serving.root_completed(record.root, now)
     if replaced is not None:
         out += no_longer_held(m, replaced, now)
@@ -80,6 +84,21 @@ def became_visible(m: Machines, record: Record, now: float) -> Out:
         m.drain.published(record.key, now)
         out += m.repair.published(record, now)
     return out
+
+
+def _to_notify(
+    m: Machines, record: Record, is_routine: bool, now: float
+) -> tuple[list[PeerId], set[PeerId] | None]:
+    """Return who hears at once of a change of our copy, and who within a second; None stands for all."""
+    concerned = m.shared_storage.concerned(record)
+    if not is_routine or not m.audience.is_supported():
+        return concerned, None
+    if record.signer not in m.membership.alive():
+        return concerned, None  # All members are working out which version has survived.
+    recipients = m.audience.recipients(record)
+    if record.signer == m.me:
+        concerned = list(dict.fromkeys(concerned + recipients))  # It shares a packet with the record.
+    return concerned, {*recipients, *m.batches.followers(now), *m.audience.leaving(record.kind)}
 
 
 def lost(m: Machines, record: Record, reason: str, now: float, deleted: bool) -> Out:
@@ -130,7 +149,10 @@ def no_longer_held(m: Machines, record: Record, now: float) -> Out:
     m.survivors.copy_dropped(entry_of(record), now)
     if m.versions.visible(record.key) is None:
         m.repair.gone(record.key)
-    out = m.replica_map.dropped(record, m.shared_storage.concerned(record), now)
+    successor = m.versions.visible(record.key)
+    is_update = successor is not None and successor.is_routine and anchor_of(successor) == anchor_of(record)
+    concerned, audience = _to_notify(m, record, is_update, now)
+    out = m.replica_map.dropped(record, concerned, now, audience)
     out += m.serving.root_lost(record.root, now) + m.keep.gone(record)
     if m.undo.is_set_aside(record.key) and m.versions.visible(record.key) is None:
         out += m.undo.forget(record.key)
@@ -172,6 +194,15 @@ def holding_received(m: Machines, message: Holding, sender: PeerId, source: Sour
     if out or m.tasks.running or m.placement.draining or m.shared_storage.shares():
         m.schedule.touch(ALL)
     return out
+
+
+def not_served(m: Machines, message: NoChunks, sender: PeerId, source: Source, now: float) -> Out:
+    """Handle a source's answer that it lacks what we requested. It may have moved on to a routine version."""
+    out: Out = []
+    for pull in () if message.others else m.transfer.pulls():
+        if pull.root == message.root and pull.newer is None:
+            out += m.batches.not_served(pull.record, sender)
+    return out + m.transfer.replies.receive(message, sender, source, now)
 
 
 def relayed(m: Machines, message: Relayed, sender: PeerId, source: Source, now: float) -> Out:

@@ -29,6 +29,7 @@ def up(m: Machines, notice: MemberUp, now: float) -> Out:
     m.survivors.members_changed(now)
     m.bucket.discovery.member_changed(notice.peer)
     m.bucket.fetches.member_up(now)
+    _audience_changed(m, now)
     return try_again(m, notice.peer, now) + access_changed(m, notice.peer, now)
 
 
@@ -42,7 +43,9 @@ def down(m: Machines, notice: MemberDown, now: float) -> Out:
     m.remembered.members_changed(now)
     m.bucket.discovery.member_changed(notice.peer)
     m.bucket.discovery.member_down(now)
-    return access_changed(m, notice.peer, now)
+    _audience_changed(m, now)
+    news = m.replica_map.send_all_deferred() + m.batches.member_down(notice.peer)
+    return news + access_changed(m, notice.peer, now)
 
 
 def metadata_changed(m: Machines, notice: MetadataChanged, now: float) -> Out:
@@ -50,7 +53,14 @@ def metadata_changed(m: Machines, notice: MetadataChanged, now: float) -> Out:
     m.rules.members_changed(now)
     m.overlay.metadata_changed()
     m.serving.limits_changed(notice.peer, now)
-    return access_changed(m, notice.peer, now)
+    _audience_changed(m, now)
+    news = m.replica_map.send_deferred(notice.peer)  # It may have begun to drain, or to want more.
+    return news + access_changed(m, notice.peer, now)
+
+
+def _audience_changed(m: Machines, now: float) -> None:
+    m.announcing.check_now(now)
+    m.membership.catalog_changed()  # Whether heartbeats carry the outline depends on the members' releases.
 
 
 def access_changed(m: Machines, peer: PeerId, now: float) -> Out:
@@ -107,6 +117,8 @@ def link_gone(m: Machines, peer: PeerId, now: float, replaced: bool = False) -> 
     out += m.serving.link_broken(peer, now)
     m.replica_map.link_broken(peer)
     m.relaying.link_broken(peer)
+    m.batches.link_broken(peer)
+    m.announcing.check_now(now)
     m.survivors.members_changed(now)  # A link that was silently dead made its artifacts look lost.
     out += m.transfer.link_broken(peer, now, replaced)
     out += m.anti_entropy.link_broken(peer, now)

@@ -38,18 +38,17 @@ from ringgossip.protocol.peer import on_copies, on_members
 from ringgossip.protocol.peer.machines import Machines
 from ringgossip.protocol.peer.schedule import ALL
 from ringgossip.protocol.replicas.replica_map import entry_of
-from ringgossip.wire.messages import Holding, Message, News, Records
+from ringgossip.wire.messages import Batch, Holding, Message, News, Records
 
 
 def heartbeat(m: Machines, notice: HeartbeatReceived, now: float) -> Out:
     """Compare a member's catalog root with ours. In an idle cluster they agree, which moves no deadline."""
-    if (
-        not (m.authorship.is_blind and m.knows_catalog())
-        and m.authorship.ready
-        and m.anti_entropy.agrees(notice.peer, notice.root, now)
-    ):
-        m.tasks.changed |= m.anti_entropy.exchanges == 1
-        return []
+    may_release = not m.authorship.ready or (m.authorship.is_blind and m.knows_catalog())
+    if not may_release:
+        agrees = m.anti_entropy.agrees(notice.peer, notice.root, now)
+        if agrees or m.anti_entropy.matches_outline(notice.root):
+            m.tasks.changed |= m.anti_entropy.exchanges == 1
+            return []
     m.schedule.touch(ALL)
     return compared(m, m.anti_entropy.heard_root(notice.peer, notice.root, now), now)
 
@@ -85,6 +84,13 @@ def received(m: Machines, message: Records, sender: PeerId, source: Source, now:
     if not message.records:
         m.admission.models_offered()
     return _offered(m, m.admission.offer(message.records, sender), sender, now)
+
+
+def batch_received(m: Machines, batch: Batch, sender: PeerId, source: Source, now: float) -> Out:
+    """Have the records of routine versions verified."""
+    if not batch.records:
+        m.batches.answered(sender)
+    return _offered(m, m.admission.offer(batch.records, sender), sender, now)
 
 
 def _offered(m: Machines, offered: Offered, sender: PeerId, now: float) -> Out:
@@ -133,7 +139,7 @@ def admitted(m: Machines, record: Record, before: Record | None, sender: PeerId 
     # Spread every record, whether or not it is listed.
     m.count("records_admitted")
     m.membership.catalog_changed()
-    out += m.rumors.tell(record, now, but=sender)
+    out += _spread(m, record, before, sender, now)
     if record.origin == m.name:
         out += [] if sender is None else m.authorship.met(record, before, now)
     elif not KINDS[record.kind].live:
@@ -142,6 +148,22 @@ def admitted(m: Machines, record: Record, before: Record | None, sender: PeerId 
         out += m.requests.entered(record, now)
         return out + ended(m, record, now)
     return out + _listed(m, record, before, sender, now)
+
+
+def _spread(m: Machines, record: Record, before: Record | None, sender: PeerId | None, now: float) -> Out:
+    """Pass a new record on: by gossip or, if it is routine, only to those who need it now."""
+    if not KINDS[record.kind].live:
+        return m.rumors.tell(record, now, but=sender)
+    m.outline.update(record)
+    out = m.batches.admitted(record, sender, now)
+    if not record.is_routine:
+        m.announcing.forget(record.key)
+        return out + m.rumors.tell(record, now, but=sender)
+    m.anti_entropy.expect_differences(until=now + m.settings.routine.spread_within)
+    if sender is None and before is not None:
+        return out + m.announcing.published(before, record, now)
+    m.announcing.forget(record.key)
+    return out
 
 
 def _report(m: Machines, record: Record, was_listed: bool, now: float) -> Out:
@@ -164,7 +186,8 @@ def _listed(m: Machines, record: Record, before: Record | None, sender: PeerId |
     """Handle a new listed version: download it if we want it, and resume what waited for its record."""
     out: Out = []
     # An author that sends its own record holds the content, unless the record is a rollback.
-    if sender is not None and sender == record.signer and not is_rollback(record):
+    is_from_holder = sender == record.signer and not is_rollback(record)
+    if sender is not None and is_from_holder and not m.batches.is_ahead_of_holdings(record):
         # Without a link the author will not announce that it dropped the previous version, so assume it.
         gone = b"" if before is None or m.dialing.linked(sender) else entry_of(before)
         m.replica_map.note(Holding(entry_of(record), gone), sender)
@@ -219,6 +242,8 @@ def ended(m: Machines, record: Record, now: float) -> Out:
     Unless it expired, its files stay and are still served; only this node's own `keep` removes them.
     """
     key = record.key
+    m.outline.update(m.catalog.in_memory(key.hash) or record)
+    m.membership.catalog_changed()
     m.expiry.check(record, now)
     m.archiving.consider(record, now)
     m.shared_storage.forget(key)
@@ -279,7 +304,11 @@ def _published(m: Machines, record: Record, before: Record | None, now: float) -
         out += m.history.offer_rollback(record, m.placement.rollback_sources(record))
         out += m.fetching.pull(record, PRIORITIES.index("high"), None, now)[1]
     targets, refusals = m.rules.push_targets(record, now)
-    out += _announce(m, record, targets) + refusals
+    if record.is_routine:
+        targets = [peer for peer in targets if m.announcing.is_notified(peer, record)]
+    else:
+        out += _announce(m, record, targets)
+    out += refusals
     names = [m.membership.name_of(peer) for peer in targets]
     return out + m.pushes.began(record, m.rules.plan(record.kind).name, names, now)
 

@@ -1,6 +1,6 @@
 """Make more copies of what this peer holds: repair, and tracking of a strategy's initial pushes."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 
 from ringgossip._base.text import names_text
@@ -60,7 +60,9 @@ class _Item:
 class Repair:
     """The state machine that offers under-replicated versions, and raises copy alarms."""
 
-    def __init__(self, context: Context) -> None:
+    def __init__(self, context: Context, *, due_at_backups: Callable[[Record, float], Record]) -> None:
+        """`due_at_backups` returns the version that backup holders should have by now, given the newest."""
+        self._due_at_backups = due_at_backups
         self._settings = context.settings.replicas
         self._placement = context.placement
         self._rules = context.rules
@@ -115,6 +117,9 @@ class Repair:
             self._items.pop(key, None)
             return None
         copies = placement.copies(record)
+        due = self._due_at_backups(record, now)
+        if due is not record and copies >= self._rules.plan(record.kind).copies:
+            copies = placement.copies(due)  # A backup copy that keeps its pace is not missing.
         if item is not None:
             if item.copies:
                 item.copied_at = now

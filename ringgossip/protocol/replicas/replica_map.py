@@ -6,6 +6,9 @@ a digest of all holdings (a count and an XOR of entry hashes). The digest is als
 and after 30 seconds of silence, then with backoff. The full list is requested only if the digest differs from
 our record of that peer's holdings (its `_Book`).
 
+Moving on to a routine version (`protocol/routine/`) changes nothing for most peers, so they are notified with
+their next digest, and only of the net change. The first and the last copy of an artifact are never deferred.
+
 An announcement comes from the holder itself, on an authenticated link, about a copy that is verified, fsynced
 and renamed into place. Receipts count only such copies (promise S6). The exception is the author, whom
 receipts do not count: announcing the record is enough.
@@ -14,7 +17,7 @@ The holders of a version are a bit set in one integer, so tracking fifty peers a
 small object per version.
 """
 
-from collections.abc import Container, Iterable, Set
+from collections.abc import Callable, Container, Iterable, Set
 from dataclasses import dataclass
 from functools import lru_cache
 
@@ -71,7 +74,16 @@ class _Book:
 class ReplicaMap:
     """The state machine that tracks each peer's holdings and announces ours."""
 
-    def __init__(self, inventory: Inventory, rng: Draw, interval: float = 30.0) -> None:
+    def __init__(
+        self,
+        inventory: Inventory,
+        rng: Draw,
+        interval: float = 30.0,
+        *,
+        is_ahead: Callable[[Record], bool] = lambda record: False,
+    ) -> None:
+        """`is_ahead` returns whether a record's author may have deferred the announcement of its copy."""
+        self._is_ahead = is_ahead
         self._inventory = inventory
         self._rng = rng
         self._interval = interval
@@ -85,6 +97,7 @@ class ReplicaMap:
         self._own_xor = 0
         self._news: dict[bytes, list[PeerId]] = {}  # changed entry -> peers already notified
         self._news_at = NEVER
+        self._deferred: dict[PeerId, dict[bytes, None]] = {}  # changed entries that go with the next digest
         self._dropped: list[bytes] = []  # entries that lost a holder since `take_dropped`
         # The time between digests, which grows while our holdings are unchanged.
         self._backoff = Backoff(2 * self._interval, _MAX_BACKOFF * self._interval)
@@ -107,17 +120,30 @@ class ReplicaMap:
         self._own_xor ^= fingerprint(entry)
         return True
 
-    def held(self, record: Record, concerned: Iterable[PeerId], now: float) -> Out:
-        """Announce a copy just added to the inventory; `concerned` peers are notified immediately."""
+    def held(
+        self,
+        record: Record,
+        concerned: Iterable[PeerId],
+        now: float,
+        audience: Container[PeerId] | None = None,
+    ) -> Out:
+        """Announce a copy just added to the inventory; `concerned` peers are notified immediately.
+
+        With an `audience`, the announcement to all other peers is deferred.
+        """
         entry = entry_of(record)
         if not self._note_own(entry):
             return []
-        first = [peer for peer in concerned if peer in self._linked]
-        self._queue_update(entry, first, now)
-        return [Send(peer, Holding(entry, b""), LINK) for peer in first]
+        return self._announce(entry, concerned, audience, now)
 
-    def dropped(self, record: Record, concerned: Iterable[PeerId], now: float) -> Out:
-        """Announce a copy just removed from the inventory; `concerned` peers are notified immediately."""
+    def dropped(
+        self,
+        record: Record,
+        concerned: Iterable[PeerId],
+        now: float,
+        audience: Container[PeerId] | None = None,
+    ) -> Out:
+        """Like `held`, for a copy just removed from the inventory."""
         entry = entry_of(record)
         # An origin may have signed two records that differ in metadata only: one entry stands for both.
         twins = [held for held in self._inventory.with_content(record.root) if entry_of(held) == entry]
@@ -125,15 +151,44 @@ class ReplicaMap:
             return []
         del self._own[entry]
         self._own_xor ^= fingerprint(entry)
-        first = [peer for peer in concerned if peer in self._linked]
-        self._queue_update(entry, first, now)
-        return [Send(peer, Holding(b"", entry), LINK) for peer in first]
+        return self._announce(entry, concerned, audience, now)
 
-    def _queue_update(self, entry: bytes, notified: list[PeerId], now: float) -> None:
+    def _announce(
+        self, entry: bytes, concerned: Iterable[PeerId], audience: Container[PeerId] | None, now: float
+    ) -> Out:
         self._backoff.reset()
-        if self._linked:
-            self._news[entry] = notified
+        first = [peer for peer in concerned if peer in self._linked]
+        out: Out = []
+        for peer in first:
+            out += self.send_deferred(peer)
+            out.append(Send(peer, self._update_message([entry], last=False), LINK))
+        if audience is not None and entry not in self._news:
+            for peer in self._linked:
+                if peer not in first:
+                    self._defer(peer, entry, now + (GATHER if peer in audience else 2 * self._interval))
+        elif self._linked:
+            self._news[entry] = first
             self._news_at = min(self._news_at, now + GATHER)
+        return out
+
+    def _defer(self, peer: PeerId, entry: bytes, latest: float) -> None:
+        deferred = self._deferred.setdefault(peer, {})
+        if entry in deferred:
+            del deferred[entry]  # This change undoes one that the peer has not heard of.
+        else:
+            deferred[entry] = None
+        if latest < self._linked[peer]:
+            self._linked[peer] = latest
+            self._due = None
+
+    def send_deferred(self, peer: PeerId) -> Out:
+        """Send a peer the announcements that were deferred for it."""
+        parts = parts_of(list(self._deferred.pop(peer, ())))
+        return [Send(peer, self._update_message(part, last=False), LINK) for part in parts]
+
+    def send_all_deferred(self) -> Out:
+        """Bring all peers up to date, because they are about to count copies."""
+        return [send for peer in list(self._deferred) for send in self.send_deferred(peer)]
 
     def _send_updates(self, now: float) -> Out:
         """Send the batched changes to every linked peer that has not been notified of all of them."""
@@ -147,6 +202,7 @@ class ReplicaMap:
         for peer in self._linked:
             if all(peer in notified for notified in news.values()):
                 continue
+            out += self.send_deferred(peer)
             out += [Send(peer, word, LINK) for word in words]
             self._linked[peer] = due
         self._due = None
@@ -171,6 +227,7 @@ class ReplicaMap:
     def link_broken(self, peer: PeerId) -> None:
         """Stop announcing to a peer. Its holdings stay in the map."""
         self._linked.pop(peer, None)
+        self._deferred.pop(peer, None)
         self._due = None
         book = self._books.get(peer)
         if book is not None:
@@ -190,7 +247,7 @@ class ReplicaMap:
         for peer, due in self._linked.items():
             if now + _TOGETHER >= due:
                 self._linked[peer] = now + self._backoff.delay(self._backoff.failures, self._rng)
-                out.append(self._digest_for(peer))
+                out += [*self.send_deferred(peer), self._digest_for(peer)]
         self._due = None
         return out
 
@@ -222,6 +279,7 @@ class ReplicaMap:
                 if now < book.listed_at + 0.8 * LIST_PAUSE:
                     return [], []  # rate limit: a full list is expensive
                 book.listed_at = now
+                self._deferred.pop(sender, None)
                 return self._send_updates(now) + self._list_all(sender), []
             case HoldingsList():
                 book = self._book(sender)
@@ -351,7 +409,16 @@ class ReplicaMap:
 
     def holders(self, record: Record) -> list[PeerId]:
         """Return the peers that hold exactly this version."""
-        return self._names(self._versions.get(entry_of(record), 0))
+        return self._names(self._holders_of(record))
+
+    def _holders_of(self, record: Record) -> int:
+        """Return the holders as a bit set. An author with any version has the one that it just published."""
+        holders = self._versions.get(entry_of(record), 0)
+        if self._is_ahead(record) and record.signer in self._books:
+            author = 1 << self._books[record.signer].slot
+            for entry in self._by_key.get(record.key.hash, ()):
+                holders |= self._versions[entry] & author
+        return holders
 
     def versions_of(self, key_hash: bytes) -> dict[bytes, list[PeerId]]:
         """Return the entries of all versions of an artifact that peers hold, each with those peers."""
@@ -368,16 +435,16 @@ class ReplicaMap:
     def has_copy(self, peer: PeerId, record: Record) -> bool:
         """Return whether a peer holds exactly this version."""
         book = self._books.get(peer)
-        return book is not None and bool(self._versions.get(entry_of(record), 0) & 1 << book.slot)
+        return book is not None and bool(self._holders_of(record) & 1 << book.slot)
 
     def confirmed(self, record: Record) -> list[PeerId]:
         """Return the peers that hold this or a later version of the artifact.
 
         A different version with the same sequence does not count: it need not include this one's data.
         """
-        holders, this = 0, entry_of(record)
+        holders = self._holders_of(record)
         for entry in self._by_key.get(record.key.hash, ()):
-            if entry == this or int.from_bytes(entry[32:40]) > record.sequence:
+            if int.from_bytes(entry[32:40]) > record.sequence:
                 holders |= self._versions[entry]
         return self._names(holders)
 

@@ -43,6 +43,7 @@ from ringgossip.protocol.requests.answers import (
     SyncRow,
 )
 from ringgossip.protocol.requests.offers import IN_ONE_OFFER, Fetching, PendingOffers
+from ringgossip.protocol.routine.batches import Batches
 from ringgossip.wire.messages import Offer, RecordsWanted, SyncDone, SyncWanted
 
 # --- syncs ------------------------------------------------------------------------------------
@@ -85,6 +86,7 @@ class Request:
     listing: dict[int, str] = field(default_factory=dict)
     list_until: float = -NEVER
     awaited: dict[bytes, int] = field(default_factory=dict)  # key hash -> sequence of requested records
+    awaits_batch: bool = False  # Its rows are made once we know the newest routine versions.
 
     @property
     def priority(self) -> int:
@@ -146,7 +148,10 @@ def _no_match(asked: SyncRequest) -> str:
 class Requests:
     """The state machine that executes `sync` requests."""
 
-    def __init__(self, context: Context, fetching: Fetching, pending_offers: PendingOffers) -> None:
+    def __init__(
+        self, context: Context, *, fetching: Fetching, pending_offers: PendingOffers, batches: Batches
+    ) -> None:
+        self._batches = batches
         self._me = context.membership.me
         self._name = context.name
         self._catalog = context.catalog
@@ -181,11 +186,21 @@ class Requests:
             )
         ]
         if asked.source_node is None:
-            records = [record for kind in kinds_of(asked) for record in self._catalog.listed(kind)]
-            out += self._add(request, records, self._targets(request), now)
+            out += self._batches.follow(self._listed(asked), now)
+            request.awaits_batch = True
+            out += self._begin_if_informed(request, now)
         else:
             out += self._ask_source(request, now)
         return out + self._close_if_done(request, now)
+
+    def _listed(self, asked: SyncRequest) -> list[Record]:
+        return [record for kind in kinds_of(asked) for record in self._catalog.listed(kind)]
+
+    def _begin_if_informed(self, request: Request, now: float) -> Out:
+        if not request.awaits_batch or now < min(self._batches.awaited_until(), request.deadline):
+            return []
+        request.awaits_batch = False
+        return self._add(request, self._listed(request.asked), self._targets(request), now)
 
     def _ask_source(self, request: Request, now: float) -> Out:
         name = request.asked.source_node
@@ -448,6 +463,7 @@ class Requests:
         """Time out source listings and requests."""
         out: Out = []
         for request in list(self._requests.values()):
+            out += self._begin_if_informed(request, now)
             if request.listing and now >= request.list_until:
                 out += self._begin_pull(request, (), now)
             if now >= request.deadline:
@@ -481,10 +497,13 @@ class Requests:
         due = NEVER
         for request in self._requests.values():
             due = min(due, request.deadline, request.list_until if request.listing else NEVER)
+            if request.awaits_batch:
+                due = min(due, max(request.began, self._batches.awaited_until()))
         return due
 
     def _close_if_done(self, request: Request, now: float) -> Out:
-        if request.open or request.listing or request.awaited or request.ticket not in self._requests:
+        is_waiting = request.open or request.listing or request.awaited or request.awaits_batch
+        if is_waiting or request.ticket not in self._requests:
             return []
         del self._requests[request.ticket]
         self._rows -= len(request.rows)

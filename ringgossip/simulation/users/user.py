@@ -168,7 +168,16 @@ class User:
         manifest, facts = file.manifest, {"games_total": len(file.games)} if file.games else {}
         metadata = {**file.metadata, **facts, **({} if target is None else target.metadata)}
         content = (manifest.size, manifest.chunk_size, manifest.root, metadata)
-        draft = Draft(ticket, name[0], name[1], *content, revive=revive, life=life, restores=restores)
+        draft = Draft(
+            ticket,
+            name[0],
+            name[1],
+            *content,
+            revive=revive,
+            life=life,
+            restores=restores,
+            scanned=not revive,
+        )
         self._world.submit(node.index, replace(draft, begun_again=self._is_begun_again(name, file)), manifest)
 
     def publish_found(self, found: Found, then: _Then = _nothing) -> None:

@@ -10,6 +10,7 @@ from ringgossip.config.settings import PRIORITIES
 from ringgossip.content.order import is_older, latest
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import TimedOut
+from ringgossip.kinds import KINDS
 from ringgossip.protocol.catalog.anti_entropy import FIRST_KIND
 from ringgossip.protocol.catalog.choice import Slot
 from ringgossip.protocol.core import NEVER, CheckCopy, Out
@@ -18,6 +19,7 @@ from ringgossip.protocol.policy.eligibility import No
 from ringgossip.protocol.policy.rules import OVERDUE
 from ringgossip.protocol.requests.answers import Arrived, RollbackRequest, VersionsRequest, WaitRequest
 from ringgossip.protocol.requests.tasks import Pause, Task
+from ringgossip.protocol.routine.batches import FOLLOW_SECONDS
 
 # For up to this many seconds after startup, a request first waits for a comparison of catalogs.
 FIRST_EXCHANGE: Final = 10.0
@@ -48,6 +50,14 @@ def first_exchange(m: Machines, slot: Slot, deadline: float) -> Task[None]:
             yield Pause([], settled_at)
 
 
+def newest_records(m: Machines, slot: Slot, deadline: float) -> Task[None]:
+    """Wait for the routine versions of a name that this node would otherwise hear of with its next batch."""
+    if out := m.batches.follow(m.choice.listed(slot), m.tasks.now):
+        yield Pause(out, m.tasks.now)
+    while m.tasks.now < (until := min(deadline, m.batches.awaited_until())):
+        yield Pause([], until)
+
+
 def ask(m: Machines, record: Record) -> Out:
     """Request this version of an artifact, or a later one. Idempotent."""
     if m.rules.is_asked(record):
@@ -67,8 +77,11 @@ def wait(m: Machines, ticket: int, request: WaitRequest) -> Task[Arrived]:
     deadline = m.tasks.now + request.timeout
     above = request.newer_than or 0
     yield from first_exchange(m, slot, deadline)
+    is_live = KINDS[slot.kind].live
     target: Record | None = None
     while True:
+        if is_live:
+            yield from newest_records(m, slot, deadline)
         listed = m.choice.listed(slot)
         best = m.choice.counting(listed)
         if target is None or best is None or is_older(best, target) or target.sequence <= above:
@@ -100,7 +113,7 @@ def wait(m: Machines, ticket: int, request: WaitRequest) -> Task[Arrived]:
             out = ask(m, wanted)
         is_pointless = local is not None and _is_refused(m, wanted)
         if now < deadline and not is_pointless:
-            yield Pause(out, deadline)
+            yield Pause(out, min(deadline, now + FOLLOW_SECONDS / 2) if is_live else deadline)
             continue
 
         if out:
