@@ -25,6 +25,7 @@ from ringgossip.content import planes
 from ringgossip.content.chunks import MIN_GAIN, compress, looks_compressed
 from ringgossip.identity import PeerId
 from ringgossip.net.core_host import CoreHost
+from ringgossip.net.reverse_deltas import ReverseDeltas
 from ringgossip.net.segments import Head
 from ringgossip.net.thread_pools import Mailbox, Workers
 from ringgossip.protocol.core import AcceptBody, DiscardBody, Effect, SendChunk
@@ -208,6 +209,7 @@ class CompressedChunks:
 
     def __init__(self) -> None:
         self._known: OrderedDict[_Key, bytes] = OrderedDict()
+        self._overwritten = ReverseDeltas()
         self._bytes = 0
         self._used = False
         self._lock = Lock()
@@ -231,9 +233,15 @@ class CompressedChunks:
     def make(self, chunk: SendChunk, content: memoryview, older: OlderChunks) -> bytes | None:
         """Compress a chunk, as a delta if we have its base; return None if that saves too little."""
         base = older.find_chunk(chunk.base, chunk.root, chunk.index, True) if chunk.base else None
+        if base is not None and chunk.keep_base:
+            self._overwritten.keep(chunk.base, base, content)
         unrelated = False
         if base is None and chunk.base and not chunk.related_only:
-            base = older.find_chunk(chunk.base, chunk.root, chunk.index)
+
+            def find(hash_: bytes) -> memoryview | None:
+                return older.find_chunk(hash_, chunk.root, chunk.index)
+
+            base = self._overwritten.rebuild(chunk.base, content, find) or find(chunk.base)
             unrelated = base is not None
         # The plain frame is always made: it finds sparse changes and moved data, which a sample can miss.
         made = self._find(chunk, as_planes=False) or compress(content, base, chunk.least_gain)

@@ -177,6 +177,7 @@ class SendChunk:
     related_only: bool = False
     accepts_planes: bool = False
     try_planes: bool = False
+    keep_base: bool = False  # Backup holders will name this base after the store has dropped it.
 
 
 @frozen

@@ -64,7 +64,7 @@ class Phases:
         if pull.builder.complete:  # an empty file has no pages
             return self._prepare(pull, pull.builder.build())
         pull.phase = Phase.MANIFEST
-        out = self._search.tell(pull)
+        out = self._search.tell(pull, now)
         return out + self._search.add_holders(pull, now) + self._scheduler.fill(now)
 
     def reserve_refused(self, root: bytes, reason: str, now: float) -> Out:
@@ -134,7 +134,7 @@ class Phases:
         elif not pull.complete:
             # Now that we can track which chunks each holder has, ask the holders for their chunk sets.
             pull.search_at = now
-            out += self._search.tell(pull)
+            out += self._search.tell(pull, now)
         return out + self.proceed(pull, now)
 
     def chunks_copied(self, root: bytes, copied: int, failed: int, now: float) -> Out:

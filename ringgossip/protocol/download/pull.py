@@ -137,6 +137,11 @@ class Pull:
         """Return whether manifest pages may be requested from a peer now."""
         return self.vouches is None or not self.awaits_top_page or self.vouches(peer)
 
+    @property
+    def is_update(self) -> bool:
+        """Whether it brings our copy of a growing file up to a routine version."""
+        return self.base is not None and self.record.is_routine
+
     def bases(self, indices: list[int]) -> bytes:
         """Return the base's concatenated hashes at these indices: zeros where it has none, empty if none."""
         if self.base is None or self.manifest is None:

@@ -7,7 +7,7 @@ added when nothing arrives, or when links are so slow that messages are negligib
 unlinked holders are opened a few at a time.
 """
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from ringgossip._base.backoff import Backoff
@@ -211,6 +211,7 @@ class HolderSearch:
         holders: Callable[[Record], Iterable[PeerId]],
         pullers: Callable[[Record], Iterable[PeerId]],
         sources: Mapping[PeerId, ChunkSource],
+        wanters: Callable[[Record], Sequence[PeerId]] = lambda record: (),
         review: Callable[[Pull, float], list[PeerId]] = lambda pull, now: [],
         is_inside: Callable[[PeerId], bool] = lambda peer: False,
         lag: Lag | None = None,
@@ -224,22 +225,35 @@ class HolderSearch:
         self._me = me
         self._lag = lag or Lag()
         self._pullers = pullers
+        self._wanters = wanters
         self._settings = settings
         self._rng = rng
         self._holders = holders
         self._sources = sources
 
-    def tell(self, pull: Pull) -> Out:
+    def tell(self, pull: Pull, now: float) -> Out:
         """Send our `Interest` to the linked holders and to neighbours."""
         settings = self._settings
         if pull.count < settings.swarm_chunks:
             return []
         if pull.contacted is None:
             pull.contacted = {}
-            out = self._announce(pull, [peer for peer in self._holders(pull.record) if peer in self._sources])
+            out = self._announce(pull, [peer for peer in self._to_try(pull, now) if peer in self._sources])
             return out + self._reach(pull, settings.neighbours if pull.count >= settings.swarm_at_once else 0)
         # On the second call the manifest is verified: have the partial holders resend their chunk sets.
         return self._announce(pull, [peer for peer in pull.contacted if pull.holders.get(peer) == 0])
+
+    def _to_try(self, pull: Pull, now: float) -> Iterable[PeerId]:
+        """Return the holders to use. A backup copy is updated from its author, for as long as that works.
+
+        Only the author has the delta bases of a holder that skips versions, and it spares the trainer.
+        """
+        holders = self._holders(pull.record)
+        author = pull.record.signer
+        if not pull.is_update or self._me in self._wanters(pull.record) or author not in self._sources:
+            return holders
+        is_stuck = now >= pull.last_progress + self._settings.look_interval
+        return holders if is_stuck or self._sources[author].suspected else [author]
 
     def _reach(self, pull: Pull, count: int) -> Out:
         """Send `Interest` to `count` linked neighbours, preferring those expected to download it too."""
@@ -247,6 +261,10 @@ class HolderSearch:
         if contacted is None or count <= pull.reach:
             return []
         pull.reach = count
+        if pull.is_update:  # Only the nodes that want it download it at the same time.
+            wanters = self._wanters(pull.record)
+            partners = [peer for peer in wanters if peer in sources] if self._me in wanters else []
+            return self._invite(pull, nearest(self._me, partners, count))
         pull.expected = pull.expected or sorted(set(self._pullers(pull.record)) - {self._me})
         expected = {peer: None for peer in pull.expected if peer in sources}
         peers = nearest(self._me, expected, count)
@@ -337,7 +355,7 @@ class HolderSearch:
             pull.search_at = min(pull.search_at, more_at)
         out += self._judge_referrals(pull, now)
         unlinked = []
-        for peer in self._holders(pull.record):
+        for peer in self._to_try(pull, now):
             if peer not in self._sources:
                 unlinked.append(peer)
             elif self._is_new_holder(pull, self._sources[peer], now):

@@ -10,7 +10,7 @@ peers that have any, rarest first (`request_scheduler`); `replies` and `bodies` 
 - A silent holder's requests are reassigned, but its late responses are accepted.
 """
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from ringgossip.content.chunks import chunk_count
 from ringgossip.content.record import ArtifactKey, Record
@@ -63,6 +63,7 @@ class Transfer:
         tries: Mapping[ArtifactKey, int] | None = None,
         alive: Callable[[PeerId], bool] = lambda peer: True,
         confirmed: Callable[[PeerId, Record], bool] = lambda peer, record: True,
+        wanters: Callable[[Record], Sequence[PeerId]] = lambda record: (),
         quotas: Quotas | None = None,
         substitute: Callable[[Record], Record | None] = lambda record: record,
         bucket: BucketSource | None = None,
@@ -71,6 +72,7 @@ class Transfer:
         """`holders` lists the peers that may have a complete copy, linked or not, including the origin.
 
         `confirmed` returns whether the peer itself said that it holds the record.
+        `wanters` lists the members that download each routine version at once.
         `suspected` returns whether a peer is suspected to be down; it is then tried last, not excluded.
         `substitute` maps a version that no living member holds to the one to download instead, if any.
         """
@@ -99,6 +101,7 @@ class Transfer:
             rng=rng,
             holders=holders,
             pullers=rules.pullers,
+            wanters=wanters,
             sources=scheduler.sources,
             review=scheduler.zones.review,
             is_inside=rules.is_inside,
@@ -209,7 +212,9 @@ class Transfer:
         newest = pull.newer or pull.record
         if record != pull.record and record.sequence >= newest.sequence:
             pull.newer = record
-            return self._lifecycle.leave_unserved(pull, now, timeout=self._settings.look_interval)
+            # A routine version may be replaced in turn before a search for more holders would end.
+            timeout = 0.0 if record.is_routine else self._settings.look_interval
+            return self._lifecycle.leave_unserved(pull, now, timeout)
         # If the download's priority rose, sources that serve only critical requests may now be usable.
         return self.scheduler.fill(now) if pull.rank < before else []
 
@@ -389,6 +394,10 @@ class Transfer:
         return due
 
     # --- queries ------------------------------------------------------------------------------------
+
+    def pull_of(self, root: bytes) -> Pull | None:
+        """Return the active download of a content, if any."""
+        return self._slots.by_root.get(root)
 
     def pulls(self) -> list[Pull]:
         """Return the active downloads, from which `PeerCore` builds its views."""

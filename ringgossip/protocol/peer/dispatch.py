@@ -44,8 +44,9 @@ def _tagged(first: int, last: int) -> list[type[Message]]:
     return [kind for tag, kind in wire.MESSAGES.items() if first <= tag <= last]
 
 
-_FROM_HOLDERS = (wire.Have, wire.HaveMore, wire.Page, wire.Busy)
-_FROM_REQUESTERS = [kind for kind in _tagged(50, 59) if kind not in (*_FROM_HOLDERS, wire.NoChunks)]
+_AVAILABILITY: tuple[type[wire.Have | wire.NoChunks], ...] = (wire.Have, wire.NoChunks)
+_FROM_HOLDERS = (wire.HaveMore, wire.Page, wire.Busy)
+_FROM_REQUESTERS = [kind for kind in _tagged(50, 59) if kind not in _AVAILABILITY + _FROM_HOLDERS]
 _ANTI_ENTROPY = (
     wire.CatalogRoot,
     wire.SetRoots,
@@ -90,7 +91,7 @@ _MESSAGES: dict[type, _Row] = {
     **_message(
         _FROM_REQUESTERS, lambda m, x, peer, source, now: m.serving.receive(x, peer, source, now), TRANSFERS
     ),
-    **_message([wire.NoChunks], on_copies.not_served, TRANSFERS),
+    **_message(_AVAILABILITY, on_copies.availability_received, TRANSFERS),
     # Copies.
     **_message([wire.Holding], on_copies.holding_received, TRANSFERS),
     **_message([wire.HoldingsDigest], on_copies.holdings_received, MEMBERSHIP),

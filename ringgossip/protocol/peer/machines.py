@@ -219,6 +219,7 @@ class Machines:
             accepts_planes=rules.accepts_planes,
             is_inside=rules.is_inside,
             is_outside=rules.is_outside,
+            has_late_holders=lambda record: self.announcing.has_late_holders(record),
             lag=membership.lag,
         )
         self.forwarding = Forwarding(settings.rules.forward, now)
@@ -258,6 +259,7 @@ class Machines:
             tries=flag_rows.failed_tries(restored.flags),
             alive=lambda peer: peer in membership.alive(),
             confirmed=replica_map.has_copy,
+            wanters=lambda record: self.audience.wanters(record),
             quotas=self.quotas,
             substitute=Substitution(catalog, flags, versions, placement).substitute,
             bucket=self.pending_fetches,

@@ -18,6 +18,7 @@ from ringgossip.protocol.peer.schedule import ALL
 from ringgossip.protocol.replicas.replica_map import entries_of, entry_of, version_of
 from ringgossip.wire.messages import (
     EarlierOffer,
+    Have,
     Holding,
     Message,
     NoChunks,
@@ -196,12 +197,15 @@ def holding_received(m: Machines, message: Holding, sender: PeerId, source: Sour
     return out
 
 
-def not_served(m: Machines, message: NoChunks, sender: PeerId, source: Source, now: float) -> Out:
-    """Handle a source's answer that it lacks what we requested. It may have moved on to a routine version."""
+def availability_received(
+    m: Machines, message: Have | NoChunks, sender: PeerId, source: Source, now: float
+) -> Out:
+    """Handle a source's word on what it has. One that lacks a version may have a later, routine one."""
+    is_absent = message.state == 0 if isinstance(message, Have) else not message.others
+    pull = m.transfer.pull_of(message.root) if is_absent else None
     out: Out = []
-    for pull in () if message.others else m.transfer.pulls():
-        if pull.root == message.root and pull.newer is None:
-            out += m.batches.not_served(pull.record, sender)
+    if pull is not None and pull.newer is None and sender in pull.holders:
+        out += m.batches.not_served(pull.record, sender)
     return out + m.transfer.replies.receive(message, sender, source, now)
 
 

@@ -49,6 +49,7 @@ class _Growing:
 
     trail: deque[tuple[float, Record]]  # its recent versions with their times, the oldest first
     notified: dict[PeerId, None] = field(default_factory=dict)  # of the newest version
+    has_late_holders: bool = False
 
     @property
     def newest(self) -> Record:
@@ -98,6 +99,10 @@ class Announcing:
         growing = self._growing.get(record.key)
         return growing is None or peer in growing.notified
 
+    def has_late_holders(self, record: Record) -> bool:
+        """Return whether backup holders may skip versions of this artifact of ours."""
+        return record.key in self._growing and self._growing[record.key].has_late_holders
+
     def due_at_backups(self, record: Record, now: float) -> Record:
         """Return the version of this artifact that its backup holders should have by now."""
         growing = self._growing.get(record.key)
@@ -143,8 +148,10 @@ class Announcing:
         if not self._can_rely_on_audience(growing.newest):
             return self.notify_all(key)
         peers = self._audience.recipients(growing.newest)
+        backups = [peer for peer in self._rules.pullers(growing.newest) if peer not in peers]
+        growing.has_late_holders = bool(backups)
         if not self._is_paced(growing, now):
-            peers += self._rules.pullers(growing.newest)
+            peers += backups
         return self._send(growing, peers)
 
     def notify_all(self, key: ArtifactKey) -> Out:

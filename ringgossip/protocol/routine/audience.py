@@ -48,7 +48,7 @@ class Audience:
         """Return the living members whose role, `want:` or `deliver:` selects a version."""
         roster = self._roster(record.kind)
         matching = [member.peer for member in roster.selective if first_match(member.filters, record)]
-        alive = self._membership.alive()
+        alive = set(self._membership.alive())
         return [peer for peer in (*roster.takers, *matching) if peer in alive]
 
     def recipients(self, record: Record) -> list[PeerId]:
@@ -58,7 +58,7 @@ class Audience:
 
     def includes_us(self, record: Record) -> bool:
         """Return whether this node hears of the artifact's routine versions at once."""
-        return record.signer == self._me or self._me in self.recipients(record)
+        return self._me in (record.signer, self.hub(record.kind)) or self._me in self.wanters(record)
 
     def leaving(self, kind: str) -> list[PeerId]:
         """Return the members that are draining, and so need to know at once who holds what."""

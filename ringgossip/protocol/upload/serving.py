@@ -161,6 +161,7 @@ class Serving:
         accepts_planes: Callable[[PeerId], bool] = lambda peer: False,
         is_inside: Callable[[PeerId], bool] = lambda peer: False,
         is_outside: Callable[[PeerId], bool] = lambda peer: False,
+        has_late_holders: Callable[[Record], bool] = lambda record: False,
         lag: Lag | None = None,
     ) -> None:
         """`rate` limits all sending, in bytes per second.
@@ -174,6 +175,7 @@ class Serving:
         self._inventory = inventory
         self._limit_of = limit_of
         self._reader_of = reader_of
+        self._has_late_holders = has_late_holders
         self._accepts_planes = accepts_planes
         self._lag = lag or Lag()
         self._compression = Compression()
@@ -399,7 +401,7 @@ class Serving:
                 out += _refer(requester, wanted, spent, others)
                 continue
             self._referrals.given(requester.peer, wanted, known[0], known[1] is None, now)
-            out += self._send_chunk(requester, wanted, chunks, now)
+            out += self._send_chunk(requester, wanted, known[0], now)
             if self.account.left() == 0:
                 out += self._refuse_queued()
 
@@ -417,8 +419,9 @@ class Serving:
                 self._grant_at = min(self._grant_at, requester.bucket.ready_at(now))
         return ready
 
-    def _send_chunk(self, requester: Requester, wanted: Wanted, chunks: int, now: float) -> Out:
-        """Book a granted chunk of a content with `chunks` chunks, choose its encoding, and send it."""
+    def _send_chunk(self, requester: Requester, wanted: Wanted, record: Record, now: float) -> Out:
+        """Book a granted chunk, choose its encoding, and send it."""
+        chunks = chunk_count(record.size, record.chunk_size)
         if not requester.granted and now > requester.left_at:
             requester.meter.restart(now)
         slot = wanted.request, wanted.index
@@ -446,7 +449,9 @@ class Serving:
         if compress:
             related_only = bool(wanted.base) and self._reader_of(requester.peer) is not None
             planes = self._accepts_planes(requester.peer), try_planes
-            send = SendChunk(*chunk, True, wanted.base, least, related_only, *planes)
+            send = SendChunk(
+                *chunk, True, wanted.base, least, related_only, *planes, self._has_late_holders(record)
+            )
         else:
             send = SendChunk(*chunk)
         return [send, *self._charge(requester, length, now)]
