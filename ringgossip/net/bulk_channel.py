@@ -83,7 +83,10 @@ class _Cutting:
 
 
 class BulkChannel:
-    """Call `start`, `add` connections, and `close` in the end; all public methods are for trio's thread."""
+    """`add` connections, and `close` in the end; all public methods are for trio's thread.
+
+    The threads run only while there is a connection. The numbering of segments outlasts them.
+    """
 
     def __init__(
         self, segmented: bool, inbox: Inbox, outbox: Outbox, plaintext: BufferPool, events: ChannelEvents
@@ -109,27 +112,44 @@ class BulkChannel:
         self._acks_due, self._acked_at = math.inf, -math.inf
         self.ack_interval = 0.0  # seconds between two batches of acknowledgements for segments
         self._bell = -1  # a pipe that wakes the receiving thread
+        self._threads: dict[str, threading.Thread] = {}  # the latest of each direction
+        self._stop = threading.Event()  # ends those threads
 
     # --- in trio's thread ------------------------------------------------------------------------
 
-    def start(self) -> None:
-        """Start the threads; raises `OSError` where no more may be started."""
+    def add(self, connection: BulkConnection) -> None:
+        """Use one more connection. Raises `OSError` if the threads cannot be started."""
+        self.connections += (connection,)
+        if len(self.connections) == 1:
+            try:
+                self._start_threads()
+            except OSError:
+                self.remove(connection)
+                raise
+        self._wake()
+
+    def _start_threads(self) -> None:
+        stop = self._stop = threading.Event()
         wakeups, self._bell = os.pipe()
         os.set_blocking(self._bell, False)
+        directions = {"send": partial(self._send, stop), "receive": partial(self._receive, stop, wakeups)}
         try:
-            for work, name in ((self._send, "send"), (partial(self._receive, wakeups), "receive")):
-                threading.Thread(
-                    target=self._run, args=(work,), name=f"ringgossip-bulk-{name}", daemon=True
-                ).start()
+            for name, work in directions.items():
+                arguments = work, self._threads.get(name)
+                thread = threading.Thread(
+                    target=self._run, args=arguments, name=f"ringgossip-bulk-{name}", daemon=True
+                )
+                thread.start()
+                self._threads[name] = thread
         except RuntimeError as error:
-            self.close()
             os.close(wakeups)
             raise OSError(errno.EAGAIN, "the process cannot start more threads") from error
 
-    def add(self, connection: BulkConnection) -> None:
-        """Use one more connection."""
-        self.connections += (connection,)
-        self._wake()
+    def _stop_threads(self) -> None:
+        self._stop.set()
+        if self._bell != -1:
+            os.close(self._bell)  # The end of the pipe wakes the receiving thread.
+            self._bell = -1
 
     def remove(self, connection: BulkConnection) -> bool:
         """Close a connection; return whether it had unacknowledged data, which is sent again."""
@@ -137,6 +157,8 @@ class BulkChannel:
         connection.close()
         with self._lock:
             lost = self._ledger.broken(connection)
+        if not self.connections:
+            self._stop_threads()
         self._wake()
         return lost
 
@@ -145,9 +167,6 @@ class BulkChannel:
         self._closed = True
         for connection in self.connections:
             self.remove(connection)
-        self._wake()
-        os.close(self._bell)
-        self._bell = -1
 
     def _wake(self) -> None:
         self._chunks.put(None)
@@ -184,7 +203,9 @@ class BulkChannel:
 
     # --- in both threads -------------------------------------------------------------------------
 
-    def _run(self, work: Callable[[], None]) -> None:
+    def _run(self, work: Callable[[], None], predecessor: threading.Thread | None) -> None:
+        if predecessor is not None:
+            predecessor.join()
         try:
             work()
         except Exception as error:
@@ -208,19 +229,22 @@ class BulkChannel:
 
     # --- sending ---------------------------------------------------------------------------------
 
-    def _send(self) -> None:
+    def _send(self, stop: threading.Event) -> None:
         try:
-            while not self._closed:
+            while not stop.is_set():
                 self._send_next()
+            if not self._closed:
+                self._return_all()
         finally:
             if self._cutting is not None:
                 self._outbox.give_back(self._cutting.body)
+                self._cutting = None
 
     def _send_next(self) -> None:
         """Send one segment or whole body, or wait briefly until that is possible."""
         connections = self.connections
         if not connections:
-            self._return_all()
+            time.sleep(_TICK)  # `remove` is about to stop this thread.
             return
         with self._lock:
             waiting, full = self._ledger.waiting, self._ledger.full
@@ -253,7 +277,7 @@ class BulkChannel:
         return max(_TICK, self._ledger.delay / 2)
 
     def _return_all(self) -> None:
-        """Return all unsent chunks, since no connection is left; wait for the next chunk or connection."""
+        """Return all unsent chunks, because the last connection has ended."""
         with self._lock:
             bodies = self._ledger.abandon()
         cutting, self._cutting = self._cutting, None
@@ -265,8 +289,9 @@ class BulkChannel:
             # here.
             again = sum(body.total for body in bodies if cutting is None or body is not cutting.entry)
             self._mailbox.post(partial(self._events.resent, again))
-        if (chunk := self._chunks.get()) is not None:
-            self._mailbox.post(partial(self._events.returned, [chunk]))
+        queued = [self._chunks.get() for _ in range(self._chunks.qsize())]
+        if chunks := [chunk for chunk in queued if chunk is not None]:
+            self._mailbox.post(partial(self._events.returned, chunks))
 
     def _register(self, body: Body, data: memoryview) -> OpenBody:
         with self._lock:
@@ -411,9 +436,9 @@ class BulkChannel:
 
     # --- receiving -------------------------------------------------------------------------------
 
-    def _receive(self, wakeups: int) -> None:
+    def _receive(self, stop: threading.Event, wakeups: int) -> None:
         try:
-            while not self._closed:
+            while not stop.is_set():
                 self._receive_until_changed(wakeups)
         finally:
             os.close(wakeups)

@@ -286,15 +286,13 @@ class LinkStreams:
         if link.ended or (self.channel is not None and self.channel.segmented != connection.segmented):
             return False
         if self.channel is None:
-            channel = BulkChannel(
+            self.channel = BulkChannel(
                 connection.segmented, self._inbox, link.outbox, self._budget.plaintext, self
             )
-            channel.start()
-            self.channel = channel
         self._budget.choose_congestion_control(connection.socket)
-        self._budget.open += 1
         self.channel.ack_interval = min(_MAX_ACK_INTERVAL, link.rtt.seconds / 2)
         self.channel.add(connection)
+        self._budget.open += 1
         self._release()
         return True
 

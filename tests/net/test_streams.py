@@ -118,6 +118,23 @@ async def test_idle_connections_are_closed_except_one_and_that_is_no_failure(nod
         await warm_up(alice, bob)
 
 
+async def test_threads_end_with_the_last_connection_and_return_with_the_next(nodes, monkeypatch):
+    monkeypatch.setattr(links_module, "_WATCH_INTERVAL", 0.05)
+    before = set(threading.enumerate())
+
+    def bulk_threads() -> int:
+        return sum("bulk" in thread.name for thread in set(threading.enumerate()) - before)
+
+    async with far_pair(nodes, monkeypatch) as (alice, bob):
+        for _ in range(2):
+            await warm_up(alice, bob)
+            assert bulk_threads() == 4
+            with monkeypatch.context() as idle:
+                idle.setattr(streams_module, "IDLE_TIMEOUT", 0.0)
+                idle.setattr(streams_module, "LAST_IDLE_TIMEOUT", 0.0)
+                await until_async(lambda: not bulk_threads())
+
+
 @pytest.mark.parametrize(
     ("limit", "count"), [("per_peer", 1), ("per_peer", 3), ("total", 2), ("card", 4), ("their total", 2)]
 )
