@@ -4,12 +4,14 @@ import pytest
 from lifecycle_bugs import BUGS
 from lifecycle_stories import play
 
+from ringgossip.protocol.peer import dispatch
 from ringgossip.protocol.replicas.drain import Drain
 from ringgossip.simulation.explore.drawing import draw
 from ringgossip.simulation.explore.search import EXPLORATION, drawn, fault_of
 from ringgossip.simulation.oracle import GUARANTEES
 from ringgossip.simulation.stories.schema import TASKS
 from ringgossip.simulation.sweep import Here, run_seed, sweep
+from ringgossip.wire.messages import Batch
 
 SEEDS = (*range(1, 181), 265)  # Few stories lose a version; the last one does.
 
@@ -42,6 +44,18 @@ def test_fixed_seeds_draw_every_lifecycle_task_and_feature() -> None:
     } <= features
     rules = [rule for story in stories for peer in story["peers"] for rule in peer.get("deliver", ())]
     assert {"once", "by_node"} <= {key for rule in rules for key in rule}
+
+
+def test_fleet_stories_spread_routine_versions_in_batches(monkeypatch: pytest.MonkeyPatch) -> None:
+    batched, receive = [], dispatch.receive
+
+    def noting(machines, message, *rest):
+        batched.extend(message.records if isinstance(message, Batch) else ())
+        return receive(machines, message, *rest)
+
+    monkeypatch.setattr(dispatch, "receive", noting)
+    assert all(run_seed(drawn(seed), seed).passed for seed in (8, 20, 25))
+    assert batched
 
 
 @pytest.mark.parametrize("name", BUGS)

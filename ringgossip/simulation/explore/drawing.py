@@ -39,6 +39,7 @@ class _Drawing:
         self._is_failover = seed % 7 == 6
         self._is_forking = seed % 13 == 7
         self._is_mirror = seed % 11 == 1
+        self._is_fleet = seed % 17 in (3, 8, 12) and not self._is_pipeline
         self._is_returning = seed % 4 == 1 and not self._is_failover
         self._zoning = Random(derive(seed, "zones")) if seed % 5 == 4 else None
         self._limiting = Random(derive(seed, "keep")) if seed % 6 == 3 else None
@@ -50,10 +51,12 @@ class _Drawing:
         if self._is_pipeline:
             self._subjects = [one for one in self._subjects if one != DATABASE or self._chance(0.3)]
             self._subjects += self._some([LOG], 0.5 if self._subjects else 1.0)
+        if self._is_fleet:
+            self._subjects = list(dict.fromkeys([DATABASE, *self._subjects]))
         self._kinds = sorted({_kind(subject) for subject in self._subjects})
         self._authors = self._names[: self._one((1, 2, 2) if self._is_pipeline else (1, 1, 2))]
         self._authors = self._names[:2] if self._is_failover else self._authors
-        self._sharing = self._chance(0.5) or self._is_mirror
+        self._sharing = self._chance(0.5) or self._is_mirror or self._is_fleet
         self._pointer = self._pointer_entry() if self._is_pipeline else {}
         self._is_slow = self._chance(0.2)
         self._across = self._chance(0.4) or self._is_failover
@@ -125,6 +128,8 @@ class _Drawing:
 
     def _peer(self, name: str) -> Data:
         peer: Data = {"name": name, "want": self._kinds if self._chance(0.75) else []}
+        if self._is_fleet:  # One trainer; the others hold only backup copies, and hear of games late.
+            peer["want"] = self._kinds if name == self._names[-1] else []
         if name in self._authors:
             peer |= {"retention": self._rules} if self._rules else {}
             shares = [*filter(None, [self._pointer]), *({"kind": kind} for kind in self._kinds)]
@@ -228,6 +233,11 @@ class _Drawing:
             keys["name"] += ".{n}"
             self._written[-1] = self._written[-1] | {"name": keys["name"].replace("{n}", "1")}
         self._now += every * count
+
+    def _play(self) -> None:
+        """Let a database grow for a while, also during the next steps."""
+        self._write({"every": 2, "until": round(self._now + 12, 2)}, [DATABASE])
+        self._now += self._one((5, 12))
 
     def _copy_in(self) -> None:
         self._write({"age": self._one((_HOURS, -_HOURS))})
@@ -422,6 +432,7 @@ class _Drawing:
         steps += [self._take] * self._one((1, 3)) if self._is_pipeline else []
         steps += [self._reuse, self._restore] * 2 if self._is_forking else []
         steps += [self._rotate] * 3 if self._is_mirror else []
+        steps += [self._play] * 3 if self._is_fleet else []
         self._write()
         for _ in range(self._one((10, 16, 24))):
             self._now += self._one(_GAPS)
