@@ -11,7 +11,8 @@ from typing import Final
 import trio
 
 from ringgossip._base.log import log
-from ringgossip._base.text import names_text
+from ringgossip._base.text import count_text, names_text
+from ringgossip.content.record import Record
 from ringgossip.errors import PeerGone
 from ringgossip.identity.member import MemberState
 from ringgossip.node.engine import Engine
@@ -36,6 +37,7 @@ class Stopping:
         self._engine = engine
         self._syncing = syncing
         self._monitor = monitor
+        self._at_start = self._unsent_versions()
 
     async def hand_over(self, emit: Log = _log) -> None:
         """Wait up to `drain_seconds` until a node that stays has our own data, or drain if so configured.
@@ -66,10 +68,22 @@ class Stopping:
             "info",
         )
 
+    def _unsent_versions(self) -> set[Record]:
+        query = self._engine.core.query
+        return set(filter(None, map(query.visible, query.unsent())))
+
+    def _of_earlier_runs(self) -> set[str]:
+        """Return the artifacts that may count as unsent only because confirmations are not persisted."""
+        return {record.key.text for record in self._at_start & self._unsent_versions()}
+
     def _report(self, result: DrainResult | None, emit: Log) -> None:
         config, below = self._engine.config, result.below if result else ()
         left = set(self._monitor.unsent.names())
         left.difference_update(result.unpublished if result else ())  # The drain has logged these.
+        if result is None and (unknown := self._of_earlier_runs()):
+            left -= unknown
+            what = count_text(len(unknown), "artifact")
+            emit(f"leaving before other nodes have said whether they hold {what} of earlier runs", "warning")
         bare = {short["artifact"] for short in below if not short["copies"]}
         has_failures = any(
             member.state in (MemberState.SUSPECT, MemberState.DEAD)

@@ -113,3 +113,16 @@ async def test_lagging_rollback_journal_is_named(config, games, monkeypatch, pub
             database.executescript("INSERT INTO games VALUES (2); BEGIN EXCLUSIVE")
             await until_async(lambda: "journal_mode=WAL" in warning(peer), "the warning")
             database.execute("COMMIT")
+
+
+@pytest.mark.trio
+async def test_close_does_not_call_the_files_of_an_earlier_run_unsent(
+    config, games, caplog, publishes_at_once
+):
+    for name in ("old.jsonl", "new.jsonl"):
+        caplog.clear()
+        (games / name).write_text(GAME)
+        async with ringgossip.open_peer(config("alice"), embedded=False) as peer:
+            await peer.publish("games", games / name, copies=0)
+            await peer.close()
+    assert "new.jsonl" in caplog.text and "old.jsonl" not in caplog.text and "1 artifact" in caplog.text
