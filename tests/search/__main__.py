@@ -26,16 +26,19 @@ from ringgossip._base.log import log
 from ringgossip.simulation.debugging import Budget
 from ringgossip.simulation.explore.drawing import Data
 from ringgossip.simulation.explore.search import simplest, story_text
+from tests.search.databases import READERS
 from tests.search.drawing import draw
 from tests.search.expected import known_fault
 from tests.search.history import Finding
 from tests.search.playing import Play
+from tests.search.programs import ACCIDENTS
 from tests.search.steps import Steps
 
 _HANG = 600  # real seconds for one story. A job that waits for another job blocks the whole process.
 LONG_RUN = 300  # stories, which must reach each of these situations
 SITUATIONS = (
-    *(f"saved {how}" for how in ("slowly", "by rename", "and died")),
+    *(f"saved {how}" for how in ("slowly", "by rename", *ACCIDENTS)),
+    *(f"connected {how}" for how in READERS),
     *(f"read {what}" for what in (".db", ".jsonl", ".log", ".pth", ".sha256", "latest", "a folder")),
     *(f"{command} vouched" for command in ("drain", "stop", "offload", "pin", "clear")),
     "checkpoint rotated",
@@ -52,6 +55,14 @@ SITUATIONS = (
     "drain failed",
     "several left at once",
     "peer killed",
+    "disk work dropped",
+    "player joined late",
+    "token renewed",
+    "data folder lost",
+    "disk ran short",
+    "writer stayed connected",
+    "writer died in a transaction",
+    "games deleted",
     "machine replaced",
     "disk restored",
     "games collected",

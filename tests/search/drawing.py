@@ -1,6 +1,7 @@
 """Draw a story for real peers: one of the simulator's stories, with programs and departures added.
 
-An even seed has only what the README's flags configure. Three seeds in ten are training runs (`runs.py`).
+Of ten seeds, four are the README's cluster (`fleets.py`), and two are training runs (`runs.py`). Those four
+and two others run `start` and `join`, with default settings.
 """
 
 import json
@@ -12,8 +13,9 @@ from random import Random
 
 from ringgossip.simulation.explore import drawing as simulator
 from ringgossip.simulation.explore.drawing import LOG, MODEL, POINTER, SERIES, Data
+from tests.search.fleets import draw_fleet
 from tests.search.programs import CHECKPOINT, REPORT, SIDECAR, WAYS
-from tests.search.runs import draw_run
+from tests.search.runs import draw_run, with_commands
 from tests.search.steps import Steps
 
 _SETTINGS = ("name", "want", "retention", "keep", "ephemeral", "zone", "deliver", "collect", "bucket")
@@ -149,11 +151,17 @@ class _Drawing:
         steps += self._episodes(saves, [peer["name"] for peer in peers])
         steps.sort(key=lambda step: step[1]["at"])
         workload = [{word: keys | {"at": round(keys["at"], 2)}} for word, keys in steps]
-        return {"peers": peers, "workload": workload, "faults": []}
+        return {
+            "peers": with_commands(peers) if self._has_defaults else peers,
+            "workload": workload,
+            "faults": [],
+        }
 
 
 def draw(seed: int) -> Data:
-    if seed % 10 in (0, 4, 5):
+    if seed % 10 in (1, 4, 6, 8):
+        return draw_fleet(seed)
+    if seed % 10 in (0, 5):
         return draw_run(seed, has_defaults=seed % 2 == 0)
     # Use the Trainer's names: the simulator's `step-3` and `step-3.1` become checkpoints 30 and 31.
     text = json.dumps(_Drawing(seed).story())

@@ -6,16 +6,20 @@ folder or in the bucket can vanish between being listed and being read.
 
 import os
 import re
+import shutil
 import sqlite3
+import tempfile
 from collections.abc import Iterator
 from contextlib import closing, suppress
 from pathlib import Path
 
 from ringgossip.bucket import restore
 
+MEMORY = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None  # Syncs cost nothing there.
 _LABEL = re.compile(rb"<[a-z]:[\w./-]+:\d+>")
+JOURNALS = ("-wal", "-shm", "-journal")
 MOVES = 6  # of each game; each holds the game's label
-_GAMES = f"""
+GAMES = f"""
     SELECT CASE sum(instr(move_json, label) > 0) WHEN {MOVES} THEN label ELSE 'wrong moves' END
     FROM games LEFT JOIN game_moves USING(game_id) GROUP BY games.game_id ORDER BY games.game_id
 """
@@ -28,7 +32,7 @@ def files_in(top: Path) -> Iterator[Path]:
     for folder, folders, names in os.walk(top):
         folders[:] = [name for name in folders if not name.startswith(".")]
         for name in names:
-            if not name.startswith(".") and not name.endswith(("-wal", "-shm", "-journal")):
+            if not name.startswith(".") and not name.endswith(JOURNALS):
                 yield Path(folder, name)
 
 
@@ -40,17 +44,32 @@ def bytes_in(top: Path) -> int:
     return total
 
 
-def content(path: Path, mode: str = "immutable=1") -> bytes:
-    """Return the bytes of a file, or the labels of a database's whole games; nothing if it is missing."""
+def content(path: Path, mode: str | None = None) -> bytes:
+    """Return the bytes of a file, or the labels of a database's whole games; nothing if it is missing.
+
+    Without a `mode` to connect in, a database is neither locked nor changed.
+    """
     try:
-        data = path.read_bytes()
-    except FileNotFoundError:
+        with path.open("rb") as file:
+            if (start := file.read(len(restore.SQLITE))) != restore.SQLITE:
+                return start + file.read()
+        real = path.resolve()
+        journals = [end for end in ("-wal", "-journal") if Path(f"{real}{end}").exists()]
+        if mode or not journals:
+            return _games(path, mode or "immutable=1")
+        with tempfile.TemporaryDirectory(dir=MEMORY) as folder:
+            for end in (*journals, ""):
+                with suppress(FileNotFoundError):
+                    shutil.copyfile(f"{real}{end}", f"{folder}/copy{end}")
+            return _games(Path(folder, "copy"), "mode=rw")
+    except (FileNotFoundError, NotADirectoryError):
         return b""
-    if not data.startswith(restore.SQLITE):
-        return data
+
+
+def _games(path: Path, mode: str) -> bytes:
     try:
         with closing(sqlite3.connect(f"{path.as_uri()}?{mode}", uri=True)) as database:
-            return " ".join(label for (label,) in database.execute(_GAMES)).encode()
+            return " ".join(label for (label,) in database.execute(GAMES)).encode()
     except sqlite3.Error as error:
         return str(error).encode()
 

@@ -37,7 +37,8 @@ class Item:
     is_overwritten: bool = False
     is_ended: bool = False  # The user withdrew it, or deleted this game.
     is_for_good: bool = False  # It was offloaded without `--force` or a pin, so no rule may end it.
-    expires_at: float = math.inf  # by `publish --expires`, or by its deletion from a mirror
+    is_rotated: bool = False  # It was deleted from a mirror that has a higher checkpoint.
+    expires_at: float = math.inf  # by `publish --expires`
     rule_expires_at: float = math.inf  # by `retention:`
     series: list[Data] = field(default_factory=list)  # the `newest` rules that have applied to it
     vouchers: set[tuple[str, str]] = field(default_factory=set)  # (command, machine)
@@ -56,6 +57,7 @@ class History:
     def __init__(self) -> None:
         self.items: dict[str, Item] = {}  # by label
         self.states: set[bytes] = set()  # each finished state of each file
+        self.stumps: set[bytes] = set()  # what Ctrl-C left of a file
         self.logs: set[bytes] = set()  # the states of files that grow byte by byte
         self.handled: set[str] = set()  # the names that a user has withdrawn, pinned or offloaded
         self.results: set[Path] = set()  # the files that readers have added, and not deleted
@@ -102,7 +104,7 @@ class History:
         for item in self.items.values():
             names = {name for where, name in item.names if where == machine}
             if not names & present and any(0 < number(name) < highest for name in names):
-                item.expires_at = 0.0
+                item.is_rotated = True
 
     def vouch(self, command: str, machine: str, labels: Iterable[str]) -> None:
         self.reached[f"{command} vouched"] += bool(labels)
@@ -122,7 +124,15 @@ class History:
             "pin" in commands or item.is_for_good or not self._may_have_expired(item)
         )
 
+    def was_removed_on_purpose(self, item: Item) -> bool:
+        """Return whether a command or a configured rule may have ended an item, or a later version of it."""
+        versions = [version for _, name in item.names for version in self.named(name).values()]
+        return any(version.is_ended or self._is_past_its_lifetime(version) for version in versions)
+
     def _may_have_expired(self, item: Item) -> bool:
+        return item.is_rotated or self._is_past_its_lifetime(item)
+
+    def _is_past_its_lifetime(self, item: Item) -> bool:
         if min(item.expires_at, item.rule_expires_at) <= trio.current_time():
             return True
         for rule in item.series:

@@ -5,6 +5,7 @@ import socket
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import cached_property
 from pathlib import Path
 from random import Random
 
@@ -19,7 +20,8 @@ from ringgossip.net.ports import Ports, open_tcp
 from ringgossip.node.opening import open_runtime_peer
 from ringgossip.node.peer import Peer
 from ringgossip.simulation.explore.drawing import Data
-from tests.search.files import labels_in
+from tests.search.disks import default_limits
+from tests.search.files import JOURNALS, labels_in
 from tests.search.history import History
 from tests.search.programs import Programs
 from tests.search.virtual_time import Jobs
@@ -55,10 +57,14 @@ class ReservedPorts:
 
 
 class Machine:
+    """An enrolled node that runs `ringgossip peer`. `commands.py` has those of `start` and `join`."""
+
     def __init__(self, top: Path, settings: Data, history: History, random: Random) -> None:
         """`settings` has the keys of node.yaml, without paths and addresses."""
         self.settings = dict(settings)
         self.name: str = self.settings.pop("name")
+        self.settings.pop("command", None)
+        self.node = self.name  # A token gives the node another name than its machine's.
         self.disk = top / self.name
         self.data, self.work, self.inbox = (self.disk / name for name in ("data", "work", "in"))
         if any(rule.get("folder") == "work" for rule in self.settings.get("deliver", ())):
@@ -69,6 +75,8 @@ class Machine:
         self.jobs = Jobs(random)
         self.exists = False
         self.is_leaving = False
+        self.has_run_gc = False
+        self.losses = 0  # of the data folder
         self.taken: set[str] = set()  # the labels that a program took out of the inbox
         self.rotated: set[str] = set()  # the labels of own checkpoints that made room for newer ones
         self.pinned: set[str] = set()  # the artifacts that were ever pinned here
@@ -76,11 +84,15 @@ class Machine:
         self.writing = trio.StrictFIFOLock()  # One program at a time changes `work`.
         self.operating = trio.StrictFIFOLock()  # One step at a time stops or starts the peer.
         self.ports = ReservedPorts()
-        self._credentials = enroll(top / "authority", self.name)
         self._history, self._random = history, random
+
+    @cached_property
+    def _credentials(self) -> Path:
+        return enroll(self.disk.with_name("authority"), self.name)
 
     def config(self) -> PeerConfig:
         keys = self.settings | {
+            "disk": default_limits() | self.settings.get("disk", {}),
             "cluster": "search",
             "node": self.name,
             "data": self.data,
@@ -94,6 +106,12 @@ class Machine:
         (self.disk / "node.yaml").write_text(json.dumps(keys, default=str))
         return load_config(self.disk / "node.yaml", {})
 
+    def opened(self, peer: Peer) -> None:
+        """Do what the command does once its peer runs."""
+
+    def delivers(self, kind: str) -> bool:
+        return any(rule["kind"] == kind for rule in self.settings.get("deliver", ()))
+
     def shared(self) -> list[Path]:
         """Return the files and checkpoint folders that `share:` selects."""
         return [
@@ -101,7 +119,7 @@ class Machine:
             for entry in self.settings.get("share", ())
             for path in (self.work / entry["kind"]).glob(entry.get("match", "*"))
             if path.suffix != ".tmp" and (path.is_dir() or entry.get("folders") is not True)
-            if self.is_own(path)
+            if not path.name.endswith(JOURNALS) and self.is_own(path)
         ]
 
     def is_own(self, path: Path) -> bool:
@@ -122,12 +140,13 @@ class Machine:
         for kind in KINDS:
             (self.work / kind).mkdir(parents=True, exist_ok=True)
         self.exists, self.jobs, self._stopped = True, Jobs(self._random), trio.Event()
-        ports = self.ports.open()
-        async with open_runtime_peer(self.config(), embedded=False, ports=ports, executor=self.jobs) as peer:
+        config, ports = self.config(), self.ports.open()
+        async with open_runtime_peer(config, embedded=False, ports=ports, executor=self.jobs) as peer:
             self._is_clean = False
             try:
                 async with trio.open_nursery() as self._commands:
-                    self.peer = peer
+                    self.peer, self.node = peer, peer.name
+                    self.opened(peer)
                     task_status.started()
                     async with peer.listen(opening=True) as events:
                         async for event in events:
@@ -136,8 +155,11 @@ class Machine:
                                 self.expiries[event.artifact] += 1
             finally:
                 self.peer = None
-                await self.jobs.close()
-                await peer.close(graceful=self._is_clean)
+                if not self._is_clean:
+                    await self.jobs.freeze()
+                    await peer.close(graceful=False)
+                await self.jobs.close()  # Later jobs close files, which the kernel does after a crash.
+                await peer.close()
         self._stopped.set()
 
     def command(self, call: Callable[[Peer], Awaitable[None]]) -> None:

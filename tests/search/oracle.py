@@ -5,6 +5,10 @@
 3. At rest, delivered folders hold what counts, each thing once, and disks hold little that is not listed.
    Of a mirror they hold nothing that was rotated away, and they keep what a reader has added.
 4. While that is not so, `status` says it.
+5. A node that had a whole checkpoint still has one, unless a command, a rule or a lost disk removed it.
+6. Soon after a disk runs short, the peer has released what it may.
+
+The last two are in `reserves.py`.
 """
 
 import hashlib
@@ -80,7 +84,8 @@ class Oracle:
             is_in_folder = path.name in CHECKPOINT
             history.reached["read " + ("a folder" if is_in_folder else path.suffix or path.name)] += 1
             if data not in history.states and not any(log.startswith(data) for log in history.logs):
-                yield Finding("unfinished file", machine.name, path.name, f"{len(data)} bytes")
+                detail = "interrupted" if data in history.stumps else f"{len(data)} bytes: {data[:60]!r}"
+                yield Finding("unfinished file", machine.name, path.name, detail)
             if is_in_folder and any(
                 labels(content(path.with_name(one))) != labels(data) for one in CHECKPOINT
             ):
@@ -107,7 +112,14 @@ class Oracle:
             if not (path.exists() or any(path.parents[1].glob(f"*{path.parent.name}.{path.name}*"))):
                 yield Finding("a reader's file is gone", "", path.parent.name, str(path))
         for machine in self.living:
-            for check in (self._unlisted, self._undelivered, self._surplus, self._uncollected, self._waste):
+            for check in (
+                self._unlisted,
+                self._undelivered,
+                self._surplus,
+                self._repeated_games,
+                self._uncollected,
+                self._waste,
+            ):
                 for finding in check(machine):
                     if is_reported(machine, finding):
                         self._history.reached["status named what is missing"] += 1
@@ -146,7 +158,7 @@ class Oracle:
         authors = Counter(one.name for one in listed)
         for one in listed:
             counts = not one.newer_by and (authors[one.name] == 1 or one.kind != "files")
-            if one.path and one.origin != machine.name and counts:
+            if one.path and one.origin != machine.node and counts:
                 due.append((one.kind, one.name, Path(one.path)))
         # The catalog may be wrong too, so also compare with the files of names that have only one author.
         for author in self.living:
@@ -200,6 +212,15 @@ class Oracle:
             finding = Finding("deleted checkpoint stays", machine.name, old.name)
             if max(later, default=0) > number(old.name) and not (is_users or is_reported(author, finding)):
                 yield finding
+
+    def _repeated_games(self, machine: Machine) -> Iterator[Finding]:
+        """Check that a trainer which reads every delivered file gets no game from two nodes."""
+        seen: set[str] = set()
+        for folder in filter(Path.is_dir, (machine.inbox / "games").glob("[!.]*")):
+            found = labels_in(folder)
+            for label in sorted(found & seen)[:1]:
+                yield Finding("games delivered twice", machine.name, label.split(":")[1], label)
+            seen |= found
 
     def _uncollected(self, machine: Machine) -> Iterator[Finding]:
         if machine.settings.get("collect"):

@@ -1,7 +1,6 @@
 """Play one story on real peers, and collect the oracle's findings."""
 
 import logging
-import os
 import tempfile
 import traceback
 from pathlib import Path
@@ -9,14 +8,21 @@ from random import Random
 
 import trio
 
+from ringgossip._base import disks
 from ringgossip._base.clock import monotonic
 from ringgossip._base.log import log
 from ringgossip.identity.authority import create_cluster
 from ringgossip.simulation.explore.drawing import Data
 from tests.search import virtual_time
+from tests.search.commands import MACHINES
+from tests.search.disks import SmallDisks
+from tests.search.expected import known_fault
+from tests.search.files import MEMORY
 from tests.search.history import Finding, History
 from tests.search.machine import Machine
 from tests.search.oracle import Oracle, is_busy
+from tests.search.programs import ACCIDENTS
+from tests.search.reserves import LastCheckpoints
 from tests.search.steps import Steps
 
 _READ_INTERVAL = 1.0
@@ -25,7 +31,6 @@ _JUDGE_INTERVAL = 15
 _MAX_SILENCE = 90  # seconds in which `status` must show that a delivery is missing
 _DEADLINE = 240
 _COLLECTOR_POLLS = 60  # The collector is a process, so it needs real time: half a second for each poll.
-_MEMORY = "/dev/shm"  # Syncs cost nothing there.
 
 
 class Play(logging.Handler):
@@ -46,26 +51,29 @@ class Play(logging.Handler):
     def run(self) -> list[Finding]:
         """Return one finding for each fault and name."""
         log.addHandler(self)
-        with tempfile.TemporaryDirectory(
-            prefix="ringgossip-search-", dir=_MEMORY if os.access(_MEMORY, os.W_OK) else None
-        ) as name:
+        with tempfile.TemporaryDirectory(prefix="ringgossip-search-", dir=MEMORY) as name:
             top = Path(name).resolve()
             create_cluster(top / "authority", "search")
             self._bucket = top / "bucket"
             self._bucket.mkdir()
             machines = [
-                Machine(top, settings, self.history, self._random) for settings in self.story["peers"]
+                MACHINES[settings.get("command", "peer")](top, settings, self.history, self._random)
+                for settings in self.story["peers"]
             ]
             self._machines = {machine.name: machine for machine in machines}
             self._oracle = Oracle(machines, self._bucket, self.history)
+            self._checkpoints = LastCheckpoints(machines, self.history)
+            self._disks = SmallDisks(top)
             try:
-                virtual_time.run(self._play, self._clock_offset())
+                with disks.use(self._disks):
+                    virtual_time.run(self._play, self._clock_offset())
             except Exception:
                 self._findings.append(Finding("exception", "", "", traceback.format_exc()))
             finally:
                 log.removeHandler(self)
                 for machine in machines:
                     machine.ports.close()
+                    machine.programs.recorders.close()
         return list({(one.fault, one.name): one for one in reversed(self._findings)}.values())
 
     def _clock_offset(self) -> float:
@@ -75,18 +83,19 @@ class Play(logging.Handler):
         clock that is behind shows renames, and only one that is ahead suits programs that write in pieces.
         """
         ways = {keys.get("how") for step in self.story["workload"] for keys in step.values()}
-        return 3600.0 if ways & {"slowly", "and died"} else -3600.0
+        return 3600.0 if ways & {"slowly", *ACCIDENTS} else -3600.0
 
     async def _play(self) -> None:
         script = [item for step in self.story["workload"] + self.story["faults"] for item in step.items()]
-        successors = {keys.get("successor") for _, keys in script}
+        latecomers = {keys["by"] if word == "join" else keys.get("successor") for word, keys in script}
         async with trio.open_nursery() as peers:
             for machine in self._machines.values():
-                machine.settings["seeds"] = [str(one.ports.address) for one in self._machines.values()]
-                if machine.name not in successors:
+                if type(machine) is Machine:  # The others have only the address in their token.
+                    machine.settings["seeds"] = [str(one.ports.address) for one in self._machines.values()]
+                if machine.name not in latecomers:
                     await peers.start(machine.run)
             peers.start_soon(self._read)
-            steps = Steps(self._machines, self._bucket, self.history, peers)
+            steps = Steps(self._machines, self._bucket, self._disks, self.history, peers)
             async with trio.open_nursery() as users:
                 for word, keys in sorted(script, key=lambda step: step[1]["at"]):
                     await trio.sleep_until(max(keys["at"], trio.current_time() + 0.001))
@@ -111,6 +120,7 @@ class Play(logging.Handler):
             for machine in self._machines.values():
                 machine.note_deletions()
                 self._findings += self._oracle.read(machine)
+                self._findings += self._checkpoints.check(machine)
 
     async def _await_rest(self) -> None:
         end, polls = trio.current_time() + _DEADLINE, 0
@@ -126,7 +136,7 @@ class Play(logging.Handler):
             silent_since = {
                 one: silent_since.get(one, now) for one in wrong if is_silent and one.fault == "not delivered"
             }
-            if now >= end or not wrong:
+            if now >= end or all(known_fault(self.story, finding) for finding in wrong):
                 self._findings += wrong
                 return
             if (

@@ -3,17 +3,17 @@
 import hashlib
 import io
 import json
+import pickle
 import shutil
-import sqlite3
 import zipfile
-from contextlib import closing
 from pathlib import Path
 from random import Random
 
 import trio
 
 from ringgossip.simulation.explore.drawing import LOG, POINTER, Data
-from tests.search.files import MOVES, content, files_in, generation, labels, labels_in
+from tests.search.databases import Recorders
+from tests.search.files import content, files_in, generation, labels_in
 from tests.search.history import History
 from tests.search.virtual_time import next_tick, touch
 
@@ -21,6 +21,7 @@ SERIES = "checkpoint-*"
 CHECKPOINT = ("weights.pth", "optimizer.pth", "trainer_state.json")  # a folder's files, as they are written
 RESULT = "eval.json"  # what a reader adds to a folder
 WAYS = ("at once", "slowly", "by rename")
+ACCIDENTS = ("and died", "until Ctrl-C")  # After Ctrl-C, `torch.save` still closes its archive properly.
 REPORT = "report.zip"  # of the kind `files`, but rewritten as a whole
 SIDECAR = ".sha256"
 _PIECES, _REPORT_PIECES = 3, 12
@@ -38,12 +39,22 @@ def _modified(path: Path) -> float:
     return max((one.stat().st_mtime for one in files_in(path)), default=0.0)
 
 
-def _archive(label: str, size: int = 0) -> bytes:
+class _TensorPickler(pickle.Pickler):
+    """Pickles bytes as torch does a tensor's storage: as a reference to another member of the archive."""
+
+    def persistent_id(self, value: object) -> object:
+        return ("storage", float, "0", "cpu", len(value)) if isinstance(value, bytes) else None
+
+
+def _archive(label: str, size: int, how: str) -> bytes:
     """Return a zip archive, as `torch.save` writes."""
-    buffer = io.BytesIO()
+    buffer, tensor = io.BytesIO(), Random(label).randbytes(size)
     with zipfile.ZipFile(buffer, "w") as archive:
-        archive.writestr("model/data.pkl", label.rjust(4096))
-        archive.writestr("model/data/0", Random(label).randbytes(size))
+        with archive.open("model/data.pkl", "w") as index:
+            _TensorPickler(index, protocol=2).dump({label.rjust(4096): tensor})
+        if how != "until Ctrl-C":
+            archive.writestr("model/data/0", tensor)
+        archive.writestr("model/version", "3\n")
     return buffer.getvalue()
 
 
@@ -54,6 +65,7 @@ class Programs:
         self._machine, self._work, self._history = machine, work, history
         self.labels: set[str] = set()  # all that were written on this disk
         self.unfinished: set[Path] = set()  # what is being saved, or was when its program died
+        self.recorders = Recorders(history, self._label)
 
     def checkpoints(self) -> list[Path]:
         """Return the numbered checkpoints, oldest first."""
@@ -65,13 +77,13 @@ class Programs:
         self.unfinished.add(path)
         history.overwrite(self._machine, path.name, labels_in(path) if keys.get("append") else ())
         if path.suffix == ".db":
-            self._record_games(path, keys)
+            self.recorders.record(path, keys)
         elif path.suffix == ".jsonl" or path.name.endswith(LOG):
             await self._append(path, keys)
         else:
             history.reached[f"saved {how}"] += 1
             await self._save_whole(path, keys, how)
-            if how == "and died":
+            if how in ACCIDENTS:
                 return
         self.unfinished.remove(path)
         for label in labels_in(path):
@@ -95,16 +107,18 @@ class Programs:
             label = self._label(path)
             remove(target)
             target.mkdir()
-            for name in CHECKPOINT[: 1 if how == "and died" else None]:
-                data = _archive(label + name, size) if name.endswith(".pth") else json.dumps(label).encode()
-                await self._write(target / name, data, "at once")
+            for name in CHECKPOINT[: 1 if how in ACCIDENTS else None]:
+                data = (
+                    _archive(label + name, size, how) if name.endswith(".pth") else json.dumps(label).encode()
+                )
+                await self._write(target / name, data, how if how == "until Ctrl-C" else "at once")
                 await trio.sleep(0 if how == "at once" else keys.get("pause", _PAUSE))
         else:
             if path.name == POINTER:
                 newest = [one.name for one in sorted(self.checkpoints(), key=_modified)[-1:]]
                 data = " ".join([self._label(path), *newest]).encode()
             else:
-                data = _archive(self._label(path), size)
+                data = _archive(self._label(path), size, how)
             if target.is_dir():
                 remove(target)
             await self._write(target, data, how)
@@ -113,12 +127,12 @@ class Programs:
             if path.is_dir() or target.is_dir():
                 remove(path)
             target.replace(path)
-        if keys.get("sidecar") and path.is_file() and how != "and died":
+        if keys.get("sidecar") and path.is_file() and how not in ACCIDENTS:
             await next_tick()
             await self._write(Path(f"{path}{SIDECAR}"), hashlib.sha256(data).hexdigest().encode(), "at once")
 
     async def _write(self, path: Path, data: bytes, how: str, mode: str = "wb") -> None:
-        self._history.states.add(data)
+        (self._history.stumps if how == "until Ctrl-C" else self._history.states).add(data)
         pieces = _REPORT_PIECES if path.name == REPORT else _PIECES
         size = len(data) // pieces + 1 if how in ("slowly", "and died") else len(data)
         with path.open(mode, buffering=0) as file:
@@ -142,30 +156,3 @@ class Programs:
             state += line
             (self._history.logs if is_log else self._history.states).add(state)
         await self._write(path, b"".join(lines), keys.get("how", "at once"), mode)
-
-    def _record_games(self, path: Path, keys: Data) -> None:
-        before = labels_in(path)
-        with closing(sqlite3.connect(path)) as database, database:
-            database.execute("PRAGMA synchronous=OFF")
-            if keys.get("wal"):
-                database.execute("PRAGMA journal_mode=WAL")
-            database.execute(
-                "CREATE TABLE IF NOT EXISTS games(game_id INTEGER PRIMARY KEY AUTOINCREMENT,"
-                " board_type, num_players, game_status, total_moves, label)"
-            )
-            database.execute("CREATE TABLE IF NOT EXISTS game_moves(game_id, move_number, move_json)")
-            oldest = "SELECT game_id FROM games LIMIT ?"
-            for table in ("game_moves", "games"):
-                database.execute(
-                    f"DELETE FROM {table} WHERE game_id IN ({oldest})", [keys.get("delete_games", 0)]
-                )
-            for label in [self._label(path) for _ in range(keys["games"])]:
-                game = database.execute(
-                    "INSERT INTO games VALUES(NULL, 'hex8', 2, 'completed', ?, ?)", [MOVES, label]
-                )
-                moves = [(game.lastrowid, number, json.dumps({"to": label})) for number in range(MOVES)]
-                database.executemany("INSERT INTO game_moves VALUES(?, ?, ?)", moves)
-        self._history.states.add(state := content(path, "mode=rw"))
-        touch(path)
-        for label in before.difference(labels(state)):
-            self._history.items[label].is_ended = True

@@ -3,20 +3,30 @@
 from random import Random
 
 from ringgossip.simulation.explore.drawing import Data
+from tests.search.fleets import DATABASE
 from tests.search.programs import CHECKPOINT, SERIES, WAYS
+
+
+def with_commands(peers: list[Data]) -> list[Data]:
+    """Let the first peer run `start --may all`, and the others `join`."""
+    first, *others = peers
+    return [first | {"command": "start", "may": "all"}, *(peer | {"command": "join"} for peer in others)]
 
 
 def _peers(random: Random, has_defaults: bool) -> list[Data]:
     share: Data = {"kind": "models", "mirror": True}
     trainer: Data = {"share": [share], "deliver": [{"kind": "models", "folder": "work"}]}
     player: Data = {"share": [], "deliver": [{"kind": "models"}]}
-    if not has_defaults:
+    if has_defaults:
+        player["share"] = [{"kind": "games"}]
+    else:
         share |= {"folders": [SERIES], "complete": CHECKPOINT[-1], "settle_seconds": 1}
         slow, direction = random.choice(((trainer, "send"), (player, "receive")))
         slow["bandwidth"] = {f"{direction}_bytes_per_second": 20_000}
         if random.random() < 0.3:
             player["bucket"] = {"interval_seconds": 5, "prune": True}
-    return [{"name": "a"} | trainer, {"name": "b"} | trainer, {"name": "c"} | player]
+    peers = [{"name": "a"} | trainer, {"name": "b"} | trainer, {"name": "c"} | player]
+    return with_commands(peers) if has_defaults else peers
 
 
 def draw_run(seed: int, *, has_defaults: bool) -> Data:
@@ -38,6 +48,8 @@ def draw_run(seed: int, *, has_defaults: bool) -> Data:
             step(choice(("crash", "restart")), choice("abc"), 0, keys)
         step("wait_all", "c", saves * every + choice((0, 8)), {"at": round(now + saves * every, 2)})
 
+    if has_defaults:
+        step("play", "c", 0, DATABASE | {"games": 2, "wal": True, "every": 15, "until": 50})
     train()
     for episode in random.sample(("fail over", "fail over", "clear", "begin again", "evaluate", "die"), 3):
         if episode == "fail over":

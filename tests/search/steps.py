@@ -13,13 +13,18 @@ from ringgossip.errors import RinggossipError
 from ringgossip.node.peer import Peer
 from ringgossip.results import Artifact
 from ringgossip.simulation.explore.drawing import Data
-from tests.search.files import files_in, labels_in, labels_in_bucket, number
+from tests.search.commands import JoinedMachine
+from tests.search.databases import read_games
+from tests.search.disks import SmallDisks
+from tests.search.files import JOURNALS, files_in, labels_in, labels_in_bucket, number
 from tests.search.history import Finding, History
 from tests.search.machine import Machine
-from tests.search.programs import RESULT, SERIES, SIDECAR, remove
-from tests.search.virtual_time import next_tick, touch
+from tests.search.programs import ACCIDENTS, RESULT, SERIES, SIDECAR, remove
+from tests.search.reserves import RELEASE_SECONDS, is_short, releasable
+from tests.search.virtual_time import next_tick, real_sleep, touch
 
 _TIMEOUT = 20.0
+_TIDY_POLLS = 10  # A store tidies up in a thread, which needs real time.
 Step = Callable[["Steps", Machine, Data], Awaitable[None]]
 
 
@@ -71,14 +76,22 @@ def _path(machine: Machine, keys: Data) -> Path:
 
 class Steps:
     def __init__(
-        self, machines: dict[str, Machine], bucket: Path, history: History, peers: trio.Nursery
+        self,
+        machines: dict[str, Machine],
+        bucket: Path,
+        disks: SmallDisks,
+        history: History,
+        peers: trio.Nursery,
     ) -> None:
         self._machines, self._history, self._peers = machines, history, peers
         self._bucket, self._unmounted = bucket, bucket.with_name("unmounted")
+        self._disks = disks
         self._reached = history.reached
 
     def _note_names(self, machine: Machine) -> None:
         for path in filter(machine.is_own, machine.work.glob("*/*")):
+            if path.name.endswith(JOURNALS):
+                continue
             for label in labels_in(path):
                 self._history.items[label].names.add((machine.name, path.name))
         machine.note_deletions()
@@ -111,22 +124,42 @@ class Steps:
         """Write a file. With `rotate`, keep that many checkpoints; with `best`, also the oldest."""
         if keys.get("begin_again") or machine.inbox == machine.work:
             self._delete(machine, _path(machine, keys))
+        if "rotate" in keys and keys.get("delete_first"):  # as accelerate does
+            self._rotate(machine, keys, keys["rotate"] - 1)
         await machine.programs.save(_path(machine, keys), keys)
-        if "rotate" in keys and keys.get("how") != "and died":
-            for old in machine.programs.checkpoints()[1 if keys.get("best") else 0 : -keys["rotate"]]:
-                self._reached["checkpoint rotated"] += 1
-                if "size" in keys and not all(
-                    labels_in(old) & labels_in(one) for one in self._others(machine)
-                ):
-                    self._reached["rotation outran the link"] += 1
-                machine.rotated |= labels_in(old) & machine.programs.labels
-                self._delete(machine, old)
+        if "rotate" in keys and keys.get("how") not in ACCIDENTS:
+            self._rotate(machine, keys, keys["rotate"])
+
+    def _rotate(self, machine: Machine, keys: Data, keep: int) -> None:
+        for old in machine.programs.checkpoints()[1 if keys.get("best") else 0 : -keep or None]:
+            self._reached["checkpoint rotated"] += 1
+            if "size" in keys and not all(labels_in(old) & labels_in(one) for one in self._others(machine)):
+                self._reached["rotation outran the link"] += 1
+            machine.rotated |= labels_in(old) & machine.programs.labels
+            self._delete(machine, old)
+
+    async def play(self, machine: Machine, keys: Data) -> None:
+        """Record `games` in a database, `every` so many seconds `until` a time."""
+        while trio.current_time() <= keys["until"]:
+            await self.save(machine, keys)
+            await trio.sleep(keys["every"])
+
+    async def read(self, machine: Machine, keys: Data) -> None:
+        """List the delivered databases once, or the machine's `own`; then connect to each several `times`."""
+        losses = machine.losses
+        folder = (machine.work if keys.get("own") else machine.inbox) / "games"
+        paths = [path for path in files_in(folder) if labels_in(path)]
+        for _ in range(keys.get("times", 1)):
+            async with trio.open_nursery() as readers:
+                for path in paths if machine.losses == losses else ():
+                    readers.start_soon(read_games, machine.name, path, keys, self._history)
+            await trio.sleep(3)
 
     async def train(self, machine: Machine, keys: Data) -> None:
         """Save checkpoints from the step `first` on, or else after the highest in the folder."""
         finished = filter(self._is_finished, machine.programs.checkpoints())
         last = max(finished, key=lambda path: number(path.name), default=None)
-        if last is None and keys.get("how") == "and died":
+        if last is None and keys.get("how") in ACCIDENTS:
             return  # Only `complete:` could tell what a first checkpoint lacks.
         if last is not None and "first" in keys:
             self._reached["run begun again"] += 1
@@ -227,10 +260,12 @@ class Steps:
                 for label in () if terms["force"] or machine.pinned or keys["kind"] == "games" else found:
                     self._history.items[label].is_for_good = True
 
-    @staticmethod
-    def _artifacts(machine: Machine, keys: Data, peer: Peer) -> list[Artifact]:
+    def _node(self, name: str | None) -> str | None:
+        return self._machines[name].node if name in self._machines else name
+
+    def _artifacts(self, machine: Machine, keys: Data, peer: Peer) -> list[Artifact]:
         """Return the artifact of this name, or the files below it."""
-        found = peer.artifacts(keys["kind"], origin=keys.get("origin", machine.name))
+        found = peer.artifacts(keys["kind"], origin=self._node(keys.get("origin", machine.name)))
         return [one for one in found if one.name.partition("/")[0] == keys["name"]]
 
     @_command
@@ -260,6 +295,7 @@ class Steps:
 
     @_command
     async def gc(self, machine: Machine, keys: Data, peer: Peer) -> None:
+        machine.has_run_gc = True
         await peer.gc(force=keys.get("force", False))
 
     @_command
@@ -275,7 +311,9 @@ class Steps:
 
     @_command
     async def wait(self, machine: Machine, keys: Data, peer: Peer) -> None:
-        await peer.wait_for(keys["kind"], keys["name"], origin=keys.get("origin"), timeout=_TIMEOUT)
+        await peer.wait_for(
+            keys["kind"], keys["name"], origin=self._node(keys.get("origin")), timeout=_TIMEOUT
+        )
 
     @_command
     async def wait_all(self, machine: Machine, keys: Data, peer: Peer) -> None:
@@ -329,10 +367,16 @@ class Steps:
     async def _start(self, machine: Machine, keys: Data) -> None:
         await trio.sleep(keys.get("seconds", 1))
         self._note_names(machine)
+        first = next(iter(self._machines.values()))
+        if isinstance(machine, JoinedMachine) and first.losses:
+            # The token's only seed may be gone for good, so the user names the other machines.
+            machine.settings["seeds"] = [str(other.ports.address) for other in self._machines.values()]
         await self._peers.start(machine.run)
 
     def _wipe(self, machine: Machine, *, keep_files: bool = False) -> None:
         self._mount()  # A new data folder could not tell the mount point from a new bucket.
+        machine.programs.recorders.close()
+        machine.losses += 1
         for folder in (machine.data, machine.inbox) if keep_files else (machine.disk,):
             remove(folder)
         machine.exists = False
@@ -342,9 +386,36 @@ class Steps:
         for item in self._history.items.values():
             item.vouchers.discard(("pin", machine.name))
 
+    async def join(self, machine: Machine, keys: Data) -> None:
+        """Start a machine that was not there from the beginning."""
+        self._reached["player joined late"] += 1
+        await self._start(machine, {"seconds": 0})
+
+    @_operation
+    async def renew_token(self, machine: JoinedMachine, keys: Data) -> None:
+        """Replace the token's file. A running `join` notices that, and opens its peer again."""
+        self._reached["token renewed"] += 1
+        await machine.write_newer_token()
+        if not keys.get("while_stopped"):
+            with trio.fail_after(_TIMEOUT):
+                await machine.joining.new_token(machine.peer.orders)
+        await machine.stop(cleanly=True)
+        await self._start(machine, keys)
+
+    @_operation
+    async def lose_data(self, machine: Machine, keys: Data) -> None:
+        """Come back as a container does: with the shared and delivered folders, without the data folder."""
+        self._reached["data folder lost"] += 1
+        await machine.stop()
+        machine.losses += 1
+        with self._destroying(machine.data / "replicas"):
+            remove(machine.data)
+        await self._start(machine, keys)
+
     @_operation
     async def crash(self, machine: Machine, keys: Data) -> None:
         self._reached["peer killed"] += 1
+        self._reached["disk work dropped"] += machine.jobs.queued
         await machine.stop()
         await self._start(machine, keys)
 
@@ -360,6 +431,7 @@ class Steps:
         assert machine.peer is not None
         async with machine.writing:
             machine.is_leaving = True
+            machine.programs.recorders.close()
         if await (self._hand_over if keys.get("only_stop") else self._drain)(machine, machine.peer):
             self._reached["several left at once"] += (
                 sum(one.is_leaving for one in self._machines.values()) > 1
@@ -411,6 +483,26 @@ class Steps:
                 if folder.is_dir() and not (machine.disk / folder.name).exists():
                     shutil.copytree(folder, machine.disk / folder.name, symlinks=True)
             await self._start(machine, keys)
+
+    async def fill_disk(self, machine: Machine, keys: Data) -> None:
+        """Let the user's other files leave only `free` bytes, and check that the peer gives way."""
+        self._disks.fill(machine.disk, keys.get("free", 0))
+        self._reached["disk ran short"] += is_short(machine)
+        peer, before = machine.peer, self._releasable(machine)
+        await trio.sleep(keys["seconds"])
+        if keys["seconds"] >= RELEASE_SECONDS and machine.peer is peer:
+            for _ in range(_TIDY_POLLS):
+                if before & self._releasable(machine):
+                    await real_sleep(0.1)
+                    await trio.sleep(1)
+            self._history.findings += before & self._releasable(machine)
+        self._disks.clear(machine.disk)
+
+    def _releasable(self, machine: Machine) -> set[Finding]:
+        if machine.peer is None or not is_short(machine):
+            return set()
+        living = [other for other in self._machines.values() if other.peer is not None]
+        return set(releasable(machine, living, self._history))
 
     async def slow_disk(self, machine: Machine, keys: Data) -> None:
         machine.jobs.extra_delay = keys.get("sync", 0.3)

@@ -5,23 +5,29 @@ import sqlite3
 from collections import Counter
 from contextlib import closing
 from pathlib import Path
+from random import Random
 
 import pytest
 import trio
 import yaml
 
 from ringgossip.bucket import restore
+from ringgossip.content.record import Record
 from ringgossip.node.verbs.syncing import SyncVerbs
 from ringgossip.protocol.delivering import Planner
 from ringgossip.results import DrainResult
 from ringgossip.simulation.explore.drawing import Data
+from ringgossip.storage.incoming import in_place
+from ringgossip.storage.layout import Space
 from tests.search.__main__ import LONG_RUN, SITUATIONS, main, play, summarize
 from tests.search.drawing import draw
 from tests.search.expected import EXPECTED
 from tests.search.files import bytes_in, labels_in, labels_in_bucket
 from tests.search.history import History
+from tests.search.machine import Machine
 from tests.search.programs import Programs
 from tests.search.steps import Steps
+from tests.search.virtual_time import Jobs
 
 pytestmark = pytest.mark.linux
 STORIES = Path(__file__).with_name("stories")
@@ -70,6 +76,54 @@ def test_delivery_that_silently_stops_is_found(monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr(Planner, "mark", lambda *_: None)
     findings, _ = play(stored("offloaded_name_is_reused"), 0)
     assert [finding[:3] for finding in findings] == [("not delivered", "b", "best.pth")]
+
+
+def faults_of(name: str) -> set[str]:
+    return {finding.fault for finding in play(stored(name), 0)[0]}
+
+
+def test_update_in_place_that_skips_a_chunk_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    apply = in_place._apply
+
+    def skip_last_chunk(fd: int, record: Record, source: Path, chunks: int, *rest: int) -> None:
+        apply(fd, record, source, chunks ^ (1 << chunks.bit_length() - 1), *rest)
+
+    monkeypatch.setattr(in_place, "_apply", skip_last_chunk)
+    assert "unfinished file" in faults_of("large_database_is_followed")
+
+
+def test_spare_that_stays_on_a_short_disk_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Space, "stays_plenty", lambda *_: True)
+    assert "short disk keeps a spare" in faults_of("disk_with_a_spare_runs_short")
+
+
+def test_last_checkpoint_that_vanishes_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def withdraw_unasked(steps: Steps, machine: Machine, keys: Data) -> None:
+        await machine.peer.withdraw("models/a/best.pth")
+        await trio.sleep(5)
+        for path in machine.disk.parent.glob("b/**/best.pth"):
+            path.unlink()
+
+    monkeypatch.setattr(Steps, "wait", withdraw_unasked)
+    story = stored("large_database_is_followed")
+    save = {"at": 1, "by": "a", "kind": "models", "name": "best.pth"}
+    story["workload"] = [{"save": save}, {"wait": save | {"at": 15}}]
+    assert ("no whole checkpoint left", "b") in {finding[:2] for finding in play(story, 0)[0]}
+
+
+@pytest.mark.parametrize(("crashes", "expected"), [(False, ["queued", "closing"]), (True, ["closing"])])
+def test_only_a_crash_drops_queued_jobs(crashes: bool, expected: list[str]) -> None:
+    jobs, done = Jobs(Random(0)), list[str]()
+
+    async def stop() -> None:
+        jobs("write", lambda: done.append("queued"))
+        if crashes:
+            await jobs.freeze()
+        await jobs.close()
+        jobs("write", lambda: done.append("closing"))
+
+    trio.run(stop)
+    assert done == expected
 
 
 @pytest.mark.parametrize(
@@ -128,9 +182,17 @@ def test_every_step_is_drawn() -> None:
     assert words == {name for name in vars(Steps) if not name.startswith("_")}
 
 
-def test_half_of_the_stories_have_only_the_flags_of_the_readme() -> None:
-    for peer in (peer for seed in range(0, 40, 2) for peer in draw(seed)["peers"]):
-        assert peer.keys() == {"name", "share", "deliver"}
+def test_half_of_the_stories_have_a_wal_database() -> None:
+    workloads = [draw(seed)["workload"] for seed in range(40)]
+    assert sum(any(keys.get("wal") for step in steps for keys in step.values()) for steps in workloads) >= 20
+
+
+def test_most_stories_have_only_the_commands_and_flags_of_the_readme() -> None:
+    clusters = [draw(seed)["peers"] for seed in range(40)]
+    started = [peers for peers in clusters if peers[0].get("command") == "start"]
+    assert len(started) > len(clusters) / 2
+    for peer in (peer for peers in started for peer in peers):
+        assert peer.keys() - {"may"} == {"name", "command", "share", "deliver"}
         assert all(entry.keys() <= {"kind", "folder", "mirror"} for entry in peer["share"] + peer["deliver"])
 
 

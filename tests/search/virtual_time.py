@@ -81,6 +81,7 @@ class Jobs:
         self._random = random
         self._queues: dict[str, deque[Callable[[], None]]] = {}
         self._closed = False
+        self._is_frozen = False
         self._in_thread = trio.Lock()
 
     def __call__(self, pool: str, job: Callable[[], None]) -> None:
@@ -98,7 +99,7 @@ class Jobs:
         while queue:
             if delay := self._random.choice((0, 0, 0, 0, 0, 0, self.extra_delay, _MIN_JUMP)):
                 await trio.sleep(delay)
-            if self._closed:
+            if self._closed or self._is_frozen:
                 return
             if pool == _BUCKET:
                 async with self._in_thread:
@@ -107,12 +108,24 @@ class Jobs:
                 queue.popleft()()
         del self._queues[pool]
 
+    async def freeze(self) -> None:
+        """Begin no more jobs, as in a killed process. `close` will drop them."""
+        self._is_frozen = True
+        await self._await_thread()
+
+    @property
+    def queued(self) -> int:
+        return sum(map(len, self._queues.values()))
+
     async def close(self) -> None:
         """Run all jobs at once from now on: a closing peer joins its threads before it closes its store."""
         self._closed = True
         for pool, queue in self._queues.items():
-            while queue and pool != _BUCKET:
+            while queue and pool != _BUCKET and not self._is_frozen:
                 queue.popleft()()
+        await self._await_thread()
+
+    async def _await_thread(self) -> None:
         with trio.CancelScope(shield=True):
             async with self._in_thread:
                 pass

@@ -1,0 +1,130 @@
+"""Draw the README's cluster: a trainer mirrors checkpoints, and players with databases come and go."""
+
+from random import Random
+
+from ringgossip.simulation.explore.drawing import MODEL, Data
+from tests.search.databases import READERS
+from tests.search.programs import WAYS
+
+TRAINER = {"command": "start", "share": [{"kind": "models", "mirror": True}], "deliver": [{"kind": "games"}]}
+PLAYER = {"command": "join", "share": [{"kind": "games"}], "deliver": [{"kind": "models"}]}
+DATABASE = {"kind": "games", "name": "one.db"}
+_SIZES = (
+    200_000,
+    1_400_000,
+    1_400_000,
+)  # The first gets a spare; the others also deltas and updates in place.
+_PRAGMAS = ("wal_autocheckpoint=0", "wal_autocheckpoint=4", "journal_size_limit=0", "auto_vacuum=FULL")
+_TIGHT, _SHORT = 12_000_000, 300_000  # free bytes: above `stop_percent`, and below `floor_bytes`
+_END = 40  # seconds of play
+
+
+class _Fleet:
+    def __init__(self, seed: int) -> None:
+        self._random = Random(seed)
+        self._choice = self._random.choice
+        self._steps: list[Data] = []
+        self._writers: dict[str, Data] = {}  # how each player records its games
+
+    def _chance(self, probability: float) -> bool:
+        return self._random.random() < probability
+
+    def _step(self, word: str, at: float, by: str, **keys: object) -> None:
+        self._steps.append({word: {"at": round(at, 2), "by": by} | keys})
+
+    def _player(self) -> str:
+        return self._choice(list(self._writers)[:2])
+
+    def _add_player(self, name: str, start: float) -> None:
+        habits = DATABASE | {"games": 2, "size": self._choice(_SIZES)}
+        habits |= {"wal": name == "b" or self._chance(0.5), "connected": self._chance(0.6)}
+        if self._chance(0.4):
+            habits["pragma"] = self._choice(_PRAGMAS)
+        self._writers[name] = {key: value for key, value in habits.items() if value}
+        every = self._choice((4, 7))
+        self._step("play", start, name, **self._writers[name], every=every, until=_END + every)
+
+    def _train(self) -> None:
+        habits = {"how": self._choice(WAYS), "size": self._choice((0, 150_000))}
+        last = self._random.uniform(28, _END)
+        if self._chance(0.3):
+            for at in (2, 14):
+                self._step("save", at, "a", kind="models", name=MODEL, **habits)
+            habits["how"] = self._choice(("at once", "and died", "until Ctrl-C"))
+            self._step("save", last, "a", kind="models", name=MODEL, **habits)
+            return
+        habits |= {"rotate": self._choice((1, 2)), "folder": self._chance(0.5)}
+        self._step("train", 2, "a", **habits, saves=3, every=8)
+        if self._chance(0.4):
+            habits["how"] = self._choice(("and died", "until Ctrl-C"))
+            self._step("train", last, "a", **habits, delete_first=self._chance(0.6))
+
+    # --- episodes ---------------------------------------------------------------------------------
+
+    def _player_comes(self, at: float) -> None:
+        name = "abcd"[len(self._writers) + 1]
+        self._step("join", at, name)
+        self._add_player(name, at + 1)
+
+    def _player_goes(self, at: float) -> None:
+        stops = ("give_back", {"only_stop": True, "cleanly": True})
+        word, keys = self._choice((stops, stops, ("give_back", {}), ("terminate", {}), ("replace", {})))
+        self._step(word, at, self._player(), **keys)
+
+    def _data_folder_is_lost(self, at: float) -> None:
+        self._step("lose_data", at, self._player())
+
+    def _peer_restarts(self, at: float) -> None:
+        name = self._choice(("a", self._player()))
+        if self._chance(0.5):
+            self._step("slow_disk", at - 5, name, seconds=5, sync=2)
+        self._step(self._choice(("crash", "crash", "restart")), at, name, seconds=self._choice((1, 8)))
+
+    def _token_is_renewed(self, at: float) -> None:
+        self._step("renew_token", at, self._player(), while_stopped=self._chance(0.5))
+
+    def _disk_fills(self, at: float) -> None:
+        name = self._choice(("a", self._player(), self._player()))
+        self._step("fill_disk", at, name, free=self._choice((_TIGHT, _SHORT)), seconds=65)
+
+    def _trainer_reads(self, at: float) -> None:
+        how, seconds = self._choice(list(READERS)), self._choice((0, 3, 15))
+        self._step("read", at, "a", how=how, seconds=seconds, times=self._choice((1, 3)))
+
+    def _player_reads(self, at: float) -> None:
+        self._step("read", at, "b", how="in one transaction", seconds=15, own=True)
+
+    def _games_are_deleted(self, at: float) -> None:
+        name = self._player()
+        then = self._choice(({}, {"then": "VACUUM"}, {"then": "PRAGMA wal_checkpoint(PASSIVE)"}))
+        self._step("save", at, name, **self._writers[name], delete_games=3, **then)
+
+    def _writer_dies(self, at: float) -> None:
+        name = self._player()
+        self._step("save", at, name, **self._writers[name], how="and died")
+
+    def story(self) -> Data:
+        for name in self._choice(("b", "bc", "bc")):
+            self._add_player(name, self._random.uniform(1, 3))
+        self._train()
+        for episode, probability in (
+            (self._player_goes, 0.4),
+            (self._data_folder_is_lost, 0.2),
+            (self._peer_restarts, 0.5),
+            (self._token_is_renewed, 0.2),
+            (self._disk_fills, 0.4),
+            (self._trainer_reads, 0.6),
+            (self._player_reads, 0.2),
+            (self._games_are_deleted, 0.3),
+            (self._writer_dies, 0.2),
+            (self._player_comes, 0.3),
+        ):
+            if self._chance(probability):
+                episode(self._random.uniform(12, _END - 5))
+        peers = [{"name": "a"} | TRAINER, *({"name": name} | PLAYER for name in self._writers)]
+        self._steps.sort(key=lambda step: [keys["at"] for keys in step.values()])
+        return {"peers": peers, "workload": self._steps, "faults": []}
+
+
+def draw_fleet(seed: int) -> Data:
+    return _Fleet(seed).story()

@@ -1,0 +1,6 @@
+peers:
+  - {name: a, command: start, share: [{kind: models, mirror: true}], deliver: [{kind: games}]}
+  - {name: b, command: join, share: [{kind: games}], deliver: [{kind: models}]}
+workload:
+  - save: {at: 1, by: b, kind: games, name: one.db, games: 2}
+  - lose_data: {at: 12, by: b}
