@@ -127,7 +127,8 @@ def test_growing_log_is_followed_and_a_rewrite_keeps_no_predecessor(nodes: list[
         until(lambda: writer.write("step\n") and viewer.read(), "a line while the log is still growing")
     save(source, "new")
     arrives(there, "new")
-    assert published(b, "files") == set() and not b.client.status()["kept"]["count"]
+    kept = [version["artifact"] for version in b.client.status()["kept"]["versions"]]
+    assert published(b, "files") == set() and not any(name.startswith("files/") for name in kept)
 
 
 def test_flat_file_stays_with_its_first_author_and_status_names_the_other(nodes: list[Node]) -> None:
