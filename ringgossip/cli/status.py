@@ -141,6 +141,11 @@ def _summary(status: Mapping[str, Any]) -> Iterator[tuple[str, list[str]]]:
         phrase("{} relayed today", "forwarding bytes_today"),
         phrase("budget: {}", "sync budget"),
     ]  # fmt: skip
+    yield "stores", [
+        phrase("{} for itself", "stored own_bytes", always=True),
+        phrase("{} for others", "stored backup_bytes", always=True),
+        phrase("{} in reserve", "stored reserve_bytes", always=True),
+    ]  # fmt: skip
     yield "disk", [
         phrase("grows by {} a day", "disk growth_bytes_per_day"),
         phrase("at its limit in {}", "disk limit_in_seconds"),

@@ -282,13 +282,14 @@ class DiskEffects:
     def reserve(self, effect: Reserve) -> None:
         """Reserve disk space for a download."""
         root = effect.record.root
+        is_backup = self._host.core.query.is_backup_copy(effect.record)
         # Queue behind an earlier version that is being abandoned, or its chunks could not be reused.
         for earlier, key in self._partials.items():
             if key == effect.record.key and earlier in self._queues:
                 self._queues.setdefault(root, (self._queues[earlier][0], 0))
         self._submit_in_order(
             root,
-            lambda: (self._store.reserve(effect.record), self._store.older(effect.record)),
+            lambda: (self._store.reserve(effect.record, is_backup), self._store.older(effect.record)),
             lambda found: self._host.core.reserved(root, found[0], _now(), found[1]),
             lambda reason: self._host.core.reserve_refused(root, reason, _now()),
             effect.record.size <= TINY_BYTES,

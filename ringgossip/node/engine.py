@@ -122,6 +122,7 @@ class Engine:
         self._joined = credentials.certificate.grant is not None
         nonce = boot_nonce()
         self._signer = signer = CredentialsSigner(credentials)
+        store.limit_reserve(lambda: self.config.disk)
         kept = restore_keys(credentials.gossip_keys, store.data, signer)
         self.core = PeerCore(
             cluster=config.cluster,

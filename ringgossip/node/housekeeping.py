@@ -5,6 +5,7 @@
 - All copies are slowly rehashed (scrubbing), to find corruption that leaves those three unchanged. Scrubbing
   slows down during transfers, but never stops. A damaged copy is repaired from other peers.
 - A published file that the user deleted is reported to the core, which releases our copy once that is safe.
+- Spares and delta bases are deleted within seconds when the disk runs short.
 - Disk usage is reported to the core, which uses it to decide what this peer accepts.
 - A data folder that is not writable, or was removed, is reported for as long as the problem lasts.
 - Certificate expiry is reported in advance, because no peer accepts an expired certificate.
@@ -89,6 +90,7 @@ class Housekeeping:
             await trio.sleep(SCRUB_INTERVAL * (0.75 + random.random() / 2))
             before, moved = moved, self._moved()
             try:
+                await self._workers.call(self._store.release_reserve_if_short)
                 swept = await self._workers.call(partial(self._store.sweep_next, SWEEP_FILES))
                 self._host.count("damaged_copies", len(swept))
                 rate = self._scrubbing.bytes_per_second if trio.current_time() >= idle_until else 0

@@ -181,6 +181,7 @@ class Monitor:
             "shared": self.skipped.shape(),
             "delivered": self.deliveries.to_json(),
             "collected": self._collector.shape(),
+            "stored": engine.store.stored(core.query.is_backup_copy)._asdict(),
             "kept": kept_to_json(core),
             "bucket": engine.bucket.to_json(),
             "disk": self.forecast.to_json(self.config.disk),

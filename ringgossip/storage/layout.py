@@ -16,8 +16,10 @@ from typing import IO, Final
 
 from ringgossip._base import disks
 from ringgossip._base.processes import close_in_children
+from ringgossip.config.settings import DiskRules
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import StoreError
+from ringgossip.protocol.policy.eligibility import DiskUse, disk_stops
 from ringgossip.storage.files.disk import NoRoom, disk_use, free_bytes, store_error, sync_folder
 from ringgossip.storage.files.folders import remove_all
 from ringgossip.storage.index.connection import is_index
@@ -30,6 +32,7 @@ from ringgossip.storage.index.connection import is_index
 #     <data>/index.db             records, holdings and manifests
 #     <data>/replicas/<kind>/<origin>/<name>[@<sequence>]
 #         a folder is stored at <name>@<sequence>, and <name> is a symlink to the newest
+#     <data>/linked/              the names under which delivered databases are opened
 #     <data>/partial/<root>.part  files and folders being downloaded
 #     <data>/published/           reflinks of users' files, where the file system supports them
 #     <data>/snapshots/           snapshots of live databases
@@ -197,6 +200,11 @@ class Layout:
         """Return whether the folder contains copies from an earlier run."""
         return any(any((self.data / name).iterdir()) for name in ("replicas", "published", "snapshots"))
 
+    def damaged_slot(self, key: ArtifactKey) -> Path:
+        """Return the path in damaged/ that each damaged copy of an artifact takes from the one before."""
+        # No artifact name ends in @0, and the hash distinguishes names that flatten to the same text.
+        return self.damaged / f"{_flat(key.text.rstrip('/'))}.{key.hash.hex()[:8]}@0"
+
     def set_aside(self, path: Path, slot: ArtifactKey | None = None, *, in_place: bool = False) -> Path:
         """Move a file or folder of ours to damaged/ and return its new path.
 
@@ -207,8 +215,7 @@ class Layout:
             raise StoreError(f"{path} cannot be moved: it is outside the data folder")
         self.damaged.mkdir(mode=0o700, exist_ok=True)
         if slot is not None:
-            # No artifact name ends in @0, and the hash distinguishes names that flatten to the same text.
-            target = self.damaged / f"{_flat(slot.text.rstrip('/'))}.{slot.hash.hex()[:8]}@0"
+            target = self.damaged_slot(slot)
             remove_all(target)
         else:
             flat = _flat(str(path.relative_to(self.data)))
@@ -336,6 +343,7 @@ class Space:
         self.folder = folder
         self.min_free_bytes = min_free_bytes
         self._promised: dict[bytes, tuple[int, Path]] = {}  # root -> its size and its file
+        self.rules: Callable[[], DiskRules | None] = lambda: None  # the limits of `disk:` in effect
         self._lock = RLock()
 
     def reserve(
@@ -383,6 +391,18 @@ class Space:
                 return self._room(but=b"") - size >= _MIN_FREE_FRACTION * total
         except OSError:
             return False
+
+    def allows_reserve(self, size: int = 0) -> bool:
+        """Like `stays_plenty`, and the disk also stays within the limits of `disk:`."""
+        rules = self.rules()
+        use = disk_use(self.folder)
+        if (
+            rules is not None
+            and use is not None
+            and disk_stops(False, DiskUse(use.used + size, use.free - size), rules)
+        ):
+            return False
+        return self.stays_plenty(size)
 
     def is_tight(self, size: int = 0) -> bool:
         """Return whether over 70 % of the usable space is taken after `size` more bytes."""

@@ -18,6 +18,7 @@ from typing import IO, Final
 
 from ringgossip._base.clock import monotonic
 from ringgossip._base.disks import threshold
+from ringgossip.config.settings import DiskRules
 from ringgossip.content.chunks import chunk_count, chunk_length
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import ArtifactKey, Record, Scalar
@@ -46,6 +47,7 @@ from ringgossip.storage.incoming.finishing import Arrival, Finishing
 from ringgossip.storage.incoming.hashed import restore_hashed, save_hashed
 from ringgossip.storage.incoming.naming import point_symlink
 from ringgossip.storage.incoming.receiving import Receiving
+from ringgossip.storage.incoming.reserve import Reserve
 from ringgossip.storage.incoming.spares import Spares
 from ringgossip.storage.index import manifests, tables
 from ringgossip.storage.index.archive import StoredArchive
@@ -58,6 +60,7 @@ from ringgossip.storage.snapshots.keeping import CHANGES_FROM, LiveDatabases
 from ringgossip.storage.snapshots.overlays import Overlays
 from ringgossip.storage.upkeep.adoption import Strays
 from ringgossip.storage.upkeep.recovery import Scrubbed, Scrubber, restore
+from ringgossip.storage.upkeep.usage import Stored, stored
 
 __all__ = ["MIN_FREE_BYTES", "ChunkChanged", "ChunkMissing", "NoRoom", "Prepared", "Store"]
 
@@ -107,10 +110,12 @@ class Store:
         self._publishing = Publishing(holdings=self._holdings, live=live)
         self.overlays = Overlays(holdings=self._holdings, publishing=self._publishing)
         self._is_open = False
+        reserve = Reserve(holdings=self._holdings, space=self._space, spares=self._spares)
         self._receiving = Receiving(
             holdings=self._holdings,
             space=self._space,
             spares=self._spares,
+            reserve=reserve,
             on_problem=on_problem,
             on_tidy=self._expand_predecessors,
             in_place=not shared,
@@ -140,6 +145,9 @@ class Store:
         self.older = self._receiving.older
         self.copy_local = self._receiving.copy
         self.abandon = self._receiving.abandon
+        self.release_reserve_if_short = reserve.release_if_short
+        self.unfinished = self._spares.unfinished
+        self.discard_unfinished = self._spares.discard
         self.sweep_next = self._scrubber.sweep
         self.awaiting_repair = self._holdings.damage.damaged_records
         self.listing = self._holdings.copies.listing
@@ -478,6 +486,7 @@ class Store:
         # A copy of our own version in replicas/ (after a rollback) must give up its path.
         received = place is not None and place.kind in (PlaceKind.REPLICA, PlaceKind.KEPT)
         is_undo = place is not None and place.kind is PlaceKind.UNDO  # It lets us serve the same deltas.
+        is_undo = is_undo and record.key not in self._spares.backups
         if superseded and (is_undo or (record.store == self.restored.store and not received)):
             self._holdings.copies.keep_previous(record, self._space.is_plenty())
         if evicted:
@@ -486,6 +495,7 @@ class Store:
             dropped = self._holdings.copies.drop(record, self._spares.keep)
         if not self._holdings.table.versions(record.key):
             self._spares.forget_older(record)
+            self._spares.backups.discard(record.key)
             if evicted:
                 self._holdings.copies.forget_previous(record.key)
         self._receiving.note_hashed(record)
@@ -605,6 +615,14 @@ class Store:
         except OSError:
             return False  # A disk error, which reads and writes will report.
         return not os.path.samestat(found, os.fstat(self._lock.fileno()))
+
+    def limit_reserve(self, rules: Callable[[], DiskRules]) -> None:
+        """Keep spares and delta bases only while the disk is within these limits."""
+        self._space.rules = rules
+
+    def stored(self, is_backup: Callable[[Record], bool]) -> Stored:
+        """Return the bytes that the store takes, by purpose. Never blocks."""
+        return stored(self._holdings, self._spares, is_backup)
 
     def disk_use(self) -> DiskUse | None:
         """Return the disk usage, or None if unknown. Spares count as free, since they can be evicted."""

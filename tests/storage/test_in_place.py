@@ -13,39 +13,14 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from stores import MIB, content, fill, flip, manifest_of, read_all, record_of
+from four_versions import CHUNK, DATA, download, replica
+from stores import MIB, flip, manifest_of, read_all, record_of
 
-from ringgossip.content.record import Record
 from ringgossip.errors import StoreError
 from ringgossip.storage.incoming import in_place, spares
 from ringgossip.storage.store import NoRoom, Store
 
 pytestmark = pytest.mark.skipif(not hasattr(fcntl, "F_SETLEASE"), reason="only Linux has leases")
-CHUNK = 64 * 1024
-
-
-def versions() -> Iterator[bytes]:
-    with closing(sqlite3.connect(":memory:", isolation_level=None)) as database:
-        database.execute("CREATE TABLE games(moves)")
-        database.executemany("INSERT INTO games VALUES(?)", ((content(3000, n),) for n in range(1100)))
-        for n in range(1, 5):
-            yield database.serialize()
-            database.execute("UPDATE games SET moves = ? WHERE rowid = ?", (content(3000, 2000 + n), 200 * n))
-            database.execute("INSERT INTO games VALUES(?)", (content(CHUNK, 3000 + n),))
-
-
-DATA = dict(enumerate(versions(), 1))
-
-
-def download(store: Store, /, sequence: int, data: bytes = b"", **changes: Any) -> Record:
-    manifest = manifest_of(data := data or DATA[sequence], CHUNK)
-    record = record_of(manifest, "selfplay.db", sequence, kind="games", **changes)
-    fill(store, record, manifest, data)
-    return record
-
-
-def replica(data: Path) -> Path:
-    return data / "replicas/games/alice/selfplay.db"
 
 
 @pytest.fixture(autouse=True)

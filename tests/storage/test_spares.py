@@ -189,10 +189,10 @@ def test_several_readers_leave_two_spares_and_in_the_end_one(
     with contextlib.ExitStack() as readers:
         for step in range(5):
             readers.enter_context(receiver.receive(changed(FIRST, step * CHUNK)).open("rb"))
-    receiver.store._spares.tidy()
+    receiver.store._spares.expire()
     assert len(receiver.spares) == 2
     monkeypatch.setattr("ringgossip.storage.incoming.spares._HELD_SECONDS", 0.0)
-    receiver.store._spares.tidy()
+    receiver.store._spares.expire()
     assert len(receiver.spares) == 1
 
 
@@ -333,7 +333,7 @@ def test_spares_are_deleted_when_the_disk_fills_up(
     receiver.receive(SECOND)
     assert receiver.store._spares.length == SIZE
     monkeypatch.setattr("ringgossip.storage.layout._MIN_FREE_FRACTION", 1.0)
-    receiver.store._spares.tidy()
+    receiver.store.release_reserve_if_short()
     assert receiver.spares == []
     receiver.receive(THIRD)
     assert receiver.spares == []

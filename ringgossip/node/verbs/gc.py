@@ -1,4 +1,4 @@
-"""`gc`: report disk usage under `data:`, have the core remove what has ended, and empty `damaged/`."""
+"""`gc`: report disk usage under `data:`, have the core remove what has ended, and delete leftovers."""
 
 from functools import partial
 from typing import Any, Final
@@ -9,6 +9,7 @@ from ringgossip.storage.files.folders import remove_all
 from ringgossip.storage.upkeep import usage
 
 _LAST_COPY: Final = "it may be the last copy of its data; --force removes it"
+_RESUMES: Final = "its download may resume; --force removes it"
 
 
 async def collect_garbage(engine: Engine, *, dry_run: bool, force: bool) -> dict[str, Any]:
@@ -23,6 +24,15 @@ async def collect_garbage(engine: Engine, *, dry_run: bool, force: bool) -> dict
     for row in () if dry_run else rows:
         if not row.obstacle:
             await engine.pools.bookkeeper(row.record.root).call(lambda: None)  # waits for the deletion
+    for record, size in (await workers.call(engine.store.unfinished)).items():
+        item = {"what": f"partial/{record.key.text}", "bytes": size, "reason": "unfinished"}
+        if not force:
+            kept.append(item | {"reason": _RESUMES})
+            continue
+        discard = partial(engine.store.discard_unfinished, record.root)
+        is_removed = dry_run or await engine.pools.bookkeeper(record.root).call(discard)
+        if is_removed:
+            removed.append(item)
     for path, size, may_be_last in await workers.call(partial(usage.damaged, data)):
         item = {"what": f"damaged/{path.name}", "bytes": size, "reason": "damaged"}
         if may_be_last and not force:

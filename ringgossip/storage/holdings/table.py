@@ -305,6 +305,15 @@ class PlaceTable:
         with self._lock:
             return self._previous.pop(key, (None,))[0]
 
+    def previous_places(self) -> dict[ArtifactKey, list[Place]]:
+        """Return the files that stay only because they are an artifact's previous version."""
+        with self._lock:
+            return {
+                key: [place for place in self.places(root) if not place.records]
+                for key, (root, _) in self._previous.items()
+                if not self._deltas_of(root)
+            }
+
     def previous_older_than(self, seconds: float) -> list[ArtifactKey]:
         with self._lock:
             return [key for key, (_, since) in self._previous.items() if monotonic() >= since + seconds]

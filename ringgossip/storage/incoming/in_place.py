@@ -1,4 +1,4 @@
-"""Update the replica of a database in place, where no spare fits or until its first spare is built.
+"""Update the replica of a database in place, if it may have no spare or until its first spare is built.
 
 The download borrows the replica's unchanged chunks. Its sparse partial file, the redo file, gets the others:
 
@@ -48,9 +48,8 @@ from ringgossip.storage.files.sqlite_files import MAGIC, remove_journals
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.holdings.table import is_database
 from ringgossip.storage.incoming.partial import Lender, Partial
-from ringgossip.storage.incoming.spares import SPARE_FROM, same_chunks
+from ringgossip.storage.incoming.spares import SPARE_FROM, Spares, same_chunks
 from ringgossip.storage.index import tables
-from ringgossip.storage.layout import Space
 
 IN_PLACE_FROM: Final = 256 * 2**20  # An estimate: a smaller file is copied in a second, if the copy fits.
 _READER_SECONDS: Final = 0.5  # How long to wait for a reader to close the replica.
@@ -66,14 +65,14 @@ class NotInPlace(StoreError):
 class InPlace:
     """The updates in place of one store."""
 
-    def __init__(self, *, holdings: Holdings, space: Space, is_private: bool) -> None:
+    def __init__(self, *, holdings: Holdings, spares: Spares, is_private: bool) -> None:
         """`is_private`: no other machine reads our files."""
         self._holdings = holdings
-        self._space = space
+        self._spares = spares
         self._is_private = is_private
 
     def suits(self, record: Record) -> bool:
-        """Return whether this version replaces a database whose copy would take too long, or not fit."""
+        """Return whether this version replaces a database that is slow to copy, or may have no spare."""
         if (
             not is_database(record)
             or record.is_jsonl
@@ -83,7 +82,7 @@ class InPlace:
             return False
         if self._holdings.table.before(record) is None:
             return False
-        return record.size >= threshold(IN_PLACE_FROM) or not self._space.stays_plenty(record.size)
+        return record.size >= threshold(IN_PLACE_FROM) or not self._spares.may_have(record, record.size)
 
     def replica(self, record: Record) -> Place:
         """Return the replica that this version may overwrite. Raises `NotInPlace`."""

@@ -24,13 +24,13 @@ from ringgossip.storage.files.disk import (
 from ringgossip.storage.files.folders import OlderFolder
 from ringgossip.storage.files.places import PlaceKind
 from ringgossip.storage.holdings import Holdings
-from ringgossip.storage.holdings.copies import PREVIOUS_SECONDS
 from ringgossip.storage.holdings.table import is_database
 from ringgossip.storage.incoming.growing import find_prefix
 from ringgossip.storage.incoming.hashed import save_hashed
 from ringgossip.storage.incoming.in_place import InPlace, NotInPlace
 from ringgossip.storage.incoming.naming import is_newest, orphan_of
 from ringgossip.storage.incoming.partial import Keeper, Lender, Partial
+from ringgossip.storage.incoming.reserve import Reserve
 from ringgossip.storage.incoming.reuse import Reuse
 from ringgossip.storage.incoming.spares import SPARE_FROM, Basis, IdleFile, Spares
 from ringgossip.storage.incoming.writing import write_chunk
@@ -48,6 +48,7 @@ class Receiving:
         holdings: Holdings,
         space: Space,
         spares: Spares,
+        reserve: Reserve,
         on_problem: Callable[[str], None],
         on_tidy: Callable[[], None],
         in_place: bool,
@@ -65,14 +66,13 @@ class Receiving:
         self._open: dict[bytes, Partial] = {}
         self._plans: dict[bytes, Reuse] = {}
         self._spares = spares
+        self._make_room = reserve.make_room
         self._in_place = in_place
-        self.updates = InPlace(holdings=holdings, space=space, is_private=in_place)
+        self.updates = InPlace(holdings=holdings, spares=spares, is_private=in_place)
 
         def tidy() -> None:
-            holdings.copies.forget_all_previous(PREVIOUS_SECONDS if space.is_plenty() else 0.0)
-            holdings.old_folders.delete_due(is_room=space.is_plenty())
+            reserve.expire()
             thin_superseded(holdings)
-            spares.tidy()
             on_tidy()
 
         self._keeper = Keeper(
@@ -96,9 +96,13 @@ class Receiving:
             with contextlib.suppress(StoreError):
                 self._space.reserve(row.record.root, row.record.size, self._layout.part(row.record.root))
 
-    def reserve(self, record: Record) -> Manifest | None:
+    def reserve(self, record: Record, is_backup: bool = False) -> Manifest | None:
         """Reserve space for a version; return its manifest if it is stored. Raises `NoRoom`."""
         self._layout.replica_path(*record.key)  # Rejects an unsafe name up front.
+        if is_backup and record.size >= threshold(SPARE_FROM):
+            self._spares.backups.add(record.key)
+        else:
+            self._spares.backups.discard(record.key)
         size = record.size
         obstacle = ""
         try:
@@ -110,14 +114,9 @@ class Receiving:
         return self._holdings.manifests.get(record.root, stale=True)
 
     def _reserve(self, record: Record, size: int, path: Path, obstacle: str = "") -> None:
-        """Reserve space, deleting spares if need be. `obstacle` is what prevents an update in place."""
+        """Reserve space, giving up the reserve if need be. `obstacle` is what prevents an update in place."""
         try:
-            self._space.reserve(
-                record.root,
-                size,
-                path,
-                lambda _: self._spares.evict(record) or self._holdings.old_folders.delete_due(at_once=True),
-            )
+            self._space.reserve(record.root, size, path, lambda _: self._make_room(record))
         except OSError as problem:
             raise store_error(problem, f"{self._layout.data} cannot be checked for free space") from None
         except NoRoom:
@@ -217,7 +216,7 @@ class Receiving:
         """Open the replica whose chunks a download can borrow, if any, and reserve the space for the rest."""
         path = self._layout.part(record.root)
         if not is_database(record) or record.is_jsonl:
-            self._space.move(record.root, path, lambda _: self._spares.evict(record))
+            self._space.move(record.root, path, lambda _: self._make_room(record))
             return find_prefix(self._holdings, record, manifest) if self._in_place else None
         try:
             try:

@@ -18,7 +18,8 @@ The predecessor of a version that arrived as deltas is kept too, so that we can 
 
 A large database gets its first spare in the background, while `in_place.py` applies its versions.
 
-Spares use only surplus disk space and are deleted as soon as it is needed.
+Spares use only surplus disk space (`reserve.py`). A backup copy has none, and neither has a database that has
+not changed for an hour.
 """
 
 import contextlib
@@ -26,7 +27,7 @@ import os
 import sqlite3
 import stat
 from collections.abc import Callable, Container
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial as bound
 from pathlib import Path
 from secrets import token_hex
@@ -56,8 +57,9 @@ from ringgossip.storage.files.folders import remove_all, staging_path
 from ringgossip.storage.files.openers import is_in_use
 from ringgossip.storage.files.places import Place, PlaceKind
 from ringgossip.storage.holdings import Holdings
+from ringgossip.storage.holdings.table import is_database
 from ringgossip.storage.index import manifests, tables
-from ringgossip.storage.layout import Space
+from ringgossip.storage.layout import Space, allocated
 
 # A spare is used only for a file of at least this many bytes that shares at least `_MIN_COMMON` of its
 # chunks. Both are estimates: a smaller file is quick to write in full, and less overlap saves little.
@@ -65,6 +67,7 @@ SPARE_FROM: Final = 4 * 2**20
 _MIN_COMMON: Final = 0.5
 _PIECE: Final = 4 * 2**20  # A new spare is synced in such pieces, so that other syncs never wait long for it.
 _HELD_SECONDS: Final = 600.0  # How long a spare that a reader had open is kept beside another; an estimate.
+_IDLE_SECONDS: Final = 3600.0  # How long the spare of a database awaits the next version.
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,6 +88,7 @@ class IdleFile:
     hashed: int = 0
     signature: Signature | None = None  # the file's signature when `hashed` was recorded
     held_at: float | None = None  # when a reader last prevented its reuse, on the monotonic clock
+    since: float = field(default_factory=monotonic)
 
     def is_unchanged(self, found: Signature | None) -> bool:
         """Return whether `hashed` still holds for a file with this signature."""
@@ -106,6 +110,7 @@ class Spares:
         self._idle: dict[bytes, IdleFile] = {}
         self._building = Lock()
         self.wanted: dict[ArtifactKey, Record] = {}  # superseded versions, for `build`
+        self.backups: set[ArtifactKey] = set()  # what we hold only for other nodes
         self._reading = Lock()  # Keeps our own read from being mistaken for a user's open file.
 
     # --- lookups ----------------------------------------------------------------------------------
@@ -164,6 +169,10 @@ class Spares:
 
     # --- keeping --------------------------------------------------------------------------------
 
+    def may_have(self, record: Record, size: int = 0) -> bool:
+        """Return whether this artifact may have a spare, for which `size` more bytes must be written."""
+        return record.key not in self.backups and self._space.allows_reserve(size)
+
     def keep(self, record: Record, place: Place) -> bool:
         """Turn the copy of a dropped version into a spare; return False if it should be deleted."""
         path = self._layout.part(record.root)
@@ -189,22 +198,29 @@ class Spares:
         return True
 
     def _is_worth_keeping(self, record: Record, place: Place) -> bool:
-        if not self._in_place or place.size < threshold(SPARE_FROM) or place.own is not None:
+        if not self._in_place or place.kind is not PlaceKind.KEPT or place.size < threshold(SPARE_FROM):
             return False
         if place.listing is not None:
             return False  # A reader may be about to open another file of this folder.
-        versions = self._holdings.table.versions(record.key)
-        if place.kind is not PlaceKind.KEPT or not versions or not self._space.is_plenty():
+        if not self.may_have(record):
             return False
         found = os.lstat(place.path)
-        if found.st_nlink != 1 or (found.st_size, found.st_ino) != (
-            place.size,
-            place.signature.inode % 2**64,
-        ):
+        if found.st_nlink != 1:
             return False  # A hard link is the user's copy.
-        if versions[0].patched or self._clones:
-            return versions[0].patched
-        ours, theirs = (self._holdings.manifests.get(root) for root in (versions[0].root, place.root))
+        if found.st_size != place.size or Signature.of(found).inode != place.signature.inode:
+            return False
+        return self._serves_successor(record, place)
+
+    def _serves_successor(self, record: Record, place: Place) -> bool:
+        versions = self._holdings.table.versions(record.key)
+        if not versions:
+            return False
+        if versions[0].patched:
+            return True  # It lets us serve the same deltas.
+        if self._clones:
+            return False  # The next version starts from a reflink.
+        ours = self._holdings.manifests.get(versions[0].root)
+        theirs = self._holdings.manifests.get(place.root)
         return ours is not None and theirs is not None and _has_much(same_chunks(ours, theirs))
 
     def build(self, goes_on: Callable[[], bool]) -> None:
@@ -226,7 +242,7 @@ class Spares:
         def is_wanted(size: int = 0) -> bool:
             has_spare = any(map(_is_whole, self.of_artifact(record)))
             is_held = bool(self._holdings.table.versions(record.key))
-            return goes_on() and is_held and not has_spare and self._space.stays_plenty(size)
+            return goes_on() and is_held and not has_spare and self.may_have(record, size)
 
         if not is_wanted(record.size) or (manifest := self._holdings.manifests.get(record.root)) is None:
             return
@@ -368,20 +384,42 @@ class Spares:
             root = min(roots, key=order, default=None)
         if root is None:
             return False
-        self.forget(root)
+        self.discard(root)
         return True
 
-    def tidy(self) -> None:
-        """Delete second spares that were not needed in time, and any while the disk is low on space."""
+    def expire(self) -> None:
+        """Delete the spares that were not needed in time."""
         for idle in self.idle():
-            is_due = idle.held_at is not None and monotonic() - idle.held_at >= _HELD_SECONDS
-            if is_due and len(self.of_artifact(idle.row.record)) > 1:
-                with self._lock:  # A download may have taken it meanwhile.
-                    is_idle = self._idle.pop(idle.row.record.root, None) is not None
-                if is_idle:
-                    self.forget(idle.row.record.root)
-        while self.length and not self._space.is_plenty():
-            self.evict()
+            if self._is_expired(idle):
+                self.discard(idle.row.record.root)
+
+    def _is_expired(self, idle: IdleFile) -> bool:
+        record = idle.row.record
+        is_second = len(self.of_artifact(record)) > 1
+        if is_second and idle.held_at is not None and monotonic() - idle.held_at >= _HELD_SECONDS:
+            return True
+        if not self._is_superseded(record):
+            return False  # It is an unfinished download, and may have data that no other node has.
+        return record.key in self.backups or (
+            is_database(record) and monotonic() - idle.since >= _IDLE_SECONDS
+        )
+
+    def _is_superseded(self, record: Record) -> bool:
+        table = self._holdings.table
+        return bool(table.versions(record.key)) and table.before(record) is None
+
+    def unfinished(self) -> dict[Record, int]:
+        """Return the downloads that were interrupted, with their bytes on disk."""
+        records = (idle.row.record for idle in self.idle() if not self._is_superseded(idle.row.record))
+        return {record: allocated(self._layout.part(record.root)) for record in records}
+
+    def discard(self, root: bytes) -> bool:
+        """Delete an idle file; return False if a download has taken it meanwhile."""
+        with self._lock:
+            idle = self._idle.pop(root, None)
+        if idle is not None:
+            self.forget(root)
+        return idle is not None
 
     def forget_older(self, record: Record, keep_held: bool = False) -> None:
         """Delete the idle files of this version and of earlier ones.

@@ -2,8 +2,14 @@
 
 import contextlib
 import stat
+from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
+
+from ringgossip.content.record import Record
+from ringgossip.storage.files.places import Place, PlaceKind
+from ringgossip.storage.holdings import Holdings
+from ringgossip.storage.incoming.spares import Spares
 
 
 class Damaged(NamedTuple):
@@ -12,6 +18,35 @@ class Damaged(NamedTuple):
     path: Path
     size: int
     may_be_last: bool  # This may be the last copy of its data: no intact version is known to replace it.
+
+
+class Stored(NamedTuple):
+    """The bytes of a store, by purpose. The user's own files and running downloads are left out."""
+
+    own_bytes: int  # what this node wants or has published
+    backup_bytes: int  # what it holds only for other nodes
+    reserve_bytes: int  # what goes first when room is needed
+
+
+def stored(holdings: Holdings, spares: Spares, is_backup: Callable[[Record], bool]) -> Stored:
+    """Add up the sizes in the table of places, without I/O. Blocks that files share count for each."""
+    bases = {place for places in holdings.table.previous_places().values() for place in places}
+    own = backup = 0
+    reserve = sum(idle.row.record.size for idle in spares.idle())
+    for place in holdings.table.all_places():
+        if place in bases:
+            reserve += _stored_bytes(place)
+        elif place.records and all(map(is_backup, list(place.records))):
+            backup += _stored_bytes(place)
+        else:
+            own += _stored_bytes(place)
+    return Stored(own, backup, reserve)
+
+
+def _stored_bytes(place: Place) -> int:
+    if place.kind in (PlaceKind.USER, PlaceKind.PREFIX):
+        return 0
+    return place.size if place.own is None else min(place.size, place.own.count * place.chunk_size)
 
 
 def usage(data: Path) -> dict[str, int]:

@@ -1,0 +1,56 @@
+"""The reserve: spares, delta bases and unfinished downloads, which only make later transfers cheaper.
+
+It is given up first when a download needs room, or when other programs have filled the disk.
+"""
+
+from ringgossip._base.disks import threshold
+from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.storage.holdings import Holdings
+from ringgossip.storage.holdings.copies import PREVIOUS_SECONDS
+from ringgossip.storage.incoming.spares import SPARE_FROM, Spares
+from ringgossip.storage.layout import Space, allocated
+
+
+class Reserve:
+    """Decides when the reserve of one store goes. Thread-safe; methods block, and raise `StoreError`."""
+
+    def __init__(self, *, holdings: Holdings, space: Space, spares: Spares) -> None:
+        self._holdings = holdings
+        self._space = space
+        self._spares = spares
+
+    def make_room(self, wanted: Record) -> bool:
+        """Delete something to make room for a download; return False if nothing is left."""
+        return (
+            self._spares.evict(wanted)
+            or self._release_base(0)
+            or self._holdings.old_folders.delete_due(at_once=True)
+        )
+
+    def release_if_short(self) -> None:
+        """Delete spares and then delta bases, until the disk has room for what is left of them."""
+        while self._spares.length and not self._space.allows_reserve():
+            self._spares.evict()
+        while not self._space.allows_reserve():
+            is_released = self._release_base(threshold(SPARE_FROM))  # A small one saves more than it takes.
+            if not is_released:
+                return
+
+    def expire(self) -> None:
+        """Delete what has not been needed for a while."""
+        is_plenty = self._space.is_plenty()
+        self._holdings.copies.forget_all_previous(PREVIOUS_SECONDS if is_plenty else 0.0)
+        self._holdings.old_folders.delete_due(is_room=is_plenty)
+        self._spares.expire()
+        self.release_if_short()
+
+    def _release_base(self, min_bytes: int) -> bool:
+        """Release the largest delta base; return False if none is larger than `min_bytes`."""
+        sizes: dict[ArtifactKey, int] = {}
+        for key, places in self._holdings.table.previous_places().items():
+            sizes[key] = sum(allocated(place.path) for place in places)
+        largest = max(sizes, key=sizes.__getitem__, default=None)
+        if largest is None or sizes[largest] <= min_bytes:
+            return False
+        self._holdings.copies.forget_previous(largest)
+        return True
