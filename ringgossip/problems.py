@@ -60,6 +60,7 @@ CODES: Final = {
     "newest_blocked": WARNING,
     "mirror_holds_back": WARNING,
     "expiry_blocked": WARNING,
+    "replica_written": WARNING,
     "disk_filling": WARNING,
     "names_running_out": WARNING,
     "https_port_closed": WARNING,

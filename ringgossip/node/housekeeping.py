@@ -21,6 +21,7 @@ from pathlib import Path
 
 import trio
 
+from ringgossip._base.text import names_text
 from ringgossip.config import PeerConfig
 from ringgossip.content.catalog import Unlisted
 from ringgossip.errors import OperationFailed, StoreError
@@ -159,6 +160,16 @@ async def watch_sources(engine: Engine) -> None:
                 if ended:
                     keep = ended is not Unlisted.EXPIRED or engine.core.query.is_pinned(record.key)
                     await workers.call(partial(engine.store.give_up_repair, record, keep))
+
+
+def written_replicas(store: Store) -> list[Problem]:
+    """Return a warning if programs write to received databases."""
+    names = [key.text for key in store.written_databases()]
+    if not names:
+        return []
+    text = f"a program writes to {names_text(names)}; undoing that takes a pass over the file each time"
+    remedy = "open it read-only, or set `collect: true` and let the program use the collected database"
+    return [problem("replica_written", text, remedy)]
 
 
 def expiry(certificate: NodeCertificate, left: float, folder: Path) -> Problem | None:

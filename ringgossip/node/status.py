@@ -25,7 +25,7 @@ from ringgossip.node.engine import Engine
 from ringgossip.node.event_listeners import Listener
 from ringgossip.node.gauges import gauges_of
 from ringgossip.node.health import Facts, Watch, health_of, problems_in, summary_of
-from ringgossip.node.housekeeping import expiry
+from ringgossip.node.housekeeping import expiry, written_replicas
 from ringgossip.node.membership_problems import membership_problems
 from ringgossip.node.overlays import OverlayWatch
 from ringgossip.node.results import (
@@ -232,6 +232,7 @@ class Monitor:
             *self.continued_games.problems(),
             *self.deliveries.problems(),
             *self.overlays.problems(),
+            *written_replicas(engine.store),
             *self.forecast.problems(self.config.disk),
         ]
         if engine.closed:

@@ -41,8 +41,9 @@ from ringgossip.storage.files.disk import (
     store_error,
 )
 from ringgossip.storage.files.places import PlaceKind
-from ringgossip.storage.files.sqlite_files import discard_abandoned_writes
+from ringgossip.storage.files.sqlite_files import discard_abandoned_writes, journals_of
 from ringgossip.storage.holdings import Holdings
+from ringgossip.storage.holdings.table import is_database
 from ringgossip.storage.incoming.finishing import Arrival, Finishing
 from ringgossip.storage.incoming.hashed import restore_hashed, save_hashed
 from ringgossip.storage.incoming.naming import point_symlink
@@ -59,7 +60,7 @@ from ringgossip.storage.snapshots.helper import SnapshotHelper
 from ringgossip.storage.snapshots.keeping import CHANGES_FROM, LiveDatabases
 from ringgossip.storage.snapshots.overlays import Overlays
 from ringgossip.storage.upkeep.adoption import Strays
-from ringgossip.storage.upkeep.recovery import Scrubbed, Scrubber, restore
+from ringgossip.storage.upkeep.recovery import Scrubbed, Scrubber, restore, restore_links
 from ringgossip.storage.upkeep.usage import Stored, stored
 
 __all__ = ["MIN_FREE_BYTES", "ChunkChanged", "ChunkMissing", "NoRoom", "Prepared", "Store"]
@@ -121,13 +122,18 @@ class Store:
             in_place=not shared,
         )
         self._finishing = Finishing(
-            holdings=self._holdings, receiving=self._receiving, spares=self._spares, on_problem=on_problem
+            holdings=self._holdings,
+            receiving=self._receiving,
+            space=self._space,
+            spares=self._spares,
+            on_problem=on_problem,
         )
         self._scrubber = Scrubber(self._holdings)
         self._boot, self._boot_written = 0, True
         try:
             self.restored: Restored = restore(self._holdings, self._receiving, on_problem)
             restore_hashed(self._holdings, self._spares)
+            restore_links(self._holdings)
             self._strays = Strays(self._holdings)
             self._sources = Sources(self._holdings, self.restored.store)
             self._is_open = True
@@ -150,6 +156,7 @@ class Store:
         self.discard_unfinished = self._spares.discard
         self.sweep_next = self._scrubber.sweep
         self.awaiting_repair = self._holdings.damage.damaged_records
+        self.written_databases = self._holdings.damage.written_databases
         self.listing = self._holdings.copies.listing
         self.deleted_sources = self._sources.sweep
         self.may_adopt = self._strays.may_have
@@ -546,6 +553,8 @@ class Store:
         if place.unsure:
             return None
         discard_abandoned_writes(self._holdings.copies.journals(record, place.path))
+        for name in self._holdings.links.names_of(record.key, place.path):
+            discard_abandoned_writes(journals_of(name))
         return True
 
     def signature_of(self, record: Record) -> Signature | None:
@@ -648,6 +657,23 @@ class Store:
             is_start = any(one.signature.inode == place.signature.inode for one in newest)
             return self._layout.replica_path(*record.key) if is_start else None
         return place.path if place is not None and place.own is None else None
+
+    def link_target(self, record: Record) -> Path | None:
+        """Return the path that follows a received database from version to version; None for other files."""
+        if not is_database(record) or record.is_jsonl or record.is_folder:
+            return None
+        place = self._holdings.table.version(record)
+        if place is not None and place.kind in (PlaceKind.USER, PlaceKind.CLONE, PlaceKind.SNAPSHOT):
+            return None
+        if not self._layout.replica_path(*record.key).is_file():
+            return None
+        target = self._holdings.links.target(record.key)
+        self._receiving.note_hashed(record)  # A new hard link changes the ctime.
+        return target
+
+    def is_linked(self, key: ArtifactKey) -> bool:
+        """Return whether a `link_target` still leads to a file, as during a repair. Never blocks."""
+        return key in self._holdings.links
 
     def close(self) -> None:
         """Sync partial downloads, stop the snapshot helper, close the index and release the lock."""

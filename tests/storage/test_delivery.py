@@ -735,3 +735,14 @@ def test_rule_keeps_its_start_across_restarts_until_it_is_removed(tmp_path: Path
     assert start(2.0, "a", "b") == {"a": 1.0, "b": 2.0}
     assert start(3.0, "b") == {"b": 2.0}
     assert start(4.0, "a", "b") == {"a": 4.0, "b": 2.0}
+
+
+@pytest.mark.linux
+def test_empty_file_that_a_reader_created_blocks_a_database_only_while_it_is_open(site: Site) -> None:
+    site.folder.mkdir()
+    order = site.order(b"one", kind="games", link=True)
+    with closing(sqlite3.connect(site.folder / "m.pth")), pytest.raises(Blocked):
+        site.fulfil(order)
+    with pytest.raises(Blocked):  # Without a header it is no database.
+        site.fulfil(replace(order, source=replace(order.source, header=b"")))
+    assert site.fulfil(order) and site.tree() == {"m.pth": b"one"}

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from stores import content, fill, flip, manifest_of, read_all, receive, record_of
 
-from ringgossip.content.record import Record
+from ringgossip.content.record import FILE_EPOCH, Record
 from ringgossip.errors import StoreError
 from ringgossip.storage.incoming import growing
 from ringgossip.storage.store import Store
@@ -157,3 +157,17 @@ def test_crash_or_full_disk_during_the_append_leaves_the_old_version(
         assert restarted.restored.holdings == (old,) and restarted.verify(old, 10**9)
         assert get(restarted, NEW, 2)[1].read_bytes() == NEW
     assert not problems
+
+
+@pytest.mark.parametrize(
+    ("size", "chunk_size"), [(0, CHUNK), (27, CHUNK), (3 * CHUNK, CHUNK), (3 * CHUNK, 2 * CHUNK)]
+)
+@pytest.mark.parametrize("epoch", ["1", "2"])
+def test_log_grows_in_place_at_any_size_unless_it_began_again(store: Store, size, chunk_size, epoch) -> None:
+    _, path = get(store, LOG[:size], 1, metadata={FILE_EPOCH: "1"})
+    with path.open("rb") as follower:
+        new, _ = receive(
+            store, NEW, "log", 2, kind="files", chunk_size=chunk_size, metadata={FILE_EPOCH: epoch}
+        )
+        assert follower.read() == (NEW if epoch == "1" else LOG[:size])
+    assert path.read_bytes() == read_all(store, new) == NEW

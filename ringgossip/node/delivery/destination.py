@@ -420,6 +420,8 @@ class Destination:
                 raise Unsettled
             case Otherwise.REMOVE if any(one._is_opening() for one in self._all()):
                 raise Unsettled  # The ledger of another folder may have a pointer to this file.
+            case Otherwise.REMOVE if self._leads_to_database(turn.before):
+                raise Unsettled  # It is being repaired or deleted. A reader would create an empty file.
             case Otherwise.REMOVE:
                 if await self._thread.call(partial(files.remove, path)):
                     log.info("%s is removed: it has ended, or its replica is gone", self.folder / path)
@@ -428,6 +430,12 @@ class Destination:
             case Place() as place:
                 turn.record = place.record
                 turn.job = self._orders.job(files, rule, slot, place, awaited=bool(turn.waiters))
+
+    def _leads_to_database(self, entry: Entry | None) -> bool:
+        """Return whether this is the link to a listed database whose file is still there."""
+        if entry is None or not entry.is_link or not self._engine.store.is_linked(entry.key):
+            return False
+        return not self._engine.core.query.is_unlisted(entry.key)
 
     def _carry_out(self, files: DeliveryFolder, jobs: Sequence[Job]) -> list[bool | Exception]:
         """Deliver the orders of these jobs together; return for each whether it changed anything. Blocks."""

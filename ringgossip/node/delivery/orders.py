@@ -69,12 +69,17 @@ class Orders:
 
         A file that the user published from this path, and then deleted, returns only if it is `awaited`.
         """
-        core, store, path, (record, bundle, *_) = self._engine.core, self._engine.store, slot.path, place
-        source, bundle_path = self._path_of(record), bundle and self._path_of(bundle)
+        core = self._engine.core
+        store = self._engine.store
+        record = place.record
+        source = self._path_of(record)
+        bundle_path = place.bundle and self._path_of(place.bundle)
+        bundle = LocalCopy(place.bundle, bundle_path) if place.bundle and bundle_path else None
         appends = KINDS[record.kind].appends
         if source is None and not appends:
             return None
-        shares, mirrored = self._shares_of(slot), self.is_mirrored(slot)
+        shares = self._shares_of(slot)
+        mirrored = self.is_mirrored(slot)
         settle = [share.settle_seconds + _PUBLISH_SECONDS for share in shares]
         own = core.query.record(ArtifactKey(record.kind, core.name, record.name)) if settle else None
         # Renaming a live file of ours would take it away from its writer, and end its replication.
@@ -83,28 +88,25 @@ class Orders:
         is_safe = own is not None and not core.query.unlisted(own) and core.query.is_safe(own)
 
         def work() -> Order | None:
-            origin = self.original(slot, record)
-            is_in_place = origin == self.real / path
-            if origin and (
-                not files.owns(path) and (origin.exists() or not awaited) if is_in_place else origin.exists()
-            ):
-                if rule.once or (is_in_place and mirrored):
-                    files.leave(path, record, rule.once)
+            original = self.original(slot, record)
+            if original is not None and self._stands_in(files, slot, original, awaited):
+                if rule.once or (mirrored and original == self.real / slot.path):
+                    files.leave(slot.path, record, rule.once)
                 else:
-                    files.remove(path)  # An original is not ours, and is only forgotten.
+                    files.remove(slot.path)  # An original is not ours, and is only forgotten.
                 return None
             # Our own snapshot of a large file may be a delta, which has no path.
             manifest = store.manifest_of(record) if appends else None
             chunks = None if manifest is None else Chunks(manifest, partial(store.read_chunk, record.root))
             if source is None and chunks is None:
                 raise Unsettled
+            links = place.link and source is not None
+            path = (store.link_target(record) if links else None) or source or store.data
             return Order(
-                path,
-                LocalCopy(
-                    record, source or store.data, store.listing(record), store.header_of(record), chunks
-                ),
-                LocalCopy(bundle, bundle_path) if bundle and bundle_path else None,
-                link=place.link and source is not None,
+                slot.path,
+                LocalCopy(record, path, store.listing(record), store.header_of(record), chunks),
+                bundle,
+                link=links,
                 run=bool(rule.run),
                 replace=replaces,
                 settle=_REPLACE_SECONDS if rule.replace else 0.0,
@@ -117,6 +119,14 @@ class Orders:
             )
 
         return work
+
+    def _stands_in(self, files: DeliveryFolder, slot: Slot, original: Path, awaited: bool) -> bool:
+        """Return whether the user's original makes a delivery unnecessary."""
+        if original != self.real / slot.path:
+            return original.exists()
+        if files.owns(slot.path):
+            return False  # A delivery has taken its path since.
+        return original.exists() or not awaited
 
     def _path_of(self, record: Record) -> Path | None:
         shown = self._engine.core.query.shared_copy(record.key)

@@ -43,6 +43,8 @@ from ringgossip.storage.files.disk import (
     set_mtime,
 )
 from ringgossip.storage.files.folders import list_folder
+from ringgossip.storage.files.openers import has_opener
+from ringgossip.storage.files.sqlite_files import are_unused, journals_of
 
 
 class Delivery:
@@ -159,12 +161,21 @@ class Delivery:
     def _take_from_user(self, users: Signature) -> Found:
         """Raise `Blocked` unless the user's file may become a backup."""
         order = self._order
+        if self._is_left_by_reader(users):
+            return Found(users, Content.of_bytes(b""))
         if order.published is not None and order.supersedes:
             published = Content.of(order.published)
             if self._ownership.has(self._path, users, published):
                 return Found(users, is_superseded=True)
         self._ownership.require_replaceable(self._path, users, order, self._is_new)
         return Found(users)
+
+    def _is_left_by_reader(self, users: Signature) -> bool:
+        """Return whether this is the empty file that SQLite creates when it opens a missing database."""
+        file = self._folder / self._path
+        if not self._content.header or users.size or not file.is_file():
+            return False
+        return are_unused(journals_of(file)) and has_opener(file) is False  # An opener may be about to write.
 
     # --- replacing --------------------------------------------------------------------------------
 

@@ -44,6 +44,14 @@ def is_sole_opener(fd: int) -> bool:
     return is_in_use(fd) is False
 
 
+def has_opener(path: Path) -> bool | None:
+    """Like `is_in_use`, for a file that we do not have open."""
+    with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
+        stack.callback(os.close, fd := os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC))
+        return is_in_use(fd)
+    return None
+
+
 def has_writer(path: Path) -> bool | None:
     """Return whether a process has this file open for writing; None if that is unknown."""
     with contextlib.suppress(OSError), contextlib.ExitStack() as stack:  # It may belong to another user.

@@ -83,6 +83,12 @@ class Place:
         self.verified = BitSet(chunk_count(self.size, self.chunk_size))
         return self
 
+    def with_changed_header(self) -> "Place":
+        """Mark all chunks as verified but the first, so that reading it restores the published header."""
+        count = chunk_count(self.size, self.chunk_size)
+        self.verified = BitSet.of(count, (1 << count) - 2)
+        return self
+
     def has_own_ctime(self) -> bool:
         """Return whether no other program has changed the file, not even with its mtime restored."""
         return self._ctime() == self.own_ctime != 0

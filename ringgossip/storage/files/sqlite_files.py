@@ -61,6 +61,49 @@ def headers_before_switch(start: memoryview) -> Iterator[bytes]:
                 yield bytes(header[:96]) + (3_000_000 + 1000 * minor + patch).to_bytes(4)
 
 
+def read_header(path: Path) -> bytes:
+    """Return the first bytes of a file; none if it cannot be read."""
+    with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
+        stack.callback(os.close, fd := os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC))
+        return os.read(fd, HEADER_BYTES)
+    return b""
+
+
+def is_in_wal_mode(header: bytes) -> bool:
+    """Return whether this is the header of a database in WAL mode."""
+    return is_database(memoryview(header)) and header[18:20] == b"\2\2"
+
+
+def set_wal_mode(fd: int) -> None:
+    """Switch a database that has no readers to WAL mode, and keep its mtime. Raises `OSError`."""
+    before = os.fstat(fd)
+    header = os.pread(fd, HEADER_BYTES, 0)
+    if is_database(memoryview(header)) and not header[20]:  # Reserved bytes may hold a checksum of the page.
+        os.pwrite(fd, b"\2\2", 18)
+        os.utime(fd, ns=(before.st_atime_ns, before.st_mtime_ns))
+
+
+def provide_wal_files(database: Path) -> None:
+    """Create an empty `-wal` and `-shm`, for readers that may not ("Write-Ahead Logging", section 5)."""
+    for suffix in ("-wal", "-shm"):
+        with contextlib.suppress(OSError):
+            Path(f"{database}{suffix}").touch(exist_ok=False)
+
+
+def journals_of(database: Path) -> list[Path]:
+    """Return the paths at which SQLite puts files beside a database."""
+    return [Path(f"{database}{suffix}") for suffix in JOURNAL_SUFFIXES]
+
+
+def are_unused(journals: Iterable[Path]) -> bool:
+    """Return whether all of these journals are empty or missing."""
+    for path in journals:
+        with contextlib.suppress(FileNotFoundError):
+            if path.lstat().st_size:
+                return False
+    return True
+
+
 def remove_journals(journals: Iterable[Path]) -> None:
     """Delete journals; a connection that has them open keeps working. Raises `OSError`."""
     for path in journals:
@@ -73,5 +116,6 @@ def discard_abandoned_writes(journals: Iterable[Path]) -> None:
     with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
         present = [path for path in journals if path.is_file()]
         files = [stack.enter_context(path.open("rb", buffering=0)).fileno() for path in present]
-        if any(os.fstat(fd).st_size for fd in files) and all(map(is_sole_opener, files)):
+        has_data = not are_unused(path for path in present if not path.name.endswith("-shm"))
+        if has_data and all(map(is_sole_opener, files)):
             remove_journals(present)

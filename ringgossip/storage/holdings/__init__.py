@@ -32,6 +32,7 @@ class Holdings:
         self.files = self.copies.files
         self.manifests = self.copies.manifests
         self.old_folders = self.copies.old_folders
+        self.links = self.copies.links
         self.renaming = self.copies.renaming
 
     def close(self) -> None:

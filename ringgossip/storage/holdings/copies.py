@@ -15,6 +15,7 @@ from ringgossip.storage.files import sqlite_files
 from ringgossip.storage.files.disk import NoRoom, Signature, remove, store_error
 from ringgossip.storage.files.folders import remove_all
 from ringgossip.storage.files.places import OpenFiles, Place, PlaceKind
+from ringgossip.storage.holdings.links import Links
 from ringgossip.storage.holdings.old_folders import OldFolders
 from ringgossip.storage.holdings.table import PlaceTable, is_database
 from ringgossip.storage.index import manifests, tables
@@ -42,6 +43,7 @@ class Copies:
         self.files = OpenFiles()
         self.manifests = ManifestCache(index, layout.index)
         self.old_folders = OldFolders(layout, index, on_problem)
+        self.links = Links(table=table, layout=layout)
         self.renaming = RLock()  # Held while we rename a place, so that `inspect` does not report it.
         # Called before a place's file is deleted; returns True if it took the file for reuse instead.
         self.reuse: Callable[[Place], bool] = lambda _: False
@@ -180,6 +182,7 @@ class Copies:
 
     def forget(self, record: Record) -> None:
         """Delete a version's index rows. Call this after deleting the file, so a crash leaves no orphan."""
+        self.links.forget_if_gone(record.key)
         needed = bool(self._table.places(record.root))
         with contextlib.suppress(StoreError):
             self.layout.remove_empty(self.layout.replica_path(*record.key).parent)

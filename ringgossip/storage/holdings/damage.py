@@ -12,6 +12,8 @@ from pathlib import Path
 from threading import RLock
 from typing import Final
 
+from ringgossip._base.bounded import put_newest
+from ringgossip._base.clock import monotonic
 from ringgossip.content.descent import Descent, descent
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.storage.files import sqlite_files
@@ -19,10 +21,12 @@ from ringgossip.storage.files.disk import ChunkChanged, Signature, remove, store
 from ringgossip.storage.files.folders import remove_all
 from ringgossip.storage.files.places import Place, PlaceKind
 from ringgossip.storage.holdings.copies import Copies
-from ringgossip.storage.holdings.table import PlaceTable
+from ringgossip.storage.holdings.table import PlaceTable, is_database
 from ringgossip.storage.index import manifests, tables
 
 DAMAGED_SIZE: Final = -1  # Marks the index row of a damaged replica: no file has this size.
+_WRITTEN_SECONDS: Final = 600.0  # How long a write to a database is reported.
+_MAX_WRITTEN: Final = 100
 
 
 def damaged_slot(damaged: Record, successor: Record) -> ArtifactKey | None:
@@ -35,6 +39,16 @@ def damaged_slot(damaged: Record, successor: Record) -> ArtifactKey | None:
     return damaged.key if follows else None
 
 
+def _was_written(record: Record, place: Place) -> bool:
+    """Return whether a lost place is a received database that a program changed, and not the disk."""
+    if not is_database(record) or place.kind not in (PlaceKind.REPLICA, PlaceKind.KEPT):
+        return False
+    try:
+        return place.unsure or not place.is_unmodified(None)
+    except OSError:
+        return False
+
+
 class Damage:
     """Takes lost places out of service, and tracks the replicas that await their repair. Thread-safe."""
 
@@ -44,6 +58,7 @@ class Damage:
         self._on_lost = on_lost
         self._lock = RLock()
         self._damaged: dict[ArtifactKey, tuple[Record, Place]] = {}  # replicas that await their repair
+        self._written: dict[ArtifactKey, float] = {}  # when a program last wrote to each database
 
     def lose(self, place: Place, reason: str, by_user: bool = False) -> None:
         """Stop serving a place and its deltas, and report the versions as lost; raises `ChunkChanged`.
@@ -85,6 +100,9 @@ class Damage:
         record = max(records, key=lambda held: held.sequence, default=None)
         if not os.path.lexists(place.path):
             return "it is downloaded again if a peer has it"
+        if record is not None and _was_written(record, place):
+            with self._lock:
+                put_newest(self._written, record.key, monotonic(), _MAX_WRITTEN)
         if record is not None and place.kind is PlaceKind.REPLICA:
             with self._lock:
                 self._damaged[record.key] = record, place
@@ -106,7 +124,28 @@ class Damage:
         """Return whether a later damaged copy may overwrite this one in damaged/."""
         if place.kind is not PlaceKind.KEPT:
             return True  # It can be made again from its source.
-        return not place.predecessors and bool(self._table.versions(record.key))
+        if place.predecessors:
+            return False
+        if self._table.versions(record.key):
+            return True
+        successor = self.damaged(record.key)  # A reader that writes to every version has damaged it too.
+        return successor is not None and damaged_slot(record, successor[0]) is not None
+
+    def clear_slot(self, repair: Record) -> bool:
+        """Delete the copy in damaged/ that this download will overwrite; return whether there was one."""
+        damaged = self.damaged(repair.key)
+        if damaged is None or damaged_slot(damaged[0], repair) is None:
+            return False
+        try:
+            self._copies.layout.damaged_slot(repair.key).unlink()
+        except OSError:
+            return False
+        return True
+
+    def written_databases(self) -> list[ArtifactKey]:
+        """Return the databases to whose replicas a program has written lately."""
+        with self._lock:
+            return [key for key, at in self._written.items() if monotonic() < at + _WRITTEN_SECONDS]
 
     def damaged(self, key: ArtifactKey) -> tuple[Record, Place] | None:
         """Return the replica of an artifact that awaits its repair, and its version."""

@@ -61,6 +61,7 @@ def _move(holdings: Holdings, record: Record, place: Place) -> None:
             sync_folder(after.parent)
             holdings.copies.recognise(place)
             log.info("%s is now %s: a newer artifact needs its path", before, after)
+    holdings.links.forget_if_gone(record.key)
     if record.is_folder and (link := layout.replica_path(*record.key)).is_symlink() and not link.exists():
         remove(link)
     layout.remove_empty(layout.replica_path(*record.key).parent)

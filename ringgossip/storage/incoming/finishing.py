@@ -50,7 +50,7 @@ from ringgossip.storage.incoming.partial import Partial
 from ringgossip.storage.incoming.receiving import Receiving
 from ringgossip.storage.incoming.spares import Spares
 from ringgossip.storage.index import tables
-from ringgossip.storage.layout import ReplicaFolders
+from ringgossip.storage.layout import ReplicaFolders, Space
 
 
 class Arrival(NamedTuple):
@@ -66,12 +66,19 @@ class Finishing:
     """Finishes the downloads of one store. Thread-safe, but the calls for one root must be sequential."""
 
     def __init__(
-        self, *, holdings: Holdings, receiving: Receiving, spares: Spares, on_problem: Callable[[str], None]
+        self,
+        *,
+        holdings: Holdings,
+        receiving: Receiving,
+        space: Space,
+        spares: Spares,
+        on_problem: Callable[[str], None],
     ) -> None:
         self._holdings = holdings
         self._layout = holdings.layout
         self._index = holdings.index
         self._receiving = receiving
+        self._space = space
         self._spares = spares
         self._names = ReplicaNames(
             holdings=holdings,
@@ -107,9 +114,8 @@ class Finishing:
                 return self._update(partial, NEEDED if replica_stays else arrival.keep_file)
             except NotInPlace as problem:
                 partial = self._receiving.begin_again(partial, str(problem))
-        if partial.borrowed and not replica_stays:
-            partial.verify()
-            grown = extend(self._holdings, record, partial)
+        if self._receiving.in_place and not replica_stays:
+            grown = extend(self._holdings, record, partial, self._space)
             if grown is not None:
                 self._receiving.abandon(record.root, keep=False)
                 self._spares.forget_older(record)

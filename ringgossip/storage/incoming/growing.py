@@ -12,6 +12,7 @@ not change is replaced as usual, by a partial file into which the borrowed chunk
 """
 
 import contextlib
+import errno
 import os
 import sqlite3
 from secrets import token_hex
@@ -24,7 +25,7 @@ from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record
 from ringgossip.errors import StoreError
 from ringgossip.kinds import KINDS
-from ringgossip.protocol.catalog.delivered import Content
+from ringgossip.protocol.catalog.delivered import Content, epoch_of
 from ringgossip.storage.delivery.appending import Chunks, append
 from ringgossip.storage.files.disk import Signature, remove, set_mtime, store_error
 from ringgossip.storage.files.places import Place, PlaceKind
@@ -32,6 +33,7 @@ from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.incoming.partial import Lender, Partial
 from ringgossip.storage.incoming.spares import same_chunks
 from ringgossip.storage.index import tables
+from ringgossip.storage.layout import Space
 
 _APPEND = os.O_WRONLY | os.O_APPEND | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
 
@@ -42,30 +44,51 @@ def _grows(record: Record) -> bool:
 
 def _extendable(holdings: Holdings, record: Record) -> Place | None:
     """Return the replica that `record` may extend, provided that it begins with the same bytes."""
-    if not _grows(record) or record.life.versions > 1 or holdings.table.before(record) is None:
+    before = holdings.table.before(record) if _grows(record) else None
+    if before is None or record.life.versions > 1:
         return None
     place, *older = holdings.table.versions(record.key)
+    if place.kind is not PlaceKind.REPLICA or place.predecessors or record.size <= place.size:
+        return None
+    if not _is_same_log(before, record) and not _is_cheaper(place, record):
+        return None
+    return place if holdings.reader.is_unchanged(place) and not _has_users_link(place, older) else None
+
+
+def _is_same_log(before: Record, record: Record) -> bool:
+    """Return whether the author has only appended. A program may follow the replica, like `tail -f`."""
+    return bool(epoch_of(record)) and epoch_of(before) == epoch_of(record)
+
+
+def _is_cheaper(place: Place, record: Record) -> bool:
     # Appended bytes are written twice, so a file that more than doubles is cheaper to copy.
-    if (
-        place.kind is not PlaceKind.REPLICA
-        or place.predecessors
-        or not place.size < record.size <= 2 * place.size
-    ):
-        return None
-    if place.chunk_size != record.chunk_size or not holdings.reader.is_unchanged(place):
-        return None
-    ours = sum(one.kind is PlaceKind.PREFIX and one.signature.inode == place.signature.inode for one in older)
+    return record.chunk_size == place.chunk_size <= place.size and record.size <= 2 * place.size
+
+
+def _has_users_link(place: Place, older: list[Place]) -> bool:
+    prefixes = [other for other in older if other.kind is PlaceKind.PREFIX]
+    ours = sum(prefix.signature.inode == place.signature.inode for prefix in prefixes)
     try:
-        return place if place.path.lstat().st_nlink == 1 + ours else None  # Any other link is a user's copy.
+        return place.path.lstat().st_nlink != 1 + ours
     except OSError:
-        return None
+        return True
+
+
+def _continues(chunks: Chunks, old: Place) -> bool:
+    if old.chunk_size == chunks.manifest.chunk_size:
+        return chunks.begin_with(Content(old.root.hex(), old.size, old.chunk_size))
+    try:  # The log has outgrown its chunk size, so the hashes cannot be compared.
+        with old.path.open("rb", buffering=0) as file:
+            return chunks.begin_with_file(file.fileno(), old.size)
+    except OSError:
+        return False
 
 
 def find_prefix(holdings: Holdings, record: Record, manifest: Manifest) -> Lender | None:
     """Open the replica whose whole chunks a download can borrow, if there is one."""
     place = _extendable(holdings, record)
     theirs = None if place is None else holdings.manifests.get(place.root)
-    if place is None or theirs is None:
+    if place is None or theirs is None or place.chunk_size != record.chunk_size:
         return None
     count = place.size // place.chunk_size
     if not count or full_set(count) & ~same_chunks(manifest, theirs).as_int():
@@ -76,7 +99,7 @@ def find_prefix(holdings: Holdings, record: Record, manifest: Manifest) -> Lende
         return None
 
 
-def extend(holdings: Holdings, record: Record, partial: Partial) -> Place | None:
+def extend(holdings: Holdings, record: Record, partial: Partial, space: Space) -> Place | None:
     """Append a complete download to the replica; return the new place, or None if it must be replaced.
 
     Raises `StoreError`, and the replica is then the old version.
@@ -87,12 +110,20 @@ def extend(holdings: Holdings, record: Record, partial: Partial) -> Place | None
         partial.read(index, view)
         return view
 
-    old, chunks = _extendable(holdings, record), Chunks(partial.manifest, read)
-    if old is None or not chunks.begin_with(Content(old.root.hex(), old.size, old.chunk_size)):
+    old = _extendable(holdings, record)
+    if old is None:
         return None
-    path, link = old.path, holdings.layout.partial / f"{token_hex(8)}.prefix"
+    partial.verify()
+    chunks = Chunks(partial.manifest, read)
+    if not _continues(chunks, old):
+        return None
+    path = old.path
+    link = holdings.layout.partial / f"{token_hex(8)}.prefix"
     with contextlib.ExitStack() as stack:
         try:
+            # The download reserved the whole size, of which it has not used the borrowed part.
+            if record.size - old.size > space.room() + partial.borrowed.bit_count() * record.chunk_size:
+                raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
             stack.callback(os.close, fd := os.open(path, _APPEND))
             intent = tables.PartialRow(record, old.signature.inode, BitSet(partial.written.length).packed())
             holdings.index.ask(lambda database: tables.put_partial(database, intent))
@@ -125,7 +156,8 @@ def extend(holdings: Holdings, record: Record, partial: Partial) -> Place | None
 
 def _commit(holdings: Holdings, record: Record, old: Place, new: Place) -> None:
     """Record the new version. The old one stays readable until it is dropped, or the process ends."""
-    if old.verified is not None:  # What an earlier process wrote is still hashed before it is sent.
+    # What an earlier process wrote is still hashed before it is sent, unless `_continues` has just done so.
+    if old.verified is not None and old.chunk_size == new.chunk_size:
         whole = full_set(old.size // old.chunk_size)
         new.verified = BitSet.of(chunk_count(new.size, new.chunk_size), old.hashed & whole)
     row, outgrown = holdings.copies.row(record, new), list(old.records)

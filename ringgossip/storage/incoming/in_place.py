@@ -44,7 +44,13 @@ from ringgossip.storage.files.disk import (
 )
 from ringgossip.storage.files.openers import has_leases, write_lease
 from ringgossip.storage.files.places import Place, PlaceKind
-from ringgossip.storage.files.sqlite_files import MAGIC, remove_journals
+from ringgossip.storage.files.sqlite_files import (
+    HEADER_BYTES,
+    MAGIC,
+    provide_wal_files,
+    remove_journals,
+    set_wal_mode,
+)
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.holdings.table import is_database
 from ringgossip.storage.incoming.partial import Lender, Partial
@@ -98,7 +104,7 @@ class InPlace:
         if record.life.versions > 1 or table.deltas_of(place.root):
             raise NotInPlace(NEEDED)
         with contextlib.suppress(OSError):  # Opening it reports the error.
-            if place.path.lstat().st_nlink != 1:
+            if place.path.lstat().st_nlink != 1 + len(self._holdings.links.names_of(record.key, place.path)):
                 raise NotInPlace("it has a hard link; remove that link, or free some space")
         return place
 
@@ -186,8 +192,10 @@ class InPlace:
         return undo
 
     def _overwrite(self, partial: Partial, old: Place, undo: Place, fd: int) -> Place:
-        record, copies = partial.record, self._holdings.copies
-        remove_journals(copies.journals(record, old.path))
+        record = partial.record
+        copies = self._holdings.copies
+        in_wal_mode = copies.links.stays_in_wal_mode(record.key, record.size, os.pread(fd, HEADER_BYTES, 0))
+        remove_journals(copies.journals(record, old.path) + copies.links.journals(record.key, old.path))
         try:
             changed = without(partial.have, partial.borrowed)
             _apply(fd, record, partial.path, changed, record.size, record.life.modified_ns)
@@ -200,7 +208,16 @@ class InPlace:
             _apply(fd, record, undo.path, replaced, old.size, old.signature.mtime)
             old.note_own_ctime()
             raise
+        if in_wal_mode:
+            self._restore_wal_mode(record, new, fd)
         return new
+
+    def _restore_wal_mode(self, record: Record, new: Place, fd: int) -> None:
+        with contextlib.suppress(OSError):  # The next reader then switches it, which costs a pass.
+            set_wal_mode(fd)
+        new.with_changed_header().note_own_ctime()
+        for name in (new.path, *self._holdings.links.names_of(record.key, new.path)):
+            provide_wal_files(name)
 
 
 def _unchanged(manifest: Manifest, older: Manifest) -> int:

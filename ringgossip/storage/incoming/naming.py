@@ -24,9 +24,10 @@ from ringgossip.storage.files.disk import (
 )
 from ringgossip.storage.files.folders import folder_signature, rename_folder
 from ringgossip.storage.files.places import Place, PlaceKind
-from ringgossip.storage.files.sqlite_files import remove_journals
+from ringgossip.storage.files.sqlite_files import are_unused, provide_wal_files, read_header, remove_journals
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.holdings.damage import damaged_slot
+from ringgossip.storage.holdings.table import is_database
 from ringgossip.storage.incoming.partial import Partial
 from ringgossip.storage.incoming.reuse import twin
 from ringgossip.storage.layout import Layout, ReplicaFolders
@@ -120,6 +121,7 @@ class ReplicaNames:
                 os.rename(place.path, base, dst_dir_fd=folder)
                 place.path = path
                 place.kind = PlaceKind.REPLICA
+            self._holdings.links.follow(record.key)
             sync_folder(folder)
         return before
 
@@ -133,18 +135,23 @@ class ReplicaNames:
         visible = self._place_at(record, path)
         was_untouched = visible is not None and visible.has_own_ctime()
         previous = None
+        in_wal_mode = False
         if not is_late and is_newest(self._holdings, record):
             kind = PlaceKind.REPLICA
+            header = read_header(path) if is_database(record) else b""
+            in_wal_mode = self._holdings.links.stays_in_wal_mode(record.key, record.size, header)
+            if in_wal_mode:
+                partial.set_wal_mode()
             previous = self._retire_visible(record, partial, path, folder)
         else:
             kind = PlaceKind.KEPT
             path = self._layout.replica_path(*record.key, kept=record.sequence)
         signature = partial.signature  # A reader may write to the file as soon as it is visible.
         assert signature is not None
-        journals = self._holdings.copies.journals(record, path)
-        remove_journals(journals)
+        self._clear_journals(record, path, in_wal_mode)
         rename_into(folder, path.name, partial.path)
-        remove_journals(journals)  # A reader of the old file may have created new ones meanwhile.
+        self._clear_journals(record, path, in_wal_mode)  # A reader of the old file may have been quicker.
+        self._holdings.links.follow(record.key)
         found = Signature.of(os.stat(path.name, dir_fd=folder, follow_symlinks=False))
         if previous is not None and was_untouched:
             previous.note_own_ctime()
@@ -153,7 +160,14 @@ class ReplicaNames:
         if found.inode != partial.inode:  # It was copied to another file system.
             return Renamed(Place(kind, path, found, record.root, record.chunk_size).unverified(), previous)
         place = Place(kind, path, signature, record.root, record.chunk_size, own_ctime=found.ctime)
-        return Renamed(place, previous)
+        return Renamed(place.with_changed_header() if in_wal_mode else place, previous)
+
+    def _clear_journals(self, record: Record, path: Path, in_wal_mode: bool) -> None:
+        journals = self._holdings.copies.journals(record, path)
+        if not (in_wal_mode and are_unused(journals)):
+            remove_journals(journals)
+        if in_wal_mode:
+            provide_wal_files(path)
 
     def _place_at(self, record: Record, path: Path) -> Place | None:
         return next(

@@ -49,6 +49,7 @@ from ringgossip.storage.files.folders import (
     staging_path,
 )
 from ringgossip.storage.files.places import Place
+from ringgossip.storage.files.sqlite_files import set_wal_mode
 from ringgossip.storage.incoming.spares import Basis, IdleFile
 from ringgossip.storage.index import tables
 from ringgossip.storage.index.connection import Index, Pending
@@ -347,6 +348,7 @@ class Partial:
             raise store_error(problem, f"{self.path} cannot be read") from None
         if got < len(view):
             raise StoreError(f"{self.path} was cut short")
+        unhashed |= self._unhashed >> index & 1  # `set_wal_mode` may have run meanwhile.
         if unhashed and hash_bytes(view) != self.manifest.chunk_hash(index):
             raise ChunkMissing("it was changed on disk")
 
@@ -377,6 +379,14 @@ class Partial:
                 self.signature = folder_signature(self.path, self.folder.files.listing)
         except OSError as problem:
             raise store_error(problem, f"{self.record.key.text} cannot be written") from None
+
+    def set_wal_mode(self) -> None:
+        """Switch a sealed database to WAL mode; its first chunk is no longer served. Raises `OSError`."""
+        with self._lock:
+            self._unhashed |= 1
+        with self._handle as fd:
+            assert isinstance(fd, int)
+            set_wal_mode(fd)
 
     def verify(self) -> None:
         """Hash the chunks that this process has not hashed, or that another program may have changed.

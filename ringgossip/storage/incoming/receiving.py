@@ -67,7 +67,7 @@ class Receiving:
         self._plans: dict[bytes, Reuse] = {}
         self._spares = spares
         self._make_room = reserve.make_room
-        self._in_place = in_place
+        self.in_place = in_place
         self.updates = InPlace(holdings=holdings, spares=spares, is_private=in_place)
 
         def tidy() -> None:
@@ -82,6 +82,7 @@ class Receiving:
             settle=lambda: save_hashed(holdings, spares),
             on_problem=on_problem,
         )
+        spares.on_ctime_changed = self._keeper.settle_soon
 
     def partials(self) -> list[Partial]:
         with self._lock:
@@ -217,7 +218,7 @@ class Receiving:
         path = self._layout.part(record.root)
         if not is_database(record) or record.is_jsonl:
             self._space.move(record.root, path, lambda _: self._make_room(record))
-            return find_prefix(self._holdings, record, manifest) if self._in_place else None
+            return find_prefix(self._holdings, record, manifest) if self.in_place else None
         try:
             try:
                 if not obstacle and (basis is None or basis.whole is None) and self.updates.suits(record):

@@ -22,13 +22,16 @@ class Reserve:
     def make_room(self, wanted: Record) -> bool:
         """Delete something to make room for a download; return False if nothing is left."""
         return (
-            self._spares.evict(wanted)
+            self._release_names(at_once=True)
+            or self._spares.evict(wanted)
             or self._release_base(0)
             or self._holdings.old_folders.delete_due(at_once=True)
+            or self._holdings.damage.clear_slot(wanted)
         )
 
     def release_if_short(self) -> None:
         """Delete spares and then delta bases, until the disk has room for what is left of them."""
+        self._release_names(at_once=False)
         while self._spares.length and not self._space.allows_reserve():
             self._spares.evict()
         while not self._space.allows_reserve():
@@ -43,6 +46,12 @@ class Reserve:
         self._holdings.old_folders.delete_due(is_room=is_plenty)
         self._spares.expire()
         self.release_if_short()
+
+    def _release_names(self, *, at_once: bool) -> bool:
+        released = [
+            self._spares.release_names(key, at_once=at_once) for key in self._holdings.links.pending()
+        ]
+        return any(released)
 
     def _release_base(self, min_bytes: int) -> bool:
         """Release the largest delta base; return False if none is larger than `min_bytes`."""

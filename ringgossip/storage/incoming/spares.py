@@ -111,6 +111,7 @@ class Spares:
         self._building = Lock()
         self.wanted: dict[ArtifactKey, Record] = {}  # superseded versions, for `build`
         self.backups: set[ArtifactKey] = set()  # what we hold only for other nodes
+        self.on_ctime_changed: Callable[[], None] = lambda: None
         self._reading = Lock()  # Keeps our own read from being mistaken for a user's open file.
 
     # --- lookups ----------------------------------------------------------------------------------
@@ -205,8 +206,8 @@ class Spares:
         if not self.may_have(record):
             return False
         found = os.lstat(place.path)
-        if found.st_nlink != 1:
-            return False  # A hard link is the user's copy.
+        if found.st_nlink > 1 + len(self._holdings.links.names_of(record.key, place.path)):
+            return False  # Any other hard link is the user's copy.
         if found.st_size != place.size or Signature.of(found).inode != place.signature.inode:
             return False
         return self._serves_successor(record, place)
@@ -273,6 +274,23 @@ class Spares:
 
     # --- starting from a spare --------------------------------------------------------------------
 
+    def release_names(self, key: ArtifactKey, *, at_once: bool) -> bool:
+        """Free old files from the names that readers used (`holdings/links.py`); return whether any was."""
+        idle = {file.row.record.root: file for file in self.idle() if file.row.record.key == key}
+        untouched = [root for root, file in idle.items() if file.signature == self._signature(root)]
+        released = self._holdings.links.release(key, at_once=at_once)
+        if released and idle:
+            with self._lock:
+                for root in untouched:  # Losing a name changes the ctime, on which `hashed.py` relies.
+                    found = self._signature(root)
+                    if self._idle.get(root) is idle[root] and idle[root].is_unchanged(found):
+                        self._idle[root] = replace(idle[root], signature=found)
+            for name in released:  # Overwritten data must never appear under that name.
+                with contextlib.suppress(OSError):
+                    sync_folder(name.parent)
+            self.on_ctime_changed()
+        return bool(released)
+
     def path_for(self, record: Record) -> Path:
         """Return the file that will probably become this version's partial file, for space accounting."""
         path = self._layout.part(record.root)
@@ -285,6 +303,8 @@ class Spares:
         """Put a similar file at this version's partial path and return it; None to start from scratch."""
         if record.is_folder:
             return None
+        if is_database(record) and record.size >= threshold(SPARE_FROM):
+            self.release_names(record.key, at_once=True)
         basis = (
             self._clone(record, manifest) if self._clones and record.size >= threshold(SPARE_FROM) else None
         )

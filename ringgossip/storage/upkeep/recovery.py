@@ -77,6 +77,13 @@ def restore(holdings: Holdings, receiving: Receiving, on_problem: Callable[[str]
     )
 
 
+def restore_links(holdings: Holdings) -> None:
+    """Bring `linked/` in step with the replicas, which a crash or another release may have replaced."""
+    records = [record for place in holdings.table.all_places() for record in place.records]
+    records += holdings.damage.damaged_records()
+    holdings.links.restore(record.key for record in records if is_database(record))
+
+
 def _finish_renames(holdings: Holdings) -> None:
     """Record the replicas that were renamed into place just before a crash, ahead of the index.
 

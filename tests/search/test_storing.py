@@ -1,0 +1,55 @@
+"""What other programs and `gc` do to the data folder of real peers, in virtual time."""
+
+import sqlite3
+from contextlib import closing
+from pathlib import Path
+
+import trio
+from stores import MIB, content, fill, manifest_of, record_of
+
+from tests.search.test_delivering import Start, on
+
+GAMES = {"kind": "games"}
+PLAY = "CREATE TABLE IF NOT EXISTS games(game_id INTEGER PRIMARY KEY); INSERT INTO games DEFAULT VALUES"
+
+
+def games_after(path: Path, script: str = "") -> int:
+    with closing(sqlite3.connect(path)) as database:
+        return database.executescript(script).execute("SELECT count(*) FROM games").fetchone()[0]
+
+
+@on(a={"share": [GAMES]}, b={"deliver": [GAMES]})
+async def test_database_that_a_reader_wrote_to_stays_delivered_during_its_repair(start: Start, a, b) -> None:
+    games_after(a.work / "games/s.db", PLAY)
+    await trio.sleep(60)
+    await a.stop()
+    path = b.work / "games/a/s.db"
+    games_after(path, "ALTER TABLE games ADD COLUMN excluded")
+    await trio.sleep(30)
+    assert games_after(path) == 1
+    assert "replica_written" in [problem["code"] for problem in b.peer.status()["problems"]]
+    games_after(a.work / "games/s.db", PLAY)
+    await start(a)
+    await trio.sleep(90)
+    assert games_after(path) == 2
+
+
+@on(a={"share": [GAMES]}, b={"deliver": [GAMES]}, c={})
+async def test_status_tells_a_backup_copy_from_a_wanted_one(start: Start, a, b, c) -> None:
+    games_after(a.work / "games/s.db", PLAY)
+    await trio.sleep(150)
+    size = (a.work / "games/s.db").stat().st_size
+    assert b.peer.status()["stored"] == {"own_bytes": size, "backup_bytes": 0, "reserve_bytes": 0}
+    assert c.peer.status()["stored"] == {"own_bytes": 0, "backup_bytes": size, "reserve_bytes": 0}
+
+
+@on(a={})
+async def test_only_forced_gc_deletes_an_interrupted_download(start: Start, a) -> None:
+    data = content(3 * MIB)
+    manifest = manifest_of(data, MIB)
+    store = a.peer._engine.store
+    fill(store, record_of(manifest, "lost.pth"), manifest, data, [0])
+    store.abandon(manifest.root, keep=True)
+    assert [item["what"] for item in (await a.peer.gc())["kept"]] == ["partial/models/alice/lost.pth"]
+    assert (await a.peer.gc(force=True, dry_run=True))["removed"] and any(a.data.glob("partial/*"))
+    assert (await a.peer.gc(force=True))["removed_bytes"] >= MIB and not any(a.data.glob("partial/*"))

@@ -1,0 +1,185 @@
+"""Readers of a delivered database share no journals across versions, and make no version dearer."""
+
+import errno
+import os
+import shutil
+import sqlite3
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+from four_versions import DATA, download, follow, replica, version
+from stores import MIB, read_all
+
+from ringgossip.storage.holdings import links
+from ringgossip.storage.incoming import in_place, spares
+from ringgossip.storage.store import Store
+
+pytestmark = pytest.mark.linux
+COUNT = "SELECT count(*) - 1099 FROM games"  # equals the sequence
+WRITE = "UPDATE games SET moves = zeroblob(3000) WHERE rowid = 900"
+
+
+@pytest.fixture
+def store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Store]:
+    monkeypatch.setattr(spares, "clone", lambda *_: False)
+    monkeypatch.setattr(in_place, "_READER_SECONDS", 0.0)
+    monkeypatch.setattr(links, "_GRACE_SECONDS", 1e9)
+    with Store.open(tmp_path / "data", min_free_bytes=0) as opened:
+        follow(opened, 1)
+        yield opened
+
+
+@pytest.fixture
+def link(store: Store) -> Path:
+    return store.link_target(version(1))
+
+
+@pytest.fixture(params=["spare", "in place"])
+def method(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
+    if request.param == "in place":
+        monkeypatch.setattr(in_place, "IN_PLACE_FROM", 0)
+    return request.param
+
+
+def ask(path: Path, *statements: str) -> object:
+    with closing(sqlite3.connect(path, isolation_level=None)) as database:
+        return [database.execute(statement).fetchone() for statement in (*statements, COUNT)][-1][0]
+
+
+def arrive(store: Store, sequence: int) -> None:
+    store.finalise(download(store, sequence))
+    store.drop(version(sequence - 1), superseded=True)
+
+
+def test_open_reader_keeps_its_name_and_meets_no_later_journal(store: Store, link: Path, monkeypatch) -> None:
+    monkeypatch.setattr(links, "_GRACE_SECONDS", 0.0)
+    name = link.resolve()
+    with closing(sqlite3.connect(link)) as old:
+        follow(store, 2, 3, 4)
+        with closing(sqlite3.connect(link, isolation_level=None)) as new:
+            new.executescript("PRAGMA journal_mode=WAL; DELETE FROM games")
+            assert old.execute(COUNT).fetchone() == (1,)
+            assert list(name.parent.iterdir()) == [name] and name.read_bytes() == DATA[1]
+
+
+def test_names_block_no_spare_and_no_update_in_place(store: Store, link: Path, method: str) -> None:
+    first = os.open(link, os.O_PATH)  # It keeps the inode's number from being reused.
+    follow(store, 2, 3)
+    assert os.path.samestat(os.fstat(first), link.stat()) and link.samefile(replica(store.data))
+    os.close(first)
+
+
+def test_name_stays_a_whole_file_while_its_spare_is_overwritten(store: Store, link: Path) -> None:
+    name = link.resolve()
+    follow(store, 2)
+    download(store, 3)
+    assert not name.is_symlink() and name.read_bytes() == DATA[2]
+
+
+def test_path_that_was_resolved_once_follows_and_names_are_reused(store: Store, link: Path, monkeypatch):
+    monkeypatch.setattr(links, "_GRACE_SECONDS", 0.0)
+    name = link.resolve()
+    for sequence in 2, 3, 4:
+        follow(store, sequence)
+        store.release_reserve_if_short()
+        assert ask(name) == sequence
+    assert len(list(link.parent.glob("*/selfplay.db"))) == 2
+
+
+def test_name_whose_readers_are_unknown_is_never_reused(store: Store, link: Path, monkeypatch) -> None:
+    monkeypatch.setattr(links, "_GRACE_SECONDS", 0.0)
+    monkeypatch.setattr(links, "has_opener", lambda _: None)
+    name = link.resolve()
+    follow(store, 2, 3)
+    assert not name.parent.exists() and ask(link) == 3
+
+
+@pytest.mark.parametrize("grace", [0.0, 1e9])
+def test_names_cause_no_hashing_after_a_restart(store: Store, link: Path, monkeypatch, grace: float) -> None:
+    monkeypatch.setattr(links, "_GRACE_SECONDS", grace)
+    follow(store, 2)
+    assert store._spares.release_names(version(2).key, at_once=True)
+    store.close()
+    with Store.open(store.data) as again:
+        assert again._spares.idle()[0].hashed and again._holdings.table.version(version(2)).hashed
+        follow(again, 3)
+    assert ask(link) == 3
+
+
+def test_only_the_first_switch_to_wal_mode_changes_the_file(store: Store, link: Path, method: str) -> None:
+    ask(link, "PRAGMA journal_mode=WAL")
+    for sequence in 2, 3, 4:
+        arrive(store, sequence)
+        assert ask(link, "PRAGMA journal_mode=WAL") == sequence
+        assert store.is_intact(version(sequence)) and store.unsure() == (0, 0)
+        assert read_all(store, version(sequence)) == DATA[sequence]
+    assert not store.scrub_next(100 * MIB).damaged and not store.written_databases()
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another account")
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_another_account_reads_a_replica_in_wal_mode(store: Store, link: Path, method: str) -> None:
+    ask(link, "PRAGMA journal_mode=WAL")
+    arrive(store, 2)
+    if not (child := os.fork()):
+        try:
+            os.chroot(store.data)  # pytest's folders above it are private.
+            os.setuid(65534)
+            os._exit(sum(ask("/" / path.relative_to(store.data)) for path in (link, replica(store.data))))
+        finally:
+            os._exit(1)
+    assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 2 + 2
+
+
+def test_write_in_wal_mode_reaches_no_later_version(store: Store, link: Path) -> None:
+    for sequence in 2, 3, 4:
+        ask(link, "PRAGMA journal_mode=WAL", WRITE)
+        arrive(store, sequence)
+        assert link.read_bytes()[20:] == DATA[sequence][20:]
+
+
+def test_copies_of_a_writing_reader_do_not_pile_up(store: Store, link: Path) -> None:
+    ask(link, WRITE)
+    for sequence in 2, 3, 4:
+        store.finalise(download(store, sequence))
+        ask(link, WRITE)
+        assert not store.verify(version(sequence), 100 * MIB) and ask(link) == sequence
+        assert not store.verify(version(sequence - 1), 100 * MIB)
+    assert len(list(store.data.glob("damaged/*"))) == 1 and store.written_databases() == [version(1).key]
+
+
+def test_earlier_damaged_copy_makes_room_for_the_next_repair(store: Store, link: Path, monkeypatch) -> None:
+    def free(data: Path) -> int:
+        return (1 if any(data.glob("damaged/*")) else 6) * MIB
+
+    monkeypatch.setattr("ringgossip.storage.layout.free_bytes", free)
+    for sequence in 2, 3:
+        ask(link, WRITE)
+        assert not store.verify(version(sequence - 1), 100 * MIB)
+        follow(store, sequence)
+
+
+def test_names_go_with_the_replica(store: Store, link: Path) -> None:
+    store.drop(version(1), evicted=True)
+    assert not list(store.data.glob("linked/*"))
+    with pytest.raises(sqlite3.OperationalError, match="unable to open"):
+        ask(link)
+
+
+def test_copy_of_the_data_folder_gets_its_hard_links_back(store: Store, link: Path, tmp_path: Path) -> None:
+    store.close()
+    copy = shutil.copytree(store.data, tmp_path / "copy", symlinks=True)
+    Store.open(copy).close()
+    assert (copy / link.relative_to(store.data)).samefile(replica(copy))
+
+
+def test_without_hard_links_the_link_leads_to_the_replica(store: Store, monkeypatch, caplog) -> None:
+    def refuse(*_: object, **__: object) -> None:
+        raise OSError(errno.EXDEV, os.strerror(errno.EXDEV))
+
+    monkeypatch.setattr(os, "link", refuse)
+    link = store.link_target(version(1))
+    follow(store, 2)
+    assert link.resolve() == replica(store.data) and caplog.text.count("no link can be made") == 1
