@@ -124,6 +124,7 @@ class Monitor:
         problems = [Problem.read(one) for one in health.problems]
         members = self.recent_members()
         outcomes = self._outcomes
+        stored = engine.store.stored(core.query.is_backup_copy)
         counters = {
             "chunk_bytes_received": 0,
             "chunk_bytes_sent": 0,
@@ -181,7 +182,7 @@ class Monitor:
             "shared": self.skipped.shape(),
             "delivered": self.deliveries.to_json(),
             "collected": self._collector.shape(),
-            "stored": engine.store.stored(core.query.is_backup_copy)._asdict(),
+            "stored": stored._asdict(),
             "kept": kept_to_json(core),
             "bucket": engine.bucket.to_json(),
             "disk": self.forecast.to_json(self.config.disk),
