@@ -26,6 +26,21 @@ class OverlayWatch:
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         self._places: dict[Record, Place] = {}
+        for record, place in engine.store.overlays.survey().items():
+            if place.source is not None:
+                self._allow(record)  # The first version after a restart comes before any holder is known.
+
+    @property
+    def _uploads(self) -> bool:
+        bucket = self._engine.config.bucket
+        return bucket is not None and bucket.write
+
+    def _allow(self, record: Record) -> None:
+        """Let the versions after this one be overlays, unless they are needed as snapshots."""
+        if self._uploads:
+            return  # A new base in the bucket needs a version that outlasts its upload.
+        if not self._engine.core.query.is_pinned(record.key):
+            self._engine.store.overlays.allow(record.key)
 
     async def run(self) -> None:
         """Check until cancelled."""
@@ -42,11 +57,11 @@ class OverlayWatch:
         if place.source is not None and record in place.predecessors:
             # Its file was replaced or rewritten, and our descriptor may be all that keeps the space in use.
             engine.perform(engine.core.source_deleted(record, now))
-        uploads = engine.config.bucket is not None and engine.config.bucket.write
-        if not engine.core.query.may_be_overlay(record, uploads, now):
+        if place.source is not None and engine.core.query.is_pulled(record.root):
+            self._allow(record)  # A receiver may be a version behind at every check.
+        if not engine.core.query.may_be_overlay(record, self._uploads, now):
             return
-        if not uploads:  # A new base in the bucket needs a version that outlasts its upload.
-            store.overlays.allow(record.key)
+        self._allow(record)
         if place.source is not None or engine.core.query.is_pulled(record.root):
             return
 

@@ -213,3 +213,37 @@ def test_next_version_is_an_overlay_only_if_tight_and_allowed(
     publish(store, source, "games", sequence=2)
     store.drop(first)
     assert (stored(store) < first.size / 4) == (is_tight and is_allowed)
+
+
+@pytest.mark.parametrize(
+    ("copies", "is_lost", "stays"), [(1.5, False, True), (1.5, True, True), (3, False, False)]
+)
+def test_overlays_end_only_with_room_to_spare(
+    store: Store, source: Path, monkeypatch: pytest.MonkeyPatch, copies: float, is_lost: bool, stays: bool
+) -> None:
+    with monkeypatch.context() as full:
+        full.setattr(layout, "free_bytes", lambda _: 0)
+        first = publish(store, source, "games")
+    monkeypatch.setattr(layout.Space, "is_tight", lambda _, size=0: size > copies * first.size)
+    store.overlays.allow(first.key)
+    if is_lost:
+        store.drop(first)
+    rewrite(source, "= 7")
+    publish(store, source, "games", sequence=2)
+    assert (stored(store) < first.size / 4) == stays
+
+
+@pytest.mark.parametrize("is_filling", [False, True])
+def test_snapshot_that_was_written_again_stays_unless_the_disk_fills(
+    store: Store, source: Path, monkeypatch: pytest.MonkeyPatch, is_filling: bool
+) -> None:
+    monkeypatch.setattr(layout, "_TIGHT_FRACTION", 0.0)
+    monkeypatch.setattr(layout.Space, "is_plenty", lambda _: not is_filling)
+    monkeypatch.setattr(overlays, "IDLE_SECONDS", 0.0)
+    monkeypatch.setattr(overlays, "_RETRY_SECONDS", 0.0)
+    for sequence in (1, 2):
+        rewrite(source, "= 7")
+        record = publish(store, source, "games", sequence=sequence)
+        store.overlays.shed(record, source, lambda: True)
+        places = store.overlays.survey()
+    assert (record in places) == is_filling

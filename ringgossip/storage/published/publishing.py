@@ -162,7 +162,7 @@ class Publishing:
             elif self._needs_snapshot(rules, path, name):
                 taken = self._snapshot(rules, path, name, progress, inside, recycle)
             elif rules.live:
-                taken = self._jsonl(rules, path, progress, inside, recycle, reading)
+                taken = self._jsonl(rules, path, name, progress, inside, recycle, reading)
             else:
                 taken = self._immutable_file(rules, path, progress, inside)
             displaced = self._await_record(kind, name, path, taken)
@@ -598,7 +598,9 @@ class Publishing:
         before = self._source(rules, path) if rules.live else None
         root = None if before is None else before.root
         write = partial(self.live.helper.snapshot, path, earlier=earlier)
-        snapshot = self.live.take(path, write, _whole_size(path), rules.chunk_size, root, still, recycle)
+        snapshot = self.live.take(
+            (rules.name, name), path, write, _whole_size(path), rules.chunk_size, root, still, recycle
+        )
         place = self._keep_snapshot(snapshot, path, root, progress)
         taken = snapshot.taken
         inspection = taken.inspection() if rules.has_games else inspection
@@ -632,6 +634,7 @@ class Publishing:
         self,
         rules: Kind,
         path: Path,
+        name: str,
         progress: Progress | None,
         inside: Path | None,
         recycle: bool,
@@ -657,7 +660,14 @@ class Publishing:
             if progress is not None:
                 progress("snapshot", 0, source.size)
             snapshot = self.live.take(
-                path, source.snapshot, source.size, rules.chunk_size, root, lambda: None, recycle
+                (rules.name, name),
+                path,
+                source.snapshot,
+                source.size,
+                rules.chunk_size,
+                root,
+                lambda: None,
+                recycle,
             )
         finally:
             os.close(fd)

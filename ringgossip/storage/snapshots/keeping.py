@@ -30,6 +30,7 @@ from time import time
 from typing import Final
 
 from ringgossip._base.bit_set import BitSet
+from ringgossip._base.bounded import put_newest
 from ringgossip._base.clock import monotonic
 from ringgossip._base.descriptors import open_fd
 from ringgossip._base.durable import sync_file
@@ -57,6 +58,9 @@ from ringgossip.storage.snapshots.helper import SnapshotHelper, SnapshotTaken
 # An estimate: smaller databases are written in a second, and users may want them as regular files.
 CHANGES_FROM: Final = 256 * 2**20
 _ALLOWED_SECONDS: Final = 600.0  # How long `allow_overlays` lasts; a holder may restart meanwhile.
+# Overlays end only if this many snapshots would not make the disk tight, or the next would soon be given up.
+_RETURN_FACTOR: Final = 2
+_MAX_ALLOWED: Final = 1 << 16
 _MAX_SPARES: Final = 4  # An estimate: few nodes write more large databases than this at a time.
 
 
@@ -114,18 +118,16 @@ class LiveDatabases:
         self._spares: OrderedDict[Path, _Spare] = OrderedDict()
         # For each thread that waits to recycle a full snapshot file, the token that marks that file.
         self._recycling: dict[int, bytes] = {}
-        self._allowed: dict[ArtifactKey, float] = {}  # artifact -> end of `allow_overlays`
+        self._allowed: dict[tuple[str, str], float] = {}  # (kind, name) -> end of `allow_overlays`
         holdings.copies.reuse = self._keep_spare
 
     def allow_overlays(self, key: ArtifactKey) -> None:
         """Let an artifact's next versions be overlays on a tight disk, because a lasting node keeps up."""
-        self._allowed.pop(key, None)
-        self._allowed[key] = monotonic() + _ALLOWED_SECONDS
-        while self._allowed[oldest := next(iter(self._allowed))] < monotonic():
-            del self._allowed[oldest]
+        put_newest(self._allowed, (key.kind, key.name), monotonic() + _ALLOWED_SECONDS, _MAX_ALLOWED)
 
     def take(
         self,
+        artifact: tuple[str, str],
         source: Path,
         write: Callable[..., SnapshotTaken],
         size: int,
@@ -134,23 +136,25 @@ class LiveDatabases:
         still: Callable[[], None],
         recycle: bool = False,
     ) -> Snapshot:
-        """Take a snapshot of `source`, which has about `size` bytes.
+        """Take a snapshot of `source`, which has about `size` bytes, for our `artifact` (kind, name).
 
         `write` is `SnapshotHelper.snapshot` with its source bound, or works like it. `before` is the root of
         the previous snapshot. `still` is called after the copy and may raise to reject it.
         """
-        if not self._prefers_overlay(before or b"", size):
+        if not self._prefers_overlay(artifact, before or b"", size):
             with contextlib.suppress(NoRoom):
                 return self._take(None, write, size, chunk_size, before, still, recycle)
         return self._take(source, write, size, chunk_size, before, still, recycle=False)
 
-    def _prefers_overlay(self, before: bytes, size: int) -> bool:
-        table = self.holdings.table
+    def _prefers_overlay(self, artifact: tuple[str, str], before: bytes, size: int) -> bool:
+        """Return whether to write an overlay even if a snapshot fits."""
         if self.changes_from is None or size < self.changes_from:
             return False
-        if all(self._allowed.get(key, -math.inf) < monotonic() for key in table.keys_of(before)):
+        if self._allowed.get(artifact, -math.inf) < monotonic():
             return False
-        return self.space.is_tight(size if all(place.source for place in table.places(before)) else 0)
+        if any(place.source is None for place in self.holdings.table.places(before)):
+            return self.space.is_tight()
+        return self.space.is_tight(_RETURN_FACTOR * size)
 
     def _take(
         self,

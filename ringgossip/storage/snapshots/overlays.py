@@ -16,6 +16,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
+from ringgossip._base.bounded import put_newest
 from ringgossip._base.clock import monotonic, wall_time
 from ringgossip._base.disks import threshold
 from ringgossip.content.chunks import hash_bytes
@@ -30,7 +31,11 @@ from ringgossip.storage.snapshots.changes import MAX_SHARE
 
 SHED_FROM: Final = 32 * 2**20  # A smaller snapshot is worth more as a file that programs can open.
 IDLE_SECONDS: Final = 20.0  # A younger snapshot is likely to be superseded, or about to be opened.
-_RETRY_SECONDS: Final = 3600.0  # Each attempt reads the whole file, and its next change may undo the saving.
+_RETRY_SECONDS: Final = 3600.0  # Each attempt reads the whole file.
+# A source that got a snapshot again after an overlay would do so at its next change too. It keeps the
+# snapshot until it seems finished, or the disk is about to fill.
+_FINISHED_SECONDS: Final = 3600.0
+_MAX_REMEMBERED: Final = 4096
 
 
 class Overlays:
@@ -41,16 +46,21 @@ class Overlays:
         self.publishing = publishing
         self.shedding: Record | None = None  # The caller sets it before `shed`, so that it is not pledged.
         self._tried: dict[Path, float] = {}
+        self._had_overlay: dict[Path, None] = {}
 
     def survey(self) -> dict[Record, Place]:
         """Return the versions that are overlays, or large enough to become one."""
-        return {
+        found = {
             record: place
             for place in self.holdings.table.all_places()
             if place.kind in (PlaceKind.SNAPSHOT, PlaceKind.CHANGES)
             if place.source is not None or (place.is_database and place.size >= threshold(SHED_FROM))
             for record in list(place.records)
         }
+        for place in found.values():
+            if place.source is not None:
+                put_newest(self._had_overlay, place.source.path, None, _MAX_REMEMBERED)
+        return found
 
     def allow(self, key: ArtifactKey) -> None:
         """See `LiveDatabases.allow_overlays`. Never blocks."""
@@ -69,7 +79,9 @@ class Overlays:
             return  # Programs open the snapshots of this store.
         if source in self._tried:
             return
-        if abs(wall_time() - old.signature.mtime / 1e9) < IDLE_SECONDS or not live.space.is_tight():
+        would_alternate = source in self._had_overlay and live.space.is_plenty()
+        min_age = _FINISHED_SECONDS if would_alternate else IDLE_SECONDS
+        if abs(wall_time() - old.signature.mtime / 1e9) < min_age or not live.space.is_tight():
             return
         self._tried[source] = now
         holdings.copies.forget_previous(record.key)
