@@ -85,6 +85,9 @@ class UnsentData:
             return seen.failure, "its publication is retried"
         if not seen.busy and trio.current_time() < seen.done_at + self._engine.config.min_interval_seconds:
             return "its next version is not due yet", "lower `min_interval_seconds`"
+        pacer = folder.settling.pacers.get(change.name)
+        if not seen.busy and pacer is not None and not pacer.may_pass(trio.current_time()):
+            return "its next version needs another pass over the whole file", "that starts after a cooldown"
         if seen.busy or KINDS[change.kind].has_games:
             return "reading it takes long", "if this lasts, check the load on its disk"
         return "it does not count as finished", "rename it into place, or lower `settle_seconds`"

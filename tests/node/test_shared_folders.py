@@ -34,6 +34,7 @@ from ringgossip.node.sharing.scanning import scan_folder
 from ringgossip.node.sharing.skipped import MAX_LISTED, Skipped
 from ringgossip.node.sharing.unmatched import by_folder
 from ringgossip.node.sharing.watcher import SharedFolder
+from ringgossip.protocol.sharing.reading import PassNotDue
 from ringgossip.protocol.sharing.settling import Source
 from ringgossip.simulation.signer import Authority
 from ringgossip.storage.files.openers import has_leases
@@ -134,12 +135,14 @@ def test_a_commit_to_a_database_behind_a_link_is_seen(tmp_path: Path) -> None:
 @pytest.mark.trio
 async def test_waiting_for_a_database_does_not_count_as_snapshot_time(autojump_clock) -> None:
     results = [
-        (None, SimpleNamespace(warnings=(), evidence=None, snapshot_seconds=0.25, root=b"")),
+        (None, SimpleNamespace(warnings=(), evidence=None, snapshot_seconds=0.25, full_pass=True, root=b"")),
         SnapshotPostponed("locked"),
         StoreError("slow"),
     ]
 
     async def publish(batch):
+        if not batch[0].reading.may_pass:
+            return [PassNotDue("not followed")]
         await trio.sleep(30.0)
         return [results.pop(0)]
 
@@ -150,6 +153,9 @@ async def test_waiting_for_a_database_does_not_count_as_snapshot_time(autojump_c
         assert folder.settling.finished(look, now) == ["games.db"]
         await folder.attempts.publish(look)
         again, now = {"games.db": Signature(number + 1, 0, 0, 0)}, trio.current_time() + rest
+        if folder.settling.finished(again, now - 0.2):  # in case the followed pages suffice
+            await folder.attempts.publish(again)
+        assert len(results) == 2 - number
         assert folder.settling.finished(again, now - 0.1) == []
 
 

@@ -13,7 +13,7 @@ import pytest
 
 from ringgossip.errors import ArtifactRefused
 from ringgossip.storage.snapshots import library, wal
-from ringgossip.storage.snapshots.reader import reading
+from ringgossip.storage.snapshots.reader import can_read, reading
 from ringgossip.storage.snapshots.standalone import make_standalone, recover
 from ringgossip.storage.snapshots.state import CommittedState
 
@@ -60,6 +60,7 @@ def content(state, step=5000):
 
 @pytest.fixture
 def database(tmp_path, request):
+    assert can_read()
     with ExitStack() as stack:
         yield Database(tmp_path, stack, getattr(request, "param", 4096))
 

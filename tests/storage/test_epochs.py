@@ -2,7 +2,7 @@
 
 import random
 import sqlite3
-from contextlib import closing
+from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +17,7 @@ from ringgossip.storage.incoming import partial
 from ringgossip.storage.index import tables
 from ringgossip.storage.snapshots.helper import SnapshotHelper, SnapshotTaken
 from ringgossip.storage.snapshots.keeping import thin_superseded
-from ringgossip.storage.snapshots.samples import Sample, is_begun_again, take_sample
+from ringgossip.storage.snapshots.samples import Continuity, Sample, is_begun_again, take_sample
 from ringgossip.storage.store import Store
 
 
@@ -47,14 +47,21 @@ SCHEMAS = {
 PLAYING = SCHEMAS["rows"].replace("completed", "active")
 
 
-def verdict(before: str, change: str = "", *, new: bool = False, file: str = "one") -> bool:
+def verdict(
+    before: str,
+    change: str = "",
+    *,
+    new: bool = False,
+    file: str = "one",
+    seen: Continuity = Continuity.SAME_FILE,
+) -> bool:
     """Sample the database that `before` makes; compare it after `change`, or with a `new` one."""
     with closing(sqlite3.connect(":memory:")) as first, closing(sqlite3.connect(":memory:")) as second:
         first.executescript(before)
         earlier = Sample.unpack(take_sample(first, "one").pack())
         after = second if new else first
         after.executescript(change)
-        return is_begun_again(after, file, earlier)
+        return is_begun_again(after, file, earlier, seen)
 
 
 @pytest.mark.parametrize("schema", SCHEMAS)
@@ -98,6 +105,21 @@ def test_flags_on_the_newest_games_are_no_new_start() -> None:
     assert not verdict(SCHEMAS["rows"], "UPDATE games SET body = 'exported' WHERE game_id > 170")
 
 
+@pytest.mark.parametrize("seen", Continuity)
+def test_other_newest_games_are_a_restore_only_after_an_interruption(seen: Continuity) -> None:
+    replayed = "UPDATE games SET body = randomblob(20) WHERE game_id > 170"
+    assert verdict(SCHEMAS["rows"], replayed, seen=seen) == (seen is Continuity.INTERRUPTED)
+
+
+def test_followed_flag_on_all_games_is_no_new_start() -> None:
+    assert not verdict(SCHEMAS["rows"], "UPDATE games SET game_status = 'used'", seen=Continuity.FOLLOWED)
+
+
+@pytest.mark.parametrize("schema", SCHEMAS)
+def test_other_games_are_a_new_start_even_through_the_wal(schema: str) -> None:
+    assert verdict(SCHEMAS[schema], SCHEMAS[schema], new=True, seen=Continuity.FOLLOWED)
+
+
 def test_without_games_another_file_must_have_the_sampled_rows() -> None:
     export = "CREATE TABLE t(x); CREATE TABLE [order](x); INSERT INTO [order] VALUES(1);" + fill_sql("t", "i")
     assert not verdict(export, "INSERT INTO t VALUES(1)", file="another")
@@ -114,7 +136,7 @@ def test_sampling_does_not_scan(key: str) -> None:
         with closing(sqlite3.connect(":memory:")) as database:
             database.executescript(with_moves(key, games))
             database.set_progress_handler(lambda: counted.append(None), 10)
-            assert not is_begun_again(database, "", take_sample(database, ""))
+            assert not is_begun_again(database, "", take_sample(database, ""), Continuity.FOLLOWED)
         return len(counted)
 
     assert steps(5000) < 1.2 * steps(100)
@@ -149,6 +171,30 @@ def as_delta(store: Store, path: Path) -> Record:
     store.drop(first)
     assert store.path_of(second) is None
     return second
+
+
+@pytest.mark.parametrize(
+    "how", ["edited", "peer off", "moved", pytest.param("copied", marks=pytest.mark.linux)]
+)
+def test_restore_is_found_although_the_count_grew(tmp_path: Path, how: str) -> None:
+    path, other = tmp_path / "g.db", tmp_path / "other.db"
+    run(path, SCHEMAS["rows"] + "PRAGMA journal_mode=WAL")
+    other.write_bytes(path.read_bytes())
+    replay = "DELETE FROM games WHERE game_id > 170;" + fill_sql("games", "NULL, 'completed', i, NULL", 40)
+    run(other, replay)
+    with ExitStack() as running:
+        store = running.enter_context(Store.open(tmp_path / "data"))
+        publish(store, path, "games")
+        if how == "moved":
+            other.replace(path)
+        elif how == "copied":
+            path.write_bytes(other.read_bytes())
+        else:
+            run(path, replay)
+        if how == "peer off":
+            running.close()
+            store = running.enter_context(Store.open(tmp_path / "data"))
+        assert [begun_again(store, path) for _attempt in range(2)] == [how != "edited"] * 2
 
 
 def test_new_start_is_reported_until_it_is_published(tmp_path: Path) -> None:

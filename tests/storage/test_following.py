@@ -4,6 +4,8 @@ The writers are processes that run one statement at a time, and the tests decide
 So each order of events is reproducible, on a machine of any speed.
 """
 
+import ctypes
+import errno
 import mmap
 import os
 import random
@@ -17,10 +19,11 @@ import pytest
 
 from ringgossip.content.chunks import hash_stream
 from ringgossip.content.manifest import changed_chunks
+from ringgossip.protocol.sharing.reading import PassNotDue
 from ringgossip.storage.files.disk import Signature
 from ringgossip.storage.snapshots import changes, following, methods, process, source
 from ringgossip.storage.snapshots.file_events import file_events
-from ringgossip.storage.snapshots.helper import PassVoided
+from ringgossip.storage.snapshots.helper import FullPass, PassVoided
 
 pytestmark = pytest.mark.linux
 
@@ -94,7 +97,7 @@ class Live:
                     known.hold.step(known.tracker.catch_up)
                 known.catch_up()
 
-    def snapshot(self):
+    def snapshot(self, may_pass=True):
         """Take and verify a snapshot; return the share of the database that was read for it."""
         self.states, self.chunks_read, self.taken = self.states[-1:], 0, self.taken + 1
         target = self.copies / f"copy{self.taken}"
@@ -102,6 +105,7 @@ class Live:
             *(str(self.path), str(target), CHUNK, 2.0, 1.0, 0, False, False, ""),
             *(self.base_hashes, b""),
             hold=self.hold,
+            may_pass=may_pass,
         )
         image = bytearray(target.read_bytes())
         if facts["only_changes"]:
@@ -165,6 +169,47 @@ def test_wal_that_was_not_caught_causes_one_pass(live):
     assert live.snapshot() >= 1
     live.run(update(200), CLOSE)
     assert live.snapshot() < 0.25
+
+
+def test_cooldown_refuses_only_a_pass(live):
+    live.snapshot()
+    live.run(update(100), CLOSE)
+    assert live.snapshot(may_pass=False) < 0.25
+    live.run(update(200), CLOSE, notice=lambda: False)
+    with pytest.raises(PassNotDue):
+        live.snapshot(may_pass=False)
+    assert live.chunks_read == 0
+    live.snapshot()
+
+
+@pytest.mark.parametrize(
+    ("call", "code", "limit"),
+    [
+        ("inotify_init1", errno.EMFILE, "max_user_instances"),
+        ("inotify_add_watch", errno.ENOSPC, "max_user_watches"),
+    ],
+)
+def test_limit_of_inotify_is_named_and_following_begins_once_it_has_passed(
+    live, monkeypatch, call, code, limit
+):
+    with monkeypatch.context() as limited:
+        limited.setattr(file_events()._libc, call, lambda *_: (ctypes.set_errno(code), -1)[1])
+        if call == "inotify_init1":
+            limited.setattr(file_events(), "fd", -1)
+        live.snapshot()
+    why, detail, _ = following.followed[live.path].report()
+    assert why is FullPass.WATCH_FAILED and limit in detail
+    live.run(update(100), CLOSE)
+    live.snapshot()
+    live.run(update(200), CLOSE)
+    assert live.snapshot() < 0.25
+
+
+def test_missing_library_is_named(live, monkeypatch):
+    monkeypatch.setattr("ringgossip.storage.snapshots.reader._reader", None)
+    monkeypatch.setattr("ringgossip.storage.snapshots.reader.load_library", lambda: None)
+    live.snapshot()
+    assert following.followed[live.path].report()[0] is FullPass.NO_LIBRARY
 
 
 def test_pass_converges_while_the_writer_goes_on(live):
@@ -264,7 +309,7 @@ def test_commits_after_a_recovery_are_not_taken_for_known(live):
 
 
 def test_without_events_a_reset_is_a_miss(live, monkeypatch):
-    monkeypatch.setattr(file_events(), "fd", -1)
+    monkeypatch.setattr("ringgossip.storage.snapshots.file_events.is_local", lambda _: False)
     live.run(update(1))
     live.snapshot()
     live.run(update(100))

@@ -358,7 +358,8 @@ def rests_after(lengths) -> list[float]:
     pacer, now, rests = SnapshotPacer(), 0.0, []
     for seconds in lengths:
         assert pacer.allowed(now)
-        pacer.finished(now + seconds, seconds)
+        pacer.passed(now + seconds, seconds)
+        pacer.refused()
         assert not pacer.allowed(pacer.due - 0.01)
         rests.append(pacer.due - now - seconds)
         now = pacer.due
@@ -372,14 +373,24 @@ def test_snapshots_take_a_tenth_of_the_time_with_a_minute_of_slack(lengths) -> N
         assert -1e-6 <= 9 * sum(lengths[:count]) - sum(rests[:count]) <= 60 + 1e-6
 
 
-def test_one_long_pass_in_half_an_hour_has_no_cooldown() -> None:
+def test_only_the_first_of_several_long_passes_has_no_cooldown() -> None:
     pacer = SnapshotPacer()
-    pacer.finished(100.0, 100.0)
-    assert pacer.allowed(100.0)
-    pacer.finished(130.0, 30.0)
-    assert pacer.due == pytest.approx(130 + 9 * 30 - 60)
-    pacer.finished(3700.0, 100.0)
-    assert pacer.allowed(3700.0)
+    pacer.passed(100.0, 100.0)
+    assert pacer.may_pass(100.0)
+    for ended in (130.0, 3700.0):
+        pacer.passed(ended, 30.0)
+        pacer.refused()
+        assert pacer.due == pytest.approx(ended + 9 * 30 - 60)
+
+
+def test_followed_versions_neither_wait_for_a_cooldown_nor_extend_it() -> None:
+    pacer = SnapshotPacer()
+    pacer.passed(100.0, 100.0)
+    pacer.passed(130.0, 30.0)
+    for now in range(130, 339):
+        assert pacer.allowed(now) and not pacer.may_pass(now)
+        pacer.followed(now + 0.5, 0.5)
+    assert pacer.may_pass(341)
 
 
 def test_cooldown_after_a_slow_snapshot_is_spread_over_later_ones() -> None:
@@ -418,7 +429,7 @@ def test_wal_reset_during_the_copy_is_copied_again(tmp_path: Path, monkeypatch: 
 @pytest.mark.parametrize(("ended", "is_free"), [(400, True), (100, False)])
 def test_pass_after_a_rare_miss_delays_no_games(ended, is_free) -> None:
     pacer = SnapshotPacer()
-    pacer.finished(30, 30)
-    pacer.finished(32, 0.1)
-    pacer.finished(ended, 20)
-    assert pacer.allowed(ended + 3) == is_free
+    pacer.passed(30, 30)
+    pacer.followed(32, 0.1)
+    pacer.passed(ended, 20)
+    assert pacer.may_pass(ended + 3) == is_free

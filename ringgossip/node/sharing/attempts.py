@@ -26,7 +26,7 @@ from ringgossip.node.sharing.backlog import is_tiny
 from ringgossip.node.sharing.scanner import Scanner
 from ringgossip.node.sharing.sidecars import Sidecars
 from ringgossip.protocol.sharing.pacing import SnapshotPacer
-from ringgossip.protocol.sharing.reading import Evidence, Unfinished
+from ringgossip.protocol.sharing.reading import Evidence, PassNotDue, Unfinished
 from ringgossip.protocol.sharing.records import ShareRecords
 from ringgossip.protocol.sharing.references import References
 from ringgossip.protocol.sharing.settling import Settling
@@ -146,9 +146,13 @@ class Attempts:
     def _note(self, name: str, signature: Signature, outcome: Outcome, started: float) -> None:
         """Record the outcome of a file's publication, and when to retry it."""
         seen, kind = self.settling.seen[name], KINDS[self.share.kind]
+        if self.settling.is_database(name):
+            _pace(self.settling.pacers.setdefault(name, SnapshotPacer()), outcome, started)
+        if isinstance(outcome, PassNotDue):
+            seen.busy = False
+            return  # Nothing was tried, so a flush still has its attempt.
         seen.tried_at, seen.content = started, None
         seen.failure = str(outcome) if isinstance(outcome, Exception) else ""
-        reading: float | None = None  # seconds spent reading a database; None: the whole attempt
         try:
             if isinstance(outcome, Exception):
                 raise outcome
@@ -167,7 +171,6 @@ class Attempts:
             pause = prepared.snapshot_seconds / _MAX_SNAPSHOT_DUTY if appends else 0.0
             seen.not_before = started + max(self.min_interval, pause)
             self.settling.refused.pop(name, None)
-            reading = prepared.snapshot_seconds
             if kind.has_games and prepared.warnings and not seen.noted:
                 seen.noted = True
                 notes = "; ".join(prepared.warnings)
@@ -180,7 +183,6 @@ class Attempts:
             self.emit(SnapshotDeferred(str(self.share.folder / name), str(error)))
             now = trio.current_time()
             seen.not_before = now + max(_RETRY_SECONDS, now - started)
-            reading = None if isinstance(error, PassVoided) else 0.0  # Otherwise it mostly waited.
         except PathTaken as error:
             self.settling.refused[name], seen.waited = str(error), True
             seen.not_before = trio.current_time() + _RETRY_SECONDS
@@ -203,10 +205,21 @@ class Attempts:
             seen.done, seen.done_at, seen.evidence = signature, started, Evidence.HASHES
         finally:
             seen.busy = False
-            if self.settling.is_database(name):
-                now = trio.current_time()
-                seconds = now - started if reading is None else reading
-                self.settling.pacers.setdefault(name, SnapshotPacer()).finished(now, seconds, reading is None)
+
+
+def _pace(pacer: SnapshotPacer, outcome: Outcome, started: float) -> None:
+    """Charge an attempt at a database to its pacer."""
+    now = trio.current_time()
+    if isinstance(outcome, PassNotDue):
+        pacer.refused()
+    elif isinstance(outcome, SnapshotPostponed) and not isinstance(outcome, PassVoided):
+        pass  # It mostly waited for a lock.
+    elif isinstance(outcome, Exception):
+        pacer.passed(now, now - started, failed=True)
+    else:
+        _, prepared = outcome
+        charge = pacer.passed if prepared.full_pass else pacer.followed
+        charge(now, prepared.snapshot_seconds)
 
 
 def _resolve(top: Path, names: Iterable[str]) -> dict[str, Path]:

@@ -1,39 +1,57 @@
 """How often a shared database is read."""
 
-SHARE_OF_TIME = 0.1  # Snapshots of one source take at most 10 % of the time.
-# A cooldown of up to this many seconds is taken at once; the excess is spread over later snapshots.
+import math
+
+SHARE_OF_TIME = 0.1  # Passes over one source take at most 10 % of the time.
+# A cooldown of up to this many seconds is taken at once; the excess is spread over later passes.
 _SHORT_COOLDOWN = 2.5
 _INSTALMENTS = 50  # Each cooldown is extended by 1/50 of the total cooldown that is still outstanding.
 MAX_DEFERRED = 60.0  # maximum deferred cooldown, in seconds
-# Once in this many seconds, a snapshot whose cooldown would exceed `MAX_DEFERRED` gets none. That covers the
-# first pass over a large database, which would otherwise delay its games by minutes. If quick snapshots
-# follow, as after a single miss, the next pass is free as soon as that cooldown would have ended.
-_FREE_PASS_SECONDS = 1800.0
 
 
 class SnapshotPacer:
-    """Limits snapshots of one source to a tenth of the time in the long run.
+    """Limits passes over one whole source to a tenth of the time in the long run.
 
-    The cooldown after a slow snapshot is spread over the following ones. Otherwise a brief disk stall would
-    delay new games for ten times its length.
+    A version that needs only the followed pages never waits for their cooldown. Only the store knows which
+    kind the next one is, so it is tried with `may_pass`, and may be `refused`.
     """
 
-    __slots__ = ("_free_pass_at", "_pass_rested_at", "_rested_at", "due")
+    __slots__ = ("_free_pass_at", "_pass_due", "_rested_at", "_was_long", "due")
 
     def __init__(self) -> None:
-        self.due = self._rested_at = self._free_pass_at = self._pass_rested_at = float("-inf")
+        self.due = -math.inf  # of the next attempt
+        self._pass_due = -math.inf
+        self._rested_at = -math.inf  # when all cooldowns would have ended, had none been deferred
+        self._free_pass_at = -math.inf
+        self._was_long = False  # The last snapshot was a long pass.
 
     def allowed(self, now: float) -> bool:
-        """Return whether a snapshot may start."""
+        """Return whether an attempt may start."""
         return now >= self.due
 
-    def finished(self, now: float, seconds: float, failed: bool = False) -> None:
-        """Note that a snapshot, or a `failed` attempt at one, ended `now` and took `seconds`."""
+    def may_pass(self, now: float) -> bool:
+        """Return whether that attempt may read the whole source."""
+        return now >= self._pass_due
+
+    def refused(self) -> None:
+        """Note that the next version needs a pass."""
+        self.due = self._pass_due
+
+    def followed(self, now: float, seconds: float) -> None:
+        """Note that a snapshot of only the changes ended `now` and took `seconds`."""
+        self._was_long = False
+        self.due = now + min(seconds, _SHORT_COOLDOWN)  # One helper serves all databases.
+
+    def passed(self, now: float, seconds: float, *, failed: bool = False) -> None:
+        """Note that a pass, or a `failed` attempt at one, ended `now` and took `seconds`."""
         cooldown = seconds / SHARE_OF_TIME - seconds
-        if not failed and cooldown <= _SHORT_COOLDOWN:
-            self._free_pass_at = min(self._free_pass_at, self._pass_rested_at)
-        elif not failed and cooldown > MAX_DEFERRED and now >= self._free_pass_at:
-            self._free_pass_at, self._pass_rested_at, seconds = now + _FREE_PASS_SECONDS, now + cooldown, 0.0
-        self._rested_at = max(self._rested_at, now - seconds) + seconds / SHARE_OF_TIME
+        is_long = cooldown > MAX_DEFERRED
+        if is_long and not failed and not self._was_long and now >= self._free_pass_at:
+            # After the first pass or a rare miss, one more miss must not delay games by minutes.
+            self._free_pass_at = now + cooldown
+        else:
+            self._rested_at = max(self._rested_at, now - seconds) + seconds + cooldown
+        self._was_long = is_long
+        # Spread the cooldown, or a brief stall of the disk would delay games for ten times its length.
         owed = self._rested_at - now
-        self.due = now + max(min(owed, _SHORT_COOLDOWN + owed / _INSTALMENTS), owed - MAX_DEFERRED)
+        self._pass_due = now + max(min(owed, _SHORT_COOLDOWN + owed / _INSTALMENTS), owed - MAX_DEFERRED)

@@ -3,7 +3,7 @@
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
-from ringgossip.errors import ArtifactRefused
+from ringgossip.errors import ArtifactRefused, SnapshotPostponed
 
 
 class Reading(NamedTuple):
@@ -12,6 +12,7 @@ class Reading(NamedTuple):
     guarded: bool = False  # Raise `Unfinished` for a rewritten file, unless it is in the state `finished`.
     finished: tuple[int, int] | None = None  # size and mtime
     thorough: bool = False  # Trust neither samples nor file times.
+    may_pass: bool = True  # If not, raise `PassNotDue` unless the followed pages of a database suffice.
 
 
 AS_IT_IS: Final = Reading()
@@ -28,3 +29,7 @@ class Evidence(Enum):
 
 class Unfinished(ArtifactRefused):
     """A file that is not just being appended to may be in the middle of a save."""
+
+
+class PassNotDue(SnapshotPostponed):
+    """The next version takes a pass over the whole file, which has to wait for its cooldown."""

@@ -261,10 +261,12 @@ class Settling:
         is_finished = is_done or is_marked or now - seen.since >= self.share.settle_seconds
         if not self._is_due(name, seen, now, is_finished):
             return None
+        pacer = self.pacers.get(name)
         return Reading(
             guarded=self._is_guarded(seen, now),
             finished=(state.size, state.mtime) if is_finished else None,
             thorough=is_done or self._is_last_chance(seen),
+            may_pass=pacer is None or is_done or self._is_urgent(seen) or pacer.may_pass(now),
         )
 
     def _is_due(self, name: str, seen: Seen, now: float, is_finished: bool) -> bool:

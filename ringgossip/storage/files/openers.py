@@ -23,6 +23,7 @@ _fstatfs = getattr(ctypes.CDLL(None), "fstatfs", None) if sys.platform == "linux
 # statfs(2) types of overlayfs, and of ext2 to ext4, XFS, Btrfs, tmpfs and F2FS.
 _OVERLAY: Final = 0x794C7630
 _LOCAL: Final = (_OVERLAY, 0xEF53, 0x58465342, 0x9123683E, 0x01021994, 0xF2F52010)
+_ZFS: Final = 0x2FC12FC1
 _PROC = Path("/proc")
 _POLL_SECONDS: Final = 0.01
 _MAX_LISTINGS: Final = 10  # of /proc, while new processes keep appearing
@@ -87,6 +88,10 @@ def has_leases(fd: int) -> bool:
 def is_local(fd: int) -> bool:
     """Return whether this file is known to be on a local file system of Linux."""
     return _file_system(fd) in _LOCAL
+
+
+def is_zfs(fd: int) -> bool:
+    return _file_system(fd) == _ZFS
 
 
 def refuses_lease(fd: int, kind: int) -> bool:

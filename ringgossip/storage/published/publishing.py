@@ -33,7 +33,7 @@ from ringgossip.content.metadata import is_folder_name, require_artifact_name, w
 from ringgossip.content.record import FILE_EPOCH, Record, Scalar, is_jsonl_name
 from ringgossip.errors import ArtifactRefused, StoreError
 from ringgossip.kinds import KINDS, Kind
-from ringgossip.protocol.sharing.reading import AS_IT_IS, Evidence, Reading
+from ringgossip.protocol.sharing.reading import AS_IT_IS, Evidence, PassNotDue, Reading
 from ringgossip.storage.files.disk import (
     PASSING,
     ChunkChanged,
@@ -88,6 +88,7 @@ class Prepared:
     read: bool = True  # False if the source was known to be unchanged and was not read.
     writer_stall: float = 0.0  # Seconds during which the database's writer was blocked from committing.
     snapshot_seconds: float = 0.0
+    full_pass: bool = False  # Its snapshot took more than the followed pages of a database.
     modified_ns: int = 0  # mtime of the source; 0: unknown
     # An SQLite database that does not continue the one that this data folder last published under this name.
     begun_again: bool = False
@@ -105,6 +106,7 @@ class _Read(NamedTuple):
     overwritten: bool = False  # It was saved in place.
     writer_stall: float = 0.0
     seconds: float = 0.0
+    full_pass: bool = False
     sample: bytes = b""
     begun_again: bool = False
 
@@ -160,7 +162,7 @@ class Publishing:
             if is_folder_name(name):
                 taken = self._folder(rules, path, progress, inside)
             elif self._needs_snapshot(rules, path, name):
-                taken = self._snapshot(rules, path, name, progress, inside, recycle)
+                taken = self._snapshot(rules, path, name, progress, inside, recycle, reading)
             elif rules.live:
                 taken = self._jsonl(rules, path, name, progress, inside, recycle, reading)
             else:
@@ -187,6 +189,7 @@ class Publishing:
             read=not taken.known,
             writer_stall=taken.writer_stall,
             snapshot_seconds=taken.seconds,
+            full_pass=taken.full_pass,
             modified_ns=min(max([0, *(time for time, _ in files)]), 2**63 - 1),
             begun_again=taken.begun_again,
             files=() if place.listing is None else files,
@@ -573,7 +576,10 @@ class Publishing:
         progress: Progress | None,
         inside: Path | None,
         recycle: bool,
+        reading: Reading,
     ) -> _Read:
+        if not reading.may_pass and not self.live.helper.may_be_followed(path):
+            raise PassNotDue(f"{path} is not followed")  # before an old file is given up for recycling
         location = _locate_inside(inside, path)
         fingerprint = self.live.helper.fingerprint(path)
         known = self._known(rules, path, fingerprint)
@@ -597,7 +603,7 @@ class Publishing:
         inspection = Inspection({FILE_EPOCH: ""}) if rules.live else inspect_source(rules.name, path)
         before = self._source(rules, path) if rules.live else None
         root = None if before is None else before.root
-        write = partial(self.live.helper.snapshot, path, earlier=earlier)
+        write = partial(self.live.helper.snapshot, path, earlier=earlier, may_pass=reading.may_pass)
         snapshot = self.live.take(
             (rules.name, name), path, write, _whole_size(path), rules.chunk_size, root, still, recycle
         )
@@ -606,7 +612,14 @@ class Publishing:
         inspection = taken.inspection() if rules.has_games else inspection
         row = self._remember(rules, path, taken.source_signature, place, inspection)
         begun_again = taken.begun_again and last is not None and last.root != place.root
-        read = _Read(place, row, Evidence.SNAPSHOT, writer_stall=taken.writer_stall, seconds=taken.seconds)
+        read = _Read(
+            place,
+            row,
+            Evidence.SNAPSHOT,
+            writer_stall=taken.writer_stall,
+            seconds=taken.seconds,
+            full_pass=taken.full_pass,
+        )
         return read._replace(sample=taken.sample, begun_again=begun_again) if rules.has_games else read
 
     def _sample_of(self, record: Record) -> bytes:
@@ -641,6 +654,8 @@ class Publishing:
         reading: Reading,
     ) -> _Read:
         """Like `_snapshot`, for JSON Lines and the kind `files`."""
+        if not reading.may_pass:
+            raise PassNotDue(f"{path} has no WAL to follow")
         before = self._source(rules, path)
         root = None if before is None else before.root
         manifest = None if root is None else self.holdings.manifests.get(root)
@@ -673,7 +688,7 @@ class Publishing:
             os.close(fd)
         place = self._keep_snapshot(snapshot, path, root, progress)
         row = self._remember(rules, path, state, place, Inspection(source.facts(place.root)))
-        return _Read(place, row, evidence, seconds=snapshot.taken.seconds)
+        return _Read(place, row, evidence, seconds=snapshot.taken.seconds, full_pass=True)
 
     def _keep_snapshot(
         self, snapshot: Snapshot, path: Path, before: bytes | None, progress: Progress | None

@@ -22,6 +22,7 @@ from typing import Final
 from ringgossip.content.chunks import HASH_BYTES, chunk_count, hash_bytes
 from ringgossip.content.kinds.games import Queryable
 from ringgossip.content.manifest import changed_chunks
+from ringgossip.protocol.sharing.reading import PassNotDue
 from ringgossip.storage.files.disk import NoRoom, copy_range, prefetch, write_at, write_changed
 from ringgossip.storage.snapshots.counting import GameCounter, ReadPage
 from ringgossip.storage.snapshots.reader import reading
@@ -71,6 +72,7 @@ class Gathering:
         audit: set[int],  # chunks to read although they should equal `before`
         room: int | None,  # if a full file does not fit, the bytes that may be written
         overlay: bool,
+        may_pass: bool,  # If not, `PassNotDue` is raised instead of reading every chunk.
     ) -> None:
         self._base = base
         self._chunk_size = chunk_size
@@ -83,6 +85,7 @@ class Gathering:
         self._audit = audit
         self.room = room
         self._overlay = overlay
+        self.may_pass = may_pass
         # Of the current pass:
         self._there = b""  # chunk hashes of what the target has
         self._required: set[int] = set()  # chunks to write even if they seem unchanged
@@ -90,6 +93,7 @@ class Gathering:
         self.size = 0
         self.hashes = bytearray()
         self.stored: set[int] = set()  # the chunks of an overlay, or those that count against `room`
+        self.full_pass = False  # Every chunk was read.
         self.whole = False  # So much changed that a full snapshot was written.
         self.resumable = False  # The target holds a complete pass, which the next one can bring up to date.
 
@@ -106,6 +110,10 @@ class Gathering:
         """
         self._counter.invalidate(pages)
         wanted = self._plan(state, target, pages)
+        if wanted is None:
+            if not self.may_pass:
+                raise PassNotDue(f"all of {state.path} has to be read")
+            self.full_pass = True
         self._require_room(state.path)
         with target.open("r+b", buffering=0) as file, ThreadPoolExecutor(READERS) as readers:
             file.truncate(self.size)

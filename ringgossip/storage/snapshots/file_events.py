@@ -1,7 +1,9 @@
 """Report, in the order in which they happened, the writes to databases and their WALs (inotify(7)).
 
 The kernel queues an event before the system call that caused it returns, and merges only equal neighbours.
-It reports nothing that another machine does, so only local file systems are watched.
+It reports nothing that another machine does, so only local file systems are watched. ZFS is not: a
+rollback reverts the files of a mounted dataset without writing to them (zfs-rollback(8)), and a version that
+was built from the reported pages would mix two states.
 Shared folders use the same events to recognise renames.
 """
 
@@ -19,12 +21,16 @@ from threading import RLock
 from typing import Final
 
 from ringgossip._base.descriptors import open_fd
-from ringgossip.storage.files.openers import is_local
+from ringgossip.storage.files.openers import is_local, is_zfs
 
 _MODIFY, _MOVED, _CREATE, _DELETE, _MOVE_SELF = 0x2, 0x40 | 0x80, 0x100, 0x200, 0x800
 _CLOSE_WRITE, _OVERFLOW, _IGNORED = 0x8, 0x4000, 0x8000
 _MOVED_TO, _MASK_ADD = 0x80, 0x2000_0000
 _MAX_REMEMBERED: Final = 512  # renames, and folders watched for them: a user may have only 8,192 watches
+_LIMITS: Final = {
+    errno.EMFILE: "the limit fs.inotify.max_user_instances, or that on open files, is reached",
+    errno.ENOSPC: "the limit fs.inotify.max_user_watches is reached",
+}
 _EVENT: Final = struct.Struct("iIII")  # watch descriptor, mask, cookie, length of the name
 
 
@@ -88,14 +94,15 @@ class FileEvents:
         self._watches: list[Watch] = []
         self._folders: dict[int, None] = {}  # watch descriptors, the least recently used first
         self._renamed: deque[tuple[int, bytes]] = deque(maxlen=_MAX_REMEMBERED)
-        start = getattr(self._libc, "inotify_init1", None)
-        self.fd: int = -1 if start is None else start(os.O_NONBLOCK | os.O_CLOEXEC)  # -1: unavailable
+        self.fd = -1  # until the first watch that succeeds in making the instance
 
     def watch(self, database: Path) -> Watch:
-        """Start to queue the events of `database`. Raises `OSError` if they would be incomplete."""
+        """Start to queue the events of `database`. Raises `OSError`, with ENOTSUP if a retry is useless."""
         with open_fd(database.parent, os.O_RDONLY | os.O_CLOEXEC) as folder:
-            if self.fd < 0 or not is_local(folder):
-                raise OSError(errno.ENOTSUP, "inotify is unavailable for its file system")
+            if is_zfs(folder):
+                raise OSError(errno.ENOTSUP, "ZFS can roll a file back without an event")
+            if not is_local(folder):
+                raise OSError(errno.ENOTSUP, "its file system is not known to report every write to inotify")
         self.read()
         of_folder = self._add(
             database.parent, _MODIFY | _CLOSE_WRITE | _MOVED | _CREATE | _DELETE | _MOVE_SELF
@@ -112,23 +119,23 @@ class FileEvents:
     def take_rename(self, folder: Path, name: str = "") -> bool:
         """Return True, once, if a file was renamed to `name`. The first call starts to watch `folder`."""
         with self.lock, suppress(OSError, ValueError):
-            if self.fd >= 0:
-                descriptor = self._add(folder, _MOVED_TO | _MASK_ADD)
-                self._folders[descriptor] = self._folders.pop(descriptor, None)
-                if len(self._folders) > _MAX_REMEMBERED:
-                    oldest = next(iter(self._folders))
-                    del self._folders[oldest]
-                    self._libc.inotify_rm_watch(self.fd, oldest)
-                self.read()
-                self._renamed.remove((descriptor, os.fsencode(name)))
-                return True
+            descriptor = self._add(folder, _MOVED_TO | _MASK_ADD)
+            self._folders[descriptor] = self._folders.pop(descriptor, None)
+            if len(self._folders) > _MAX_REMEMBERED:
+                oldest = next(iter(self._folders))
+                del self._folders[oldest]
+                self._libc.inotify_rm_watch(self.fd, oldest)
+            self.read()
+            self._renamed.remove((descriptor, os.fsencode(name)))
+            return True
         return False
 
     def _add(self, path: Path, mask: int) -> int:
-        descriptor: int = self._libc.inotify_add_watch(self.fd, os.fsencode(path), mask)
-        if descriptor < 0:
-            raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
-        return descriptor
+        if not hasattr(self._libc, "inotify_init1"):
+            raise OSError(errno.ENOTSUP, "this system has no inotify")
+        if self.fd < 0:
+            self.fd = _checked(self._libc.inotify_init1(os.O_NONBLOCK | os.O_CLOEXEC))
+        return _checked(self._libc.inotify_add_watch(self.fd, os.fsencode(path), mask))
 
     def unwatch(self, watch: Watch) -> None:
         self._watches.remove(watch)
@@ -156,6 +163,13 @@ class FileEvents:
                         watch.events.append(event)
             if len(data) < 1 << 15:  # The read had room for more, so the queue was empty.
                 return
+
+
+def _checked(result: int) -> int:
+    if result < 0:
+        code = ctypes.get_errno()
+        raise OSError(code, _LIMITS.get(code) or os.strerror(code))
+    return result
 
 
 @cache

@@ -1,22 +1,27 @@
 """The databases that the snapshot helper follows, and the thread that reads their WALs."""
 
+import errno
 import os
 import select
 import threading
 import time
-from contextlib import suppress
-from functools import cache
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Final
 
+from ringgossip._base.bounded import put_newest
 from ringgossip.storage.snapshots.counting import GameCounter
 from ringgossip.storage.snapshots.file_events import file_events
 from ringgossip.storage.snapshots.helper import FOLLOWER_THREAD, FullPass
 from ringgossip.storage.snapshots.holding import HEARTBEAT_SECONDS, Hold
+from ringgossip.storage.snapshots.reader import can_read
+from ringgossip.storage.snapshots.samples import Continuity
 from ringgossip.storage.snapshots.tracking import WalTracker
 from ringgossip.storage.snapshots.wal import CommitReader
 
 _MAX_FOLLOWED: Final = 32
+_MAX_DISPLACED: Final = 1024
+_MAX_SAMPLES: Final = 8  # Not every snapshot is published, and a file may have several names.
 _POLL_SECONDS: Final = 0.02  # between two reads of a WAL that is only being appended to
 _POLL_COOLDOWN: Final = 20  # times the CPU time of the last such read
 # No event reports the end of a commit or checkpoint. So a held database is polled, first at this interval,
@@ -41,6 +46,8 @@ class Followed:
         self.hashes = b""
         self.chunk_size = 0
         self.taken_at = 0.0  # when that snapshot began
+        self.wal_mode = False
+        self._samples: dict[bytes, Continuity] = {}  # of recent snapshots, from each to the last
         self.hold: Hold | None = None
         self._hold_error = ""
         self._hold_after = 0.0
@@ -58,12 +65,27 @@ class Followed:
         finally:
             os.close(index)
 
-    def finish(self, hashes: bytes, chunk_size: int, started: float) -> None:
+    def finish(self, hashes: bytes, chunk_size: int, sample: bytes, started: float) -> None:
         """Make a finished snapshot the reference for the next one."""
+        self._samples = {earlier: self.continuity(earlier) for earlier in self._samples}
+        put_newest(self._samples, sample, Continuity.FOLLOWED, _MAX_SAMPLES)
+        if self.hashes:
+            _displaced.pop(self.path, None)
         self.tracker.finish()
         self.hashes = hashes
         self.chunk_size = chunk_size
         self.taken_at = started
+
+    def continuity(self, sample: bytes) -> Continuity:
+        """Return how closely the file was observed since the snapshot that has this sample."""
+        if sample not in self._samples or self.tracker.lost:
+            return Continuity.INTERRUPTED
+        if self.wal_mode and self.tracker.copied_over:
+            return Continuity.INTERRUPTED
+        since_last = (
+            Continuity.FOLLOWED if self.tracker.knows_changes(since_pass=False) else Continuity.SAME_FILE
+        )
+        return min(self._samples[sample], since_last)
 
     def audit(self, now: float, chunks: int) -> set[int]:
         """Return the chunks whose turn has come since the last snapshot."""
@@ -80,7 +102,7 @@ class Followed:
             try:
                 self.hold = Hold(self.path)
                 self._hold_error = ""
-                os.write(_wakeup()[1], b".")
+                _wake_follower()
             except OSError as error:
                 self._hold_error = str(error)
                 self._hold_after = time.monotonic() + _HOLD_RETRY_SECONDS
@@ -98,15 +120,20 @@ class Followed:
                 return os.dup(self.hold.snapshot_index)
         return os.open(f"{self.path}-shm", os.O_RDONLY | os.O_CLOEXEC)
 
-    def report(self, wal_mode: bool) -> tuple[FullPass | None, str, int]:
+    def report(self) -> tuple[FullPass | None, str, int]:
         """Return why snapshots read the whole file, a detail, and the misses since the last report."""
         total = self.tracker.misses
         misses = total - self._reported_misses
         self._reported_misses = total
-        if not wal_mode:
+        if not self.wal_mode:
             return FullPass.JOURNAL, "", 0
-        if self.tracker.unwatched:
-            return FullPass.UNWATCHED, self.tracker.unwatched, 0
+        if not can_read():
+            return FullPass.NO_LIBRARY, "", 0
+        if (error := self.tracker.unwatched) is not None:
+            why = FullPass.UNWATCHED if error.errno == errno.ENOTSUP else FullPass.WATCH_FAILED
+            return why, str(error.strerror), 0
+        if self.path in _displaced:
+            return FullPass.DISPLACED, str(_MAX_FOLLOWED), misses
         if self._hold_error:
             return FullPass.NOT_HELD, self._hold_error, misses
         if misses:
@@ -117,7 +144,8 @@ class Followed:
 
 
 followed: dict[Path, Followed] = {}
-_wakeup = cache(os.pipe)  # makes the thread notice a new `Hold`
+_displaced: dict[Path, None] = {}  # by others, and not followed from one snapshot to the next since
+_wakeup: int | None = None  # a pipe to the thread, once that runs
 
 
 def follow(path: Path) -> Followed:
@@ -130,10 +158,14 @@ def follow(path: Path) -> Followed:
     with file_events().lock:
         known = followed.pop(path, None) or Followed(path)
         followed[path] = known
+    known.tracker.watch()  # The cause of an earlier failure may have passed.
+    _wake_follower()
     while len(followed) > _MAX_FOLLOWED:
         # Many finished databases must not displace the one that is being written.
         others = (other for other in followed.values() if other is not known)
-        forget(min(others, key=lambda other: other.tracker.event_at).path)
+        quietest = min(others, key=lambda other: other.tracker.event_at)
+        put_newest(_displaced, quietest.path, None, _MAX_DISPLACED)
+        forget(quietest.path)
     return known
 
 
@@ -144,10 +176,23 @@ def forget(path: Path) -> None:
 
 
 def start_follower() -> None:
-    """Start the thread. Without it more WALs are missed, and each miss costs a pass over the database."""
-    if file_events().fd >= 0:
-        with suppress(RuntimeError):
-            threading.Thread(target=_run, args=(_wakeup()[0],), daemon=True).start()
+    """Start the thread unless it runs. Without it more WALs are missed, and each miss costs a pass."""
+    global _wakeup
+    if _wakeup is not None:
+        return
+    with suppress(OSError, RuntimeError), ExitStack() as on_failure:
+        reading, writing = os.pipe()
+        on_failure.callback(os.close, reading)
+        on_failure.callback(os.close, writing)
+        threading.Thread(target=_run, args=(reading,), daemon=True).start()
+        on_failure.pop_all()
+        _wakeup = writing
+
+
+def _wake_follower() -> None:
+    """Make the thread notice a new `Hold` or inotify instance."""
+    if _wakeup is not None:
+        os.write(_wakeup, b".")
 
 
 def _set_up_thread() -> None:
@@ -164,7 +209,8 @@ def _run(wakeup: int) -> None:
     due = 0.0  # when the WALs that are only appended to are read next
     timeout = 0.0
     while True:
-        if wakeup in select.select([events.fd, wakeup], [], [], timeout)[0]:
+        sources = [wakeup] if events.fd < 0 else [wakeup, events.fd]
+        if wakeup in select.select(sources, [], [], timeout)[0]:
             os.read(wakeup, 1)
         with events.lock:
             events.read()

@@ -18,12 +18,15 @@ from enum import StrEnum, auto
 from pathlib import Path
 from typing import IO, Any
 
+from ringgossip._base.bounded import put_newest
+from ringgossip._base.clock import monotonic
 from ringgossip._base.disks import threshold
 from ringgossip._base.log import log
 from ringgossip._base.processes import command
 from ringgossip.content.kinds import Inspection
 from ringgossip.content.kinds.games import GameCounts, inspection_of
 from ringgossip.errors import ArtifactRefused, OperationFailed, PeerGone, SnapshotPostponed, StoreError
+from ringgossip.protocol.sharing.reading import PassNotDue
 from ringgossip.storage.files.disk import NoRoom
 from ringgossip.storage.snapshots.hash_lists import HashLists
 
@@ -38,6 +41,8 @@ STOP_SECONDS = 2.0
 HANGS_AFTER = 300.0
 _NO_PROC_FACTOR = 12  # multiplies that timeout where /proc cannot show activity, as on macOS
 FOLLOWER_THREAD = b"wal-follower"  # the name of the helper's thread that reads WALs
+_MAX_SOURCES = 1024  # whose last report is kept
+_REPORT_SECONDS = 3600.0  # A database without a snapshot for this long counts as finished.
 
 
 class PassVoided(SnapshotPostponed):
@@ -48,7 +53,10 @@ class FullPass(StrEnum):
     """Why the snapshots of a database read all of it."""
 
     JOURNAL = auto()
+    NO_LIBRARY = auto()
     UNWATCHED = auto()
+    WATCH_FAILED = auto()
+    DISPLACED = auto()
     MISSED = auto()
     NOT_HELD = auto()
     OVERLOADED = auto()
@@ -56,7 +64,16 @@ class FullPass(StrEnum):
 
 _CAUSES_AND_REMEDIES = {
     FullPass.JOURNAL: ("it has a rollback journal", "switch it to PRAGMA journal_mode=WAL"),
-    FullPass.UNWATCHED: ("it cannot be watched: {}", "keep it on a local disk of a Linux machine"),
+    FullPass.NO_LIBRARY: (
+        "this Python has SQLite built in, and the system has no SQLite library from 3.37 on",
+        "install the package libsqlite3-0, or run the peer on another Python",
+    ),
+    FullPass.UNWATCHED: (
+        "it cannot be watched: {}",
+        "keep it on a local ext4, XFS or Btrfs disk under Linux",
+    ),
+    FullPass.WATCH_FAILED: ("it cannot be watched: {}", "fix that; the peer tries again for each version"),
+    FullPass.DISPLACED: ("more than {} databases are written at a time", "write to fewer files"),
     FullPass.MISSED: (
         "its writer deletes or resets the WAL before it can be read",
         "set `hold: true` in its `share:` entry, unless a program renames, replaces, deletes or copies "
@@ -66,8 +83,20 @@ _CAUSES_AND_REMEDIES = {
     FullPass.OVERLOADED: ("a WAL was missed in spite of `hold`", "give the peer more CPU time"),
 }
 _ERRORS: dict[str, type[OperationFailed]] = {
-    error.__name__: error for error in (ArtifactRefused, SnapshotPostponed, PassVoided, StoreError, NoRoom)
+    error.__name__: error
+    for error in (ArtifactRefused, SnapshotPostponed, PassVoided, PassNotDue, StoreError, NoRoom)
 }
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Following:
+    """How a database was followed at its last snapshot."""
+
+    reported_at: float
+    is_large: bool
+    why_not: FullPass | None
+    detail: str
+    passes: int  # in a row; any database needs a first one
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,6 +108,7 @@ class SnapshotTaken:
     seconds: float
     source_signature: bytes  # The source's fingerprint just before the snapshot.
     only_changes: bool  # The file is a sparse delta with only the chunks that differ from `base`.
+    full_pass: bool = True  # More than the followed pages had to be read.
     games_total: int | None = None
     games_completed: int | None = None
     count_note: str = ""  # Why games were not counted; empty if they were.
@@ -112,7 +142,7 @@ class SnapshotHelper:
         self._closed = False
         self._hung = False  # The last request hung.
         self._lists = HashLists()
-        self._full_passes: dict[str, tuple[FullPass, str]] = {}  # by source
+        self._following: dict[str, _Following] = {}  # by source
         self._released: list[Path] = []
         self.held: set[Path] = set()  # the sources with `hold: true`
         self.misses = 0  # how often frames of a WAL disappeared unread
@@ -139,6 +169,7 @@ class SnapshotHelper:
         earlier: bytes = b"",
         room: int | None = None,
         overlay: bool = False,
+        may_pass: bool = True,
     ) -> SnapshotTaken:
         """Write one committed state of `source` to `destination`, and sync it.
 
@@ -147,7 +178,8 @@ class SnapshotHelper:
         recycled too. With `base`, the chunk hashes of another snapshot, the result may be a delta
         (`changes.py`). `earlier` is the `sample` of an earlier version, to compare the snapshot with.
         With `overlay`, the result may omit any chunk that the source's main file has. With `room`, a full
-        copy is never made, and `NoRoom` is raised rather than writing more than that many bytes.
+        copy is never made, and `NoRoom` is raised rather than writing more than that many bytes. Without
+        `may_pass`, `PassNotDue` is raised rather than reading all of a large database.
 
         The caller syncs the folder. Nothing is left at `destination` if this raises `ArtifactRefused` (not a
         database, damaged, unreadable), `SnapshotPostponed` (locked, or a writer would be blocked for more
@@ -165,6 +197,7 @@ class SnapshotHelper:
             "often": often,
             "room": room,
             "overlay": overlay,
+            "may_pass": may_pass,
             "hold": self._holds(source),
             "earlier": earlier.hex(),
         }
@@ -203,17 +236,43 @@ class SnapshotHelper:
 
     def why_slow(self, source: Path) -> tuple[str, str] | None:
         """Return the cause and the remedy if snapshots of `source` read all of it. Does not block."""
-        if (found := self._full_passes.get(str(source.absolute()))) is None:
+        found = self._following.get(str(source.absolute()))
+        if found is None or found.why_not is None:
             return None
-        cause, remedy = _CAUSES_AND_REMEDIES[found[0]]
-        return f"the whole file is read again and again, because {cause.format(found[1])}", remedy
+        cause, remedy = _CAUSES_AND_REMEDIES[found.why_not]
+        return f"the whole file is read again and again, because {cause.format(found.detail)}", remedy
 
-    def _note_following(self, source: str, why: str | None, detail: str, misses: int) -> None:
+    def not_followed(self) -> list[Path]:
+        """Return the large databases whose recent versions each took a pass. Does not block."""
+        return [
+            Path(source)
+            for source, found in self._following.copy().items()
+            if found.is_large and found.passes > 1 and monotonic() < found.reported_at + _REPORT_SECONDS
+        ]
+
+    def may_be_followed(self, source: Path) -> bool:
+        """Return False if the next snapshot of `source` is known to take a pass. Does not block."""
+        found = self._following.get(str(source.absolute()))
+        if found is None or not found.is_large:
+            return False
+        return found.why_not not in (FullPass.JOURNAL, FullPass.NO_LIBRARY)
+
+    def _note_following(self, source: str, facts: dict[str, Any]) -> None:
+        """Take the report on following out of a reply."""
+        is_large, why, detail, misses = facts.pop("following")
         self.misses += misses
-        before = self._full_passes.pop(source, None)
-        if why is not None:
-            self._full_passes[source] = FullPass(why), detail
-        if why == FullPass.NOT_HELD and before != (why, detail):
+        before = self._following.get(source)
+        passes = 0 if before is None else before.passes
+        if facts.get("full_pass") or facts.get("error") in (PassVoided.__name__, SnapshotPostponed.__name__):
+            passes += 1
+        elif "error" not in facts:
+            passes = 0
+        why_not = None if why is None else FullPass(why)
+        found = _Following(
+            reported_at=monotonic(), is_large=is_large, why_not=why_not, detail=detail, passes=passes
+        )
+        put_newest(self._following, source, found, _MAX_SOURCES)
+        if why_not is FullPass.NOT_HELD and (before is None or before.detail != detail):
             log.warning("%s is followed without `hold`: %s", source, detail)
 
     def close(self) -> None:
@@ -289,7 +348,7 @@ class SnapshotHelper:
         if blob is None:
             return None
         if "following" in facts:
-            self._note_following(request["source"], *facts.pop("following"))
+            self._note_following(request["source"], facts)
         if "error" in facts:
             raise _ERRORS.get(facts["error"], StoreError)(facts["text"])
         return facts, self._lists.decode(blob)["hashes"] if has_hashes else blob

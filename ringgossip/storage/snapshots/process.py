@@ -69,6 +69,7 @@ class _Written(NamedTuple):
     size: int
     hashes: bytes
     check_note: str
+    full_pass: bool = True
     only_changes: bool = False
     overlay: list[int] | None = None
 
@@ -90,7 +91,8 @@ class _Examiner:
         self.sample = take_sample(database, self._file).pack()
         self.begun_again = False
         if self._earlier:
-            self.begun_again = is_begun_again(database, self._file, Sample.unpack(self._earlier))
+            continuity = self._known.continuity(self._earlier)
+            self.begun_again = is_begun_again(database, self._file, Sample.unpack(self._earlier), continuity)
 
 
 def take_snapshot(
@@ -108,6 +110,7 @@ def take_snapshot(
     hold: bool = False,
     room: int | None = None,
     overlay: bool = False,
+    may_pass: bool = True,
 ) -> Answer:
     """Write one committed state of `source` to `destination`, sync it, and return its description.
 
@@ -117,7 +120,8 @@ def take_snapshot(
     path = real_path(Path(source))
     signature = fingerprint(path)
     known = follow(path)
-    if hold and is_in_wal_mode(path):
+    known.wal_mode = is_in_wal_mode(path)
+    if hold and known.wal_mode:
         known.acquire()
     target = Path(destination)
     examiner = _Examiner(known, bytes.fromhex(earlier))
@@ -141,6 +145,7 @@ def take_snapshot(
             audit=known.audit(started, max(0, len(before) // HASH_BYTES - 1)),  # The last chunk may grow.
             room=room,
             overlay=overlay,
+            may_pass=may_pass,
         )
     elif renewed:
         os.truncate(target, 0)
@@ -162,10 +167,11 @@ def take_snapshot(
         target.unlink(missing_ok=True)
         raise
 
-    known.finish(written.hashes, chunk_size, started)
+    known.finish(written.hashes, chunk_size, examiner.sample, started)
     note = written.check_note
     if is_large and known.tracker.unwatched:
-        note += f"; most snapshots read all of it, because it cannot be watched: {known.tracker.unwatched}"
+        reason = known.tracker.unwatched.strerror
+        note += f"; most snapshots read all of it, because it cannot be watched: {reason}"
     facts = {
         "size": written.size,
         "games_total": examiner.counts.total,
@@ -177,6 +183,7 @@ def take_snapshot(
         "writer_stall": copied.writer_stall,
         "seconds": time.monotonic() - started - copied.waited,
         "source_signature": signature.hex(),
+        "full_pass": written.full_pass,
         "only_changes": written.only_changes,
         "overlay": written.overlay,
         "sample": examiner.sample.hex(),
@@ -193,6 +200,7 @@ def _finish_gathered(
         size=gathering.size,
         hashes=bytes(gathering.hashes),
         check_note=_check(source, target) if can_check else TOO_LARGE,
+        full_pass=gathering.full_pass or can_check,
         only_changes=not gathering.whole,
         overlay=sorted(gathering.stored) if overlay else None,
     )
@@ -363,10 +371,12 @@ def answer(request: dict[str, Any]) -> Answer:
 
 def _answer_snapshot(request: dict[str, Any], blob: bytes, lists: HashLists) -> Answer:
     """Run a request for a snapshot. Also if it fails, the reply says how its source is followed."""
+    start_follower()
     facts, hashes = answer(request | lists.decode(blob))
     with suppress(KeyError, OSError, RuntimeError, RinggossipError):
         known = followed[Path(request["source"]).resolve()]
-        facts["following"] = known.report(is_in_wal_mode(known.path))
+        is_large = known.path.stat().st_size > request["check_up_to"]
+        facts["following"] = (is_large, *known.report())
     return facts, b"" if "error" in facts else lists.encode(hashes=hashes)
 
 
@@ -416,7 +426,6 @@ def main() -> None:
     os.dup2(2, 1)
     requests: SimpleQueue[Answer] = SimpleQueue()
     threading.Thread(target=read_requests, args=(sys.stdin.buffer, requests), daemon=True).start()
-    start_follower()
     lists = HashLists()
     while True:
         request, blob = requests.get()

@@ -13,7 +13,6 @@ import ctypes
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from ctypes import CFUNCTYPE, c_char_p, c_int, c_int64, c_void_p
-from functools import cache
 from sqlite3 import SQLITE_IOERR_READ, SQLITE_IOERR_SHORT_READ, SQLITE_NOTFOUND, SQLITE_OK, SQLITE_READONLY
 from typing import Final
 
@@ -135,21 +134,21 @@ def _answer(kind: type[c_int | c_int64 | c_void_p], address: int, value: int) ->
     return SQLITE_OK
 
 
-@cache
-def _reader() -> _Reader | None:
-    library = load_library()
-    return None if library is None else _Reader(library)
+_reader: _Reader | None = None
 
 
 def can_read() -> bool:
     """Return whether there is an SQLite library with which our VFS can be registered."""
-    return _reader() is not None
+    global _reader
+    if _reader is None:  # The user may have installed one since the last call.
+        library = load_library()
+        _reader = None if library is None else _Reader(library)
+    return _reader is not None
 
 
 @contextmanager
 def reading(state: CommittedState) -> Iterator[LibraryConnection]:
     """Yield a connection to `state`. Requires `can_read()`; raises `OSError` at the end if a read failed."""
-    reader = _reader()
-    assert reader is not None
-    with reader.connect(state) as connection:
+    assert _reader is not None
+    with _reader.connect(state) as connection:
         yield connection

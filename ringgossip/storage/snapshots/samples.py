@@ -4,6 +4,14 @@ A new database may reuse ids, so a sampled game is compared by content: by its l
 them, else by the values of its row that were not NULL. A game in progress may change in any way; without
 moves to compare, it counts only in a sample that has no other games.
 
+Whether a changed row was edited or is another game depends on what the peer has seen meanwhile:
+
+| `Continuity` | a changed row without moves |
+|---|---|
+| `INTERRUPTED` | in both of the last two finished games means a restore |
+| `SAME_FILE` | counts only if most sampled games have changed |
+| `FOLLOWED` | likewise, and flags do not count. Other columns do, because a restore can use the WAL too |
+
 Every query is an index lookup, so the cost does not depend on the size of the database. Without a
 table `games`, the same file continues the database, and so does another that has all sampled rows.
 """
@@ -13,6 +21,7 @@ import fcntl
 import os
 import sqlite3
 from collections.abc import Sequence
+from enum import IntEnum, auto
 from pathlib import Path
 from typing import Any, Final
 
@@ -24,6 +33,7 @@ from ringgossip.content.kinds.games import Queryable
 _SPREAD: Final = 12  # games at even distances
 _NEWEST: Final = 4  # The newest games outlive the pruning of old ones.
 _REWOUND: Final = 2  # The owner may edit or delete its last game; the loss of this many means a restore.
+_FLAG_VALUES: Final = 2  # A column with no more different values in the sample counts as a flag.
 _MAX_TABLES: Final = 64
 _MOVES: Final = 16  # The last moves are compared, because many games share an opening.
 _MIN_MOVES: Final = 5  # Fewer moves do not identify a game.
@@ -45,6 +55,14 @@ _IN_PROGRESS: Final = frozenset(
     }
 )
 _GET_GENERATION: Final = 0x80087601  # FS_IOC_GETVERSION of linux/fs.h; `lsattr -v` prints this number
+
+
+class Continuity(IntEnum):
+    """How closely a database was observed since an earlier version, from the least to the most."""
+
+    INTERRUPTED = auto()  # The peer was off, or the file was replaced.
+    SAME_FILE = auto()
+    FOLLOWED = auto()  # Each write was seen in the WAL.
 
 
 class _Game(msgspec.Struct, array_like=True):
@@ -99,18 +117,22 @@ def take_sample(database: Queryable, file: str) -> Sample:
             return _sample_games(database, file)
         if len(tables) <= _MAX_TABLES:
             names = sorted(name for name in tables if not name.startswith("sqlite_"))
-            return Sample(file, tables=[_filled(database, _describe(database, file, one)) for one in names])
+            return Sample(file, tables=[_filled(database, _describe(database, file, name)) for name in names])
     return Sample(file)
 
 
-def is_begun_again(database: Queryable, file: str, earlier: Sample) -> bool:
+def is_begun_again(database: Queryable, file: str, earlier: Sample, continuity: Continuity) -> bool:
     """Return whether `database` does not continue the version that `earlier` was taken from."""
     if earlier.games is None:
         return file != earlier.file and not _has_rows(database, file, earlier)
-    settled = [game for game in earlier.games if not game.in_progress or game.last_move is not None]
+    if continuity is Continuity.FOLLOWED:
+        games = _without_flags(earlier.games, earlier)
+    else:
+        games = earlier.games
+    settled = [game for game in games if not game.in_progress or game.last_move is not None]
     try:
-        found = [_is_same(database, earlier, game, file) for game in settled or earlier.games]
-        if _is_rewound(database, file, earlier):
+        found = [_is_same(database, earlier, game, file) for game in settled or games]
+        if _is_rewound(database, file, earlier, continuity):
             return True
     except (sqlite3.Error, UnicodeError):
         return True
@@ -171,7 +193,9 @@ def _is_indexed(database: Queryable, table: str, column: str) -> bool:
 
 def _keys(database: Queryable, sample: Sample) -> tuple[list[tuple[Any, ...]], bool]:
     """Return the keys of the rows to sample, and whether they are in order from the newest to the oldest."""
-    run, table, key = database.execute, _quoted(sample.table), [_column(name) for name in sample.key]
+    run = database.execute
+    table = _quoted(sample.table)
+    key = [_column(name) for name in sample.key]
     select = f"SELECT {', '.join(key)} FROM {table} AS t"
     try:
         rows = run(f"{select} ORDER BY t._rowid_ DESC LIMIT {_NEWEST}").fetchall()
@@ -217,16 +241,40 @@ def _has_rows(database: Queryable, file: str, earlier: Sample) -> bool:
     return False
 
 
-def _is_rewound(database: Queryable, file: str, earlier: Sample) -> bool:
-    """Return whether the newest finished games are gone or have other moves, as after a restore."""
+def _without_flags(games: list[_Game], sample: Sample) -> list[_Game]:
+    """Blank the columns that look like flags, if another column tells the games apart."""
+    spreads = [len({game.values[column] for game in games}) for column in range(len(sample.columns))]
+    is_told_apart = any(
+        spread == len(games)
+        for name, spread in zip(sample.columns, spreads, strict=True)
+        if name not in sample.key
+    )
+    if len(games) < _NEWEST or not is_told_apart:
+        return games
+    return [
+        msgspec.structs.replace(
+            game,
+            values=[
+                value if spread > _FLAG_VALUES else None
+                for value, spread in zip(game.values, spreads, strict=True)
+            ],
+        )
+        for game in games
+    ]
+
+
+def _is_rewound(database: Queryable, file: str, earlier: Sample, continuity: Continuity) -> bool:
+    """Return whether the newest finished games are gone or are other games, as after a restore."""
     of_moves = earlier.table == "game_moves"
     count = _NEWEST + 1 if of_moves else _REWOUND  # The newest moves all belong to one game.
     newest = [game for game in earlier.games or () if earlier.is_ordered and not game.in_progress][:count]
     for game in newest:
         same = _is_same(database, earlier, game, file)
-        # A changed row alone says nothing: programs often set flags on their latest games.
-        if same or (same is not None and game.last_move is None and not of_moves):
+        if same:
             return False
+        is_only_row_changed = same is not None and game.last_move is None and not of_moves
+        if is_only_row_changed and continuity is not Continuity.INTERRUPTED:
+            return False  # Programs often set flags on their latest games.
     return len(newest) == count
 
 

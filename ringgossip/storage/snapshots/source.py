@@ -43,6 +43,7 @@ from ringgossip.content.chunks import hash_bytes
 from ringgossip.content.kinds.games import HEADER_BYTES
 from ringgossip.content.kinds.jsonl import why_not_database
 from ringgossip.errors import ArtifactRefused, RinggossipError, SnapshotPostponed
+from ringgossip.protocol.sharing.reading import PassNotDue
 from ringgossip.storage.files.disk import NoRoom, Signature, copy_range, read_at, store_error
 from ringgossip.storage.snapshots import wal
 from ringgossip.storage.snapshots.changes import Gathering
@@ -337,6 +338,8 @@ class _Copying:
         if method is Method.NO_ROOM:
             raise NoRoom(f"no room for a snapshot of {self._source}: free as much space as it takes")
         if method is not Method.CHANGED_PAGES and self._gathering is not None:
+            if not self._gathering.may_pass:
+                raise PassNotDue(f"all of {self._source} has to be read")
             self._gathering.forget_target()
         if method is Method.LOCKED_COMPARISON:
             with _opened(self._source) as file:
@@ -490,7 +493,7 @@ def _retried_if_disturbed(
 
     try:
         yield
-    except NoRoom:
+    except (NoRoom, PassNotDue):
         raise
     except (RinggossipError, sqlite3.Error):
         require_undisturbed()

@@ -83,7 +83,8 @@ class WalTracker:
         self._last_events: str = FileEvent.DATABASE_CLOSED  # the last three, without repetitions
         self._source = file_events()
         self._watch: Watch | None = None
-        self.unwatched = ""  # why events are unavailable
+        self.unwatched: OSError | None = None  # why events are unavailable
+        self.copied_over = False  # since the last snapshot. A writer in rollback mode looks the same.
         self.lost = False  # The file was replaced or its events broke off: it needs a new tracker.
         self.started_at = time.monotonic()
         self.event_at = 0.0  # when events were last applied
@@ -93,11 +94,22 @@ class WalTracker:
         # Until then, from the beginning of the last snapshot, and from that of the last complete pass.
         self._since_snapshot = Changes(missed=True)
         self._since_pass = Changes(missed=True)
+        self.watch()
+
+    def watch(self) -> None:
+        """Ask for events, unless they are available already. The next snapshot then takes a pass."""
         with self._source.lock:
+            if self._watch is not None or self.lost:
+                return
             try:
-                self._watch = self._source.watch(database)
+                self._watch = self._source.watch(self._database)
             except OSError as problem:
-                self.unwatched = str(problem.strerror)
+                self.unwatched = problem
+                return
+            self.unwatched = None
+            self._forget_wal()
+            self._wal = _Wal()
+            self._since_snapshot.missed = self._since_pass.missed = True
 
     def begin(self, index: int | None) -> None:
         """Mark the start of a snapshot attempt; later commits may be missing from that snapshot."""
@@ -123,6 +135,7 @@ class WalTracker:
     def finish(self) -> None:
         """Mark the snapshot as complete, making it the reference for the next one."""
         with self._source.lock:
+            self.copied_over = False
             self._since_snapshot = Changes()
             self._since_pass = Changes(missed=True)
 
@@ -219,6 +232,7 @@ class WalTracker:
         if not self._last_events.endswith(event):
             self._last_events = self._last_events[-2:] + event
             if self._last_events == _COPIED_OVER:
+                self.copied_over = True
                 self.miss()
         if event in (FileEvent.WAL_CREATED, FileEvent.WAL_DELETED):
             if self._wal is not None:
