@@ -38,6 +38,7 @@ from ringgossip.storage.delivery.staging import LANES, Staging
 from ringgossip.storage.files import group_sync
 from ringgossip.storage.files.disk import only
 from ringgossip.storage.files.folders import FolderFiles, list_folder
+from ringgossip.storage.holdings.links import current_path
 
 CHUNK = 65536
 AUTHOR = Origin()
@@ -415,9 +416,12 @@ def test_folder_whose_listing_fits_no_label_stays_ours(site: Site) -> None:
     assert site.deliver({"b": b"two"}) and site.tree() == {"m.pth/b": b"two"}
 
 
-def test_link_stays_ours_without_the_data_folder(site: Site) -> None:
+@pytest.mark.parametrize("is_database", [False, True])
+def test_link_stays_ours_without_the_data_folder(site: Site, is_database: bool) -> None:
     order = site.order(b"one", path="m", link=True)
     replica = site.top / "data/replicas" / order.source.record.key.text
+    if is_database:
+        replica = current_path(site.top / "data", order.source.record.key)
     replica.parent.mkdir(parents=True)
     site.fulfil(replace(order, source=replace(order.source, path=order.source.path.rename(replica))))
     lose_data_folder(site)

@@ -19,6 +19,7 @@ from ringgossip.content.record import ArtifactKey
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.catalog.delivered import Content, Entry
 from ringgossip.storage.delivery.ledger import parse_entry
+from ringgossip.storage.holdings.links import key_of_link
 
 _XATTR: Final = "user.ringgossip.delivery"
 _MAX_BYTES: Final = 3072  # ext4 has 4 KiB for all attributes of a file
@@ -70,6 +71,8 @@ def _entry_of_label(file: Path, path: str, ledgers: Collection[Path]) -> Entry |
 def _entry_of_link(link: Path, path: str, ledgers: Collection[Path]) -> Entry | None:
     target = link.readlink()
     for ledger in ledgers:
+        if (key := key_of_link(ledger.parent.parent, target, path)) is not None:
+            return Entry(key, contents=(Content(target=str(target)),), signature=_UNVERIFIED)
         replicas = ledger.parent.parent / "replicas"
         if not target.is_relative_to(replicas):
             continue

@@ -36,8 +36,21 @@ from ringgossip.storage.layout import Layout
 
 WAL_FROM: Final = 4 * 2**20  # An estimate: a smaller database is hashed in a few milliseconds.
 _GRACE_SECONDS: Final = 5.0
+_TOP: Final = "linked"
 _CURRENT: Final = "current"
 _HASH_DIGITS: Final = 32
+
+
+def current_path(data: Path, key: ArtifactKey) -> Path:
+    """Return the target of an artifact's delivered links."""
+    return data / _TOP / f"{key.kind}@{key.origin}@{key.hash.hex()[:_HASH_DIGITS]}" / _CURRENT
+
+
+def key_of_link(data: Path, target: Path, path: str) -> ArtifactKey | None:
+    """Return the artifact that was delivered to `path` as a link to `target`, also if `data` is gone."""
+    kind, _, origin = target.parent.name.rpartition("@")[0].partition("@")
+    keys = (ArtifactKey(kind, origin, name) for name in (path, path.removeprefix(f"{origin}/")))
+    return next((key for key in keys if origin and current_path(data, key) == target), None)
 
 
 class Links:
@@ -46,7 +59,7 @@ class Links:
     def __init__(self, *, table: PlaceTable, layout: Layout) -> None:
         self._table = table
         self._layout = layout
-        self._top = layout.data / "linked"
+        self._top = layout.data / _TOP
         self._lock = RLock()
         # For each linked artifact: the names that await their release, and since when.
         self._replaced: dict[ArtifactKey, dict[Path, float]] = {}
@@ -56,7 +69,7 @@ class Links:
         return key in self._replaced
 
     def _folder(self, key: ArtifactKey) -> Path:
-        return self._top / key.hash.hex()[:_HASH_DIGITS]
+        return current_path(self._layout.data, key).parent
 
     def _names(self, key: ArtifactKey) -> list[Path]:
         """Return all names of an artifact, also the released ones."""
@@ -192,7 +205,7 @@ class Links:
     def restore(self, databases: Iterable[ArtifactKey]) -> None:
         """At startup, take over the names of these artifacts, and delete those without a replica."""
         keys = {self._folder(key): key for key in databases}
-        for folder in self._top.glob("[0-9a-f]" * _HASH_DIGITS):
+        for folder in self._top.glob("*@" + "[0-9a-f]" * _HASH_DIGITS):
             if folder in keys:
                 self.target(keys[folder])
                 continue
