@@ -750,3 +750,201 @@ def test_empty_file_that_a_reader_created_blocks_a_database_only_while_it_is_ope
     with pytest.raises(Blocked):  # Without a header it is no database.
         site.fulfil(replace(order, source=replace(order.source, header=b"")))
     assert site.fulfil(order) and site.tree() == {"m.pth": b"one"}
+
+
+# --- other programs, in the middle of a step ------------------------------------------------------
+
+
+def after(monkeypatch, owner: object, name: str, act: Callable[[], object]) -> None:
+    """Let another program act right after each call of a function."""
+    real = getattr(owner, name)
+    monkeypatch.setattr(owner, name, lambda *args, **keys: (real(*args, **keys), act())[0])
+
+
+@pytest.mark.linux
+def test_writes_on_both_sides_of_an_exchange_survive(site: Site, monkeypatch) -> None:
+    site.deliver({"a": b"one"})
+    writes = iter([b"first", b"second"])
+    real = swapping.exchange
+
+    def write_then_exchange(target: Path, staged: Path) -> bool:
+        (target / "a").write_bytes(next(writes))
+        return real(target, staged)
+
+    monkeypatch.setattr(swapping, "exchange", write_then_exchange)
+    monkeypatch.setattr(swapping, "displace", lambda *_: pytest.fail("the user's folder left its path again"))
+    with pytest.raises(Unsettled):
+        site.deliver({"a": b"two"})
+    assert site.tree()["m.pth/a"] == b"first" and b"second" in site.tree().values()
+
+
+def test_sidecar_stays_with_a_file_that_is_written_during_the_copy(site: Site, monkeypatch) -> None:
+    site.deliver(b"one", {".sha": b"1"})
+    after(monkeypatch, delivery, "copy_file", lambda: (site.folder / "m.pth").write_bytes(b"mine"))
+    with pytest.raises(Unsettled):
+        site.deliver(b"two", {".sha": b"2"})
+    assert site.tree() == {"m.pth": b"mine", "m.pth.sha": b"1"}
+
+
+def test_commit_to_a_database_during_its_removal_survives(site: Site, monkeypatch) -> None:
+    site.deliver(b"one", kind="games")
+    after(monkeypatch, Staging, "choose", lambda: (site.folder / "m.pth-wal").write_bytes(b"commit"))
+    assert not site.files.remove("m.pth") and site.tree() == {"m.pth": b"one", "m.pth-wal": b"commit"}
+
+
+def test_log_that_is_rewritten_just_before_an_append_is_left_alone(site: Site, monkeypatch) -> None:
+    site.fulfil(log(site, b"a"))
+    after(monkeypatch, site.files.ledger, "put", lambda: (site.folder / "log").write_bytes(b"mine"))
+    with pytest.raises(Unsettled):
+        site.fulfil(log(site, b"ab"))
+    assert site.tree() == {"log": b"mine"}
+
+
+# --- whose path it is -----------------------------------------------------------------------------
+
+
+def test_removal_follows_no_symlink_out_of_the_folder(site: Site) -> None:
+    site.deliver(b"one", path="run/m.pth")
+    (site.folder / "run").symlink_to((site.folder / "run").rename(site.top / "archive"))
+    assert not site.files.remove("run/m.pth") and (site.top / "archive/m.pth").exists()
+
+
+def test_path_below_what_has_become_a_file_is_forgotten(site: Site) -> None:
+    site.deliver(b"one", path="run/m.pth")
+    shutil.rmtree(site.folder / "run")
+    (site.folder / "run").write_bytes(b"mine")
+    assert not site.files.remove("run/m.pth") and not site.files.ledger.entries
+
+
+def test_users_file_that_stands_in_for_a_version_is_whole(site: Site) -> None:
+    site.folder.mkdir()
+    (site.folder / "m.pth").write_bytes(b"one")
+    assert not site.deliver(b"one") and site.files.is_whole("m.pth")
+
+
+def test_another_name_gets_neither_the_path_nor_its_entry(site: Site) -> None:
+    site.deliver(b"one")
+    other = site.source("other", b"two")
+    with pytest.raises(Blocked, match="is delivered under that name"):
+        site.fulfil(Order("m.pth", other))
+    site.files.leave("m.pth", other.record, once=False)
+    assert site.files.owns("m.pth") and site.tree() == {"m.pth": b"one"}
+
+
+def test_model_takes_the_path_of_a_subfolder_with_sidecars(site: Site) -> None:
+    site.deliver(b"one", {".sha": b"1"}, path="run/m", kind="npz")
+    assert site.deliver(b"model", path="run") and site.tree() == {"run": b"model"}
+
+
+def test_superseded_file_of_the_user_gives_way_with_its_sidecar(site: Site) -> None:
+    site.folder.mkdir()
+    (site.folder / "m.pth").write_bytes(b"mine")
+    (site.folder / "m.pth.sha").write_bytes(b"my sum")
+    site.deliver(b"two", {".sha": b"2"}, published=site.source("m", b"mine").record, supersedes=True)
+    assert sorted(site.tree().values()) == [b"2", b"mine", b"my sum", b"two"]
+
+
+def test_log_is_not_replaced_by_its_beginning_from_another_author(site: Site) -> None:
+    site.fulfil(log(site, b"ab"))
+    entry = site.files.ledger.entries["log"]
+    site.files.ledger.put("log", entry._replace(key=entry.key._replace(origin="another")))
+    with pytest.raises(Unsettled, match="already has these lines"):
+        site.fulfil(log(site, b"a"))
+    assert site.tree() == {"log": b"ab"}
+
+
+def test_log_that_may_not_be_written_is_replaced(site: Site, monkeypatch) -> None:
+    def refuse_appends(path: Path, flags: int, *more: int, real: Callable[..., int] = os.open) -> int:
+        if flags & os.O_APPEND:
+            raise PermissionError
+        return real(path, flags, *more)
+
+    site.fulfil(log(site, b"a"))
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "open", refuse_appends)
+        assert site.fulfil(log(site, b"ab")) and site.tree() == {"log": b"ab"}
+
+
+# --- inboxes and mirrors --------------------------------------------------------------------------
+
+
+def test_file_that_is_still_in_the_inbox_is_not_taken(site: Site) -> None:
+    site.deliver(b"one", once=True)
+    assert not site.files.note_taken("m.pth") and site.files.owns("m.pth")
+
+
+def test_file_that_is_taken_after_the_decision_is_neither_delivered_nor_swept(site: Site) -> None:
+    site.fulfil(order := site.order(b"one", once=True))
+    (site.folder / "m.pth").unlink()
+    with pytest.raises(Unsettled):
+        site.fulfil(order)
+    assert site.tree() == {} and site.files.changed(["m.pth"]) == []
+
+
+def test_sidecar_that_was_taken_from_the_inbox_is_not_delivered_again(site: Site) -> None:
+    site.fulfil(order := site.order(b"one", {".sha": b"1"}, once=True))
+    (site.folder / "m.pth.sha").unlink()
+    assert not site.fulfil(order) and site.tree() == {"m.pth": b"one"}
+
+
+def test_replaced_folder_is_no_deletion_from_a_mirror(site: Site) -> None:
+    site.deliver(b"one", mirrored=True)
+    site.folder.rename(site.top / "unmounted")
+    site.folder.mkdir()
+    assert not site.files.note_deleted("m.pth", mirrored=True)
+
+
+def test_file_that_returns_to_a_mirror_is_updated_at_once(site: Site) -> None:
+    site.deliver(b"one", mirrored=True)
+    away = (site.folder / "m.pth").rename(site.top / "away")
+    assert site.files.note_deleted("m.pth", mirrored=True)
+    away.rename(site.folder / "m.pth")
+    assert site.deliver(b"two", mirrored=True)
+
+
+# --- sources and sidecars -------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(("data", "link"), [(b"two", True), ({"a": b"two"}, False)])
+def test_source_that_is_gone_leaves_the_old_version(site: Site, data: Files, link: bool) -> None:
+    site.deliver(b"one")
+    order = site.order(data, link=link)
+    order.source.path.rename(site.top / "gone")
+    with pytest.raises(SourceChanged):
+        site.fulfil(order)
+    assert site.tree() == {"m.pth": b"one"}
+
+
+def test_log_without_a_file_of_its_own_is_delivered_from_its_chunks(site: Site) -> None:
+    order = log(site, b"ab")
+    assert site.fulfil(replace(order, source=replace(order.source, path=site.top)))
+    assert site.tree() == {"log": b"ab"}
+
+
+def test_modified_bundle_is_not_delivered(site: Site) -> None:
+    order = site.order(b"one", {".sha": b"1"})
+    order.bundle.path.write_bytes(pack({".sha": b"2"}))
+    with pytest.raises(SourceChanged):
+        site.fulfil(order)
+
+
+def test_oversized_bundle_is_refused(site: Site, monkeypatch) -> None:
+    monkeypatch.setattr("ringgossip.storage.delivery.sidecars.MAX_BUNDLE_BYTES", 10)
+    with pytest.raises(ArtifactRefused, match="too large"):
+        site.deliver(b"one", {".sha": b"1"})
+
+
+def test_sidecars_outlive_the_replica_of_their_bundle(site: Site) -> None:
+    site.deliver(b"one", {".sha": b"1"})
+    assert not site.deliver(b"one") and site.tree() == {"m.pth": b"one", "m.pth.sha": b"1"}
+
+
+def test_sidecar_does_not_replace_an_artifact(site: Site) -> None:
+    site.deliver(b"artifact", path="m.pth.json")
+    assert site.deliver(b"one", {".json": b"1"}) and site.tree()["m.pth.json"] == b"artifact"
+
+
+def test_identical_sidecar_of_the_user_stays_theirs(site: Site) -> None:
+    site.deliver(b"one")
+    (site.folder / "m.pth.sha").write_bytes(b"1")
+    assert not site.deliver(b"one", {".sha": b"1"}) and not site.files.owns("m.pth.sha")
