@@ -108,27 +108,39 @@ class Announcer:
 
     async def queue(self, files: DeliveryFolder, rule: DeliverRule, slot: Slot) -> None:
         """Queue the slot's command if it is due, and after it that of a newer match, which must come last."""
-        entries, path, entry = files.ledger.entries, slot.path, self._planner.entry(slot)
-        coming = self._coming.pop(slot, (0, trio.current_time() + _LAST_SECONDS))
-        listed = self._planner.query.rivals(slot) if entry is None and rule.run else []
-        if listed and path not in self._planner.users:
-            self._coming[slot] = Entry.of(listed[0]).saved_ns, coming[1]
-        if entry is None or not (rule.run and entry.run_due and entry.signature) or path in self.announced:
+        entry = self._planner.entry(slot)
+        self._note_coming(slot, is_awaited=entry is None and bool(rule.run))
+        if entry is None or not (rule.run and entry.run_due and entry.signature):
             return
-        self._queue(files, rule, path, entry)
+        if slot.path in self.announced:
+            return
+        self._queue(files, rule, slot.path, entry)
         if KINDS[slot.kind].has_games or not entry.saved_ns:
-            return
-        known = self.newest.get(rule, "")
-        if known == path or known not in entries or not entries[known].contents:
-            present = [(one, its) for one, its in list(entries.items()) if its.contents and not its.subject]
-            matches = [(one, its) for one, its in present if self._planner.rule_for(its.key) == rule]
-        else:
-            matches = [(known, entries[known])]
-        ages = (position_at(its.saved_ns, one) for one, its in [(path, entry), *matches])
-        newest = self.newest[rule] = max(ages)[-1]
-        if newest != path:
+            return  # These have no order.
+        matches = [(slot.path, entry), *self._candidates(files, rule, slot.path)]
+        newest = max(position_at(match.saved_ns, path) for path, match in matches)[-1]
+        self.newest[rule] = newest
+        if newest != slot.path:
             await self._thread.call(partial(files.command_due, newest))
-            self._queue(files, rule, newest, entries[newest])
+            self._queue(files, rule, newest, files.ledger.entries[newest])
+
+    def _note_coming(self, slot: Slot, is_awaited: bool) -> None:
+        _, until = self._coming.pop(slot, (0, trio.current_time() + _LAST_SECONDS))
+        listed = self._planner.query.rivals(slot) if is_awaited else []
+        if listed and slot.path not in self._planner.users:
+            self._coming[slot] = Entry.of(listed[0]).saved_ns, until
+
+    def _candidates(self, files: DeliveryFolder, rule: DeliverRule, changed: str) -> list[tuple[str, Entry]]:
+        """Return the deliveries that may be the rule's newest match, besides the `changed` one."""
+        entries = files.ledger.entries
+        known = self.newest.get(rule, "")
+        if known != changed and known in entries and entries[known].contents:
+            return [(known, entries[known])]
+        return [
+            (path, entry)
+            for path, entry in list(entries.items())
+            if entry.contents and not entry.subject and self._planner.rule_for(entry.key) == rule
+        ]
 
     def _expects_older(self, rule: DeliverRule, entry: Entry) -> bool:
         """Return whether a match that may be older than `entry` is on its way here for the first time."""

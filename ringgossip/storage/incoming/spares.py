@@ -305,19 +305,23 @@ class Spares:
             return None
         if is_database(record) and record.size >= threshold(SPARE_FROM):
             self.release_names(record.key, at_once=True)
-        basis = (
-            self._clone(record, manifest) if self._clones and record.size >= threshold(SPARE_FROM) else None
-        )
-        if basis is not None:
-            return basis
+        basis = None
+        if self._clones and record.size >= threshold(SPARE_FROM):
+            basis = self._clone(record, manifest)
+        if basis is None and self._in_place:
+            basis = self._take_most_similar(record, manifest)
+        return basis
+
+    def _take_most_similar(self, record: Record, manifest: Manifest) -> Basis | None:
         found = []
-        for row in self.of_artifact(record) if self._in_place else ():
+        for row in self.of_artifact(record):
             theirs = self._holdings.manifests.get(row.record.root)
             if theirs is not None and theirs.chunk_size == manifest.chunk_size and row.inode:
                 same = same_chunks(manifest, theirs).as_int() & int.from_bytes(row.have, "little")
                 found.append((same.bit_count(), same, row, theirs))
-        for _, same, row, theirs in sorted(found, key=lambda one: one[0], reverse=True):
-            if same and (basis := self._take(record, manifest, row, theirs, same)) is not None:
+        for _, same, row, theirs in sorted(found, key=lambda candidate: candidate[0], reverse=True):
+            basis = self._take(record, manifest, row, theirs, same) if same else None
+            if basis is not None:
                 return basis
         return None
 
