@@ -101,7 +101,7 @@ class Store:
         self.archive = StoredArchive(index, on_problem)
         self._space = Space(layout.data, min_free_bytes=threshold(min_free_bytes))
         self._spares = Spares(holdings=self._holdings, space=self._space, in_place=not shared)
-        live = LiveDatabases(
+        self._live = live = LiveDatabases(
             holdings=self._holdings,
             space=self._space,
             helper=helper,
@@ -118,7 +118,7 @@ class Store:
             spares=self._spares,
             reserve=reserve,
             on_problem=on_problem,
-            on_tidy=self._expand_predecessors,
+            on_tidy=self._tidy,
             in_place=not shared,
         )
         self._finishing = Finishing(
@@ -307,6 +307,10 @@ class Store:
         """After `persist`: copy sources that their writer overwrites, and expand our kept predecessors."""
         if self._space.is_plenty():
             self._publishing.keep_copies()
+        self._expand_predecessors()
+
+    def _tidy(self) -> None:
+        self._live.expire_spares()
         self._expand_predecessors()
 
     def _expand_predecessors(self) -> None:

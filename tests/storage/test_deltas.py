@@ -353,3 +353,17 @@ def test_last_published_version_survives_a_kill_at_any_time(
             assert len(snapshots(store)) == 1 + leans
             leant += leans
     assert leant
+
+
+def test_obsolete_delta_file_is_not_kept_for_an_idle_database(
+    store: Store, source: Path, monkeypatch
+) -> None:
+    second = two_versions(store, source)
+    commit(source, 3)
+    publish(store, source, "games", sequence=3)
+    store.drop(second)
+    store._tidy()
+    [spare] = store.data.glob("snapshots/*.tmp")
+    monkeypatch.setattr("ringgossip.storage.snapshots.keeping.IDLE_SECONDS", 0.0)
+    store._tidy()
+    assert not spare.exists()

@@ -69,7 +69,7 @@ def test_spare_goes_after_an_hour_without_a_version(store: Store, monkeypatch) -
 def test_unfinished_download_does_not_expire(store: Store, monkeypatch) -> None:
     follow(store, 1)
     store.abandon(download(store, 2).root, keep=True)
-    monkeypatch.setattr(spares, "_IDLE_SECONDS", 0.0)
+    monkeypatch.setattr(spares, "IDLE_SECONDS", 0.0)
     store._spares.expire()
     assert list(store.unfinished()) == [version(2)]
 

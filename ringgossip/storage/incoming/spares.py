@@ -67,7 +67,7 @@ SPARE_FROM: Final = 4 * 2**20
 _MIN_COMMON: Final = 0.5
 _PIECE: Final = 4 * 2**20  # A new spare is synced in such pieces, so that other syncs never wait long for it.
 _HELD_SECONDS: Final = 600.0  # How long a spare that a reader had open is kept beside another; an estimate.
-_IDLE_SECONDS: Final = 3600.0  # How long the spare of a database awaits the next version.
+IDLE_SECONDS: Final = 3600.0  # How long the spare of a database awaits the next version.
 
 
 @dataclass(frozen=True, slots=True)
@@ -425,7 +425,7 @@ class Spares:
         if not self._is_superseded(record):
             return False  # It is an unfinished download, and may have data that no other node has.
         return record.key in self.backups or (
-            is_database(record) and monotonic() - idle.since >= _IDLE_SECONDS
+            is_database(record) and monotonic() - idle.since >= IDLE_SECONDS
         )
 
     def _is_superseded(self, record: Record) -> bool:

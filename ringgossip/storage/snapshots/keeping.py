@@ -52,6 +52,7 @@ from ringgossip.storage.files.openers import is_sole_opener, why_readers_are_unk
 from ringgossip.storage.files.places import Place, PlaceKind, live_source
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.holdings.copies import PREVIOUS_SECONDS
+from ringgossip.storage.incoming.spares import IDLE_SECONDS
 from ringgossip.storage.layout import Space
 from ringgossip.storage.snapshots.helper import SnapshotHelper, SnapshotTaken
 
@@ -85,6 +86,7 @@ class _Spare:
     base: bytes
     hashes: bytes  # its chunk hashes; empty if the file may have been modified
     signature: Signature
+    since: float
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -399,7 +401,7 @@ class LiveDatabases:
             place.path.rename(path)
         except (OSError, StoreError):
             return False
-        self._spares[path] = _Spare(base, hashes, place.signature)
+        self._spares[path] = _Spare(base, hashes, place.signature, monotonic())
         while len(self._spares) > _MAX_SPARES:
             with contextlib.suppress(OSError):
                 remove(self._spares.popitem(last=False)[0])
@@ -413,6 +415,12 @@ class LiveDatabases:
         if place.own is None and not _has_first_chunk(place.path, manifest):
             return b""  # A reader switched the file to WAL mode.
         return manifest.hashes
+
+    def expire_spares(self) -> None:
+        """Delete the files that no snapshot has recycled in time, or whose room is needed."""
+        for spare in list(self._spares.values()):
+            if monotonic() >= spare.since + IDLE_SECONDS or not self.space.allows_reserve():
+                self._drop_spares(spare.base)
 
     def _drop_spares(self, base: bytes) -> None:
         for path in [path for path, spare in list(self._spares.items()) if spare.base == base]:
