@@ -18,6 +18,7 @@ from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
+from ringgossip._base.log import log
 from ringgossip.collecting import growth
 from ringgossip.collecting.games import FINISHED, Shape, Table, index_rows, moves_of, quoted, read_shape, same
 from ringgossip.collecting.source import connect
@@ -83,7 +84,7 @@ class GameLedger:
             run = database.execute
             run("BEGIN")
             growth.index_added_rows(database, shape)
-            added = _compare_ids(database, shape, record.metadata.get("games_total"))
+            added = _compare_ids(database, shape, record)
             _find_changed(database, shape)
             kept = _keep(database, stored)
             # Unfinished games are added again with their new moves, and so are the ids that were reused.
@@ -151,8 +152,8 @@ class GameLedger:
                 raise
 
 
-def _compare_ids(database: sqlite3.Connection, shape: Shape, total: object) -> str:
-    """Mark the games whose ids a version of `total` games lacks. Return a condition for its new rows."""
+def _compare_ids(database: sqlite3.Connection, shape: Shape, record: Record) -> str:
+    """Mark the games whose ids a version lacks. Return a condition for its new rows."""
     run = database.execute
     link = quoted(shape.root.link)
     added = growth.added_rows(database, shape.root)
@@ -166,13 +167,15 @@ def _compare_ids(database: sqlite3.Connection, shape: Shape, total: object) -> s
         if not shape.root.scanned:
             _check(database, shape, f"id < (SELECT min({link}) FROM main.games)")
         lost = run("SELECT count(*) FROM ledger.games WHERE is_lost").fetchone()[0]
-        if before[0] + new - lost == total:
+        if before[0] + new - lost == record.metadata.get("games_total"):
             return added
     ids = f"SELECT +{link} FROM main.games"
     run(f"UPDATE ledger.games SET is_lost = 1 WHERE NOT is_lost AND id NOT IN ({ids})")
     if added is not None and run(_unknown(shape, f"NOT ({added})")).fetchone():
         # Its ids are random, so an unchanged count may hide as many new games as deleted ones.
-        run("INSERT OR IGNORE INTO ledger.unordered VALUES(1)")
+        is_news = run("INSERT OR IGNORE INTO ledger.unordered VALUES(1)").rowcount
+        if is_news:
+            log.info("the games of %s are stored out of order, so each upload reads all ids", record.key.text)
     return "true"
 
 
