@@ -198,6 +198,18 @@ class Retired(tuple[str, int]):
 # --- dicts with attributes ------------------------------------------------------------------------
 
 
+class GoneNode(Result):
+    """A node that has listed artifacts, and that the peer has seen absent for `seconds`.
+
+    `generation` is the latest enrollment that signed them. `spared` says why `retire --gone-for` skips it.
+    """
+
+    name: str
+    generation: int
+    seconds: float
+    spared: str
+
+
 class Extended(Result):
     """The result of `extend`: a token's name, and its end in Unix seconds.
 

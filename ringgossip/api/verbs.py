@@ -18,6 +18,7 @@ from ringgossip.results import (
     DrainResult,
     Explanation,
     Extended,
+    GoneNode,
     Health,
     LocalArtifact,
     Member,
@@ -117,6 +118,10 @@ class Verbs:
     def artifact(self, kind: str, origin: str, name: str) -> Artifact | None:
         """Return the newest version of one artifact, or None if it is unknown."""
         return next(iter(self.artifacts(kind, unlisted=True, origin=origin, name=name)), None)
+
+    @immediate()
+    def gone_nodes(self) -> list[GoneNode]:
+        """Return the nodes that are gone and still have listed artifacts, the longest gone first."""
 
     @immediate()
     def signed_by(self, name: str, *, generation: int | None = None) -> list[Artifact]:

@@ -83,13 +83,13 @@ def beside_options(function: Callable[..., Any]) -> Callable[..., Any]:
     return function
 
 
-def duration(text: str) -> float:
-    """Convert an `--expires` value such as `7d` to seconds. A bare 7 is refused: it might mean days."""
+def duration(text: str, flag: str = "--expires") -> float:
+    """Convert a flag's value such as `7d` to seconds. A bare 7 is refused: it might mean days."""
     from ringgossip.config.checks import read_duration
 
     found = read_duration(text)
     if type(found) not in (int, float) or not text.strip()[-1].isalpha():
-        raise UsageError(f"--expires {text!r}: write a number with s, m, h or d, for example 7d")
+        raise UsageError(f"{flag} {text!r}: write a number with s, m, h or d, for example 7d")
     return float(found)
 
 

@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from ringgossip._base.text import bytes_text, names_text
+from ringgossip._base.text import bytes_text, estimate_text, names_text
 from ringgossip.cli.authority import locate, name_of_token, order_option, write_output
 from ringgossip.cli.kept_games import KeptGames
 from ringgossip.cli.members import node_named
-from ringgossip.cli.options import data_option, json_option, local_client, read_input
+from ringgossip.cli.options import data_option, duration, json_option, local_client, read_input
 from ringgossip.cli.output import emit, note
 from ringgossip.config.environment import local_data
 from ringgossip.errors import CredentialsError, OperationFailed, PeerMisbehaved, UsageError
@@ -23,6 +23,7 @@ from ringgossip.errors import CredentialsError, OperationFailed, PeerMisbehaved,
 if TYPE_CHECKING:
     from ringgossip.client import Artifact
     from ringgossip.identity.certificate import NodeCertificate
+    from ringgossip.results import GoneNode
 
 _dry_run_option = click.option(
     "--dry-run", is_flag=True, help="Only list the artifacts that would be hidden."
@@ -31,13 +32,22 @@ _dry_run_option = click.option(
 
 @click.command("retire")
 @click.argument("place", metavar="DIR|FILE", type=click.Path(path_type=Path))
-@click.option("--node", metavar="NAME", help="The node to retire; required with DIR.")
+@click.option("--node", metavar="NAME", help="The node to retire.")
+@click.option(
+    "--gone-for", metavar="TIME", help="Retire all nodes that have been gone this long, such as 30d."
+)
 @order_option
 @_dry_run_option
 @data_option
 @json_option
 def retire_command(
-    place: Path, node: str | None, output: Path | None, dry_run: bool, data: Path | None, as_json: bool
+    place: Path,
+    node: str | None,
+    gone_for: str | None,
+    output: Path | None,
+    dry_run: bool,
+    data: Path | None,
+    as_json: bool,
 ) -> None:
     """Unlist everything that a permanently removed node published.
 
@@ -45,12 +55,20 @@ def retire_command(
     local peer, which forwards it to all nodes. No file is moved or deleted, but the node's artifacts are
     hidden on every node. To keep them available, do not retire the node: a dead node needs no action. If the
     machine comes back, enroll it again.
+
+    --gone-for counts only the time in which the local peer ran. It skips nodes with listed models, or with
+    pinned or offloaded versions.
     """
     from ringgossip.identity.authority import retire
 
     place, data = locate(place, data, output)
+    if gone_for is not None:
+        if node is not None or output is not None:
+            raise UsageError("--gone-for asks the local peer for the nodes: use it without --node and -o")
+        _retire_gone(place, gone_for, dry_run, data, as_json)
+        return
     if node is None and place.is_dir():
-        raise UsageError(f"name the node of {place} to retire: add --node NAME")
+        raise UsageError(f"name the node of {place} to retire: add --node NAME, or --gone-for TIME")
     if node is None:
         order = _read_retirement(place)
         if dry_run:
@@ -89,6 +107,71 @@ def _node_of_host(word: str, data: Path | None, *, may_be_alive: bool) -> str:
         raise UsageError(f"{word} is the host of {node}, which is alive: to retire that node, give its name")
     note(f"{word} is the host of {node}.")
     return node
+
+
+def _retire_gone(authority: Path, gone_for: str, dry_run: bool, data: Path | None, as_json: bool) -> None:
+    """Retire the nodes that have been gone for a time, and print those that are skipped."""
+    from ringgossip.identity.authority import AUTHORITY_KEY
+
+    seconds = duration(gone_for, "--gone-for")
+    if not seconds > 0:
+        raise UsageError(f"--gone-for {gone_for!r}: write a time above zero, for example 30d")
+    if not (authority / AUTHORITY_KEY).is_file():
+        raise UsageError(f"{authority} has no authority: name the folder that `start` or `init` created")
+    with local_client(data) as client:
+        gone = client.gone_nodes()
+        orders = {}
+        skipped = {}
+        for node in gone:
+            if node.seconds >= seconds:
+                match _order_against(node, authority):
+                    case bytes() as order:
+                        orders[node.name] = order
+                    case reason:
+                        skipped[node.name] = reason
+        hidden = _hidden([artifact for artifact in client.artifacts() if artifact.origin in orders])
+        if not dry_run:
+            for order in orders.values():
+                client.retire(order)
+    result = {
+        "nodes": list(orders),
+        "skipped": skipped,
+        "hidden": hidden,
+        "handed": bool(orders) and not dry_run,
+    }
+    emit(result, as_json, lambda: _gone_text(result, gone_for, gone))
+
+
+def _order_against(node: "GoneNode", authority: Path) -> bytes | str:
+    """Return the signed order that retires a gone node, or why it is skipped."""
+    from ringgossip.identity.authority import retire
+    from ringgossip.identity.certificate import MAX_GENERATION
+
+    if node.spared:
+        return node.spared
+    try:
+        order, generation = retire(authority, node.name)
+    except CredentialsError as error:
+        return str(error)
+    if generation not in (node.generation, MAX_GENERATION):
+        return "it was enrolled again, perhaps for a machine that has yet to start"
+    return order
+
+
+def _gone_text(result: dict[str, Any], gone_for: str, gone: "list[GoneNode]") -> str:
+    lines = [f"Skipped {name}: {reason}." for name, reason in result["skipped"].items()]
+    nodes = names_text(result["nodes"], 50)
+    if result["handed"]:
+        lines.append(_hidden_text(f"Retired {nodes}. This hides", result))
+        lines.append("Their files stay until you run `ringgossip gc --force` on each node that holds them.")
+    elif result["nodes"]:
+        lines.append(_hidden_text(f"Retiring {nodes} would hide", result))
+    elif not lines:
+        longest = f"; the longest absence is {estimate_text(gone[0].seconds)}" if gone else ""
+        lines.append(
+            f"No node with listed artifacts has been gone for {gone_for} while this peer ran{longest}."
+        )
+    return "\n".join(lines)
 
 
 def _preview(

@@ -79,7 +79,7 @@ class DiskForecast:
         rule = "seconds: 2592000" if KINDS[kind].live else "newest: 3"
         return (
             f"{kind} grow most: set a rule such as `retention: [{{kind: {kind}, {rule}}}]` where they are "
-            f"published, or `keep: [{{kind: {kind}, bytes: SIZE}}]` here"
+            f"published, or `keep: [{{kind: {kind}, bytes: SIZE}}]` here if enough other nodes hold them"
         )
 
     def to_json(self, rules: DiskRules) -> dict[str, Any]:

@@ -176,6 +176,7 @@ async def _opened(
                     ("freeing snapshots", peer.monitor.overlays.run),
                     ("the disk forecast", partial(sample_disk, peer.monitor.forecast, engine)),
                     ("comparing the games of gone nodes", peer.monitor.continued_games.run),
+                    ("counting absences", peer.monitor.gone.run),
                     ("the status report", peer.monitor.run),
                     ("notices of termination", notices),
                 ):

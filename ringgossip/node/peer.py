@@ -96,6 +96,7 @@ class Peer:
         self.members = membership.members
         self.cluster = membership.cluster
         self.reachability = membership.reachability
+        self.gone_nodes = membership.gone_nodes
         self.retire = membership.retire
         self.extend = membership.extend
         self.new_gossip_key = membership.new_gossip_key

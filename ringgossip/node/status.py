@@ -24,6 +24,7 @@ from ringgossip.node.disk_forecast import DiskForecast
 from ringgossip.node.engine import Engine
 from ringgossip.node.event_listeners import Listener
 from ringgossip.node.gauges import gauges_of
+from ringgossip.node.gone_nodes import GoneNodes
 from ringgossip.node.health import Facts, Watch, health_of, problems_in, summary_of
 from ringgossip.node.housekeeping import expiry, written_replicas
 from ringgossip.node.membership_problems import membership_problems
@@ -93,6 +94,7 @@ class Monitor:
         self.deliveries = deliveries
         self.unsent = UnsentData(engine, shares)
         self.continued_games = ContinuedGames(engine)
+        self.gone = GoneNodes(engine)
         self.forecast = DiskForecast()
         self.overlays = OverlayWatch(engine)
         self._outcomes = _Outcomes()
@@ -230,6 +232,7 @@ class Monitor:
             *self._collector.problems(),
             *self._shares.problems(),
             *self.unsent.problems(),
+            *self.gone.problems,
             *self.continued_games.problems(),
             *self.deliveries.problems(),
             *self.overlays.problems(),
@@ -249,7 +252,7 @@ class Monitor:
         if lost := core.query.lost():
             text = f"{count_text(lost, 'artifact is', 'artifacts are')} lost"
             found.append(problem("artifacts_lost", text, "`ringgossip artifacts` names them"))
-        return found
+        return list(map(self.gone.with_advice, found))
 
     def report(self) -> None:
         """Give the core the problems and figures that other members show for this node."""

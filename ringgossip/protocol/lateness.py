@@ -100,7 +100,7 @@ class Arrears:
 
     def _held_here(self, record: Record) -> int | None:
         """Return the sequence that we have; None unless we wait for the artifact for our own use."""
-        if self._transfer.wanted(record.key) is None or self._rules.is_backup_copy(record):
+        if self._transfer.wanted(record.key) is None or not self._rules.takes(record):
             return None
         return self._placement.held_sequence(record.key)
 

@@ -10,7 +10,7 @@ from ringgossip.node.results import overview_to_json, reach_to_json
 from ringgossip.node.status import Monitor
 from ringgossip.node.verbs.arguments import require_positive
 from ringgossip.protocol.reports import REPORT_TIMEOUT
-from ringgossip.results import Extended, Member, Retired
+from ringgossip.results import Extended, GoneNode, Member, Retired
 
 _ECHO_RETRY = 0.5  # Seconds to wait for the echo of a test datagram before resending it.
 _REPORTS_POLL = 0.02
@@ -60,6 +60,10 @@ class MembershipVerbs:
                 self._engine.require_open()
                 engine.perform(core.ask_reachability(True, trio.current_time()))
         return [reach_to_json(each, wall_time() - trio.current_time()) for each in heard]
+
+    def gone_nodes(self) -> list[GoneNode]:
+        """Return the nodes that are gone and still have listed artifacts, the longest gone first."""
+        return self._monitor.gone.nodes()
 
     def retire(self, order: bytes) -> Retired:
         """Submit the cluster authority's signed order to retire a node. It is gossiped to every peer."""
