@@ -3,7 +3,8 @@
 1. What a command vouched for can be obtained, unless the user ended it or a fault destroyed its holders.
 2. Whatever a reader finds was once a finished state of its source, or a prefix of a growing file.
 3. At rest, delivered folders hold what counts, each thing once, and disks hold little that is not listed.
-   Of a mirror they hold nothing that was rotated away, and they keep what a reader has added.
+   Of a mirror they hold nothing that was rotated away, and they keep what a reader has added. A data
+   folder may keep one rotated checkpoint of each series.
 4. While that is not so, `status` says it.
 5. A node that had a whole checkpoint still has one, unless a command, a rule or a lost disk removed it.
 6. Soon after a disk runs short, the peer has released what it may.
@@ -19,6 +20,7 @@ from collections.abc import Iterator
 from fnmatch import fnmatch
 from pathlib import Path
 
+from ringgossip.results import Artifact
 from ringgossip.simulation.explore.drawing import POINTER, Data
 from tests.search.files import (
     bytes_in,
@@ -33,6 +35,7 @@ from tests.search.files import (
 from tests.search.history import Finding, History
 from tests.search.machine import Machine
 from tests.search.programs import CHECKPOINT, SERIES, SIDECAR
+from tests.search.reserves import kept_for_undo
 
 _MAX_ROTATED = 10  # delivered checkpoints that their trainer has deleted, without a mirror
 _MAX_EXPIRED = 2  # expired names on one disk: a series' last checkpoint, and a pointer's target
@@ -56,6 +59,17 @@ def is_busy(machine: Machine) -> bool:
 def _rule(machine: Machine, kind: str, name: str) -> Data | None:
     rules = machine.settings.get("deliver", ())
     return next((one for one in rules if one["kind"] == kind and fnmatch(name, one.get("match", "*"))), None)
+
+
+def _set_aside(machine: Machine, known: list[Artifact]) -> dict[tuple[str, str], set[str]]:
+    """Return the expired checkpoints that a node keeps for `rollback`, by author and series."""
+    kept = {version.rpartition("@")[0] for version in kept_for_undo(machine)}
+    found: dict[tuple[str, str], set[str]] = {}
+    for artifact in known:
+        if artifact.unlisted == "expired" and artifact.text in kept:
+            series = artifact.origin, re.sub(r"\d+", "*", artifact.name)
+            found.setdefault(series, set()).add(artifact.name.partition("/")[0])
+    return found
 
 
 class Oracle:
@@ -242,6 +256,11 @@ class Oracle:
             if one.unlisted == "expired" and one.text not in machine.pinned
             if (machine.data / "replicas" / one.text).exists()
         }
+        undoable = _set_aside(machine, known)
+        for names in undoable.values():
+            if len(names) > 1:
+                yield Finding("more than one step is kept", machine.name, min(names), f"{len(names)} names")
+            expired -= names
         if len(expired) > _MAX_EXPIRED:
             yield Finding("expired replicas stay", machine.name, min(expired), f"{len(expired)} of them")
         folders = ("replicas", "partial", "published", "snapshots", "sidecars", "saved", "damaged")

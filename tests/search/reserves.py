@@ -69,6 +69,13 @@ def is_short(machine: Machine) -> bool:
     return disks.usage(machine.disk).free < default_limits()["floor_bytes"]
 
 
+def kept_for_undo(machine: Machine) -> list[str]:
+    """Return the unpinned versions that `status` shows as kept only for `rollback`."""
+    kept = machine.peer.status()["kept"]["versions"]
+    versions = (version["artifact"] for version in kept if "`rollback`" in version["reason"])
+    return [version for version in versions if version.rpartition("@")[0] not in machine.pinned]
+
+
 def releasable(machine: Machine, living: list[Machine], history: History) -> Iterator[Finding]:
     """Yield what a peer with default settings stores although no data depends on it."""
 
@@ -77,6 +84,8 @@ def releasable(machine: Machine, living: list[Machine], history: History) -> Ite
             f"short disk keeps {what}", machine.name, path.name, str(path.relative_to(machine.disk))
         )
 
+    for version in kept_for_undo(machine):
+        yield kept("a step to undo", machine.data / "replicas" / version)
     held = labels_in(*(path for path in files_in(machine.data / "replicas/games") if "@" not in path.name))
     for path in files_in(machine.data / "partial"):
         if set() < labels_in(path) <= held:  # An interrupted download would have newer games.
