@@ -161,7 +161,7 @@ class Guard:
         if self._versions.is_leased(record):
             return LEASED
         if self._versions.reason(record) is Reason.UNDO:
-            return RELIED_ON if record in self._inventory.retained else self._relied_on(record, now)
+            return self._relied_on(record, now)
         return self._expiry_obstacle(record)  # It had a successor here when it was set aside.
 
     def _gc_obstacle(self, removal: RemoveCopy, now: float) -> str:
