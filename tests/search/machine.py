@@ -118,6 +118,7 @@ class Machine:
             path
             for entry in self.settings.get("share", ())
             for path in (self.work / entry["kind"]).glob(entry.get("match", "*"))
+            if not path.name.startswith(".ringgossip")
             if path.suffix != ".tmp" and (path.is_dir() or entry.get("folders") is not True)
             if not path.name.endswith(JOURNALS) and self.is_own(path)
         ]
