@@ -43,6 +43,7 @@ CODES: Final = {
     "transfers_fail": ERROR,
     "seed_refused": ERROR,
     "alone": ERROR,
+    "catalog_unknown": ERROR,
     "disk_limit": ERROR,
     "budget_spent": ERROR,
     "snapshot_deferred": ERROR,
@@ -54,6 +55,7 @@ CODES: Final = {
     "lagging": WARNING,
     "games_continued": WARNING,
     "leftover_file": WARNING,
+    "thinner_checkpoint": WARNING,
     "delivery_incomplete": WARNING,
     "keep_withholds": WARNING,
     "keep_blocked": WARNING,
@@ -68,6 +70,7 @@ CODES: Final = {
     "leaving": NOTE,
     "artifacts_lost": NOTE,
     "deleted_pile_up": NOTE,
+    "left_behind": NOTE,
     "cluster_too_small": NOTE,
     "one_zone": NOTE,
 }

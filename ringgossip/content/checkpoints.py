@@ -17,6 +17,7 @@ ORBAX_COMMIT: Final = "commit_success.txt"  # written too shortly before the ren
 
 _STEP: Final = re.compile(r"(?<![a-z])(step|epoch|iter|iteration|checkpoint|ckpt)s?[-_=]?\d", re.IGNORECASE)
 _RUN: Final = re.compile(r"(run|exp|experiment|seed|trial|job)(?![a-z])", re.IGNORECASE)
+_SHARD_NUMBER: Final = re.compile(r"(rank|shard|part)[-_=]?\d+|\d+-of-\d+", re.IGNORECASE)
 _SHARD: Final = re.compile(r"(rank|shard|part|states?|-of)[-_=]?\d|\.distcp$", re.IGNORECASE)
 
 
@@ -54,6 +55,14 @@ def checkpoint_in(folder: str, name: str) -> str:
         if _STEP.search(part) or (numbers(part) and _RUN.match(title)):
             return path
     return folder
+
+
+def step_of(name: str) -> str:
+    """Return what the files of one save share: a numbered folder, or a name without its shard number."""
+    if folders := numbered_folders(name):
+        outermost = checkpoint_in(folders[0].removesuffix("/"), name)
+        return outermost if _STEP.search(outermost) else checkpoint_in(folders[-1].removesuffix("/"), name)
+    return _SHARD_NUMBER.sub("*", name)
 
 
 class Step(NamedTuple):

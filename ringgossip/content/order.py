@@ -66,6 +66,11 @@ def mirror_series(kind: str, name: str) -> int:
     return series_id(kind, f"\0{template(name)}")
 
 
+def is_mirrored(record: Record) -> bool:
+    """Return whether a mirror has published or ended this record, and no `newest` rule counts it."""
+    return bool(record.series) and record.series == mirror_series(record.kind, record.name)
+
+
 def position_at(time: int, name: str) -> Position:
     """Return the sort key of a name with this time. In a tie `step-9` comes before `step-10`."""
     return time, numbers(name), name

@@ -143,6 +143,9 @@ class Life(NamedTuple):
     undoable: bool = False  # Holders keep what this version or end replaces: `protocol/replicas/undo.py`.
     # Marks a routine version (`protocol/routine/`), and names the last one that was not.
     anchor: int = 0
+    parts: bytes = b""  # of a checkpoint folder that a scan found: `content/parts.py`
+    # In a mirror's withdrawal: this many characters of the name are a folder whose files end together.
+    folder_length: int = 0
 
     @property
     def runs(self) -> list[tuple[int, ...]]:
@@ -205,7 +208,7 @@ def _encoded(life: Life) -> tuple[int | bytes, ...]:
 
 
 def _is_in_range(value: Any) -> bool:
-    return bool(len(value) % _RUN.size == 0 if type(value) is bytes else 0 <= value < 2**63)
+    return type(value) is bytes or bool(0 <= value < 2**63)
 
 
 def _life(fields: tuple[Any, ...]) -> Life:
@@ -219,6 +222,8 @@ def _life(fields: tuple[Any, ...]) -> Life:
             return NO_LIFE
         values = values[:_FIRST_TERMS]  # as 0.3.0 reads it
     life = Life(*values)
+    if len(life.earlier_runs) % _RUN.size:
+        life = Life(*values[:_FIRST_TERMS])
     return life if 1 <= life.versions <= MAX_VERSIONS else NO_LIFE
 
 
@@ -354,6 +359,9 @@ def make_record(
             kind, origin, name, sequence, stamp, store, size, chunk_size, root, packed_metadata, signer,
         )  # fmt: skip
         extended = (*fields, withdrawn, _encoded(life))
+        if (life.parts or life.folder_length) and _length(msgpack.packb(extended)) > MAX_RECORD_BYTES:
+            life = life._replace(parts=b"", folder_length=0)  # rather than refuse what fitted in 0.5.0
+            extended = (*fields, withdrawn, _encoded(life))
         if life.anchor and _length(msgpack.packb(extended)) > MAX_RECORD_BYTES:
             life = life._replace(anchor=0)  # It only saves messages.
             extended = (*fields, withdrawn, _encoded(life))

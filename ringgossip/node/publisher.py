@@ -25,12 +25,12 @@ from ringgossip.errors import OperationFailed, StoreError, TimedOut, UsageError
 from ringgossip.identity.certificate import BUNDLE_SUFFIX
 from ringgossip.net.thread_pools import Workers, one_by_one
 from ringgossip.node.engine import Engine
+from ringgossip.node.saves import Expectation, check_save
 from ringgossip.protocol.core import Draft, Effect, Published, PublishRefused
 from ringgossip.protocol.requests.answers import RollbackRequest, RolledBack
 from ringgossip.protocol.sharing.reading import AS_IT_IS, Reading
 from ringgossip.storage.files.disk import only
 from ringgossip.storage.published.publishing import Prepared, Progress
-from ringgossip.storage.published.sources import is_missing
 
 _Answer = Published | PublishRefused
 # A call into the core: it takes a ticket (request id) and the current time, and returns effects.
@@ -59,6 +59,7 @@ class Publication:
     modified_ns: int | None = None
     size: int | None = None
     reading: Reading = AS_IT_IS
+    expected: Expectation | None = None  # Refuse the remains of an interrupted save.
     # Files are read concurrently, but must be signed in order. A publication waits for the event `after`, and
     # then sets the event `signed` to let the next one proceed.
     after: trio.Event | None = None
@@ -235,28 +236,45 @@ class Publisher:
     def _prepare(self, what: Publication, recycle: bool) -> Prepared:
         store, kind, name = self._engine.store, what.kind, what.name
         before = store.source_of(kind, name)
-        if before is not None and before != str(what.source) and not self._may_replace(what, before):
-            raise OperationFailed(
-                f"{kind} {name} was published from {before}: use another name, or pass --replace"
-            )
+        if (
+            before is not None
+            and before != str(what.source)
+            and (remedy := self._takeover_remedy(what, before))
+        ):
+            raise OperationFailed(f"{kind} {name} was published from {before}: {remedy}")
+        parts = b"" if what.expected is None else check_save(what.source, what.expected)
         how = what.progress, what.inside, recycle, what.reading
         prepared = store.prepare(kind, what.source, name, what.metadata, *how)
         if what.modified_ns not in (None, prepared.modified_ns) or what.size not in (None, prepared.size):
             store.discard(prepared)
             raise OperationFailed(f"{what.source} changed while it was read")
-        return prepared
+        return replace(prepared, parts=parts) if parts else prepared
 
-    def _may_replace(self, what: Publication, before: str) -> bool:
-        """A shared folder takes over a name whose file is gone, as after a move; not from another entry."""
-        folders = (share.folder for share in self._engine.config.share if share.kind == what.kind)
-        is_shared = any(folder / what.name == Path(before) for folder in folders)
-        return what.replace or (what.inside is not None and not is_shared and is_missing(before))
+    def _takeover_remedy(self, what: Publication, before: str) -> str:
+        """Return what the user must do before a name gets a new source; "" if nothing."""
+        if what.replace:
+            return ""
+        if what.inside is None:
+            return "use another name, or pass --replace"
+        for share in self._engine.config.share:
+            if share.kind == what.kind and Path(before).is_relative_to(share.folder):
+                name = share.name_of(str(Path(before).relative_to(share.folder)))
+                if name.removesuffix("/") == what.name.removesuffix("/"):
+                    return "both are shared, so rename one of them"
+        # The next run has a folder of its own, or the folder has moved.
+        with suppress(OSError):
+            if Path(before).stat().st_mtime_ns > what.source.stat().st_mtime_ns:
+                return "that file is newer; touch this one to replace it"
+        return ""
 
     def _sign(self, one: Prepared, what: Publication, ticket: int, now: float) -> list[Effect]:
         content = (one.size, one.chunk_size, one.root, one.metadata)
         life = Life(modified_ns=one.modified_ns, versions=what.versions or 1, lifetime=what.lifetime)
         life = life._replace(
-            preexisting=what.preexisting, one_version=what.versions == 1, offloaded=what.offloaded
+            preexisting=what.preexisting,
+            one_version=what.versions == 1,
+            offloaded=what.offloaded,
+            parts=one.parts,
         )
         # Also if a command publishes the file, as it does to override a refusal.
         shared = (share.folder / one.name for share in self._engine.config.share if share.kind == one.kind)

@@ -621,6 +621,7 @@ class Cause(Enum):
     GC = auto()
     FORCED_GC = auto()
     SOURCE_DELETED = auto()
+    ROTATED = auto()
     UNDO_OVER = auto()
     CONTAINED = auto()
     OUTLIVED = auto()

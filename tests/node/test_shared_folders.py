@@ -509,7 +509,9 @@ async def names(
     if retired:
         catalog.add_certificate(Authority(CLUSTER).retire("alice"))
     share = ShareFolder(kind="models", folder=FOLDER, metadata={"board_type": "hex8"})
-    query = SimpleNamespace(record=catalog.get, unlisted=catalog.unlisted, is_unlisted=catalog.is_unlisted)
+    query = SimpleNamespace(
+        record=catalog.get, unlisted=catalog.unlisted, is_unlisted=catalog.is_unlisted, listed=catalog.listed
+    )
     core, pools = SimpleNamespace(query=query, name="alice"), SimpleNamespace(index=Index())
     records = SharedNames(share, SimpleNamespace(core=core, pools=pools, store=store), None)
     found = {"a.pth": look, "b.pth": look}

@@ -15,6 +15,7 @@ import trio
 from ringgossip._base.log import log
 from ringgossip._base.signature import Signature
 from ringgossip.config import ShareFolder
+from ringgossip.content.checkpoints import last_file
 from ringgossip.content.pointers import KEPT_VERSIONS, Target
 from ringgossip.errors import OperationFailed, PeerGone, SnapshotPostponed, StoreError, TimedOut, UsageError
 from ringgossip.events import Event, SnapshotDeferred, StorageTrouble
@@ -22,6 +23,7 @@ from ringgossip.kinds import KINDS
 from ringgossip.net.thread_pools import Workers
 from ringgossip.node.delivery.deliveries import Deliveries
 from ringgossip.node.publisher import Outcome, PathTaken, Postponed, Publication
+from ringgossip.node.saves import Expectation, Stump
 from ringgossip.node.sharing.backlog import is_tiny
 from ringgossip.node.sharing.scanner import Scanner
 from ringgossip.node.sharing.sidecars import Sidecars
@@ -109,9 +111,21 @@ class Attempts:
             modified_ns=max(0, self.scanner.modified(name, signature)) if reference or is_folder else None,
             size=signature.size if is_folder else None,
             reading=seen.reading,
+            expected=self._expectation(name, signature),
             after=after,
             signed=signed,
         )
+
+    def _expectation(self, name: str, signature: Signature) -> Expectation | None:
+        """Return what a model is judged by; None for other kinds, and for what is published as it is."""
+        share = self.share
+        if share.kind != "models" or self.records is None:
+            return None
+        artifact = share.name_of(name)
+        if self.records.has_version_of(artifact, self.scanner.modified(name, signature)):
+            return None
+        is_checkpoint = share.mirror or last_file(name) is not None
+        return Expectation(artifact, self.records.predecessor(artifact), is_checkpoint)
 
     def _skip_superseded(self, name: str, signature: Signature) -> bool:
         """With `as:`, skip a file that is older than the source of the current version."""
@@ -152,6 +166,7 @@ class Attempts:
             seen.busy = False
             return  # Nothing was tried, so a flush still has its attempt.
         seen.tried_at, seen.content = started, None
+        seen.is_stump = isinstance(outcome, Stump)
         seen.failure = str(outcome) if isinstance(outcome, Exception) else ""
         try:
             if isinstance(outcome, Exception):

@@ -1,16 +1,19 @@
 """Carry out what `ShareRecords` and `Mirror` decide: compare the first scan with the index, and end names."""
 
-from collections.abc import Mapping
+import math
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from functools import partial
+from pathlib import Path
 from typing import Final
 
 import trio
 
+from ringgossip._base import disks
 from ringgossip._base.log import log
 from ringgossip._base.signature import Signature
 from ringgossip.config import ShareFolder
-from ringgossip.content.record import ArtifactKey, Life
+from ringgossip.content.record import ArtifactKey, Life, Record
 from ringgossip.errors import OperationFailed, StoreError, TimedOut
 from ringgossip.net.thread_pools import Workers
 from ringgossip.node.engine import Engine
@@ -25,6 +28,8 @@ from ringgossip.storage.published.sources import is_missing
 _BATCH: Final = 256  # Yield to other trio tasks after processing this many files.
 _WITHDRAW_TIMEOUT: Final = 60.0
 _RETRY: Final = 0.5
+_SURVEY_SECONDS: Final = 10.0  # between two searches for names that were left behind
+_MAX_SURVEY_DUTY: Final = 0.01
 
 
 class SharedNames:
@@ -38,6 +43,7 @@ class SharedNames:
         )
         self._engine = engine
         self._publisher = publisher
+        self._survey_at = -math.inf
 
     async def first_scan(
         self, settling: Settling, found: Mapping[str, Signature], now: float
@@ -62,36 +68,58 @@ class SharedNames:
                 ):
                     done[name] = signature
         self.records.first_scan(settling, found, sources, done, now)
-        selection = selection_of(share)
-        paths = ((name, name.removesuffix("/")) for name in sources if name not in done)
-        self.mirror.restore(
-            name
-            for name, at in paths
-            if (selection.matches(at) or (name != at and is_one_version(share, at, lambda: True)))
-            and not selection.ignores_any(at)
-            and not self.records.is_rolled_back(name)  # That has undone its deletion.
-        )
+        self.mirror.restore(_selected(share, (name for name in sources if name not in done)))
         return done
 
     def scanned(self, settling: Settling, nursery: trio.Nursery) -> None:
         """Withdraw the old names of renamed files, as far as that is safe."""
+        self.records.accept_overrides(settling)
         for key, new in self.records.renamed_away(settling.renames):
             nursery.start_soon(self._withdraw, key, new)
 
     async def follow_deletions(self, settling: Settling, absent: list[str], workers: Workers) -> None:
-        """Check which of the names that a scan lacks are deleted, and end those that the mirror gives up."""
-        engine, folder = self._engine, settling.share.folder
-        missing = absent and await workers.call(
-            lambda: [one for one in absent if is_missing(f"{folder}/{one}")]
-        )
+        """Check which of the names that a scan lacks are deleted, and carry out what the mirror decides."""
+        engine = self._engine
+        missing: list[str] = []
+        free = math.inf
+        if absent or self.mirror.may_hold_space:
+            missing, free = await workers.call(partial(_missing_and_free, settling.share.folder, absent))
+        now = trio.current_time()
+        decisions = self.mirror.scanned(settling, missing, now, free)
         with engine.together():
-            for record, end in self.mirror.scanned(settling, missing, now := trio.current_time()):
+            for record, end in decisions.ends:
                 engine.perform(engine.core.expire(record, end, now))
+            for record in decisions.releases:
+                engine.perform(engine.core.release_rotated(record, now))
+        if settling.share.mirror and not settling.share.as_ and now >= self._survey_at:
+            await self._survey(settling, workers)
+
+    async def _survey(self, settling: Settling, workers: Workers) -> None:
+        """Find the names that were left behind. Their records may arrive at any time."""
+        began = trio.current_time()
+        records = self.mirror.unaccounted(settling, began)
+        with suppress(StoreError):
+            left = await workers.call(partial(self._in_no_folder, settling.share, records)) if records else []
+            self.mirror.left_behind(left)
+        self._survey_at = began + max(_SURVEY_SECONDS, (trio.current_time() - began) / _MAX_SURVEY_DUTY)
+
+    def _in_no_folder(self, share: ShareFolder, records: list[Record]) -> list[Record]:
+        """Return the records that an entry selects, and that belong to none of our folders. Blocks."""
+        folders = {entry.folder.absolute() for entry in self._engine.config.share if entry.kind == share.kind}
+        selected = set(_selected(share, (record.name for record in records)))
+        left = []
+        for record in records:
+            paths = [str(folder / record.name) for folder in folders]
+            if record.name not in selected or not all(map(is_missing, paths)):
+                continue
+            if self._engine.store.source_of(record.kind, record.name) not in paths:  # It may be unmounted.
+                left.append(record)
+        return left
 
     async def expire_deleted(self) -> list[str]:
         """End the deleted names without waiting for successors, and return them."""
-        engine, records = self._engine, set(self.mirror.deleted())
-        while left := [one for one in self.mirror.deleted() if one in records]:
+        engine, records = self._engine, set(self.mirror.expirable())
+        while left := [one for one in self.mirror.expirable() if one in records]:
             with engine.together():
                 for record in left:  # Without a series, holders do not keep the last one.
                     engine.perform(engine.core.expire(record, Life(expired=True), trio.current_time()))
@@ -105,3 +133,25 @@ class SharedNames:
             log.warning("%s was renamed to %s, but is still listed: %s", key.text, new, error)
         else:
             log.info("%s is withdrawn: it was renamed to %s", key.text, new)
+
+
+def _selected(share: ShareFolder, names: Iterable[str]) -> list[str]:
+    """Return the names that an entry would publish, if its folder had them."""
+    selection = selection_of(share)
+    selected = []
+    for name in names:
+        path = name.removesuffix("/")
+        is_whole_folder = name != path and is_one_version(share, path, lambda: True)
+        if (is_whole_folder or selection.matches(path)) and not selection.ignores_any(path):
+            selected.append(name)
+    return selected
+
+
+def _missing_and_free(folder: Path, names: list[str]) -> tuple[list[str], float]:
+    """Return which of the names do not exist, and the free bytes of the folder's disk. Blocks."""
+    missing = [name for name in names if is_missing(f"{folder}/{name}")]
+    try:
+        usage = disks.usage(folder)
+    except OSError:
+        return missing, math.inf
+    return missing, usage.free if usage.total else math.inf  # Some FUSE file systems report only zeros.

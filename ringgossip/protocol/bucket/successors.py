@@ -10,7 +10,9 @@ from enum import Enum, auto
 from typing import Final
 
 from ringgossip.content.catalog import Catalog
+from ringgossip.content.checkpoints import numbered_folders
 from ringgossip.content.order import mirror_series, position
+from ringgossip.content.parts import lacks_parts
 from ringgossip.content.pointers import target_of
 from ringgossip.content.record import Record
 from ringgossip.content.sidecars import is_bundle, subject_of
@@ -34,8 +36,8 @@ class Successors:
         self._is_held = is_held
         self._catalog = catalog
         self._contents = contents
-        # Series or root -> key hashes. Built on demand; it may name records that have changed since.
-        self._index: dict[int | bytes, list[bytes]] = {}
+        # Series, root or folder -> key hashes. Built on demand; its records may have changed since.
+        self._index: dict[int | bytes | str, list[bytes]] = {}
         self._changes_left = 0
 
     def changed(self, record: Record) -> None:
@@ -69,6 +71,10 @@ class Successors:
         is_mirrored = end.series == mirror_series(end.kind, end.name)
         if is_mirrored and not is_renamed and position(other)[0] < end.life.position:
             return Presence.NONE  # An older checkpoint that the trainer keeps, such as its best.
+        if lacks_parts(other.life.parts, of=end.life.parts):
+            return Presence.NONE  # A killed save.
+        if end.life.folder_length and not self._has_folder_of(other, end):
+            return Presence.NONE if self._catalog.unlisted(other) else Presence.AWAITED
         if self._catalog.unlisted(other):
             # A bucket that never catches up has only expired names. The last one to expire stays.
             stays = self._has_content(other) and self._expired_later(other, end)
@@ -83,6 +89,15 @@ class Successors:
         if not replaces:
             return Presence.NONE
         return Presence.STORED if is_stored else Presence.AWAITED
+
+    def _has_folder_of(self, other: Record, end: Record) -> bool:
+        """Return whether the bucket has all files of the folder that is to replace that of `end`."""
+        old = end.name[: end.life.folder_length]
+        new = "".join(f"{part}/" for part in other.name.split("/")[: old.count("/")])
+        is_listed = not self._catalog.unlisted(other)
+        files = (file for file in self._group(new) if (file.kind, file.origin) == (other.kind, other.origin))
+        current = (file for file in files if not (is_listed and self._catalog.unlisted(file)))
+        return new != old and all(map(self._has_content, current))
 
     def _has_content(self, newest: Record) -> bool:
         """Return whether the bucket's newest record of an artifact is a version of its present life."""
@@ -110,14 +125,18 @@ class Successors:
         return Presence.AWAITED if any(map(self._is_held, candidates)) else Presence.NONE
 
     def _add(self, record: Record) -> None:
-        for label in (record.series, record.root) if record.series else (record.root,):
+        for label in _labels(record):
             self._index.setdefault(label, []).append(record.key.hash)
 
-    def _group(self, label: int | bytes) -> Iterator[Record]:
-        """Yield the records of a series, or with a root; the most recently changed first."""
+    def _group(self, label: int | bytes | str) -> Iterator[Record]:
+        """Yield the records of a series or folder, or with a root; the most recently changed first."""
         if not self._index:
             for record in self._catalog.records():
                 self._add(record)
             self._changes_left = len(self._index) + _SLACK
         records = map(self._catalog.in_memory, reversed(self._index.get(label, ())))
-        return (record for record in records if record is not None and label in (record.series, record.root))
+        return (record for record in records if record is not None and label in _labels(record))
+
+
+def _labels(record: Record) -> list[int | bytes | str]:
+    return [record.series, record.root, *numbered_folders(record.name)] if record.series else [record.root]

@@ -13,13 +13,13 @@ from typing import Final, NamedTuple
 
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.order import numbers, position, template
+from ringgossip.content.parts import BULK
 from ringgossip.content.record import Life, Record
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.catalog.series import Series
 from ringgossip.protocol.core import Draft
 
 _MAX_POSITION: Final = 2**63 - 1
-BULK: Final = 0.9  # of a checkpoint's bytes. The rest are results and notes, which come and go.
 
 
 class _Batch(NamedTuple):

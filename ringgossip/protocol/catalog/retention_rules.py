@@ -15,13 +15,14 @@ from typing import Final, NamedTuple
 from ringgossip.config.settings import RetentionRule
 from ringgossip.content.checkpoints import checkpoint_in, checkpoint_of
 from ringgossip.content.order import Position, mirror_series, position
+from ringgossip.content.parts import BULK
 from ringgossip.content.pointers import target_of
 from ringgossip.content.record import FROM_PUBLISHER, FROM_RULE, ArtifactKey, Life, Record, series_id
 from ringgossip.content.sidecars import bundle_life, is_bundle, subject_of
 from ringgossip.filters import fits, globs_of
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.catalog.authorship import ALONE, REPUBLICATION, Authorship
-from ringgossip.protocol.catalog.positions import BULK, Positions
+from ringgossip.protocol.catalog.positions import Positions
 from ringgossip.protocol.catalog.series import Series
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, Draft, Out

@@ -549,6 +549,11 @@ class PeerCore:
         removal = RemoveCopy(record, Cause.SOURCE_DELETED, "its source was deleted")
         return finish(m, m.retention.release(removal, now), now)
 
+    def release_rotated(self, record: Record, now: float) -> list[Effect]:
+        """Release our copy of a checkpoint that was deleted from a mirrored folder, even the only one."""
+        removal = RemoveCopy(record, Cause.ROTATED, "it was deleted from its mirrored folder")
+        return finish(self.machines, [removal], now)
+
     def location_checked(self, record: Record, path: str | None, reason: str, now: float) -> list[Effect]:
         """Handle the result of `CheckLocation`, a check of a file on the shared disk."""
         m = self.machines

@@ -56,7 +56,8 @@ class Purpose(Enum):
     EVICTION = auto()  # by `keep:`
     RELEASE = auto()  # `gc` removes an ended version, or an author the snapshot of a deleted live file.
     DELETED_FILE = auto()  # An author lets go of a finished file that the user deleted or renamed.
-    EXPIRY = auto()  # A checkpoint ends its predecessors, by `newest` or in a mirror.
+    EXPIRY = auto()  # A checkpoint ends its predecessors by `newest`, or a renamed file its old name.
+    ROTATION = auto()  # A checkpoint ends those that its program has deleted from a mirror.
     REPAIR = auto()
 
 
@@ -88,6 +89,8 @@ NEEDS: Final = {
     Purpose.DELETED_FILE: Need(1, ANY_NODE),
     # The successor must survive the loss of its author, and of one spot instance.
     Purpose.EXPIRY: Need(2, REPLICA, enough_alone=LASTING_REPLICA | READABLE_BUCKET),
+    # Each holder keeps its last checkpoint until it has a newer one, so even one spot instance will do.
+    Purpose.ROTATION: Need(1, REPLICA | READABLE_BUCKET),
     Purpose.REPAIR: Need(TARGET, REPLICA | ANY_BUCKET),
 }
 

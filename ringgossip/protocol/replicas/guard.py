@@ -11,6 +11,7 @@ that it is carried out, so whatever happened since the proposal counts. A propos
 | `FORCED_GC` | its artifact has ended |
 | `SOURCE_DELETED` | the version is safe, and another disk has pledged it |
 | `UNDO_OVER` | it is kept only to undo a step (`undo.py`), and no program has just requested it |
+| `ROTATED` | we published it, and have not pledged it; `sharing/mirror.py` weighs the rest |
 | `CONTAINED` | it is a predecessor whose games are all in versions that are still here |
 | `OUTLIVED` | it is an earlier epoch whose last version is older than the artifact's lifetime |
 
@@ -30,7 +31,8 @@ from typing import Final
 
 from ringgossip.content.catalog import Unlisted
 from ringgossip.content.descent import descent, outlasts_expiry
-from ringgossip.content.order import position
+from ringgossip.content.order import is_mirrored, position
+from ringgossip.content.parts import is_thinner
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.sidecars import is_bundle, subject_of
 from ringgossip.identity import PeerId
@@ -39,6 +41,7 @@ from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import Cause, RemoveCopy
 from ringgossip.protocol.replicas.copies import READABLE_BUCKET, Purpose, Shortfall, shortfall
 from ringgossip.protocol.replicas.inventory import Reason
+from ringgossip.protocol.replicas.pieces import has_later_folder
 from ringgossip.protocol.replicas.replica_map import entry_of
 
 NOT_HERE: Final = "it is not here"
@@ -129,6 +132,9 @@ class Guard:
                 return self._relied_on(record, now) or self._predecessor_obstacle(removal)
             case Cause.KEEP:
                 return self._in_use(record, now) or self._eviction_obstacle(removal)
+            case Cause.ROTATED:
+                is_ours_alone = self._versions.is_ours(record) and not self._is_pledged(record, now)
+                return "" if is_ours_alone else RELIED_ON
             case Cause.SOURCE_DELETED:
                 return self._in_use(record, now) or self._deleted_source_obstacle(removal)
 
@@ -271,13 +277,18 @@ class Guard:
             return False  # It has expired by age as well, or has another name now.
         if is_bundle(record) or self._versions.is_ours(record):
             return False
-        return not any(self._succeeds(other, record) for other in self._inventory.of_series(record.series))
+        later = (other for other in self._inventory.of_series(record.series) if self._succeeds(other, record))
+        if folder := record.name[: newest.life.folder_length]:
+            return not has_later_folder(self._inventory, folder, list(later))
+        return not any(later)
 
     def _succeeds(self, other: Record, record: Record) -> bool:
         """Return whether `other` comes after `record` in their series."""
         if other.key == record.key:
             return other.sequence > record.sequence
         if is_bundle(other):
+            return False
+        if is_mirrored(record) and is_thinner(other, record):
             return False
         # What its author has published since, and still lists, replaces it whatever the files' times.
         is_since = other.origin == record.origin and other.life.published_at > record.life.published_at

@@ -11,6 +11,7 @@ from collections.abc import Callable, Container, Mapping
 from enum import Enum, auto
 
 from ringgossip._base.bit_set import BitSet
+from ringgossip.content.checkpoints import numbered_folders
 from ringgossip.content.descent import descent, is_overtaken
 from ringgossip.content.record import ArtifactKey, Record, publication_of
 from ringgossip.content.sidecars import content_id
@@ -43,6 +44,7 @@ class Inventory:
         """`on_change` is called with a version and whether it is now held, whenever that changes."""
         self._on_change = on_change
         self._complete: dict[bytes, list[Record]] = {}
+        self._folders: dict[str, dict[Record, None]] = {}
         self._series: dict[int, dict[Record, None]] = {}
         self.partial: dict[bytes, tuple[Record, BitSet]] = {}
         # For the roots in `partial`: the chunks that each other peer is known to have, as a bit set.
@@ -59,6 +61,8 @@ class Inventory:
             records.append(record)
             if record.series:
                 self._series.setdefault(record.series, {})[record] = None
+                for folder in numbered_folders(record.name):
+                    self._folders.setdefault(folder, {})[record] = None
             self._on_change(record, True)
         self.partial.pop(record.root, None)
 
@@ -71,6 +75,10 @@ class Inventory:
                 del self._series[record.series][record]
                 if not self._series[record.series]:
                     del self._series[record.series]
+                for folder in numbered_folders(record.name):
+                    del self._folders[folder][record]
+                    if not self._folders[folder]:
+                        del self._folders[folder]
             self._on_change(record, False)
             if not records:
                 del self._complete[record.root]
@@ -94,6 +102,10 @@ class Inventory:
     def with_content(self, root: bytes) -> list[Record]:
         """Return every version held that has this root."""
         return list(self._complete.get(root, ()))
+
+    def in_folder(self, folder: str) -> list[Record]:
+        """Return every version held that has a series, and is below this numbered folder."""
+        return list(self._folders.get(folder, ()))
 
     def of_series(self, series: int) -> list[Record]:
         """Return every version held that a `newest` rule has put into this series."""

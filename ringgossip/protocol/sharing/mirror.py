@@ -1,138 +1,271 @@
-"""Decide when a name that a program has deleted from a mirrored folder expires.
+"""Decide what becomes of a name that a program has deleted from a mirrored folder.
 
-A *successor* of a name was published later, and its path differs only in numbers or ids. For models the
-numbers are higher, so a run that begins again replaces nothing. A deleted name expires when
+`succession.py` says how far it is from being replaced. Our own copy, usually an open descriptor, takes up the
+space that the program meant to free, so that of a model is released as early as possible:
 
-1. a finished successor is in the folder: the program has rotated its files, and not cleared them away;
-2. a successor is safe. It may have been deleted too, as all are if rotation is faster than the link;
-3. the later single files that were there at its deletion are safe, because they may replace it only together.
+| the name | it expires | our copy |
+|---|---|---|
+| is replaced, or renamed and safe | now | goes with it |
+| has a successor that no other node has yet | if no other node has or receives it | goes once idle |
+| has only successors that were deleted too | no | goes once idle |
+| has none, or only thinner ones | no | stays: it is the last whole one |
 
-Only a few deleted names that have reached no other node wait for 2 and 3. Otherwise they would fill our disk,
-and a slow node would fall ever further behind.
+A copy is idle while no node or bucket receives it, or a delta against it. If the disk has no room for the
+next save, all these copies go at once.
 
-A renamed file's old name expires when the new one is safe. Pinned and offloaded names stay, and so do the
-targets of pointers. Each name gets a withdrawal of its own: a cutoff would also end an older best checkpoint.
+Pinned and offloaded names stay, and so do the targets of pointers. So do names that were *left behind*: no
+mirror has seen them in this folder, so their absence says nothing. Each name gets a withdrawal of its own: a
+cutoff would also end an older best checkpoint.
 """
 
 import math
 import shlex
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from ringgossip._base.signature import Signature
 from ringgossip.config import ShareFolder
-from ringgossip.content.checkpoints import checkpoint_of
-from ringgossip.content.order import mirror_series, numbers, position, template
+from ringgossip.content.checkpoints import checkpoint_of, step_of
+from ringgossip.content.order import is_mirrored, mirror_series
 from ringgossip.content.pointers import Target
 from ringgossip.content.record import Life, Record
 from ringgossip.kinds import KINDS
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.peer import PeerCore
+from ringgossip.protocol.replicas.copies import Purpose
 from ringgossip.protocol.sharing.settling import Seen, Settling
+from ringgossip.protocol.sharing.succession import GRACE, Save, Standing, Verdict, family_of, judge
 
-_GRACE: Final = 5.0  # seconds in which `rm -r` reaches the successors too, or the file is written again
 _NAMES_PER_SECOND: Final = 1000  # paces the passes over a large folder
 _BATCH: Final = 1000  # records signed per pass
-_MAX_UNSENT: Final = 5  # of one series
 _PILE: Final = 10  # deleted checkpoints at which a plain share is reported
 _SHOWN: Final = 5
+_REPORT_AFTER: Final = 15.0  # seconds since the deletion
+_REPORT_UNSENT_AFTER: Final = 60.0
+_GROWTH: Final = 1.25  # The next save may be this much larger than the last ones.
 
-_NO_SUCCESSOR: Final = "nothing in the folder succeeds them"
-_UNSAFE: Final = "their successors still need a copy on one lasting node or on two others"
 _NAMED: Final = "a pointer names them"
-_REPORT_AFTER: Final = {_NO_SUCCESSOR: 15.0, _NAMED: 15.0, _UNSAFE: 60.0}  # seconds since the deletion
+_REASONS: Final = {
+    Standing.SUCCESSOR_UNSENT: "their successors still need a copy on another node",
+    Standing.SUCCESSOR_DELETED: "nothing in the folder succeeds them",
+    Standing.SUCCESSOR_THINNER: "the later checkpoints lack some of their files",
+    Standing.NO_SUCCESSOR: "nothing in the folder succeeds them",
+}
 
 
-class _Step(NamedTuple):
-    """What the successor rule compares of a name."""
+class Decisions(NamedTuple):
+    """What one pass gives up."""
 
-    template: str
-    counters: list[tuple[int, ...]]  # of each part of a model's path
-    run: str  # the parent of a numbered checkpoint folder: one seed of a sweep does not replace another
+    ends: list[tuple[Record, Life]]  # names to expire, each with the terms of its withdrawal
+    releases: list[Record]  # versions of which our own copy goes
 
-    @classmethod
-    def of(cls, record: Record) -> "_Step":
-        parts = record.name.removesuffix("/").split("/") if record.kind == "models" else ()
-        checkpoint = checkpoint_of(record.name)
-        parent, _, folder = checkpoint.removesuffix("/").rpartition("/")
-        run = parent if parts and checkpoint.endswith("/") and numbers(folder) else ""
-        return cls(template(record.name), list(map(numbers, parts)), run)
 
-    def succeeds(self, old: "_Step") -> bool:
-        """No part may go back: `run-2/step-1` is a new run. A folder also succeeds files published singly."""
-        is_whole = self.template.endswith("/") and old.template.startswith(self.template)
-        rises = [new > before for new, before in zip(self.counters, old.counters) if new != before]
-        is_higher = not self.counters or (bool(rises) and all(rises))
-        return is_higher and self.run == old.run and (is_whole or self.template == old.template)
+@dataclass(slots=True)
+class _Deletion:
+    at: float
+    root: bytes
+    used_at: float  # when our copy was last found not to be idle
+    was_held: bool  # We still had it, so we have been running since its deletion, and know who else has it.
 
 
 class Mirror:
     """Follows the deletions in the folder of one `share:` entry. Without `mirror`, it only counts them."""
 
-    def __init__(self, share: ShareFolder, core: PeerCore, listed: Callable[[str], Record | None]) -> None:
+    def __init__(self, share: ShareFolder, *, core: PeerCore, listed: Callable[[str], Record | None]) -> None:
         self._listed = listed
         self._share = share
         self._core = core
         self._query = core.query
         self._is_on = not share.as_ and (share.mirror or share.kind == "models")
         self._known: dict[str, None] = {}  # names that were in the folder, and are not known to be deleted
-        self._deleted: dict[str, tuple[float, bytes]] = {}  # name -> since when, and its root then
+        self._deleted: dict[str, _Deletion] = {}
+        self._unseen: set[str] = set()  # those of both that were in it only before it was mirrored
+        self._from_elsewhere: list[Record] = []  # by an earlier data folder, or from an earlier folder
+        self._of_lost_trainers: dict[str, list[str]] = {}  # by author
+        self._ending: dict[Record, None] = {}  # Our copies outlast their names while they are being received.
         self._held: dict[str, list[str]] = {}  # reason -> the names to report
         self._due = -math.inf
 
+    # --- which names are gone ---------------------------------------------------------------------
+
     def restore(self, names: Iterable[str]) -> None:
         """Note the names that earlier runs published from this folder, and that the entry still selects."""
-        self._known |= dict.fromkeys(filter(self._listed, names) if self._is_on else ())
+        if not self._is_on:
+            return
+        for record in filter(None, map(self._listed, names)):
+            self._known[record.name] = None
+            if not is_mirrored(record):
+                self._unseen.add(record.name)  # Until 0.4.0, `offload` left no mark in the record.
 
     def absent(self, settling: Settling, found: Mapping[str, Signature]) -> list[str]:
         """Return the names that a scan lacks: deleted, or only unreadable. Call this before `Settling`."""
-        for name, seen in settling.seen.items() if self._is_on else ():
+        if not self._is_on:
+            return []
+        for name, seen in settling.seen.items():
             if seen.done is not None and name not in settling.refused:
                 self._known[name] = None
         for name in self._deleted.keys() & found.keys():
             del self._deleted[name]
             self._known[name] = None
+        self._unseen = {name for name in self._unseen if name not in found}
+        self._from_elsewhere = [record for record in self._from_elsewhere if record.name not in found]
         return [name for name in self._known if name not in found]
 
-    def scanned(self, settling: Settling, missing: Collection[str], now: float) -> list[tuple[Record, Life]]:
-        """Take the `absent` names that do not exist; return each record to end now, with its end."""
+    def unaccounted(self, settling: Settling, now: float) -> list[Record]:
+        """Return the mirrored records, ours and lost trainers', that this mirror does not follow."""
+        names = {*settling.seen, *self._known, *self._deleted}
+        families = set(map(family_of, names)) if self._share.kind == "models" else set()
+        found = []
+        for record in self._query.listed(self._share.kind):
+            if record.name in names or not is_mirrored(record) or self._is_protected(record):
+                continue
+            is_lost = family_of(record.name) in families and not self._query.is_living(record.origin, now)
+            if is_lost or record.origin == self._core.name:
+                found.append(record)
+        return found
+
+    def left_behind(self, records: Iterable[Record]) -> None:
+        """Take those `unaccounted` records that this entry selects, and that no shared folder has."""
+        self._from_elsewhere = []
+        self._of_lost_trainers = {}
+        for record in records:
+            if record.origin == self._core.name:
+                self._from_elsewhere.append(record)
+            else:
+                self._of_lost_trainers.setdefault(record.origin, []).append(record.name)
+
+    def expirable(self) -> list[Record]:
+        """Return what the command `expire` ends: our listed records that the folder lacks."""
+        earlier = (record for record in self._from_elsewhere if self._listed(record.name) == record)
+        return self._deleted_records() + [record for record in earlier if not self._is_protected(record)]
+
+    def _deleted_records(self) -> list[Record]:
+        records = []
+        for name, deletion in list(self._deleted.items()):
+            record = self._listed(name)
+            if record is None or record.root != deletion.root:  # It has ended, or came from elsewhere since.
+                del self._deleted[name]
+            elif not self._is_protected(record):
+                records.append(record)
+        return records
+
+    def _is_protected(self, record: Record) -> bool:
+        life = record.life
+        return life.pinned or life.offloaded or life.is_exempt or self._query.is_pinned(record.key)
+
+    # --- one pass ---------------------------------------------------------------------------------
+
+    @property
+    def may_hold_space(self) -> bool:
+        """Whether `scanned` needs the free space even if no further name is missing."""
+        return self._share.mirror and bool(self._deleted or self._ending)
+
+    def scanned(
+        self, settling: Settling, missing: Collection[str], now: float, free: float = math.inf
+    ) -> Decisions:
+        """Take the `absent` names that do not exist, and the free bytes of the folder's disk."""
         for name in missing:
             del self._known[name]
             if (record := self._listed(name)) is not None:
-                self._deleted[name] = now, record.root
+                self._deleted[name] = _Deletion(now, record.root, now, self._query.holds(record))
         if now < self._due:
-            return []
+            return Decisions([], [])
         self._due = now + (len(self._known) + len(self._deleted)) / _NAMES_PER_SECOND
-        self._held, deleted = {}, self.deleted()
-        if not (self._share.mirror and deleted):
-            return []
-        named = {one.name for one in self._query.pointers().values() if one.kind == self._share.kind}
-        ends = []
-        for record, obstacle in self._judged(settling, deleted):
-            age = now - self._deleted[record.name][0]
-            moved = self._finished(settling, settling.renames.pending.get(record.name, ""))
-            is_renamed = moved is not None and moved.root == record.root and self._query.is_safe(moved)
-            if {record.name.removesuffix("/"), checkpoint_of(record.name).removesuffix("/")} & named:
-                obstacle = _NAMED
-            elif is_renamed or (not obstacle and age >= _GRACE):
-                ends.append((record, _end(record, is_renamed)))
-                continue
-            if obstacle and age >= _REPORT_AFTER[obstacle]:
-                self._held.setdefault(obstacle, []).append(record.name)
-        return ends[:_BATCH]
+        self._held = {}
+        self._ending = dict.fromkeys(filter(self._query.holds, self._ending))
+        deleted = self._deleted_records()
+        return self._decide(settling, deleted, now, free) if self.may_hold_space else Decisions([], [])
 
-    def deleted(self) -> list[Record]:
-        """Return our listed records whose files are deleted, except the pinned and the offloaded ones."""
-        records = []
-        for name, (_, root) in list(self._deleted.items()):
-            record = self._listed(name)
-            if record is None or record.root != root:  # It has ended, or was published from elsewhere.
-                del self._deleted[name]
+    def _decide(self, settling: Settling, deleted: list[Record], now: float, free: float) -> Decisions:
+        named = {target.name for target in self._query.pointers().values() if target.kind == self._share.kind}
+        renamed = [record for record in deleted if self._is_renamed(settling, record)]
+        ends = {record: _end_of_renamed(record) for record in renamed if not _is_named(record, named)}
+        rotated = [record for record in deleted if record not in ends and record.name not in self._unseen]
+        saves, unfinished = self._families_of(settling, rotated)
+        arriving = {family_of(save.record.name) for save in saves if self._query.is_pulled(save.record.root)}
+        verdicts = list(judge(saves, unfinished, settling.seen))
+        idle = []
+        for verdict in verdicts:
+            self._note_use(verdict, arriving, now)
+            if any(_is_named(record, named) for record in verdict.records):
+                self._hold(verdict, _NAMED, now)
+            elif self._may_end(verdict, now):
+                ends |= {record: _end(record, verdict.folder) for record in verdict.records}
+            elif verdict.standing is not Standing.REPLACED:
+                self._hold(verdict, _REASONS[verdict.standing], now)
+                idle += verdict.records if self._is_idle(verdict, now) else []
+        is_short = free < _GROWTH * self._size_of_next_save(saves)
+        releases = self._releasable(settling, [*rotated, *self._ending] if is_short else idle)
+        self._ending |= dict.fromkeys(record for record in rotated if record in ends)
+        return Decisions(list(ends.items())[:_BATCH], releases)
+
+    def _note_use(self, verdict: Verdict, arriving: Collection[str], now: float) -> None:
+        """Restart the idle time of the copies that have a use. `arriving` are the families in transfer."""
+        is_last_whole = verdict.standing >= Standing.SUCCESSOR_THINNER
+        for save in verdict.saves:
+            is_delta_base = save.is_copied and family_of(save.record.name) in arriving
+            if is_last_whole or is_delta_base or self._query.is_pulled(save.record.root):
+                self._deleted[save.record.name].used_at = now
+
+    def _is_idle(self, verdict: Verdict, now: float) -> bool:
+        return all(now >= self._deleted[record.name].used_at + GRACE for record in verdict.records)
+
+    def _may_end(self, verdict: Verdict, now: float) -> bool:
+        if now < verdict.deleted_at + GRACE:
+            return False
+        if verdict.standing is not Standing.SUCCESSOR_UNSENT:
+            return verdict.standing is Standing.REPLACED
+        # Otherwise a slow node would fall ever further behind.
+        is_received = any(self._query.is_pulled(record.root) for record in verdict.records)
+        return not is_received and any(map(self._has_reached_nobody, verdict.saves))
+
+    def _has_reached_nobody(self, save: Save) -> bool:
+        holders = set(self._query.confirmed_holders(save.record)) - {self._core.me}
+        return self._deleted[save.record.name].was_held and not (holders or save.is_copied)
+
+    def _size_of_next_save(self, saves: list[Save]) -> int:
+        """Estimate it from the largest step of each family. A program may save several, and several ranks."""
+        steps: Counter[tuple[str, str]] = Counter()
+        for record in dict.fromkeys([*(save.record for save in saves), *self._ending]):
+            steps[family_of(record.name), step_of(record.name)] += record.size
+        largest: dict[str, int] = {}
+        for (family, _), size in steps.items():
+            largest[family] = max(size, largest.get(family, 0))
+        return sum(largest.values())
+
+    def _releasable(self, settling: Settling, records: list[Record]) -> list[Record]:
+        """Keep other kinds, whose files do not repeat each other, and renamed files, which take no space."""
+        if self._share.kind != "models":
+            return []
+        held = filter(self._query.holds, dict.fromkeys(records))
+        return [record for record in held if record.name not in settling.renames.pending]
+
+    # --- what is in the folder --------------------------------------------------------------------
+
+    def _families_of(self, settling: Settling, deleted: list[Record]) -> tuple[list[Save], dict[str, float]]:
+        """Return the saves of the deleted names' families, and when their unfinished files were found."""
+        families = {family_of(record.name) for record in deleted}
+        saves = [self._save(record, self._deleted[record.name].at) for record in deleted]
+        unfinished = {}
+        for name, seen in settling.seen.items() if families else ():
+            if family_of(name) not in families or name in self._deleted:
                 continue
-            life = record.life
-            if not (life.pinned or life.offloaded or life.is_exempt or self._query.is_pinned(record.key)):
-                records.append(record)
-        return records
+            if (finished := self._finished(settling, name)) is not None:
+                saves.append(self._save(finished, seen.first_found))
+            elif self._is_unfinished(seen) and not name.endswith("/") and name not in settling.refused:
+                unfinished[name] = seen.first_found
+        return saves, unfinished
+
+    def _save(self, record: Record, since: float) -> Save:
+        is_copied = self._query.is_safe(record, Purpose.ROTATION)
+        return Save(record, is_deleted=record.name in self._deleted, since=since, is_copied=is_copied)
+
+    def _is_renamed(self, settling: Settling, record: Record) -> bool:
+        """Return whether a deleted name's content is safe under a new name."""
+        moved = self._finished(settling, settling.renames.pending.get(record.name, ""))
+        return moved is not None and moved.root == record.root and self._query.is_safe(moved)
 
     def _is_unfinished(self, seen: Seen) -> bool:
         """Return whether a file may be incomplete. Those of `files` are published while they grow."""
@@ -141,78 +274,79 @@ class Mirror:
 
     def _finished(self, settling: Settling, name: str) -> Record | None:
         """Return the listed record, ours or a delivered one, of a file as it is in the folder."""
-        seen, kind = settling.seen.get(name), self._share.kind
+        seen = settling.seen.get(name)
         if seen is None or self._is_unfinished(seen):
             return None
-        listed = (one for one in self._query.named(kind, name) if not self._query.unlisted(one))
-        return next((one for one in listed if Target.of(kind, name, one.root.hex()) == seen.content), None)
+        for record in self._query.named(self._share.kind, name):
+            is_this_file = Target.of(record.kind, name, record.root.hex()) == seen.content
+            if is_this_file and not self._query.unlisted(record):
+                return record
+        return None
 
-    def _judged(self, settling: Settling, deleted: list[Record]) -> Iterator[tuple[Record, str]]:
-        """Yield each deleted record with why it must stay; with "" if it has its successors."""
-        series: dict[str, list[Record]] = {}
-        for record in deleted:
-            series.setdefault(template(checkpoint_of(record.name)), []).append(record)
-        unfinished = dict.fromkeys(series, math.inf)
-        for name, seen in settling.seen.items():
-            if (key := template(checkpoint_of(name))) not in series or name in self._deleted:
-                continue
-            if (finished := self._finished(settling, name)) is not None:
-                series[key].append(finished)
-            elif self._is_unfinished(seen) and not name.endswith("/") and name not in settling.refused:
-                unfinished[key] = min(unfinished[key], seen.first_found)
-        for key, records in series.items():
-            yield from self._sweep(settling, records, unfinished[key])
+    # --- reporting --------------------------------------------------------------------------------
 
-    def _sweep(
-        self, settling: Settling, records: list[Record], unsafe_since: float
-    ) -> Iterator[tuple[Record, str]]:
-        """Judge one series, the latest first. `unsafe_since`: when its oldest unfinished file was found."""
-        present: list[_Step] = []  # Both lists omit the names that have a successor in them.
-        safe: list[_Step] = []
-        unsent = 0
-        for record in sorted(records, key=lambda one: (one.life.published_at, position(one)), reverse=True):
-            step, is_safe = _Step.of(record), self._query.is_safe(record)
-            has_present, has_safe = (any(one.succeeds(step) for one in steps) for steps in (present, safe))
-            if is_safe and not has_safe:
-                safe.append(step)
-            if record.name in self._deleted:
-                is_replaced = has_safe and self._deleted[record.name][0] + _GRACE < unsafe_since
-                if has_present and not is_safe and self._is_only_here(record):
-                    unsent += 1
-                    is_replaced |= unsent > _MAX_UNSENT
-                yield record, _NO_SUCCESSOR if not has_present else "" if is_replaced else _UNSAFE
-                continue
-            if not has_present:
-                present.append(step)
-            if not (is_safe or record.is_folder):
-                unsafe_since = min(unsafe_since, settling.seen[record.name].first_found)
+    def _hold(self, verdict: Verdict, reason: str, now: float) -> None:
+        is_usual = reason == _REASONS[Standing.SUCCESSOR_UNSENT]
+        if now >= verdict.deleted_at + (_REPORT_UNSENT_AFTER if is_usual else _REPORT_AFTER):
+            self._held.setdefault(reason, []).extend(record.name for record in verdict.records)
 
-    def _is_only_here(self, record: Record) -> bool:
-        others = any(peer != self._core.me for peer in self._query.confirmed_holders(record))
-        return self._query.holds(record) and not (others or self._query.is_pulled(record.root))
+    def problems(self) -> list[Problem]:
+        """Return what a mirror keeps although its folder lacks it, or what piles up under a plain share."""
+        return [*self._held_back(), *self._not_followed()] if self._share.mirror else [*self._piled_up()]
 
-    def problems(self) -> Iterator[Problem]:
-        """Yield what a mirror holds back, or that deleted checkpoints pile up under a plain share."""
+    def _held_back(self) -> Iterator[Problem]:
         folder = self._share.folder
         for why, names in self._held.items():
-            more = f" and {len(names) - _SHOWN:,} more" if len(names) > _SHOWN else ""
-            text = f"names deleted from {folder} stay in the cluster, because {why}"
-            remedy = f"`ringgossip expire {shlex.quote(str(folder))}` deletes their last copies"
-            yield problem("mirror_holds_back", f"{text}: {', '.join(names[:_SHOWN])}{more}", remedy)
-        gone = filter(None, map(self._listed, self._deleted if self._share.mirror else ()))
-        for record in [one for one in gone if one.life.last_offloaded and not one.life.offloaded][:_SHOWN]:
+            text = f"names deleted from {folder} stay in the cluster, because {why}: {_some(names)}"
+            yield problem("mirror_holds_back", text, self._remedy())
+        gone = filter(None, map(self._listed, self._deleted))
+        reused = [record for record in gone if record.life.last_offloaded and not record.life.offloaded]
+        for record in reused[:_SHOWN]:
             text = f"{record.name} is gone from {folder}, but stays because an earlier version was offloaded"
             remedy = f"`ringgossip withdraw {shlex.quote(record.key.text)}` ends both versions"
             yield problem("mirror_holds_back", text, remedy)
-        piled = () if self._share.mirror else self.deleted()
-        if (count := sum(not (one.series or one.expires_at) for one in piled)) >= _PILE:
-            text = f"other nodes keep {count:,} checkpoints that were deleted from {folder}"
+
+    def _not_followed(self) -> Iterator[Problem]:
+        folder = self._share.folder
+        followed = self._deleted.keys() - self._unseen
+        if names := [record.name for record in self.expirable() if record.name not in followed]:
+            text = f"names from before {folder} was mirrored here stay in the cluster: {_some(names)}"
+            remedy = f"`ringgossip pin` those that you need or have offloaded; for the rest, {self._remedy()}"
+            yield problem("left_behind", text, remedy)
+        for author, names in list(self._of_lost_trainers.items())[:_SHOWN]:
+            text = f"{author} is gone, and its checkpoints stay although {folder} lacks them: {_some(names)}"
+            remedy = (
+                f"if you need nothing more of it, `ringgossip retire {author}` ends all its names, "
+                "and `ringgossip gc --force` then deletes a node's replicas"
+            )
+            yield problem("left_behind", text, remedy)
+
+    def _piled_up(self) -> Iterator[Problem]:
+        count = sum(not (record.series or record.expires_at) for record in self._deleted_records())
+        if count >= _PILE:
+            text = f"other nodes keep {count:,} checkpoints that were deleted from {self._share.folder}"
             remedy = "to let them expire, use --mirror instead of --share, or add a `retention:` rule"
             yield problem("deleted_pile_up", text, remedy)
 
+    def _remedy(self) -> str:
+        return f"`ringgossip expire {shlex.quote(str(self._share.folder))}` deletes their last copies"
 
-def _end(record: Record, is_renamed: bool) -> Life:
-    if is_renamed and record.life.versions > 1:
-        return Life(renamed=True)  # The name keeps its history.
+
+def _some(names: list[str]) -> str:
+    more = f" and {len(names) - _SHOWN:,} more" if len(names) > _SHOWN else ""
+    return ", ".join(names[:_SHOWN]) + more
+
+
+def _is_named(record: Record, targets: Collection[str]) -> bool:
+    return any(name.removesuffix("/") in targets for name in (record.name, checkpoint_of(record.name)))
+
+
+def _end(record: Record, folder: str = "") -> Life:
     series = record.series or mirror_series(record.kind, record.name)
-    return Life(expired=True, renamed=is_renamed, series=series)
+    return Life(expired=True, series=series, parts=record.life.parts, folder_length=len(folder))
+
+
+def _end_of_renamed(record: Record) -> Life:
+    if record.life.versions > 1:
+        return Life(renamed=True)  # The name keeps its history.
+    return _end(record)._replace(renamed=True)

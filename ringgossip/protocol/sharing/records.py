@@ -7,11 +7,14 @@ startup and are older than the current version of their name.
 
 import re
 from collections.abc import Callable, Collection, Iterator, Mapping
+from itertools import islice
 from typing import Final
 
 from ringgossip._base.signature import Signature
 from ringgossip.config import ShareFolder
 from ringgossip.content.metadata import with_facts
+from ringgossip.content.order import template
+from ringgossip.content.parts import yields_to
 from ringgossip.content.pointers import Target, target_of
 from ringgossip.content.record import ArtifactKey, Record, without_epoch
 from ringgossip.problems import Problem, problem
@@ -30,12 +33,14 @@ class ShareRecords:
     """Our records of the files of one `share:`."""
 
     def __init__(self, share: ShareFolder, core: PeerCore) -> None:
-        self.mirror = Mirror(share, core, self.listed)
+        self.mirror = Mirror(share, core=core, listed=self.listed)
         self._share = share
         self._core = core
         self._query = core.query
         # Outdated files found at startup: artifact name -> (file name, our record at that time).
         self._leftovers: dict[str, tuple[str, Record]] = {}
+        self._last_models: dict[str, Record] = {}  # by template
+        self._checkpoints: dict[str, str] = {}  # our folders that have parts: artifact name -> file name
 
     def _record(self, name: str) -> Record | None:
         return self._query.record(ArtifactKey(self._share.kind, self._core.name, name))
@@ -63,6 +68,26 @@ class ShareRecords:
         """Return whether a name was published, and no author lists it any more."""
         records = self._query.named(self._share.kind, name)
         return bool(records) and all(map(self._query.unlisted, records))
+
+    def predecessor(self, name: str) -> Record | None:
+        """Return the version by which a new save of a model is judged."""
+        if name.endswith("/"):
+            return self.listed(name)  # `Authorship` and `Mirror` compare it with other authors and names.
+        return self._query.latest(self._share.kind, name) or self._last_models.get(template(name))
+
+    def has_version_of(self, name: str, modified_ns: int) -> bool:
+        """Return whether a file with this mtime is listed as it is, without parts: by `publish`, say."""
+        record = self.listed(name)
+        return record is not None and record.life.modified_ns == modified_ns and not record.life.parts
+
+    def accept_overrides(self, settling: Settling) -> None:
+        """Have the refused stumps tried again that the user has published since."""
+        for name in settling.refused:
+            seen = settling.seen.get(name)
+            if seen is None or not seen.is_stump:
+                continue
+            if self.has_version_of(self._share.name_of(name), settling.modified(name)):
+                seen.done = None
 
     def in_pieces(self) -> set[str]:
         """Return the folders that cannot become one version, because names inside them are listed."""
@@ -96,6 +121,8 @@ class ShareRecords:
         now: float,
     ) -> None:
         """Note the files that exist at startup, of which `done` are published, and the renames meanwhile."""
+        if self._share.kind == "models":
+            self._last_models = {template(record.name): record for record in self._query.listed("models")}
         ctimes = {signature.ctime for signature in found.values()}
         for name, source in sources.items():
             # If a scanned file still has this ctime, only a symlink to it was deleted. A rename would have
@@ -149,7 +176,11 @@ class ShareRecords:
 
     def published(self, file: str, record: Record, is_leftover: bool = False) -> None:
         """Note the record that a file was published with or, if `is_leftover`, that it did not displace."""
-        if is_leftover or record.stamp == LEFTOVER_STAMP:
+        if record.kind == "models":
+            self._last_models[template(record.name)] = record
+        if record.life.parts:
+            self._checkpoints[record.name] = file
+        if is_leftover or (record.stamp == LEFTOVER_STAMP and self._fuller_rival(record) is None):
             self._leftovers[record.name] = file, record
 
     def backdate(self, record: Record, since: float) -> None:
@@ -157,6 +188,28 @@ class ShareRecords:
         self._core.backdate(record, since)
 
     def problems(self) -> list[Problem]:
+        """Return a warning for each of our files that has not displaced another version."""
+        return [*self._leftover_problems(), *islice(self._thinner_problems(), _MAX_WARNINGS)]
+
+    def _fuller_rival(self, ours: Record) -> Record | None:
+        current = self._query.latest(ours.kind, ours.name)
+        return current if current is not None and yields_to(ours.life.parts, ours.size, current) else None
+
+    def _thinner_problems(self) -> Iterator[Problem]:
+        for name, file in list(self._checkpoints.items()):
+            ours = self.listed(name)
+            if ours is None:
+                del self._checkpoints[name]
+            elif (rival := self._fuller_rival(ours)) is not None:
+                yield problem(
+                    "thinner_checkpoint",
+                    f"this node saved {self._share.folder / file} without some files of {rival.key.text}, "
+                    "which still counts",
+                    "if several ranks save one checkpoint, see `ringgossip help pipelines`; "
+                    "to make ours count, `ringgossip publish` it",
+                )
+
+    def _leftover_problems(self) -> list[Problem]:
         """Return a warning for each outdated file from startup that differs from the current version."""
         lines = []
         for name, (file, record) in list(self._leftovers.items()):

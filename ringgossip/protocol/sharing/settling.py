@@ -46,6 +46,7 @@ class Seen:
     busy: bool = False
     not_before: float = 0.0
     waited: bool = False  # a listed name above or below it has kept it from being published
+    is_stump: bool = False  # it was refused as the remains of an interrupted save
     noted: bool = False  # its publication warnings were logged
     preexisting: bool = False  # found by the first scan, and not changed since
     last_found: float = 0.0  # the time of the last scan that found it

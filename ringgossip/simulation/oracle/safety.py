@@ -123,7 +123,7 @@ class Oracle:
             if one.key != record.key and (one.root == record.root or _step(one.key.name) > _step(record.name))
         ]
         is_rotated = record.name not in files and any(files.get(one.key.name) == one.root for one in later)
-        is_replaced = any(is_safe(one.receivers, record.origin) for one in later)
+        is_replaced = any(one.receivers.keys() - {record.origin} for one in later)
         was_safe = self.is_calm and is_safe(ledger.version_of[record].receivers, record.origin)
         if record.kind == "models" and not (is_rotated and (is_replaced or not was_safe)):
             raise Violation("nothing_lost", "a mirror ended a name without a successor", label(record))

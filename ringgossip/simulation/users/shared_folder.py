@@ -99,7 +99,7 @@ class SharedFolder:
             for name, seen in settling.seen.items():
                 content = Target.of(share.kind, name, self._files.all[share.kind, name].manifest.root.hex())
                 seen.content = content if content == records.as_target(name) else None
-            self.ends += mirror.scanned(settling, missing, now)
+            self.ends += mirror.scanned(settling, missing, now).ends
         return result
 
     def old_names(self) -> list[ArtifactKey]:

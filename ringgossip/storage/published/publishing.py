@@ -93,6 +93,7 @@ class Prepared:
     # An SQLite database that does not continue the one that this data folder last published under this name.
     begun_again: bool = False
     files: tuple[tuple[int, int], ...] = ()  # see `Draft.files`
+    parts: bytes = b""  # see `Life.parts`; the publisher adds them
     evidence: Evidence = Evidence.HASHES
 
 

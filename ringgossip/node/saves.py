@@ -1,0 +1,91 @@
+"""Judge a model that a scan has found by its predecessor, before it is published. `publish` skips this."""
+
+import shlex
+from contextlib import suppress
+from io import BytesIO
+from pathlib import Path
+from typing import NamedTuple
+
+from ringgossip.content.chunks import hash_stream
+from ringgossip.content.kinds import open_steady
+from ringgossip.content.kinds.stumps import is_blank, why_stump
+from ringgossip.content.manifest import Manifest
+from ringgossip.content.parts import parts_of, yields_to
+from ringgossip.content.record import Record
+from ringgossip.errors import ArtifactRefused
+from ringgossip.storage.files.folders import scan
+
+
+class Stump(ArtifactRefused):
+    """A file or folder looks like the remains of an interrupted save."""
+
+
+class Expectation(NamedTuple):
+    """What a shared folder knows about one of its models."""
+
+    name: str
+    predecessor: Record | None  # for a file, by any author; for a folder, our own version of this name
+    is_checkpoint: bool  # A folder's files are to be compared with those of other saves.
+
+
+class _Contents(NamedTuple):
+    has_data: bool = True
+    flaw: str = ""
+
+
+def check_save(source: Path, expected: Expectation) -> bytes:
+    """Return `Life.parts` of a save, or raise `Stump`. Blocks."""
+    if expected.name.endswith("/"):
+        return _check_folder(source, expected)
+    contents = _read(source)
+    if contents.flaw:
+        raise _stump(source, expected, contents.flaw)
+    before = expected.predecessor
+    if not contents.has_data and before is not None and not _is_zeros(before):
+        raise _stump(source, expected, f"is empty or has only zeros, unlike {before.key.text}")
+    return b""
+
+
+def _check_folder(top: Path, expected: Expectation) -> bytes:
+    try:
+        files = {entry.path: state for entry, state in scan(top) if entry.is_file}
+    except OSError:
+        return b""  # The store reports it.
+    has_data = {}
+    for path in files:
+        contents = _read(top / path)
+        if contents.flaw:
+            raise _stump(top, expected, f"is incomplete: {path} {contents.flaw}")
+        has_data[path] = contents.has_data
+    parts = parts_of(has_data) if expected.is_checkpoint else b""
+    before = expected.predecessor
+    if before is None:
+        return parts
+    # If some files are still those of the last version, the user has removed the others.
+    is_saved_anew = all(state.st_mtime_ns > before.life.modified_ns for state in files.values())
+    if is_saved_anew and yields_to(parts, sum(state.st_size for state in files.values()), before):
+        raise _stump(top, expected, f"lacks files that version {before.sequence} had")
+    return parts
+
+
+def _read(path: Path) -> _Contents:
+    # The store reports a file that is unreadable or changing, and a torn zip.
+    with suppress(ArtifactRefused, OSError), open_steady(path) as (file, size):
+        return _Contents(not is_blank(file, size), why_stump(file, size))
+    return _Contents()
+
+
+def _is_zeros(record: Record) -> bool:
+    """Return whether a version has only zeros, by its root: we may not have its bytes."""
+
+    def hash_of_zeros(size: int) -> bytes:
+        return hash_stream(BytesIO(bytes(size)), size, record.chunk_size)
+
+    whole, rest = divmod(record.size, record.chunk_size)
+    hashes = whole * hash_of_zeros(record.chunk_size) + hash_of_zeros(rest)
+    return Manifest(record.size, record.chunk_size, hashes).root == record.root
+
+
+def _stump(source: Path, expected: Expectation, flaw: str) -> Stump:
+    command = shlex.join(["ringgossip", "publish", "models", str(source), "--name", expected.name])
+    return Stump(f"{source} {flaw}, so its save seems interrupted; if it is whole, run `{command}`")

@@ -1,0 +1,182 @@
+"""Whether a name that was deleted from a mirrored folder has been replaced.
+
+A *successor* of a name was published later, and its path differs only in numbers or ids. For models the
+numbers are higher, so a run that begins again replaces nothing. A checkpoint folder's successor also has all
+its parts (`content/parts.py`), so a killed save replaces nothing either. A deleted name is replaced when
+
+1. a finished successor is in the folder: the program has rotated its files, and not cleared them away;
+2. a successor has a copy elsewhere. It may have been deleted too, if rotation is faster than the link;
+3. so have the later single files that were there at its deletion, because they may replace it only together.
+
+The models of a numbered folder that was deleted whole are replaced only together, and by one other folder.
+"""
+
+import math
+from collections.abc import Iterable, Iterator, Mapping
+from enum import IntEnum, auto
+from typing import Final, NamedTuple
+
+from ringgossip.content.checkpoints import Step, checkpoint_of, numbered_folders
+from ringgossip.content.order import position, template
+from ringgossip.content.parts import is_thinner, lacks_parts, parts_of
+from ringgossip.content.record import Record
+
+GRACE: Final = 5.0  # seconds in which `rm -r` reaches the successors too, or the file is written again
+
+
+class Standing(IntEnum):
+    """How far a deleted name is from being replaced."""
+
+    REPLACED = auto()
+    SUCCESSOR_UNSENT = auto()
+    SUCCESSOR_DELETED = auto()
+    SUCCESSOR_THINNER = auto()
+    NO_SUCCESSOR = auto()
+
+
+class Save(NamedTuple):
+    """A listed name that is finished in the folder, or was deleted from it."""
+
+    record: Record
+    is_deleted: bool
+    since: float  # when it was deleted; otherwise when it was first found
+    is_copied: bool  # Another node or the bucket has it.
+
+
+class Verdict(NamedTuple):
+    """The standing of deleted names that end together."""
+
+    saves: list[Save]
+    standing: Standing
+    folder: str = ""  # the numbered folder that was deleted whole, if any
+
+    @property
+    def records(self) -> list[Record]:
+        return [save.record for save in self.saves]
+
+    @property
+    def deleted_at(self) -> float:
+        return max(save.since for save in self.saves)
+
+
+def family_of(name: str) -> str:
+    """Return what a name has in common with all that may succeed it."""
+    return template(checkpoint_of(name))
+
+
+def judge(saves: list[Save], unfinished: Mapping[str, float], present: Iterable[str]) -> Iterator[Verdict]:
+    """Judge the deleted saves. `unfinished` says when each such file was found; `present` are all names."""
+    standings = _judge_singly(saves, unfinished)
+    remaining = {folder for name in present for folder in numbered_folders(name)}
+    gone: dict[str, list[Save]] = {}
+    for save, standing in standings.items():
+        folders = numbered_folders(save.record.name) if save.record.kind == "models" else []
+        folder = next((folder for folder in folders if folder not in remaining), None)
+        if folder is None:
+            yield Verdict([save], standing)
+        else:
+            gone.setdefault(folder, []).append(save)
+    others = _folders_of(saves, unfinished) if gone else []
+    for folder, files in gone.items():
+        standing = _judge_folder(_Folder.of(folder, files), others)
+        if standing is not Standing.SUCCESSOR_THINNER:
+            standing = max(standing, *(standings[save] for save in files))
+        yield Verdict(files, standing, folder)
+
+
+# --- single names ---------------------------------------------------------------------------------
+
+
+class _Frontier:
+    """The saves that no later one of them replaces. Comparing with only these keeps a pass linear."""
+
+    def __init__(self) -> None:
+        self._saves: list[tuple[Step, Record]] = []
+
+    def add(self, step: Step, record: Record) -> None:
+        if not self.replaces(step, record):
+            self._saves.append((step, record))
+
+    def follows(self, step: Step) -> bool:
+        return any(later.succeeds(step) for later, _ in self._saves)
+
+    def replaces(self, step: Step, record: Record) -> bool:
+        return any(later.succeeds(step) and not is_thinner(new, record) for later, new in self._saves)
+
+
+def _judge_singly(saves: list[Save], unfinished: Mapping[str, float]) -> dict[Save, Standing]:
+    families: dict[str, list[Save]] = {}
+    for save in saves:
+        families.setdefault(family_of(save.record.name), []).append(save)
+    oldest: dict[str, float] = {}
+    for name, found_at in unfinished.items():
+        family = family_of(name)
+        oldest[family] = min(found_at, oldest.get(family, math.inf))
+    standings: dict[Save, Standing] = {}
+    for family, members in families.items():
+        standings.update(_sweep(members, oldest.get(family, math.inf)))
+    return standings
+
+
+def _sweep(saves: list[Save], unsent_since: float) -> Iterator[tuple[Save, Standing]]:
+    """Judge one family, the latest first. `unsent_since`: when its oldest unfinished file was found."""
+    present = _Frontier()
+    deleted = _Frontier()
+    copied = _Frontier()
+    for save in sorted(saves, key=lambda save: (save.record.life.published_at, position(save.record)))[::-1]:
+        record = save.record
+        step = Step.of(record.kind, record.name)
+        if not save.is_deleted:
+            if not (save.is_copied or record.is_folder):
+                unsent_since = min(unsent_since, save.since)
+        elif present.replaces(step, record):
+            is_replaced = copied.replaces(step, record) and save.since + GRACE < unsent_since
+            yield save, Standing.REPLACED if is_replaced else Standing.SUCCESSOR_UNSENT
+        elif deleted.replaces(step, record):
+            yield save, Standing.SUCCESSOR_DELETED
+        else:
+            yield save, Standing.SUCCESSOR_THINNER if present.follows(step) else Standing.NO_SUCCESSOR
+        (deleted if save.is_deleted else present).add(step, record)
+        if save.is_copied:
+            copied.add(step, record)
+
+
+# --- folders whose files are published singly -----------------------------------------------------
+
+
+class _Folder(NamedTuple):
+    step: Step
+    parts: bytes
+    is_deleted: bool
+    is_copied: bool
+
+    @classmethod
+    def of(cls, path: str, saves: list[Save]) -> "_Folder":
+        if saves[0].record.name == path:  # It is published whole.
+            parts = saves[0].record.life.parts
+        else:
+            parts = parts_of({save.record.name.removeprefix(path): True for save in saves})
+        is_deleted = all(save.is_deleted for save in saves)
+        return cls(Step.of("models", path), parts, is_deleted, all(save.is_copied for save in saves))
+
+
+def _folders_of(saves: list[Save], unfinished: Iterable[str]) -> list[_Folder]:
+    """Return the numbered folders in which no file is unfinished."""
+    contents: dict[str, list[Save]] = {}
+    for save in saves:
+        for folder in numbered_folders(save.record.name):
+            contents.setdefault(folder, []).append(save)
+        if save.record.is_folder:
+            contents[save.record.name] = [save]
+    in_progress = {folder for name in unfinished for folder in numbered_folders(name)}
+    return [_Folder.of(path, files) for path, files in contents.items() if path not in in_progress]
+
+
+def _judge_folder(old: _Folder, others: list[_Folder]) -> Standing:
+    later = [new for new in others if new.step.template == old.step.template and new.step.succeeds(old.step)]
+    full = [new for new in later if not lacks_parts(new.parts, of=old.parts)]
+    if not full:
+        return Standing.SUCCESSOR_THINNER if later else Standing.NO_SUCCESSOR
+    if all(new.is_deleted for new in full):
+        return Standing.SUCCESSOR_DELETED
+    return Standing.REPLACED if any(new.is_copied for new in full) else Standing.SUCCESSOR_UNSENT

@@ -1,0 +1,55 @@
+"""The remains of interrupted saves."""
+
+import pickle
+import zipfile
+from io import BytesIO
+from random import Random
+
+import pytest
+
+from ringgossip.content.kinds.stumps import why_stump
+
+
+class Pickler(pickle.Pickler):
+    def persistent_id(self, value):
+        return ("storage", float, str(value.start), "cpu", 1000) if isinstance(value, range) else None
+
+
+def why(content: bytes) -> str:
+    return why_stump(BytesIO(content), len(content))
+
+
+def archive(members: dict[str, bytes]) -> bytes:
+    with zipfile.ZipFile(result := BytesIO(), "w") as file:
+        for name, content in (members | {"version": b"3\n"}).items():
+            file.writestr(f"model/{name}", content)
+    return result.getvalue()
+
+
+@pytest.mark.parametrize("protocol", [2, 5])
+@pytest.mark.parametrize("written", [0, 299, 300])
+def test_torch_archive_needs_each_tensor_that_it_names(protocol, written):
+    Pickler(index := BytesIO(), protocol).dump({str(1000 + key): range(key, key) for key in range(300)})
+    found = why(archive({"data.pkl": index.getvalue()} | {f"data/{key}": b"w" for key in range(written)}))
+    assert f"{300 - written} of the 300" in found if written < 300 else not found
+
+
+def test_torch_archive_needs_an_index_but_other_zips_do_not():
+    assert why(archive({})) and not why(archive({"weights.h5": b"w"}))
+
+
+@pytest.mark.parametrize("protocol", [2, 3, 4, 5])
+def test_pickle_needs_its_end_whatever_follows(protocol):
+    whole = pickle.dumps({"weights": b"w" * 300, "type": float, "step": 10**30}, protocol)
+    assert not why(whole) and not why(whole + b"tensors")
+    cuts = [whole[:length] for length in range(20, len(whole)) if whole[length - 1 : length] != b"."]
+    assert all(why(cut) and why(cut.ljust(len(whole), b"\0")) for cut in cuts)
+
+
+def test_safetensors_header_is_no_pickle():
+    assert not why((0x280).to_bytes(8, "little") + b"{}".ljust(0x280))
+
+
+def test_garbage_names_no_tensors():
+    for seed in range(500):
+        assert not why(archive({"data.pkl": Random(seed).randbytes(200)}))
