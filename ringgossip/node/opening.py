@@ -30,6 +30,7 @@ from ringgossip.node.disk_forecast import sample_disk
 from ringgossip.node.engine import Engine, boot_of
 from ringgossip.node.event_listeners import EventBus
 from ringgossip.node.faults import first_of
+from ringgossip.node.first_contact import is_from_backup
 from ringgossip.node.housekeeping import Housekeeping, watch_sources
 from ringgossip.node.peer import Peer
 from ringgossip.node.publisher import Publisher
@@ -122,6 +123,7 @@ async def _opened(
     ports = ports or open_ports(settings.listen)
     try:
         reports = _StoreReports()
+        is_restored = is_from_backup(settings.data)
         store = await trio.to_thread.run_sync(
             lambda: Store.open(
                 settings.data,
@@ -147,6 +149,8 @@ async def _opened(
             shares, collector = Shares(engine, publisher, deliveries), Collector(settings.collect, engine)
             await trio.to_thread.run_sync(shares.dropped.load)
             peer = Peer(engine, publisher, shares, deliveries, collector)
+            if is_restored:
+                peer.monitor.first_contact.note_restore()
             for warning in warnings:
                 peer.monitor.warn(warning)
             failure: list[Exception] = []
@@ -168,6 +172,7 @@ async def _opened(
                 for what, work in (
                     ("watching published files", partial(watch_sources, engine)),
                     ("what opening found", reports.emit_startup_errors),
+                    ("the first contact", peer.monitor.first_contact.run),
                     ("housekeeping", chores.run),
                     ("extending tokens", tokens.run),
                     ("shared folders", shares.run),

@@ -23,6 +23,7 @@ from ringgossip.node.delivery.deliveries import Deliveries
 from ringgossip.node.disk_forecast import DiskForecast
 from ringgossip.node.engine import Engine
 from ringgossip.node.event_listeners import Listener
+from ringgossip.node.first_contact import FirstContact
 from ringgossip.node.gauges import gauges_of
 from ringgossip.node.gone_nodes import GoneNodes
 from ringgossip.node.health import Facts, Watch, health_of, problems_in, summary_of
@@ -92,6 +93,7 @@ class Monitor:
         self._collector = collector
         self.skipped = shares.skipped
         self.deliveries = deliveries
+        self.first_contact = FirstContact(engine)
         self.unsent = UnsentData(engine, shares)
         self.continued_games = ContinuedGames(engine)
         self.gone = GoneNodes(engine)
@@ -226,6 +228,7 @@ class Monitor:
         found = [
             *self._fixed,
             *problems_in(facts),
+            *self.first_contact.problems(),
             *core.query.problems(now),
             *membership_problems(core, wall, now),
             *engine.bucket.problems(),

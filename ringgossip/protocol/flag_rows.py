@@ -7,6 +7,7 @@ restored rows, and a `store_` function that returns the effect that writes it. T
     state                    key (kind, origin, name)                  flag            number
     disk stop                "", "", ""                                stopped         1
     expiry horizon           "", "", ""                                expired_until   Unix seconds
+    catalog never compared   "", "", ""                                newcomer        a `Newcomer`
     token extension          "", "", the order in hex                  extension       1
     member with an ability   "", id in hex, ""                         can ABILITY     1
     remembered member        "ephemeral" or "", id in hex, addresses   member          day last seen
@@ -21,6 +22,7 @@ Requests, pins and evictions are in `policy/persisted_flags.py`.
 
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
+from enum import IntEnum
 from typing import NamedTuple
 
 from ringgossip.content.record import ArtifactKey
@@ -34,6 +36,7 @@ FlagRows = Iterable[tuple[ArtifactKey, str, int]]
 _THIS_NODE = ArtifactKey("", "", "")
 _DISK_STOPPED = "stopped"
 _HORIZON = "expired_until"
+_NEWCOMER = "newcomer"
 _EXTENSION = "extension"
 _CAN = "can "
 _MEMBER = "member"
@@ -70,6 +73,25 @@ def expiry_horizon(rows: FlagRows) -> int:
 def store_expiry_horizon(until: int) -> Remember:
     """Persist the Unix time up to which records have expired."""
     return Remember(_THIS_NODE, _HORIZON, until)
+
+
+class Newcomer(IntEnum):
+    """Why this node has yet to learn what its cluster has."""
+
+    NO = 0
+    JOINED = 1
+    RESTORED = 2
+
+
+def newcomer(rows: FlagRows) -> Newcomer:
+    """Return whether the first comparison of catalogs is still to come, and why."""
+    number = _numbers(rows, _NEWCOMER).get(_THIS_NODE)
+    return next((state for state in Newcomer if state == number), Newcomer.NO)
+
+
+def store_newcomer(state: Newcomer) -> Remember:
+    """Persist whether the first comparison of catalogs is still to come."""
+    return Remember(_THIS_NODE, _NEWCOMER, int(state))
 
 
 # --- members ----------------------------------------------------------------------------------

@@ -6,12 +6,15 @@ from typing import Final, NamedTuple
 
 import trio
 
+from ringgossip.content.checkpoints import Step, step_of
 from ringgossip.content.order import is_older, position
+from ringgossip.content.parts import is_thinner
 from ringgossip.content.record import Record
 from ringgossip.errors import OperationFailed, RinggossipError, TimedOut
 from ringgossip.kinds import KINDS
 from ringgossip.node.delivery.destination import Destination
 from ringgossip.node.engine import Engine
+from ringgossip.node.first_contact import FirstContact
 from ringgossip.protocol.catalog.choice import Slot
 from ringgossip.protocol.requests.answers import VersionsRequest, WaitRequest
 
@@ -57,8 +60,13 @@ async def wait_for_one(
 class WaitForAll:
     """One wait for the names that are listed when it begins, and for the successors of those that end."""
 
-    def __init__(self, engine: Engine, folders: list[Destination], kind: str) -> None:
-        self._engine, self._query = engine, engine.core.query
+    def __init__(
+        self, engine: Engine, folders: list[Destination], kind: str, *, first_contact: FirstContact
+    ) -> None:
+        self._engine = engine
+        self._query = engine.core.query
+        self._first_contact = first_contact
+        self._lost: dict[Path, Record] = {}  # those of the missing paths that no living node holds
         self._folders = folders
         self._kind = kind
         self._found: list[Found] = []
@@ -68,24 +76,46 @@ class WaitForAll:
     async def run(self, timeout: float) -> list[Found]:
         """Return what is there, the newest last. Raises `TimedOut`, or `OperationFailed` for what is lost."""
         with trio.move_on_after(max(timeout, _MIN_SECONDS)) as scope:
+            await self._first_contact.wait()
             # Any such request waits for the first comparison of catalogs.
             await self._engine.request(VersionsRequest(self._kind, "*", None))
             while self._query.is_bucket_loading():
                 await trio.sleep(_BUCKET_POLL)
             while self._is_stale:
-                self._found, self._missing, self._is_stale = [], {}, False
+                self._found = []
+                self._missing = {}
+                self._lost = {}
+                self._is_stale = False
                 keys = [record.key for record in self._query.listed(self._kind)]
                 async with trio.open_nursery() as nursery:
                     for folder in self._folders:
                         for slot in filter(None, dict.fromkeys(map(folder.planner.slot_of, keys))):
                             if self._due(folder, slot):
                                 nursery.start_soon(self._wait, folder, slot)
+        if self._first_contact.is_awaited():
+            raise TimedOut(
+                f"after {timeout:g} s, this node has reached no member and read no bucket, so it does not "
+                f"know which {self._kind} there are: see `ringgossip status`"
+            )
+        self._excuse_superseded()
         for path, why in self._missing.items():
             more = f" (and {len(self._missing) - 1} more)" if len(self._missing) > 1 else ""
             raise (TimedOut if scope.cancelled_caught else OperationFailed)(f"{path}{more} is missing: {why}")
         if scope.cancelled_caught:
             raise TimedOut(f"after {timeout:g} s, this node is still learning which {self._kind} there are")
         return sorted(self._found, key=lambda one: position(one.record))
+
+    def _excuse_superseded(self) -> None:
+        """Turn each lost checkpoint into a warning on a later one that is here."""
+        for path, lost in self._lost.items():
+            for index, found in enumerate(self._found):
+                if _supersedes(found.record, lost):
+                    warning = f"no living node holds {path}, but {found.path} is later"
+                    self._found[index] = found._replace(
+                        warning="; ".join(filter(None, [found.warning, warning]))
+                    )
+                    del self._missing[path]
+                    break
 
     def _due(self, folder: Destination, slot: Slot) -> list[Record]:
         return self._query.candidates(slot, folder.planner.entry(slot), trio.current_time(), all_here=True)
@@ -114,6 +144,7 @@ class WaitForAll:
                     self._found.append(Found(target, there, f"{path}: {_obstacle(folder, slot)}"))
                     break
                 if counting is None:
+                    self._lost[path] = best
                     self._missing[path] = (
                         f"no living node holds it; bring {best.origin} back, or go on without it"
                     )
@@ -126,3 +157,11 @@ class WaitForAll:
                         WaitRequest(slot.kind, best.name, best.origin, None, None, 0.0)
                     )
         del self._missing[path]
+
+
+def _supersedes(later: Record, lost: Record) -> bool:
+    """Return whether a trainer can resume from `later` instead. Another shard of its step will not do."""
+    if lost.kind != "models" or is_thinner(later, lost) or position(later) < position(lost):
+        return False
+    is_same_step = step_of(later.name) == step_of(lost.name)
+    return not is_same_step and Step.of(later.kind, later.name).succeeds(Step.of(lost.kind, lost.name))

@@ -11,6 +11,7 @@ from ringgossip.kinds import normalise_kind
 from ringgossip.node.delivery.deliveries import Deliveries
 from ringgossip.node.delivery.waiting import Found, WaitForAll, wait_for_one
 from ringgossip.node.engine import Engine
+from ringgossip.node.first_contact import FirstContact
 from ringgossip.node.publisher import Publisher
 from ringgossip.node.results import artifact_of
 from ringgossip.protocol.bucket.contents import BUCKET, BUCKET_NAME
@@ -28,7 +29,10 @@ from ringgossip.results import Artifact, Version
 class VersionVerbs:
     """The verbs of one peer that choose among the versions of a name."""
 
-    def __init__(self, engine: Engine, publisher: Publisher, deliveries: Deliveries) -> None:
+    def __init__(
+        self, engine: Engine, publisher: Publisher, deliveries: Deliveries, first_contact: FirstContact
+    ) -> None:
+        self._first_contact = first_contact
         self._deliveries = deliveries
         self._engine = engine
         self._query = engine.core.query
@@ -103,7 +107,8 @@ class VersionVerbs:
         """Return all that `deliver:` gets of a kind, once it is there."""
         self._engine.require_open()
         kind = normalise_kind(kind)
-        found = await WaitForAll(self._engine, self._deliveries.getting(kind), kind).run(timeout)
+        folders = self._deliveries.getting(kind)
+        found = await WaitForAll(self._engine, folders, kind, first_contact=self._first_contact).run(timeout)
         return [self._delivered(one, self._query.first_read_warning(trio.current_time())) for one in found]
 
     def _delivered(self, found: Found, warning: str) -> Artifact:

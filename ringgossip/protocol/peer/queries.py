@@ -190,6 +190,11 @@ class Queries(MemberQueries):
         members = (member for member in self.members() if member.state is not MemberState.LEFT)
         return [member.name for member in members if not self._m.knows_extensions(member.peer)]
 
+    def has_heard_catalog(self) -> bool:
+        """Return whether we have compared catalogs with a member, or read the bucket, since the start."""
+        has_read_bucket = self._m.rules.settings.bucket is not None and self._m.bucket.has_loaded()
+        return has_read_bucket or (self._m.anti_entropy.exchanges > 0)
+
     def join_failed(self) -> bool:
         """Return whether every seed and every remembered member was dialled in vain."""
         return self._m.membership.seeds_failed() and self._m.remembered.all_failed()

@@ -1,0 +1,272 @@
+"""No accident of a trainer ends its last good checkpoint, on real peers in virtual time."""
+
+import os
+import pickle
+import shutil
+from pathlib import Path
+from random import Random
+
+import pytest
+import trio
+
+from ringgossip._base import disks
+from ringgossip.errors import OperationFailed, TimedOut
+from tests.node.test_mirror import REST, Run, on_peers
+from tests.search import virtual_time
+from tests.search.machine import Machine
+from tests.search.test_delivering import MODELS, TRAINER, Start, everything, on, rest, save, tree
+
+pytestmark = pytest.mark.linux
+SLOW = {"send_bytes_per_second": 100_000}
+MIRROR = {"share": [MODELS | {"mirror": True}], "deliver": [MODELS]}
+
+
+def full(folder: str) -> tuple[str, str]:
+    return f"{folder}/weights", f"{folder}/optimizer"
+
+
+def files(run: Run) -> set[str]:
+    top = run.b.inbox / "models"
+    return {str(path.relative_to(top)) for path in top.rglob("[!.]*") if path.is_file()}
+
+
+def held_open(run: Run) -> set[str]:
+    links = (os.path.realpath(link) for link in Path("/proc/self/fd").iterdir())
+    ours = (link for link in links if link.startswith(str(run.folder)) and link.endswith(" (deleted)"))
+    return {Path(link).name.split()[0] for link in ours}
+
+
+def problems(machine: Machine) -> dict[str, str]:
+    return {found["code"]: found["text"] for found in machine.peer.status()["problems"]}
+
+
+async def write(run: Run, name: str, content: bytes) -> None:
+    (run.folder / name).write_bytes(content)
+    virtual_time.touch(run.folder / name)
+    await trio.sleep(REST)
+
+
+async def restart(run: Run) -> None:
+    await run.nursery.start(run.a.run)
+    await trio.sleep(REST)
+
+
+# --- a save is judged by its predecessor ----------------------------------------------------------
+
+
+@pytest.mark.parametrize("stem", ["checkpoint_", "step_"], ids=["whole", "singly"])
+def test_crash_loop_does_not_end_the_last_full_checkpoint(tmp_path, stem):
+    @on_peers()
+    async def story(run: Run) -> None:
+        await run.save(*full(f"{stem}1"))
+        await run.save(f"{stem}2/weights", delete=f"{stem}1")
+        await run.a.stop()
+        await restart(run)
+        await run.save(f"{stem}3/weights", delete=f"{stem}2")
+        assert files(run) == {*full(f"{stem}1"), f"{stem}3/weights"}
+        assert f"{stem}1" in run.problem()
+        await run.save(*full(f"{stem}4"), delete=f"{stem}3")
+        assert files(run) == {*full(f"{stem}4")}
+
+    story(tmp_path)
+
+
+@on_peers()
+async def test_thinner_save_under_the_same_name_needs_the_user(run: Run) -> None:
+    await run.save(*full("checkpoint_1"))
+    await run.save("checkpoint_1/weights", delete="checkpoint_1/optimizer", size=90)
+    assert files(run) == {*full("checkpoint_1")} and "checkpoint_1" in run.problem("not_published")
+    await run.a.peer.publish("models", run.folder / "checkpoint_1")
+    await trio.sleep(REST)
+    assert files(run) == {"checkpoint_1/weights"} and not run.problem("not_published")
+
+
+@pytest.mark.parametrize("stump", [bytes(1000), pickle.dumps([b"w" * 1000])[:500]], ids=["zeros", "pickle"])
+def test_stump_replaces_nothing_until_the_user_publishes_it(tmp_path, stump):
+    @on_peers()
+    async def story(run: Run) -> None:
+        await run.save("model", "step-1")
+        await write(run, "model", stump)
+        assert (run.b.inbox / "models/model").read_bytes().startswith(b"weights")
+        assert "ringgossip publish" in run.problem("not_published")
+        await run.a.peer.publish("models", run.folder / "model")
+        await run.save(delete="step-1")
+        assert (run.b.inbox / "models/model").read_bytes() == stump and not run.problem("not_published")
+        await write(run, "step-2", stump)
+        assert run.delivered() == {"model", "step-1"}
+
+    story(tmp_path)
+
+
+@on_peers()
+async def test_zeros_may_follow_zeros(run: Run) -> None:
+    await write(run, "model", bytes(1 << 20))
+    await write(run, "model", bytes(100))
+    assert (run.b.inbox / "models/model").stat().st_size == 100
+
+
+@pytest.mark.parametrize("delay", [0, 2])
+def test_thinner_folder_of_another_rank_displaces_nothing(tmp_path, delay):
+    @on(a={"share": TRAINER["share"]}, b=TRAINER, c={"deliver": [MODELS]})
+    async def story(start: Start, a, b, c) -> None:
+        await rest()
+        async with trio.open_nursery() as ranks:
+            ranks.start_soon(save, b, "models/c-1/random_0", "models/c-1/weights")
+            await trio.sleep(delay)
+            await save(a, "models/c-1/random_1")
+        assert tree(b) == tree(c) == ["models/c-1/random_0", "models/c-1/weights"]
+        assert "models/b/c-1/" in problems(a)["thinner_checkpoint"]
+
+    story(tmp_path)
+
+
+@on(a=MIRROR, b={}, c={"deliver": [MODELS], "bandwidth": {"receive_bytes_per_second": 100_000}})
+async def test_slow_holder_keeps_a_folder_until_it_has_all_of_the_next(start: Start, a, b, c) -> None:
+    await save(a, *full("models/step_1"))
+    await save(a, "models/step_2/weights")
+    (a.work / "models/step_2/optimizer").write_bytes(Random(0).randbytes(8_000_000))
+    shutil.rmtree(a.work / "models/step_1")
+    await rest()
+    assert {found.name for found in c.peer.artifacts()} == {*full("step_2")}
+    assert {*tree(c)} == {*full("models/step_1"), "models/step_2/weights"}
+    await trio.sleep(120)
+    assert {*tree(c)} == {*full("models/step_2")}
+
+
+@on_peers()
+async def test_files_that_rotate_inside_a_numbered_folder_end_singly(run: Run) -> None:
+    await run.save("run-1/step-1", "run-1/notes")
+    await run.save("run-1/step-2", delete="run-1/step-1 run-1/notes")
+    assert files(run) == {"run-1/step-2", "run-1/notes"}
+
+
+# --- the trainer's disk ---------------------------------------------------------------------------
+
+
+@on_peers()
+async def test_without_a_receiver_only_the_last_whole_checkpoint_stays_open(run: Run) -> None:
+    await run.save("step-1")
+    await run.b.stop(cleanly=True)
+    await run.save("step-2", delete="step-1")
+    await run.save("step-3", "step-4", delete="step-2")
+    assert not held_open(run) and run.listed() == {"step-1", "step-3", "step-4"}
+    await run.save(delete="step-3 step-4")
+    assert held_open(run) == {"step-4"}
+
+
+@on_peers(bandwidth=SLOW)
+async def test_checkpoint_in_transfer_stays_open_until_the_next_save_needs_the_room(run: Run) -> None:
+    class Tight(disks.Disks):
+        def usage(self, path: Path) -> disks.Usage:
+            return (
+                disks.Usage(20_000_000, 16_000_000, 4_000_000) if path == run.folder else super().usage(path)
+            )
+
+    await run.save("step-1", size=8_000_000, rest=7)
+    await run.save("step-2", delete="step-1", size=8_000_000)
+    assert held_open(run) == {"step-1"}
+    with disks.use(Tight()):
+        await trio.sleep(2)
+        assert not held_open(run)
+
+
+@on(a=MIRROR, b={"deliver": [MODELS], "ephemeral": True})
+async def test_one_ephemeral_player_is_enough_for_rotation(start: Start, a, b) -> None:
+    await save(a, "models/step-1")
+    (a.work / "models/step-1").unlink()
+    await save(a, "models/step-2")
+    assert tree(b) == ["models/step-2"]
+
+
+# --- the gate before training ---------------------------------------------------------------------
+
+
+@on(a=MIRROR, b=MIRROR)
+async def test_joined_node_must_have_heard_from_a_member_once(start: Start, a, b) -> None:
+    await b.stop()
+    shutil.rmtree(b.data)
+    await save(a, "models/step-1")
+    await a.stop()
+    for _ in range(2):
+        await start(b)
+        await save(b, "models/own")
+        with pytest.raises(TimedOut):
+            await everything(b)
+        assert "catalog_unknown" in problems(b)
+        await b.stop()
+    await start(a)
+    await start(b)
+    assert "step-1" in await everything(b)
+    await rest()
+    await a.stop()
+    await b.stop()
+    await start(b)
+    assert "step-1" in await everything(b)
+
+
+@on(a=MIRROR)
+async def test_first_machine_passes_unless_it_is_restored(start: Start, a) -> None:
+    assert await everything(a) == []
+    await a.stop()
+    shutil.rmtree(a.data)
+    (a.data / "authority").mkdir(parents=True)
+    (a.data / "join.token").touch()
+    await start(a)
+    with pytest.raises(TimedOut):
+        await everything(a)
+    assert "catalog_unknown" in problems(a)
+
+
+@on(a=MIRROR, b=MIRROR | {"bandwidth": SLOW})
+async def test_lost_upload_only_warns_once_a_later_step_is_here(start: Start, a, b) -> None:
+    (b.work / "models/step-1-rank-0").write_bytes(Random(0).randbytes(8_000_000))
+    await rest()
+    await b.stop()
+    await save(a, "models/step-1-rank-1")
+    await trio.sleep(60)
+    with pytest.raises(OperationFailed, match="step-1-rank-0"):
+        await everything(a)
+    await save(a, "models/step-2-rank-0")
+    assert any("step-1-rank-0" in found.warning for found in await a.peer.wait_for_all("models"))
+    assert "step-1-rank-0" in problems(a)["left_behind"]
+
+
+# --- the next run ---------------------------------------------------------------------------------
+
+
+@on_peers()
+async def test_next_run_in_another_folder_takes_over_the_names(run: Run) -> None:
+    await run.save("last", "step-1")
+    await run.a.stop(cleanly=True)
+    run.a.work = run.a.work.with_name("next")
+    run.folder = run.a.work / "models"
+    await run.save("last", "step-2", size=200, rest=1)
+    await restart(run)
+    assert (run.b.inbox / "models/last").read_bytes() == (run.folder / "last").read_bytes()
+    assert "step-1" in run.problem("left_behind")
+    assert await run.a.peer.expire(run.folder) == {"expired": ["models/a/step-1"]}
+
+
+@on_peers()
+async def test_restored_trainer_can_end_its_earlier_checkpoints(run: Run) -> None:
+    await run.save("step-1")
+    await run.a.stop(cleanly=True)
+    shutil.rmtree(run.a.data)
+    await run.save("step-2", delete="step-1", rest=1)
+    await restart(run)
+    await trio.sleep(REST)
+    assert "step-1" in run.problem("left_behind")
+    await run.a.peer.expire(run.folder)
+    await trio.sleep(REST)
+    assert run.delivered() == {"step-2"} and not run.problem("left_behind")
+
+
+@on_peers(share=[MODELS])
+async def test_mirror_does_not_end_what_was_gone_before_it_began(run: Run) -> None:
+    await run.save("step-1", "step-2")
+    await run.save(delete="step-1", rest=1)
+    await run.a.stop(cleanly=True)
+    run.a.settings["share"] = MIRROR["share"]
+    await restart(run)
+    await run.save("step-3", delete="step-2")
+    assert run.delivered() == {"step-1", "step-3"} and "step-1" in run.problem("left_behind")
