@@ -14,6 +14,26 @@ def _has_step(story: Data, word: str, **keys: object) -> bool:
     return any(keys.items() <= step[word].items() for step in story["workload"] if word in step)
 
 
+def _steps_before_repeated_games(story: Data, found: Finding) -> set[str]:
+    """Return the words and keys of the steps of the player whose games are delivered twice."""
+    if found.fault != "games delivered twice":
+        return set()
+    player = found.detail[1]  # of the label
+    steps = (item for step in story["workload"] for item in step.items())
+    return {name for word, keys in steps if keys["by"] == player for name in (word, *keys)}
+
+
+def changed_file_of_a_new_node_repeats_games(story: Data, found: Finding) -> bool:
+    """After a lost data folder, `games_continued` misses a file that was also cleaned up or renamed."""
+    steps = _steps_before_repeated_games(story, found)
+    return "lose_data" in steps and bool(steps & {"delete_games", "rename"})
+
+
+def renamed_file_with_a_past_repeats_games(story: Data, found: Finding) -> bool:
+    """A name that also stands for deleted games stays delivered after a rename, and only the log says so."""
+    return _steps_before_repeated_games(story, found) >= {"rename", "delete_games"}
+
+
 def short_disk_keeps_a_backup_copy(story: Data, found: Finding) -> bool:
     """A player keeps other players' games, which the trainer has too, while it has no room for a model."""
     return found.fault == "short disk keeps a backup copy"
@@ -28,6 +48,8 @@ def archive_without_tensors_is_published(story: Data, found: Finding) -> bool:
 
 
 EXPECTED: list[Callable[[Data, Finding], bool]] = [
+    changed_file_of_a_new_node_repeats_games,
+    renamed_file_with_a_past_repeats_games,
     short_disk_keeps_a_backup_copy,
     archive_without_tensors_is_published,
 ]

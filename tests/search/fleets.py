@@ -99,6 +99,9 @@ class _Fleet:
         then = self._choice(({}, {"then": "VACUUM"}, {"then": "PRAGMA wal_checkpoint(PASSIVE)"}))
         self._step("save", at, name, **self._writers[name], delete_games=3, **then)
 
+    def _database_is_set_aside(self, at: float) -> None:
+        self._step("rename", self._choice((at, _END + 12)), self._player(), **DATABASE)
+
     def _writer_dies(self, at: float) -> None:
         name = self._player()
         self._step("save", at, name, **self._writers[name], how="and died")
@@ -118,6 +121,7 @@ class _Fleet:
             (self._games_are_deleted, 0.3),
             (self._writer_dies, 0.2),
             (self._player_comes, 0.3),
+            (self._database_is_set_aside, 0.15),
         ):
             if self._chance(probability):
                 episode(self._random.uniform(12, _END - 5))

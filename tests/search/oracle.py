@@ -228,10 +228,10 @@ class Oracle:
                 yield finding
 
     def _repeated_games(self, machine: Machine) -> Iterator[Finding]:
-        """Check that a trainer which reads every delivered file gets no game from two nodes."""
+        """Check that a trainer which reads every delivered file gets no game twice."""
         seen: set[str] = set()
-        for folder in filter(Path.is_dir, (machine.inbox / "games").glob("[!.]*")):
-            found = labels_in(folder)
+        for path in files_in(machine.inbox / "games"):
+            found = labels_in(path)
             for label in sorted(found & seen)[:1]:
                 yield Finding("games delivered twice", machine.name, label.split(":")[1], label)
             seen |= found

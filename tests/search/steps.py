@@ -148,11 +148,17 @@ class Steps:
         """List the delivered databases once, or the machine's `own`; then connect to each several `times`."""
         losses = machine.losses
         folder = (machine.work if keys.get("own") else machine.inbox) / "games"
-        paths = [path for path in files_in(folder) if labels_in(path)]
+        listed = {path: games for path in files_in(folder) if (games := labels_in(path))}
+
+        async def connect(path: Path) -> None:
+            is_renamed = any(len(self._history.items[label].names) > 1 for label in listed[path])
+            if machine.losses == losses and (path.exists() or not is_renamed):
+                await read_games(machine.name, path, keys, self._history)
+
         for _ in range(keys.get("times", 1)):
             async with trio.open_nursery() as readers:
-                for path in paths if machine.losses == losses else ():
-                    readers.start_soon(read_games, machine.name, path, keys, self._history)
+                for path in listed:
+                    readers.start_soon(connect, path)
             await trio.sleep(3)
 
     async def train(self, machine: Machine, keys: Data) -> None:
@@ -186,6 +192,9 @@ class Steps:
     @_program
     async def rename(self, machine: Machine, keys: Data) -> None:
         path = _path(machine, keys)
+        machine.programs.recorders.close()
+        if any(Path(f"{path}{end}").exists() for end in JOURNALS):
+            return  # A database would lose what is in its journal.
         if path.exists() and not (target := path.with_name(f"old-{path.name}")).exists():
             self._history.overwrite(machine.name, target.name)
             for other in self._machines.keys() - {machine.name}:  # No earlier author counts after a rename.
