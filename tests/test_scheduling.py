@@ -2,6 +2,7 @@
 
 import json
 import os
+import platform
 import subprocess
 import sys
 from pathlib import Path
@@ -58,3 +59,30 @@ def test_no_module_changes_the_gil_switch_interval() -> None:
     """It belongs to the user's program."""
     sources = Path(ringgossip.__file__).parent.rglob("*.py")
     assert [path.name for path in sources if "setswitchinterval" in path.read_text()] == []
+
+
+ARENAS = """
+import ctypes, threading
+from ringgossip._base import scheduling
+scheduling.tune_for_peer()
+together = threading.Barrier(7)
+for _ in range(6):
+    threading.Thread(target=lambda: (bytearray(10_000), together.wait())).start()
+together.wait()
+ctypes.CDLL(None).malloc_stats()
+"""
+
+
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="only glibc has arenas")
+@pytest.mark.parametrize(("chosen", "arenas"), [({}, 2), ({"MALLOC_ARENA_MAX": "4"}, 4)])
+def test_threads_share_two_arenas_unless_the_operator_chose(chosen: dict[str, str], arenas: int) -> None:
+    environment = {name: value for name, value in os.environ.items() if name != "MALLOC_ARENA_MAX"} | chosen
+    done = subprocess.run(
+        [sys.executable, "-c", ARENAS],
+        env=environment,
+        capture_output=True,
+        text=True,
+        check=True,
+        timeout=60,
+    )
+    assert done.stderr.count("Arena ") == arenas
