@@ -7,14 +7,16 @@ of these leads back from the present. If a link of it is missing, the chunk is s
 """
 
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from threading import Lock
 from typing import Final, NamedTuple
 
+from ringgossip._base.bounded import put_newest
 from ringgossip.content.chunks import compress, decompress, hash_bytes
 
 _MAX_BYTES: Final = 4 * 2**20  # several minutes at one game a second
 _ENTRY_BYTES: Final = 300  # the memory of an entry besides its frame
+_MAX_PAGES: Final = 4096
 _MAX_CHAIN: Final = 200  # It also ends the cycle of a chunk that returned to an earlier content.
 
 
@@ -67,3 +69,31 @@ class ReverseDeltas:
         for step in reversed(chain):
             chunk = memoryview(decompress(memoryview(step.frame), step.length, chunk))
         return chunk
+
+
+class OverwrittenPages:
+    """The same for the pages of manifests, which take 0.5 MB for each GB of a database. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._deltas = ReverseDeltas()
+        self._hashes: dict[bytes, bytes] = {}  # a page's identity in its manifest -> the hash of its bytes
+        self._lock = Lock()
+
+    def bases(
+        self, identities: Sequence[bytes], pages: Sequence[bytes], stored: Mapping[bytes, bytes]
+    ) -> dict[bytes, bytes]:
+        """Return the requester's older `pages` by identity: those `stored`, and those that we can rebuild."""
+        found = dict(stored)
+        for identity, data in zip(identities, pages, strict=False):
+            page = memoryview(data)
+            if identity in stored:
+                self._keep(identity, memoryview(stored[identity]), page)
+            elif rebuilt := self._deltas.rebuild(self._hashes.get(identity, b""), page, lambda _: None):
+                found[identity] = bytes(rebuilt)
+        return found
+
+    def _keep(self, identity: bytes, old: memoryview, new: memoryview) -> None:
+        old_hash = hash_bytes(old)
+        self._deltas.keep(old_hash, old, new)
+        with self._lock:
+            put_newest(self._hashes, identity, old_hash, _MAX_PAGES)

@@ -21,6 +21,7 @@ from ringgossip.errors import ArtifactRefused, PeerMisbehaved
 from ringgossip.events import StorageTrouble
 from ringgossip.identity import PeerId
 from ringgossip.identity.certificate import NodeCertificate
+from ringgossip.net.reverse_deltas import OverwrittenPages
 from ringgossip.net.thread_pools import Batches, ThreadPools, Workers, one_by_one
 from ringgossip.node.shared_disk import SharedDisk
 from ringgossip.protocol.core import (
@@ -98,6 +99,7 @@ class DiskEffects:
         self._unwritten: list[Record] = []
         self._unkept: list[bytes] = []  # Certificates that wait to be written to the index.
         self._writing = False
+        self._overwritten_pages = OverwrittenPages()
         self._page_reads: dict[PeerId, int] = {}
         self._own = Batches(pools.index, self._persist_own)
         self._tiny_finishing: Batches[tuple[Record, bool, bool], Path] = Batches(
@@ -265,6 +267,8 @@ class DiskEffects:
             pages = self._store.pages(root, effect.pages)
             bases = [(*place, hash_) for place, hash_ in zip(effect.pages, effect.bases, strict=False)]
             older = self._store.find_pages(bases, root, effect.related_only) if bases else {}
+            if not effect.related_only:
+                older = self._overwritten_pages.bases(effect.bases, pages, older)
             return answers_to(effect, pages, older)
 
         def found(pages: list[Page]) -> None:

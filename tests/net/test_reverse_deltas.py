@@ -74,3 +74,10 @@ def test_oldest_chunks_are_forgotten(monkeypatch) -> None:
     cache = followed(chunks)
     assert send(cache, chunks[0], chunks[-1], chunks[-2]) is None
     assert send(cache, chunks[-5], chunks[-1], chunks[-2])
+
+
+def test_manifest_page_is_rebuilt_by_its_identity() -> None:
+    pages, overwritten = versions(10), reverse_deltas.OverwrittenPages()
+    for number, (old, new) in enumerate(pairwise(pages)):
+        overwritten.bases([bytes([number])], [new], {bytes([number]): old})
+    assert overwritten.bases([b"\2", b"unknown", b""], [pages[-1]] * 3, {}) == {b"\2": pages[2]}
