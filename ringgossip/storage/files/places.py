@@ -7,11 +7,13 @@ import stat
 from collections import OrderedDict
 from dataclasses import dataclass, field
 from enum import StrEnum
+from itertools import takewhile
 from pathlib import Path
 from threading import Lock, RLock
 from typing import Final
 
 from ringgossip._base.bit_set import BitSet
+from ringgossip._base.clock import monotonic
 from ringgossip.content.chunks import chunk_count
 from ringgossip.content.folders import Listing
 from ringgossip.content.record import Record
@@ -19,6 +21,7 @@ from ringgossip.storage.files.disk import SIGNATURE_BYTES, AnyFile, ChunkChanged
 from ringgossip.storage.files.folders import FolderFiles, combine_signatures, folder_signature, survey
 
 MAX_OPEN: Final = 256  # descriptors cached for serving chunks
+IDLE_SECONDS: Final = 300.0  # after which a replica is closed; those of gone authors would pile up
 _SHARE: Final = 4  # Use at most 1/4 of RLIMIT_NOFILE; connections and databases need the rest.
 
 
@@ -70,6 +73,7 @@ class Place:
     deleted: bool = False  # The user deleted the file, so it exists only while we hold it open.
     descriptors: int = 1  # file descriptors held by its open handle
     used_as_base: float = -math.inf  # when we last made a delta from it, on the monotonic clock
+    read_at: float = -math.inf  # when its cached handle was last used, likewise
     patched: bool = False  # It was downloaded as deltas of the previous version.
     own_ctime: int = 0  # The ctime that our own last change left; any other means a foreign change.
     rewriting: RLock = field(default_factory=RLock)  # held during an update in place; take `renaming` first
@@ -196,6 +200,7 @@ class OpenFiles:
             handle = self._handles.get(place)
             if handle is not None:
                 self._handles.move_to_end(place)
+                place.read_at = monotonic()
                 return handle
         return self.put(place, place.open())
 
@@ -208,6 +213,8 @@ class OpenFiles:
                 # Dropped while being opened. An open handle would keep its disk space allocated.
                 evicted.append(handle)
             elif known is None:
+                place.read_at = monotonic()
+                evicted += map(self._handles.pop, self._idle_replicas(place.read_at))
                 self._handles[place] = handle
                 held = sum([one.descriptors for one in self._handles])
                 while held > self._limit:
@@ -220,6 +227,11 @@ class OpenFiles:
         for old in evicted:
             old.close()
         return known or handle
+
+    def _idle_replicas(self, now: float) -> list[Place]:
+        """Return the places to close. Others stay open, because their paths may not lead to them again."""
+        idle = takewhile(lambda place: now >= place.read_at + IDLE_SECONDS, self._handles)
+        return [place for place in idle if place.kind is PlaceKind.REPLICA and not place.deleted]
 
     def reopen(self, place: Place) -> None:
         """Close the cached handle, so that the next reader opens the path again."""
