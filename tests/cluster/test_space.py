@@ -185,4 +185,4 @@ def test_files_of_a_restored_machine_replace_nothing(cluster: Cluster, tmp_path:
         log.write("on\n")
     until(lambda: copies[1].read_text() == "before the backup\non\n", "the continued log")
     assert [one.read_text() for one in copies[1].parent.glob("train.log@*")] == ["long after the backup\n"]
-    until(lambda: holder.client.status()["kept"]["count"] == 1, "the kept log in status")
+    until(lambda: holder.client.status()["kept"]["count"] == 2, "the log and the previous model in status")

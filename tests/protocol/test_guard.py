@@ -142,6 +142,13 @@ def test_sidecars_succeed_no_checkpoint(node):
     assert node.obstacle(last, Cause.EXPIRED) == guard.LAST_OF_SERIES
 
 
+def test_rotation_releases_only_our_own_unpledged_file(node):
+    ours, pledged, theirs = node.hold("a", by="here"), node.hold("b", by="here"), node.hold("c")
+    node.guard.pledge(pledged, 10.0, 0.0)
+    obstacles = [node.obstacle(record, Cause.ROTATED) for record in (ours, pledged, theirs)]
+    assert obstacles == ["", guard.RELIED_ON, guard.RELIED_ON]
+
+
 def test_renamed_checkpoint_is_not_the_last_of_its_series(node):
     assert not node.obstacle(node.count_out(node.hold(series=SERIES), renamed=True), Cause.EXPIRED)
 
