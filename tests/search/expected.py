@@ -10,10 +10,6 @@ from ringgossip.simulation.explore.drawing import Data
 from tests.search.history import Finding
 
 
-def _has_step(story: Data, word: str, **keys: object) -> bool:
-    return any(keys.items() <= step[word].items() for step in story["workload"] if word in step)
-
-
 def _steps_before_repeated_games(story: Data, found: Finding) -> set[str]:
     """Return the words and keys of the steps of the player whose games are delivered twice."""
     if found.fault != "games delivered twice":
@@ -39,19 +35,10 @@ def short_disk_keeps_a_backup_copy(story: Data, found: Finding) -> bool:
     return found.fault == "short disk keeps a backup copy"
 
 
-def archive_without_tensors_is_published(story: Data, found: Finding) -> bool:
-    """What Ctrl-C leaves of `torch.save` is delivered, and replaces the last whole checkpoint."""
-    if found.fault == "unfinished file":
-        return found.detail == "interrupted"
-    is_interrupted = any(_has_step(story, word, how="until Ctrl-C") for word in ("save", "train"))
-    return found.fault == "no whole checkpoint left" and is_interrupted
-
-
 EXPECTED: list[Callable[[Data, Finding], bool]] = [
     changed_file_of_a_new_node_repeats_games,
     renamed_file_with_a_past_repeats_games,
     short_disk_keeps_a_backup_copy,
-    archive_without_tensors_is_published,
 ]
 
 
