@@ -6,6 +6,8 @@ import pytest
 from cores import core, world_of
 
 from ringgossip.config.bucket import Bucket
+from ringgossip.content.order import mirror_series
+from ringgossip.content.parts import parts_of
 from ringgossip.content.record import EPOCH, Life, make_record
 from ringgossip.content.sidecars import bundle_metadata
 from ringgossip.protocol.core import Cause, RemoveCopy
@@ -147,6 +149,24 @@ def test_rotation_releases_only_our_own_unpledged_file(node):
     node.guard.pledge(pledged, 10.0, 0.0)
     obstacles = [node.obstacle(record, Cause.ROTATED) for record in (ours, pledged, theirs)]
     assert obstacles == ["", guard.RELIED_ON, guard.RELIED_ON]
+
+
+def test_thinner_checkpoint_succeeds_no_full_one(node):
+    series = mirror_series("models", "step-1/")
+    full = node.hold("step-1/", series=series, parts=parts_of({"weights": True, "optimizer": True}))
+    node.hold("step-2/", series=series, parts=parts_of({"weights": True}))
+    assert node.obstacle(node.count_out(full), Cause.EXPIRED) == guard.LAST_OF_SERIES
+
+
+def test_file_of_an_ended_folder_stays_until_the_next_folder_is_whole(node):
+    def hold(name):
+        return node.hold(name, series=mirror_series("models", name))
+
+    state, *_ = map(hold, ("1/state", "1/weights", "2/state"))
+    node.count_out(state, folder_length=len("1/"))
+    assert node.obstacle(state, Cause.EXPIRED) == guard.LAST_OF_SERIES
+    hold("2/weights")
+    assert not node.obstacle(state, Cause.EXPIRED)
 
 
 def test_renamed_checkpoint_is_not_the_last_of_its_series(node):
