@@ -31,7 +31,7 @@ _BUNDLE_SECONDS, _SIDECAR_SECONDS = 30.0, 3.0
 _FETCH_SECONDS: Final = 10.0
 
 
-class Place(NamedTuple):
+class PutVersion(NamedTuple):
     """The decision to put a version at a slot's path, unless it is there."""
 
     record: Record
@@ -184,7 +184,9 @@ class Planner:
         self._awaiting.pop(slot, None)
         return None
 
-    def decide(self, slot: Slot, rule: DeliverRule, now: float, mirrored: bool = False) -> Place | Otherwise:
+    def decide(
+        self, slot: Slot, rule: DeliverRule, now: float, mirrored: bool = False
+    ) -> PutVersion | Otherwise:
         """Return what to do at a slot's path. Of `Otherwise`, only `REMOVE` and `LATER` need any action."""
         if self._model_of_checksum(slot) is not None:
             return Otherwise.LEAVE
@@ -211,7 +213,7 @@ class Planner:
             due = since + (_BUNDLE_SECONDS if belongs_to(newest, record) else _SIDECAR_SECONDS)
         # A replica changes under its link before we could remove the old sidecars, and heeds no pointer.
         is_bound = bundle or target_of(record) or self._pointers_to(slot) or self._shards.has_index(slot)
-        return Place(record, bundle, may_link(rule, mirrored) and not is_bound, due)
+        return PutVersion(record, bundle, may_link(rule, mirrored) and not is_bound, due)
 
     def _hold_shard(self, slot: Slot, record: Record, now: float) -> Otherwise | None:
         otherwise = self._shards.instead_of(slot, record, now)
@@ -279,7 +281,7 @@ class Planner:
         return is_sibling and other.saved_ns >= old.saved_ns and not self.query.is_unlisted(other.key)
 
     def placed(self, slot: Slot, record: Record) -> None:
-        """Note that a `Place` was carried out, or that the user's own file made it unnecessary."""
+        """Note that a `PutVersion` was carried out, or that the user's own file made it unnecessary."""
         self._bare_since.pop(slot, None)
         if not ((entry := self.entry(slot)) and entry.holds(record)):
             self.users[slot.path] = record

@@ -27,7 +27,7 @@ from ringgossip.protocol.catalog.authorship import UNHEARD
 from ringgossip.protocol.core import Restored, Spent
 from ringgossip.protocol.policy.eligibility import DiskUse
 from ringgossip.protocol.sharing.reading import AS_IT_IS, Reading
-from ringgossip.protocol.sharing.settling import Source
+from ringgossip.protocol.sharing.settling import PublishedFile
 from ringgossip.storage.files.disk import (
     ChunkChanged,
     ChunkMissing,
@@ -341,7 +341,7 @@ class Store:
 
     # --- serving --------------------------------------------------------------------------------
 
-    def published_sources(self, kind: str, folder: Path) -> dict[str, Source]:
+    def published_sources(self, kind: str, folder: Path) -> dict[str, PublishedFile]:
         """Return the files below `folder` that are published under their relative path; not databases."""
         return self._index.ask(partial(tables.published_sources, kind=kind, folder=str(folder)))
 

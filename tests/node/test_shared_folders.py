@@ -35,7 +35,7 @@ from ringgossip.node.sharing.skipped import MAX_LISTED, Skipped
 from ringgossip.node.sharing.unmatched import by_folder
 from ringgossip.node.sharing.watcher import SharedFolder
 from ringgossip.protocol.sharing.reading import PassNotDue
-from ringgossip.protocol.sharing.settling import Source
+from ringgossip.protocol.sharing.settling import PublishedFile
 from ringgossip.simulation.signer import Authority
 from ringgossip.storage.files.openers import has_leases
 from ringgossip.storage.store import Store
@@ -497,7 +497,7 @@ async def names(
     retired: bool = False,
     **record: Any,
 ) -> list[str]:
-    row = Source(LOOK, root, {"entries": 5})
+    row = PublishedFile(LOOK, root, {"entries": 5})
     store: Any = SimpleNamespace(
         published_sources=lambda kind, folder: {"a.pth": row},
         serves=lambda record, path, signature: serves and path == FOLDER / "a.pth",

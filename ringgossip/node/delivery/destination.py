@@ -32,7 +32,7 @@ from ringgossip.node.engine import Engine
 from ringgossip.protocol.catalog.choice import Otherwise, Slot
 from ringgossip.protocol.catalog.delivered import Entry
 from ringgossip.protocol.core import Tell
-from ringgossip.protocol.delivering import Place, Planner, identity, may_link
+from ringgossip.protocol.delivering import Planner, PutVersion, identity, may_link
 from ringgossip.storage.delivery.folder import DeliveryFolder
 from ringgossip.storage.delivery.order import Blocked, Order, SourceChanged, Unsettled, is_independent
 from ringgossip.storage.delivery.staging import LANES
@@ -425,9 +425,9 @@ class Destination:
             case Otherwise.REMOVE:
                 if await self._thread.call(partial(files.remove, path)):
                     log.info("%s is removed: it has ended, or its replica is gone", self.folder / path)
-            case Place(not_before=due) if now < due:
+            case PutVersion(not_before=due) if now < due:
                 self._pending[slot] = _Pending(due)
-            case Place() as place:
+            case PutVersion() as place:
                 turn.record = place.record
                 turn.job = self._orders.job(files, rule, slot, place, awaited=bool(turn.waiters))
 

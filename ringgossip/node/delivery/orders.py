@@ -12,7 +12,7 @@ from ringgossip.kinds import KINDS
 from ringgossip.node.engine import Engine
 from ringgossip.protocol.catalog.choice import Slot
 from ringgossip.protocol.catalog.rollback import is_rollback
-from ringgossip.protocol.delivering import Place
+from ringgossip.protocol.delivering import PutVersion
 from ringgossip.storage.delivery.appending import Chunks
 from ringgossip.storage.delivery.folder import DeliveryFolder
 from ringgossip.storage.delivery.order import LocalCopy, Order, Unsettled
@@ -63,7 +63,7 @@ class Orders:
         return origin if any(map(origin.is_relative_to, trees)) else None
 
     def job(
-        self, files: DeliveryFolder, rule: DeliverRule, slot: Slot, place: Place, awaited: bool
+        self, files: DeliveryFolder, rule: DeliverRule, slot: Slot, place: PutVersion, awaited: bool
     ) -> Job | None:
         """Return the work that makes an order; None if the version has no file of its own.
 

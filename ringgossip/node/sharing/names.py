@@ -22,7 +22,7 @@ from ringgossip.node.sharing.renamed_games import RenamedGames
 from ringgossip.node.sharing.scanning import selection_of
 from ringgossip.protocol.sharing.folders import is_one_version
 from ringgossip.protocol.sharing.records import ShareRecords
-from ringgossip.protocol.sharing.settling import Settling, Source
+from ringgossip.protocol.sharing.settling import PublishedFile, Settling
 from ringgossip.storage.published.sources import is_missing
 
 _BATCH: Final = 256  # Yield to other trio tasks after processing this many files.
@@ -54,7 +54,7 @@ class SharedNames:
         is opened. A file that differs in any point is published like a new one.
         """
         share, store, index = settling.share, self._engine.store, self._engine.pools.index
-        folder, sources, done = share.folder.absolute(), dict[str, Source](), {}
+        folder, sources, done = share.folder.absolute(), dict[str, PublishedFile](), {}
         if not share.as_:
             with suppress(StoreError):  # Then every file is read and published as usual.
                 sources = await index.call(partial(store.published_sources, share.kind, folder))

@@ -17,7 +17,7 @@ class Archiving:
     """The state machine that chooses the records to archive. One batch is written at a time."""
 
     def __init__(
-        self, catalog: Catalog, is_needed: Callable[[Record], bool], is_busy: Callable[[ArtifactKey], bool]
+        self, catalog: Catalog, *, is_needed: Callable[[Record], bool], is_busy: Callable[[ArtifactKey], bool]
     ) -> None:
         """A record stays while it `is_needed`; call `consider` when that ends. A busy one is tried again."""
         self._catalog = catalog

@@ -62,6 +62,7 @@ class Authorship:
     def __init__(
         self,
         context: Context,
+        *,
         store: bytes,
         fresh: bool,
         with_terms: Callable[[Draft], Draft] = lambda draft: draft,

@@ -69,6 +69,7 @@ class Choice:
     def __init__(
         self,
         context: Context,
+        *,
         history: History,
         shared_storage: SharedStorage,
         guard: Guard,

@@ -46,7 +46,7 @@ def first_usable(versions: Iterable[Record], delivered: Stamped | None, is_there
 class Pointing:
     """Amends the decisions of `Choice.delivery`. It has no state of its own."""
 
-    def __init__(self, context: Context, choice: Choice, history: History) -> None:
+    def __init__(self, context: Context, *, choice: Choice, history: History) -> None:
         self._choice = choice
         self._versions = context.versions
         self._history = history

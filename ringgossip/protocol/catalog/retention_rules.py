@@ -46,7 +46,7 @@ class _Plan(NamedTuple):
 class RetentionRules:
     """The state machine that applies this node's `retention:` to its own artifacts."""
 
-    def __init__(self, context: Context, series: Series, authorship: Authorship) -> None:
+    def __init__(self, context: Context, *, series: Series, authorship: Authorship) -> None:
         self._name = context.name
         self._catalog = context.catalog
         self._series = series

@@ -317,11 +317,11 @@ class Machines:
         )
         self.authorship = Authorship(
             context,
-            restored.store,
-            restored.fresh,
-            lambda draft: self.retention_rules.applied(draft),
-            lambda kind, name, now: self.bucket.is_reading(kind, name, now),
-            self._has_token_expired,
+            store=restored.store,
+            fresh=restored.fresh,
+            with_terms=lambda draft: self.retention_rules.applied(draft),
+            is_reading=lambda kind, name, now: self.bucket.is_reading(kind, name, now),
+            has_token_expired=self._has_token_expired,
             may_be_routine=self.announcing.may_be_routine,
         )
 
@@ -341,7 +341,9 @@ class Machines:
         )
         self.stragglers = Stragglers(self.catalog, self.transfer, self.guard)
         self.series = Series(self.catalog)
-        self.retention_rules: RetentionRules = RetentionRules(context, self.series, self.authorship)
+        self.retention_rules: RetentionRules = RetentionRules(
+            context, series=self.series, authorship=self.authorship
+        )
         self.retention = Retention(context, keep=self.keep, guard=self.guard, needs=lambda: self.needs)
         self.earlier: EarlierVersions = EarlierVersions(
             context, history=self.history, guard=self.guard, retention=self.retention, flags=restored.flags
@@ -378,15 +380,22 @@ class Machines:
         )
         self.archiving = Archiving(
             self.catalog,
-            lambda record: bool(self.versions.reasons(record.key)) or self.bucket.uploads.awaits_end(record),
-            lambda key: self.authorship.is_busy(key) or self.stragglers.is_finishing(key),
+            is_needed=lambda record: (
+                bool(self.versions.reasons(record.key)) or self.bucket.uploads.awaits_end(record)
+            ),
+            is_busy=lambda key: self.authorship.is_busy(key) or self.stragglers.is_finishing(key),
         )
 
     def _build_requests(self, context: Context, restored: Restored) -> None:
         """Construct the machines that answer users and other nodes."""
         self.tasks = Tasks()
         self.choice = Choice(
-            context, self.history, self.shared_storage, self.guard, self.undo, self.bucket.is_reading
+            context,
+            history=self.history,
+            shared_storage=self.shared_storage,
+            guard=self.guard,
+            undo=self.undo,
+            is_reading=self.bucket.is_reading,
         )
         self.needs: DeliveryNeeds = DeliveryNeeds(context, self.choice)
         self.explainer = Explainer(context, self.shared_storage)

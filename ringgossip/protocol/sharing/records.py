@@ -24,7 +24,7 @@ from ringgossip.protocol.peer import PeerCore
 from ringgossip.protocol.replicas.copies import Purpose
 from ringgossip.protocol.sharing.mirror import Mirror
 from ringgossip.protocol.sharing.renames import Renames
-from ringgossip.protocol.sharing.settling import Seen, Settling, Source
+from ringgossip.protocol.sharing.settling import PublishedFile, Seen, Settling
 
 _MAX_WARNINGS: Final = 5
 
@@ -97,7 +97,7 @@ class ShareRecords:
         }
 
     def is_published(
-        self, name: str, source: Source, modified_ns: int, serves: Callable[[Record], bool]
+        self, name: str, source: PublishedFile, modified_ns: int, serves: Callable[[Record], bool]
     ) -> bool:
         """At startup, return whether a file that still has the signature of `source` needs no publication."""
         if (record := self.listed(name)) is None:
@@ -116,7 +116,7 @@ class ShareRecords:
         self,
         settling: Settling,
         found: Mapping[str, Signature],
-        sources: Mapping[str, Source],
+        sources: Mapping[str, PublishedFile],
         done: Collection[str],
         now: float,
     ) -> None:

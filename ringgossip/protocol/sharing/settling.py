@@ -69,7 +69,7 @@ class Seen:
         return self.evidence in (Evidence.SAMPLES, Evidence.TIMES)
 
 
-class Source(NamedTuple):
+class PublishedFile(NamedTuple):
     """The state of a user's file when it was published under its path relative to a folder."""
 
     signature: Signature

@@ -9,7 +9,7 @@ from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record
 from ringgossip.protocol.catalog.choice import Otherwise, Slot
 from ringgossip.protocol.catalog.delivered import Content, Entries, Entry, may_append
-from ringgossip.protocol.delivering import Place, Planner, identity, may_link
+from ringgossip.protocol.delivering import Planner, PutVersion, identity, may_link
 from ringgossip.protocol.peer import PeerCore
 from ringgossip.simulation.checks.witness import Witness
 from ringgossip.simulation.kernel import EPOCH, VERB
@@ -70,7 +70,7 @@ class DeliveryFolder:
                 planner.entries.forget(slot.path)
                 if slot in self.files:
                     self._witness.folder(self._node).removed(self.files.pop(slot))
-            elif isinstance(decision, Place) and decision.not_before <= now:
+            elif isinstance(decision, PutVersion) and decision.not_before <= now:
                 self._place(planner.entries, slot, rule, decision)
                 planner.placed(slot, decision.record)
             planner.checked(slot, before, now)
@@ -80,7 +80,7 @@ class DeliveryFolder:
         for slot, search in planner.searches().items():
             self._user.request("deliver", search, partial(self._fetch_older_version, planner, slot))
 
-    def _place(self, entries: Entries, slot: Slot, rule: DeliverRule, place: Place) -> None:
+    def _place(self, entries: Entries, slot: Slot, rule: DeliverRule, place: PutVersion) -> None:
         record, present = place.record, self.files.get(slot)
         before = entries.get(slot.path, Entry(record.key))
         placed = Content(record.root.hex(), target="replica" if place.link else "")

@@ -16,7 +16,7 @@ from ringgossip.filters import fits
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.peer import PeerCore
 from ringgossip.protocol.sharing.records import ShareRecords
-from ringgossip.protocol.sharing.settling import Marks, Settling, Source
+from ringgossip.protocol.sharing.settling import Marks, PublishedFile, Settling
 from ringgossip.protocol.sharing.targets import find_target
 from ringgossip.simulation.users.files import File, Files, Name
 
@@ -58,7 +58,7 @@ class SharedFolder:
             if KINDS[kind].has_games:
                 continue
             sources = {
-                one.name: Source(_signature(one.name, file), file.manifest.root, file.metadata)
+                one.name: PublishedFile(_signature(one.name, file), file.manifest.root, file.metadata)
                 for one in core.query.listed()
                 if (file := published((kind, one.name))) is not None
             }

@@ -14,7 +14,7 @@ from ringgossip.content.folders import Listing, read_listing
 from ringgossip.content.record import ArtifactKey, Record, unpack_record
 from ringgossip.errors import PeerMisbehaved
 from ringgossip.protocol.core import Spent
-from ringgossip.protocol.sharing.settling import Source
+from ringgossip.protocol.sharing.settling import PublishedFile
 from ringgossip.storage.files.disk import Signature
 
 SCHEMA: Final = """
@@ -421,12 +421,12 @@ def source(database: sqlite3.Connection, kind: str, path: str) -> SourceRow | No
     return SourceRow(bytes(row[0]), bytes(row[1]), facts, tuple(warnings))
 
 
-def published_sources(database: sqlite3.Connection, kind: str, folder: str) -> dict[str, Source]:
+def published_sources(database: sqlite3.Connection, kind: str, folder: str) -> dict[str, PublishedFile]:
     """Return the files below `folder` that are published under their relative path, by that name."""
     query = """SELECT name, signature, root, found FROM publications JOIN sources USING (kind, path)
                WHERE kind = ? AND path = ? || '/' || rtrim(name, '/')"""
     return {
-        name: Source(Signature.unpack(signature), bytes(root), json.loads(found)[0])
+        name: PublishedFile(Signature.unpack(signature), bytes(root), json.loads(found)[0])
         for name, signature, root, found in database.execute(query, (kind, folder))
     }
 
