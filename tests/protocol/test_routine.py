@@ -3,7 +3,7 @@
 from collections import Counter
 
 import pytest
-from cores import KB, ask, core, drain, holders, publish_with, request, start, sync, told, world_of
+from cores import KB, act, ask, core, drain, holders, publish_with, request, start, sync, told, world_of
 
 from ringgossip.content.record import ArtifactKey, Life, Record
 from ringgossip.events import (
@@ -18,6 +18,7 @@ from ringgossip.protocol.core import Draft
 from ringgossip.protocol.peer import dispatch
 from ringgossip.protocol.requests.answers import WaitRequest
 from ringgossip.protocol.settings import RuleSettings
+from ringgossip.protocol.upload.serving import Serving
 from ringgossip.simulation.world import PeerSpec, World
 from ringgossip.wire.messages import Batch, Holding, HoldingsList, News
 
@@ -284,3 +285,32 @@ def test_download_of_a_replaced_version_goes_on_with_the_newest(world) -> None:
     ask(world, index, newest(world, index))
     world.run(6.0)
     assert f"p{index}" in holders(world, *KEY, sequence)
+
+
+def test_backup_that_is_behind_leaves_repair_to_the_author(world, monkeypatch) -> None:
+    """Its author's holdings may arrive before the record, which must not look like a deleted file."""
+    play(world, AUTHOR)
+    for index in backups(world):
+        machines, held = core(world, index).machines, core(world, index).query.visible(KEY)
+        act(world, AUTHOR, lambda m, _: m.replica_map.send_all_deferred())
+        world.run(0.2)
+        assert newest(world, index) == held and held.sequence == 1
+        monkeypatch.setattr(machines.placement, "_me", bytes(16))  # the holder that would take over
+        monkeypatch.setattr(machines.placement, "wanted", lambda _: 9)
+        machines.repair.published(held, world.nodes[index].clock())
+        assert KEY.text not in [short.artifact for short in machines.repair.below(0.0)]
+
+
+def test_backup_is_updated_from_the_author_which_keeps_its_bases(world, monkeypatch) -> None:
+    granted, send_chunk = [], Serving._send_chunk
+
+    def noting(serving, *arguments):
+        out = send_chunk(serving, *arguments)
+        granted.append((serving, out[0]))
+        return out
+
+    monkeypatch.setattr(Serving, "_send_chunk", noting)
+    play(world, AUTHOR, seconds=62.0)
+    assert copies(world, 2) == 3
+    assert {serving for serving, _ in granted} == {core(world, AUTHOR).machines.serving}
+    assert granted[0][1].keep_base

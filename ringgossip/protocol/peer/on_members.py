@@ -54,7 +54,9 @@ def metadata_changed(m: Machines, notice: MetadataChanged, now: float) -> Out:
     m.overlay.metadata_changed()
     m.serving.limits_changed(notice.peer, now)
     _audience_changed(m, now)
-    news = m.replica_map.send_deferred(notice.peer)  # It may have begun to drain, or to want more.
+    member = m.rules.candidate(notice.peer)
+    is_draining = member is not None and member.leaving  # It is about to count on our copies.
+    news = m.replica_map.send_deferred(notice.peer) if is_draining else []
     return news + access_changed(m, notice.peer, now)
 
 

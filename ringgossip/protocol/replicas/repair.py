@@ -113,7 +113,7 @@ class Repair:
         if record.signer == self._rules.me:
             self._ours[record.kind] = record
         item = self._items.get(key)
-        if not placement.is_responsible_for(record):
+        if not placement.is_responsible_for(record) or self._has_author_moved_on(record):
             self._items.pop(key, None)
             return None
         copies = placement.copies(record)
@@ -132,6 +132,12 @@ class Repair:
             since, copied_at = (now, now) if item is None else (item.since, item.copied_at)
             item = self._items[key] = _Item(record, since, copies, quality_of(record), copied_at=copied_at)
         return item
+
+    def _has_author_moved_on(self, record: Record) -> bool:
+        """Return whether a living author holds a later, routine version whose record has yet to reach us."""
+        if not KINDS[record.kind].live or record.key in self._placement.fallbacks:
+            return False
+        return record.signer in self._placement.living(self._placement.confirmed(record))
 
     # --- the cycle --------------------------------------------------------------------------------
 
