@@ -20,7 +20,7 @@ from ringgossip.content.shards import index_of
 from ringgossip.content.sidecars import CHECKSUMS, belongs_to, bundle_key
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.catalog.choice import Otherwise, Slot
-from ringgossip.protocol.catalog.delivered import Entries, Entry
+from ringgossip.protocol.catalog.delivered import UNVERIFIED, Entries, Entry
 from ringgossip.protocol.catalog.pointing import first_usable
 from ringgossip.protocol.delivering_shards import Shards
 from ringgossip.protocol.peer.queries import Queries
@@ -240,7 +240,20 @@ class Planner:
         pointers = to_content if slot.origin else to_name
         if chosen is Otherwise.REMOVE and pointers and not entry.is_link:
             return Otherwise.HELD
+        if chosen is Otherwise.REMOVE and self._may_be_last_model(entry):
+            return Otherwise.LEAVE  # The sweep comes back to it.
         return chosen
+
+    def _may_be_last_model(self, entry: Entry) -> bool:
+        """Return whether a model has outlived its data folder, and no listed one has been delivered since.
+
+        Such a delivery has no replica, so the guard does not protect it.
+        """
+        if entry.signature != UNVERIFIED or entry.is_link or not KINDS[entry.key.kind].essential:
+            return False
+        placed = (other for other in list(self.entries.values()) if other.signature not in (None, UNVERIFIED))
+        keys = (other.key for other in placed if other.key.kind == entry.key.kind)
+        return all(map(self.query.is_unlisted, keys))
 
     def _ask_catalog(
         self, slot: Slot, rule: DeliverRule, entry: Entry | None, pointers: list[Entry], now: float

@@ -14,6 +14,7 @@ from ringgossip.kinds import KINDS
 
 Files = tuple[folders.Entry, ...]
 
+UNVERIFIED: Final = Signature(0, 0, 0, 0)  # of an entry that was rebuilt; it matches no file
 _CHUNK_BYTES: Final = 1 << 20  # for contents that have no record
 _MAX_TAKEN: Final = 100  # contents that are remembered for one path of an inbox
 

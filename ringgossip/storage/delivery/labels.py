@@ -14,16 +14,14 @@ from collections.abc import Collection
 from pathlib import Path
 from typing import Final
 
-from ringgossip._base.signature import Signature
 from ringgossip.content.record import ArtifactKey
 from ringgossip.kinds import KINDS
-from ringgossip.protocol.catalog.delivered import Content, Entry
+from ringgossip.protocol.catalog.delivered import UNVERIFIED, Content, Entry
 from ringgossip.storage.delivery.ledger import parse_entry
 from ringgossip.storage.holdings.links import key_of_link
 
 _XATTR: Final = "user.ringgossip.delivery"
 _MAX_BYTES: Final = 3072  # ext4 has 4 KiB for all attributes of a file
-_UNVERIFIED: Final = Signature(0, 0, 0, 0)  # matches no file, so the content is hashed
 
 
 def put_label(file: Path | int, ledger: Path, path: str, entry: Entry) -> None:
@@ -40,7 +38,7 @@ def put_label(file: Path | int, ledger: Path, path: str, entry: Entry) -> None:
 
 def _packed(ledger: Path, path: str, entry: Entry) -> bytes:
     """Programs copy and move attributes with their file, so a label names its ledger and its path."""
-    entry = entry._replace(signature=_UNVERIFIED, run_due=False, taken=(), prefixes=())
+    entry = entry._replace(signature=UNVERIFIED, run_due=False, taken=(), prefixes=())
     return zlib.compress(json.dumps([ledger.stem, path, entry]).encode())
 
 
@@ -72,7 +70,7 @@ def _entry_of_link(link: Path, path: str, ledgers: Collection[Path]) -> Entry | 
     target = link.readlink()
     for ledger in ledgers:
         if (key := key_of_link(ledger.parent.parent, target, path)) is not None:
-            return Entry(key, contents=(Content(target=str(target)),), signature=_UNVERIFIED)
+            return Entry(key, contents=(Content(target=str(target)),), signature=UNVERIFIED)
         replicas = ledger.parent.parent / "replicas"
         if not target.is_relative_to(replicas):
             continue
@@ -80,5 +78,5 @@ def _entry_of_link(link: Path, path: str, ledgers: Collection[Path]) -> Entry | 
         for name in (stored_as, re.sub(r"@\d+$", "/", stored_as)):  # A folder's replica is `NAME@N`.
             if path in (name.removesuffix("/"), f"{origin}/{name.removesuffix('/')}"):
                 content = Content(target=str(target))
-                return Entry(ArtifactKey(kind, origin, name), contents=(content,), signature=_UNVERIFIED)
+                return Entry(ArtifactKey(kind, origin, name), contents=(content,), signature=UNVERIFIED)
     return None

@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 
 from ringgossip._base.bounded import put_newest
 from ringgossip._base.clock import monotonic
-from ringgossip.protocol.catalog.delivered import Content, Entry, Files
+from ringgossip.protocol.catalog.delivered import UNVERIFIED, Content, Entry, Files
 from ringgossip.storage.delivery.contents import (
     has_content,
     is_partly_deleted,
@@ -161,6 +161,8 @@ class Ownership:
                 os.stat(f"{self._folder}/{path}")  # noqa: PTH116  Fails if the replica is gone.
         except OSError:
             return not self._ledger.entries.get(entry.subject, entry).is_away
+        if entry.signature == UNVERIFIED:
+            return True  # Its record may arrive already ended, which no event reports.
         # A folder may have 100,000 files. They are compared when the next version arrives.
         return Signature.of(state) != entry.signature and not stat.S_ISDIR(state.st_mode)
 
