@@ -334,8 +334,16 @@ class Steps:
         stayed = (one for one in peer.artifacts("models") if one.text in before and not one.newer_by)
         for name in (one.name.removesuffix("/") for one in stayed):
             is_deleted = machine.taken.intersection(self._history.named(name))
-            if not (is_deleted or labels_in(machine.inbox / "models" / name)):
+            is_there = labels_in(machine.inbox / "models" / name)
+            if not (is_there or is_deleted or self._is_lost_and_superseded(machine, name)):
                 self._history.findings.append(Finding("missing after wait", machine.name, name))
+
+    def _is_lost_and_superseded(self, machine: Machine, name: str) -> bool:
+        """Return whether no running peer holds a checkpoint, while `machine` has a later one."""
+        running = (other.peer for other in self._machines.values() if other.peer is not None)
+        held = {found.name.removesuffix("/") for peer in running for found in peer.artifacts() if found.path}
+        here = filter(self._is_finished, machine.inbox.glob(f"models/{SERIES}"))
+        return name not in held and any(number(path.name) > number(name) for path in here)
 
     @_command
     async def change(self, machine: Machine, keys: Data, peer: Peer) -> None:
