@@ -625,6 +625,8 @@ class Cause(Enum):
     UNDO_OVER = auto()
     CONTAINED = auto()
     OUTLIVED = auto()
+    SURPLUS = auto()
+    NO_ROOM = auto()
 
 
 @frozen

@@ -382,13 +382,15 @@ class Offer(Message):
 
     `asked` means that a user requested it, so the versions are wanted whatever the receiver's role.
     `priority` is an index into `config.settings.PRIORITIES`. `rate` limits their combined transfer, in bytes
-    per second (0: no limit).
+    per second (0: no limit). With `backup`, repair or a drain asked and no user: the receiver may refuse
+    for lack of room, and may later give the copy up.
     """
 
     entries: Entries
     priority: Annotated[int, Whole(4)]
     asked: bool
     rate: Count
+    backup: bool = False
 
 
 @frozen
@@ -419,17 +421,24 @@ class SignalTold(Message):
     config_key: Annotated[str, Text(128)]
 
 
+MAX_PLEDGE_RECORDS = 64
+
+
 @frozen
 class PledgeWanted(Message):
     """Asks the receiver to keep these versions for ten minutes, so that the sender can evict its copies.
 
     With `exact`, a later version does not count as a substitute. A drain's request is not `binding`: it only
     asks whether the receiver would pledge now.
+
+    `records` is empty, or has the sender's own version for each entry. The receiver may then also pledge any
+    version that continues it, such as one whose record the sender has yet to get.
     """
 
     entries: Entries
     exact: bool = False
     binding: bool = True
+    records: Annotated[tuple[Packed, ...], Items(MAX_PLEDGE_RECORDS)] = ()
 
 
 @frozen

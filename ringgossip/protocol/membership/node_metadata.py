@@ -60,6 +60,7 @@ from ringgossip.protocol.core import Signer
 # epochs           Accepts offers of the earlier versions of databases.
 # offloads         Keeps and repairs offloaded versions of every kind when their names are reused.
 # batches          Knows routine versions: requests and serves their records, and compares outlines.
+# backups          Keeps its backup copies current, also those for which the hash would not choose it.
 # extend           Accepts the orders that extend tokens.
 # leaving          Has begun a drain, so no node may rely on its copies.
 # streams:<count>  Accepts chunks in segments, on up to <count> bulk connections.
@@ -86,6 +87,7 @@ LIFECYCLE = "lifecycle"
 EPOCHS = "epochs"
 OFFLOADS = "offloads"
 BATCHES = "batches"
+BACKUPS = "backups"
 EXTENSIONS = "extend"
 LEAVING = "leaving"
 _KIND = "kind:"
@@ -109,6 +111,7 @@ def our_abilities(
         NDJSON,
         OFFLOADS,
         BATCHES,
+        BACKUPS,
         f"{_STREAMS}{streams}",
     )
     words = (TOKENS, SHOWS_ITSELF, REPORTS, KNOCKS, BRIDGES, FOLDERS, JSONL, LIFECYCLE, EPOCHS, *others)

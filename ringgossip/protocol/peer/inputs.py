@@ -190,6 +190,7 @@ class PeerCore:
         before, was = m.rules.facts(), m.rules.disk
         out = m.rules.disk_changed(disk, now)
         m.undo.disk_measured(now)
+        out += m.backups.disk_measured(now)
         if disk is not None and was is not None and disk.free > was.free:
             out += m.transfer.room_made(disk.free - was.free, now)
         return finish(m, out + on_members.facts_changed(m, before, now), now)

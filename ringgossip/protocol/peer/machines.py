@@ -61,6 +61,7 @@ from ringgossip.protocol.policy.persisted_flags import PersistedFlags
 from ringgossip.protocol.policy.quotas import Quotas
 from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.reachability import Reachability
+from ringgossip.protocol.replicas.backups import Backups
 from ringgossip.protocol.replicas.delivery_needs import DeliveryNeeds
 from ringgossip.protocol.replicas.drain import Drain
 from ringgossip.protocol.replicas.earlier import EarlierVersions
@@ -160,6 +161,9 @@ class Machines:
             is_spared=lambda peer, record: self.placement.is_spared(peer, record),
             would_evict=lambda record: self.keep.would_evict(record),
             is_needed=lambda record: self.needs.is_needed(record),
+            incumbents=lambda record: self.placement.incumbents(record),
+            may_volunteer=lambda record: self.backups.may_volunteer(record),
+            has_room=lambda record: self.backups.has_room(record),
             choose=choose,
         )
         self.membership = membership = Membership(
@@ -345,6 +349,7 @@ class Machines:
             context, series=self.series, authorship=self.authorship
         )
         self.retention = Retention(context, keep=self.keep, guard=self.guard, needs=lambda: self.needs)
+        self.backups: Backups = Backups(context, retention=self.retention)
         self.earlier: EarlierVersions = EarlierVersions(
             context, history=self.history, guard=self.guard, retention=self.retention, flags=restored.flags
         )
@@ -461,7 +466,7 @@ class Machines:
             self.repair, self.retention, self.relaying, self.shared_storage, self.key_rotation, self.expiry,
             self.retention_rules, self.refusal_summary, self.history, self.survivors, self.bucket, self.undo,
             self.remembered, self.predecessors, self.stragglers, self.earlier, self.archiving, self.drain,
-            self.announcing, self.batches,
+            self.announcing, self.batches, self.backups,
         )  # fmt: skip
         of_transfers = (self.breakers, self.dialing, self.serving, self.transfer, self.survivors, self.bucket)
         return Schedule(

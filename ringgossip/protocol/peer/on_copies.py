@@ -12,7 +12,7 @@ from ringgossip.events import (
     StorageTrouble,
 )
 from ringgossip.identity import PeerId
-from ringgossip.protocol.core import Evict, Out, RemoveCopy, SendLocation, Source, Tell, UnreadableHere
+from ringgossip.protocol.core import Cause, Evict, Out, RemoveCopy, SendLocation, Source, Tell, UnreadableHere
 from ringgossip.protocol.peer.machines import Machines
 from ringgossip.protocol.peer.schedule import ALL
 from ringgossip.protocol.replicas.replica_map import entries_of, entry_of, version_of
@@ -31,6 +31,7 @@ from ringgossip.wire.messages import (
 
 def finalised(m: Machines, record: Record, path: str, now: float) -> Out:
     """Handle a downloaded copy that is now verified and visible."""
+    m.backups.downloaded(record, now)
     out = became_visible(m, record, now)
     m.count("artifacts_completed")
     if m.versions.visible(record.key) == record:
@@ -136,7 +137,10 @@ def remove(m: Machines, leaving: RemoveCopy, now: float) -> Out:
     out: Out = []
     if newest:
         m.rules.forget(record.key)
-        out += [] if m.catalog.is_unlisted(record.key) else m.flags.evict(record)
+        m.backups.removed(leaving, now)
+        may_return = leaving.cause in (Cause.SURPLUS, Cause.NO_ROOM)  # if we are chosen again, and have room
+        if not may_return and not m.catalog.is_unlisted(record.key):
+            out += m.flags.evict(record)
     out += m.earlier.removed(leaving) + no_longer_held(m, record, now)
     event = ArtifactEvicted(record.key.text, record.sequence, leaving.reason, names)
     return [*out, Evict(record), Tell(event)]
@@ -223,6 +227,8 @@ def confirmed(m: Machines, holder: PeerId, entries: list[bytes], now: float) -> 
     out: Out = []
     for entry in m.replica_map.take_dropped():
         m.survivors.copy_dropped(entry, now)
+        if newest := m.catalog.in_memory(entry[:32]):
+            m.backups.holders_changed(newest, now)
     if not entries:
         return out
     name = m.membership.name_of(holder)
@@ -247,6 +253,8 @@ def confirmed(m: Machines, holder: PeerId, entries: list[bytes], now: float) -> 
             out += m.transfer.copy_confirmed(record.key, holder, now)
             m.unsent_versions.recount(record.key)
             m.drain.changed(record.key.hash, now)
+            if m.versions.visible(record.key):
+                m.backups.holders_changed(record, now)
             out += m.repair.copied(record.key, now)
             m.retention_rules.changed(record, now)
     return out + m.shared_storage.copied(holder, entries, now)
@@ -257,7 +265,8 @@ def earlier_offered(m: Machines, offer: EarlierOffer, sender: PeerId, source: So
     record = unpack_record(offer.record)
     if record.kind not in m.catalog.kinds or (newest := m.catalog.get(record.key)) is None:
         return []
-    out, is_taken = m.earlier.offered(record, offer.needed, sender, m.fetching.refusal(m.me, newest))
+    refusal = m.fetching.refusal(m.me, newest) or ("" if m.rules.has_room_for(record) else "disk")
+    out, is_taken = m.earlier.offered(record, offer.needed, sender, refusal)
     return out + (m.admission.offer((offer.record,), sender).effects if is_taken else [])
 
 
@@ -276,6 +285,8 @@ def offer_answered(m: Machines, message: OfferAnswered, sender: PeerId, source: 
         if record is None or record.sequence != version_of(entry)[0]:
             continue
         m.repair.refused(record.key, sender)
+        if message.code == "disk":
+            m.placement.had_no_room(record.key, sender)
         if not message.code.startswith(("failed:", "not_wanted")):
             for effect in m.rules.refusal_heard(sender, record.kind, message.code):
                 if isinstance(effect, Tell):  # throttled, in case the answer keeps changing

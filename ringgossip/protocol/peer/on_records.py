@@ -232,6 +232,8 @@ def want_changed(m: Machines, change: WantChanged, now: float) -> Out:
         return []
     if change.wanted:
         return m.transfer.want(record, now)
+    if m.versions.visible(record.key):
+        m.backups.holders_changed(record, now)
     # A full disk stops only downloads that have not begun; running ones already have their space.
     return m.transfer.unwant(record.key, now, running=change.code != "disk")
 

@@ -238,6 +238,7 @@ class Queries(MemberQueries):
             *m.repair.problems(now),
             *m.drain.problems(now),
             *m.retention.problems(),
+            *m.backups.problems(),
             *m.needs.problems(),
             *m.retention_rules.problems(now),
             *m.expiry.problems(now),

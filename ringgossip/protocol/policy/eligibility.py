@@ -143,6 +143,11 @@ def disk_stops(stopped: bool, disk: DiskUse | None, rules: DiskRules) -> bool:
     return stopped and not relaxed
 
 
+def disk_blocks(kind: str, disk: DiskUse, stopped: bool, rules: DiskRules) -> bool:
+    """Return whether the disk blocks a kind. `stopped` is the result of `disk_stops`."""
+    return disk.free < rules.floor_bytes or (stopped and not KINDS[kind].essential)
+
+
 def taken(peer: Candidate) -> tuple[str, ...] | None:
     """Return the kinds that a peer's settings allow it to receive, or None if unspecified.
 
@@ -177,7 +182,7 @@ def may_receive(peer: Candidate, kind: str, rules: DiskRules = _DEFAULT_RULES) -
 
 def _disk_allows(peer: Candidate, kind: str, rules: DiskRules) -> Verdict:
     disk = peer.disk
-    if disk is None:
+    if disk is None or not disk_blocks(kind, disk, peer.disk_stopped, rules):
         return YES
     if disk.free < rules.floor_bytes:
         return No(
@@ -185,13 +190,11 @@ def _disk_allows(peer: Candidate, kind: str, rules: DiskRules) -> Verdict:
             f"only {bytes_text(disk.free)} are free on the disk of {peer.name}, which receives nothing below "
             f"{bytes_text(rules.floor_bytes)}",
         )
-    if not KINDS[kind].essential and peer.disk_stopped:
-        return No(
-            "disk",
-            f"the disk of {peer.name} is {disk.share * 100:.0f} % full with {bytes_text(disk.free)} free; "
-            f"it receives again at {rules.resume_percent:g} %",
-        )
-    return YES
+    return No(
+        "disk",
+        f"the disk of {peer.name} is {disk.share * 100:.0f} % full with {bytes_text(disk.free)} free; "
+        f"it receives again at {rules.resume_percent:g} %",
+    )
 
 
 def may_push(sender: Candidate, receiver: Candidate, kind: str) -> Verdict:

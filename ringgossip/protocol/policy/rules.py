@@ -42,10 +42,12 @@ from ringgossip.protocol.membership.node_metadata import (
 )
 from ringgossip.protocol.policy.eligibility import (
     CODES,
+    YES,
     Candidate,
     DiskUse,
     No,
     Verdict,
+    disk_blocks,
     disk_stops,
     may_push,
     may_receive,
@@ -53,7 +55,15 @@ from ringgossip.protocol.policy.eligibility import (
     taken,
 )
 from ringgossip.protocol.policy.persisted_flags import PersistedFlags
-from ringgossip.protocol.policy.wanting import Census, Wanted, by_filter, first_match, wanted_kinds
+from ringgossip.protocol.policy.wanting import (
+    Census,
+    Incumbents,
+    Wanted,
+    by_filter,
+    first_match,
+    selects,
+    wanted_kinds,
+)
 from ringgossip.protocol.policy.weights import Turns, Weighing, is_pushed, plan_for, push_targets, rank_of
 from ringgossip.protocol.settings import ReplicaSettings, RuleSettings
 from ringgossip.strategies import Plan
@@ -89,6 +99,9 @@ class Rules:
         is_spared: Callable[[PeerId, Record], bool] = lambda peer, record: False,
         would_evict: Callable[[Record], bool] = lambda record: False,
         is_needed: Callable[[Record], bool] = lambda record: False,
+        incumbents: Callable[[Record], Incumbents] = lambda record: (),
+        may_volunteer: Callable[[Record], Verdict] = lambda record: YES,
+        has_room: Callable[[Record], Verdict] = lambda record: YES,
         choose: Choose | None = None,
     ) -> None:
         """`is_unreadable(record, asked)` returns whether a version is unreadable on our shared disk.
@@ -128,6 +141,10 @@ class Rules:
         # Returns whether `keep:` would evict a version as soon as it arrived (see `keep_rules`).
         self._would_evict = would_evict
         self._is_needed = is_needed  # by `deliver:`, whatever `keep:` says (see `delivery_needs`)
+        self._incumbents = incumbents
+        # These two limit backup copies (see `replicas/backups.py`).
+        self._may_volunteer = may_volunteer
+        self._has_room = has_room
         self._short: dict[ArtifactKey, int] = {}  # under-replicated versions wanted despite `keep:`
         self.bucket_ability = ""  # advertises our access to the bucket; see `bucket/key_holders.py`
         self.is_leaving = False  # during a drain, and for a while after it
@@ -366,10 +383,13 @@ class Rules:
             census = self._alone[set_] = Census(usual.kind, members, usual.copies)
         return census
 
+    def holders(self, record: Record) -> list[Candidate]:
+        """Return the members that pull a version without being asked to."""
+        return self.census_of(record).holders(record.key.hash, record.origin, self._incumbents(record))
+
     def pullers(self, record: Record) -> list[PeerId]:
-        """Return the peers that pull a version without being asked to."""
-        census = self.census_of(record)
-        return [candidate.peer for candidate in census.holders(record.key.hash, record.origin)]
+        """Return the ids of `holders`."""
+        return [candidate.peer for candidate in self.holders(record)]
 
     def limit_of(self, peer: PeerId) -> Limit:
         """Return the bandwidth limit for a peer, which applies in each direction."""
@@ -457,6 +477,8 @@ class Rules:
             )
             if isinstance(verdict, Wanted):
                 return replace(verdict, sentence=f"{verdict.sentence}, and cannot read it on its shared disk")
+        if isinstance(verdict, Wanted) and verdict.why == "holder" and self.is_backup_copy(record):
+            return self._may_volunteer(record) and verdict
         if not isinstance(verdict, No) or verdict.code != "not_wanted":
             return verdict
         # The census knows only the filters that fit in our metadata.
@@ -465,8 +487,7 @@ class Rules:
 
     def takes(self, record: Record) -> bool:
         """Return whether our role, `want:` or filters select a version, regardless of all other rules."""
-        me = self.myself()
-        return record.kind in wanted_kinds(me) or first_match(me.filters, record) is not None
+        return selects(self.myself(), record)
 
     def is_backup_copy(self, record: Record) -> bool:
         """Return whether we would hold a version only for others: no user or rule here wants it."""
@@ -485,14 +506,26 @@ class Rules:
             what = "has left" if member.state is MemberState.LEFT else "is lost"
             return No("status", f"{member.name} {what}")
         census = self.census_of(record)
-        verdict = census.wanting(peer, record.key.hash, record.origin, asked)
+        verdict = census.wanting(peer, record.key.hash, record.origin, asked, self._incumbents(record))
         if isinstance(verdict, Wanted) and verdict.why == "holder" and self._is_spared(peer, record):
             return No("not_wanted", f"{member.name} is ephemeral, and a lasting node holds these games")
         return verdict
 
     def may_receive(self, record: Record) -> Verdict:
         """Check eligibility against current disk usage, before space is reserved for a version."""
-        return may_receive(self.myself(), record.kind, self.settings.disk)
+        return may_receive(self.myself(), record.kind, self.settings.disk) and self.has_room_for(record)
+
+    def has_room_for(self, record: Record) -> Verdict:
+        """Refuse a backup copy that would take the disk beyond its limits."""
+        return self._has_room(record) if self.is_backup_copy(record) else YES
+
+    def fits(self, kind: str, growth: int) -> bool:
+        """Return whether our disk would still receive this kind with `growth` more bytes, or fewer."""
+        if self.disk is None:
+            return True
+        limits = self.settings.disk
+        after = DiskUse(self.disk.used + growth, self.disk.free - growth)
+        return not disk_blocks(kind, after, disk_stops(self._disk_stopped, after, limits), limits)
 
     def wants_now(self, record: Record, now: float) -> bool:
         """Return whether to pull now. A node chosen by hash waits until membership has settled."""
@@ -539,8 +572,7 @@ class Rules:
             return [], []
         me, out = self.myself(), Out()
         candidates = []
-        census = self.census_of(record)
-        for candidate in census.holders(record.key.hash, record.origin):
+        for candidate in self.holders(record):
             if candidate.peer == self.me or candidate.peer in self._gone:
                 continue
             if may_push(me, candidate, record.kind):

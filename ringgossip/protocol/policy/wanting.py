@@ -3,7 +3,8 @@
 A peer wants an artifact that it may receive if (a) its role wants the kind or one of its filters matches, (b)
 it was chosen as a holder because (a) yields too few copies, or (c) it was requested there. Each peer decides
 locally from the same node metadata, and all reach the same answer: weighted rendezvous hashing needs
-no coordination, and when a member leaves only its copies move.
+no coordination, and when a member leaves only its copies move. *Incumbents*, which already hold the
+artifact, come before the hash, so nothing moves when a member joins.
 
 Copies are counted per failure domain. A storage group is one domain, and the origin's own domain does not
 count. In a storage group one live member pulls the file, and the others expose it from the shared disk.
@@ -18,6 +19,7 @@ from functools import lru_cache
 from itertools import islice
 from math import log
 
+from ringgossip._base.bounded import put_newest
 from ringgossip._base.frozen import frozen
 from ringgossip._base.text import names_text
 from ringgossip.content.record import Record
@@ -30,8 +32,10 @@ from ringgossip.protocol.policy.eligibility import CODES, Candidate, No, Verdict
 from ringgossip.protocol.policy.weights import holder_worth
 
 _MASK = 2**64 - 1
-_MAX_CHOSEN = 256  # artifacts whose chosen holders are cached
+_MAX_CHOSEN = 256  # artifacts whose ranking is cached
 _MAX_NARROWED = 64  # combinations of matching filters whose census is cached
+
+Incumbents = tuple[tuple[PeerId, int], ...]  # the holders of an artifact, each with its highest sequence
 
 
 @frozen
@@ -84,6 +88,11 @@ def first_match(filters: Iterable[Filter], record: Record) -> Filter | None:
         return None
     name, metadata = subject_of(record.name), record.metadata
     return next((each for each in of_kind if each.matches(record.kind, name, metadata)), None)
+
+
+def selects(peer: Candidate, record: Record) -> bool:
+    """Return whether a peer's role, `want:` or filters select a version, regardless of all other rules."""
+    return record.kind in wanted_kinds(peer) or first_match(peer.filters, record) is not None
 
 
 def by_filter(name: str, matched: Filter) -> Wanted:
@@ -156,20 +165,18 @@ class Census:
                 self._restricted.setdefault(member.reader._replace(name=""), []).append(member.peer)
         self._narrowed: dict[object, Census] = {}
         self._taken = {member.place for member in self._takers}
-        # Cache of the chosen holders per (key hash, origin); all versions of an artifact share them.
-        self._chosen: dict[tuple[bytes, str], Sequence[Candidate]] = {}
+        self._ranked: dict[bytes, list[Candidate]] = {}  # cache of `_by_hash`, by key hash
         # Cache of the verdict for each member whose role wants this kind; it holds for every artifact.
         self._by_role: dict[PeerId, Wanted] = {}
         self._spare = [
             (member, holder_worth(member).value) for member in eligible if member.place not in self._taken
         ]
-        steady = [member for member in eligible if not is_spot(member, kind)]
+        self._spots = {member.peer for member in eligible if is_spot(member, kind)}
+        steady = [member for member in eligible if member.peer not in self._spots]
         # The zones with no taker outside them, and those among them with no lasting node outside either.
         zones = {member.zone for member in order}
-        takers, lasting = (
-            {one.zone for one in self._takers},
-            {one.zone for one in eligible if not one.ephemeral},
-        )
+        takers = {member.zone for member in self._takers}
+        lasting = {member.zone for member in eligible if not member.ephemeral}
         self._exposed = {zone for zone in zones if zone and copies and takers <= {"", zone}}
         self._confined = {zone for zone in self._exposed if lasting <= {"", zone}}
         self._steady = {member.place for member in steady} if len(steady) < len(eligible) else None
@@ -191,11 +198,10 @@ class Census:
         if not matched and not any(codes):
             return self
         if (matched, codes) not in self._narrowed:
-            if len(self._narrowed) >= _MAX_NARROWED:
-                del self._narrowed[next(iter(self._narrowed))]
             groups = zip(self._restricted.values(), codes, strict=True)
             barred = [(peer, code) for peers, code in groups if code for peer in peers]
-            self._narrowed[matched, codes] = Census(self.kind, self.members(), self.copies, matched, barred)
+            census = Census(self.kind, self.members(), self.copies, matched, barred)
+            put_newest(self._narrowed, (matched, codes), census, _MAX_NARROWED)
         return self._narrowed[matched, codes]
 
     def members(self) -> Iterable[Candidate]:
@@ -215,44 +221,44 @@ class Census:
         own = {self._by_name[name].place for name in but if name in self._by_name}
         return min(copies, len(self._steady) - len(own & self._steady))
 
-    def chosen(self, key: bytes, origin: str) -> Sequence[Candidate]:
+    def chosen(self, key: bytes, origin: str, incumbents: Incumbents = ()) -> Sequence[Candidate]:
         """Return the peers chosen to hold the artifact with key hash `key`, best first."""
-        missing, home = self.missing(origin), self._by_name.get(origin)
-        if not missing and (home is None or home.zone not in self._exposed):
-            return ()
-        if (key, origin) not in self._chosen:
-            if len(self._chosen) >= _MAX_CHOSEN:
-                self._chosen.clear()
-            self._chosen[key, origin] = self._choose(key, origin, missing)
-        return self._chosen[key, origin]
-
-    def _choose(self, key: bytes, origin: str, missing: int) -> Sequence[Candidate]:
+        missing = self.missing(origin)
         home = self._by_name.get(origin)
-        used = set() if home is None else {home.place}
+        exposed_zone = home.zone if home is not None and home.zone in self._exposed else ""
+        if not missing and not exposed_zone:
+            return ()
+        held = dict(incumbents)
+        # Lasting nodes first, among them the holders of the latest versions, and then by hash.
         ranked = sorted(
-            ((rendezvous(key, member.peer, worth), member.peer, member) for member, worth in self._spare),
-            reverse=True,
+            self._by_hash(key), key=lambda member: (member.peer in self._spots, -held.get(member.peer, 0))
         )
-        ranked.sort(key=lambda entry: is_spot(entry[2], self.kind))  # persistent nodes first
+        used = set() if home is None else {home.place}
         found: list[Candidate] = []
-        for _, _, member in ranked:
-            if len(found) < missing and member.place not in used:
+        for member in ranked:
+            if len(found) == missing:
+                break
+            if member.place not in used:
                 used.add(member.place)
                 found.append(member)
-        if (
-            home is not None
-            and home.zone in self._exposed
-            and not any(one.is_outside(home.zone) for one in found)
-        ):
-            lasting = (one for _, _, one in ranked if not one.ephemeral and one.place not in used)
-            found += islice((one for one in lasting if one.is_outside(home.zone)), 1)
+        if exposed_zone and not any(member.is_outside(exposed_zone) for member in found):
+            lasting = (member for member in ranked if not member.ephemeral and member.place not in used)
+            found += islice((member for member in lasting if member.is_outside(exposed_zone)), 1)
         return found
+
+    def _by_hash(self, key: bytes) -> list[Candidate]:
+        """Return the members that may be chosen, the highest rendezvous score first."""
+        if key not in self._ranked:
+            scores = ((rendezvous(key, member.peer, worth), member.peer) for member, worth in self._spare)
+            ranked = [self._members[peer] for _, peer in sorted(scores, reverse=True)]
+            put_newest(self._ranked, key, ranked, _MAX_CHOSEN)
+        return self._ranked[key]
 
     def is_confined(self, zone: str) -> bool:
         """Return whether no node outside a zone takes this kind, and no lasting one there may hold it."""
         return zone in self._confined
 
-    def holders(self, key: bytes, origin: str) -> list[Candidate]:
+    def holders(self, key: bytes, origin: str, incumbents: Incumbents = ()) -> list[Candidate]:
         """Return all peers that should pull the artifact: one per shared disk, and never the origin."""
         home = self._by_name.get(origin)
         takers = [
@@ -262,9 +268,11 @@ class Census:
             and self._puller(member, key) is member
             and (member.storage_group is None or home is None or member.place != home.place)
         ]
-        return [*takers, *self.chosen(key, origin)]
+        return [*takers, *self.chosen(key, origin, incumbents)]
 
-    def wanting(self, me: PeerId, key: bytes, origin: str, asked: bool = False) -> Wanted | Verdict:
+    def wanting(
+        self, me: PeerId, key: bytes, origin: str, asked: bool = False, incumbents: Incumbents = ()
+    ) -> Wanted | Verdict:
         """Return why member `me` wants an artifact, or why not. `asked`: it was requested there."""
         own = self._members[me]
         if (code := self._barred.get(me)) and own.name != origin:
@@ -279,27 +287,32 @@ class Census:
         if asked:
             return Wanted("asked", f"{own.name} was asked to get it, by a user there or another peer")
         if self._takes(own):
-            if (puller := self._puller(own, key)) is not own:
-                return No("storage_group", f"{puller.name} pulls it to the disk that {own.name} shares")
-            if me in self._matched:
-                return by_filter(own.name, self._matched[me])
-            if me not in self._by_role:
-                self._by_role[me] = Wanted("role", f"{own.name}: {_why_taken(own)} {self.kind}")
-            return self._by_role[me]
-        holders = self.holders(key, origin)
+            return self._wanting_as_taker(own, key)
+        return self._wanting_as_backup(own, key, origin, incumbents)
+
+    def _wanting_as_taker(self, own: Candidate, key: bytes) -> Wanted | Verdict:
+        puller = self._puller(own, key)
+        if puller is not own:
+            return No("storage_group", f"{puller.name} pulls it to the disk that {own.name} shares")
+        if own.peer in self._matched:
+            return by_filter(own.name, self._matched[own.peer])
+        if own.peer not in self._by_role:
+            self._by_role[own.peer] = Wanted("role", f"{own.name}: {_why_taken(own)} {self.kind}")
+        return self._by_role[own.peer]
+
+    def _wanting_as_backup(
+        self, own: Candidate, key: bytes, origin: str, incumbents: Incumbents
+    ) -> Wanted | Verdict:
+        holders = self.holders(key, origin, incumbents)
         sharing = next((member for member in holders if member.place == own.place), None)
-        if sharing is own and own in self.chosen(key, origin)[self.missing(origin) :]:
-            return Wanted("holder", f"{own.name} was chosen to hold a copy outside the zone of {origin}")
         if sharing is own:
-            return Wanted(
-                "holder",
-                f"{own.name} was chosen to hold "
-                + (
-                    "the copy that is wanted"
-                    if self.copies == 1
-                    else f"one of the {self.copies} copies that are wanted"
-                ),
-            )
+            if own in self.chosen(key, origin, incumbents)[self.missing(origin) :]:
+                which = f"a copy outside the zone of {origin}"
+            elif self.copies == 1:
+                which = "the copy that is wanted"
+            else:
+                which = f"one of the {self.copies} copies that are wanted"
+            return Wanted("holder", f"{own.name} was chosen to hold {which}")
         if sharing is not None:
             return No("storage_group", f"{sharing.name} pulls it to the disk that {own.name} shares")
         names = names_text([member.name for member in holders])

@@ -21,7 +21,8 @@ class Holder(Flag):
     NONE = 0
     LASTING_AUTHOR = auto()  # The author, or a node that shares its disk.
     EPHEMERAL_AUTHOR = auto()
-    LASTING = auto()
+    CONSUMER = auto()  # A lasting node that wants the data, such as the trainer for games.
+    LASTING = auto()  # Any other lasting node. A rented player is one, unless it is marked as ephemeral.
     EPHEMERAL = auto()
     # The bucket, with ever stronger evidence:
     BUCKET_LISTED = auto()  # It lists the version.
@@ -33,7 +34,7 @@ class Holder(Flag):
 AUDITED_BUCKET: Final = Holder.BUCKET_AUDITED | Holder.BUCKET_TRUSTED
 READABLE_BUCKET: Final = Holder.BUCKET_READABLE | AUDITED_BUCKET
 ANY_BUCKET: Final = Holder.BUCKET_LISTED | READABLE_BUCKET
-LASTING_REPLICA: Final = Holder.LASTING
+LASTING_REPLICA: Final = Holder.CONSUMER | Holder.LASTING
 REPLICA: Final = LASTING_REPLICA | Holder.EPHEMERAL
 ANY_NODE: Final = REPLICA | Holder.LASTING_AUTHOR | Holder.EPHEMERAL_AUTHOR
 DURABLE: Final = LASTING_REPLICA | Holder.LASTING_AUTHOR | READABLE_BUCKET
@@ -54,6 +55,8 @@ class Purpose(Enum):
     DRAIN_HELD = auto()  # of a version that it holds for another node
     OFFLOAD = auto()
     EVICTION = auto()  # by `keep:`
+    SURPLUS = auto()  # A backup copy goes, because other nodes are chosen to hold it.
+    NO_ROOM = auto()  # A backup copy goes, because its machine needs the space.
     RELEASE = auto()  # `gc` removes an ended version, or an author the snapshot of a deleted live file.
     DELETED_FILE = auto()  # An author lets go of a finished file that the user deleted or renamed.
     EXPIRY = auto()  # A checkpoint ends its predecessors by `newest`, or a renamed file its old name.
@@ -84,6 +87,10 @@ NEEDS: Final = {
     Purpose.OFFLOAD: Need(TARGET, LASTING_REPLICA | Holder.BUCKET_TRUSTED),
     # With fewer, repair would bring the copy back.
     Purpose.EVICTION: Need(TARGET, REPLICA, keeps_durable=True),
+    # Nothing forces this removal, so it must leave the version no less safe.
+    Purpose.SURPLUS: Need(TARGET, LASTING_REPLICA),
+    # Other backup holders may be as short of space, or rented as briefly, as we are.
+    Purpose.NO_ROOM: Need(TARGET, REPLICA, enough_alone=Holder.CONSUMER, keeps_durable=True),
     Purpose.RELEASE: Need(1, ANY_NODE, keeps_durable=True),
     # The user expects the space back.
     Purpose.DELETED_FILE: Need(1, ANY_NODE),

@@ -7,6 +7,7 @@ that it is carried out, so whatever happened since the proposal counts. A propos
 |---|---|
 | `EXPIRED` | its artifact is expired, and our catalog has been compared since the start |
 | `KEEP` | enough other disks have pledged it, or its author has ended it |
+| `SURPLUS`, `NO_ROOM` | the same, and it is still a backup copy |
 | `GC` | its artifact has ended, and another disk has pledged it; or it is a superseded model |
 | `FORCED_GC` | its artifact has ended |
 | `SOURCE_DELETED` | the version is safe, and another disk has pledged it |
@@ -17,7 +18,7 @@ that it is carried out, so whatever happened since the proposal counts. A propos
 
 - `copies.py` says how many pledges are enough, and from whom.
 - An offloaded version stays when a later file of its name expires or is renamed.
-- `keep:` leaves the last lasting copy outside the author's zone.
+- An eviction leaves the last lasting copy outside the author's zone.
 - After an expiry by count, the newest checkpoint of a series that we hold stays, and so does one that a peer
   is downloading. Sidecars stay with their file.
 
@@ -46,6 +47,7 @@ from ringgossip.protocol.replicas.replica_map import entry_of
 
 NOT_HERE: Final = "it is not here"
 NOT_CONTAINED: Final = "a version with its games is gone"
+WANTED_HERE: Final = "it is wanted here"
 PINNED: Final = "it is pinned here"
 LISTED: Final = "it is listed again"
 RELIED_ON: Final = "another node relies on this copy for a few minutes"
@@ -131,10 +133,14 @@ class Guard:
             case Cause.CONTAINED:
                 return self._relied_on(record, now) or self._predecessor_obstacle(removal)
             case Cause.KEEP:
-                return self._in_use(record, now) or self._eviction_obstacle(removal)
+                return self._in_use(record, now) or self._eviction_obstacle(Purpose.EVICTION, removal)
             case Cause.ROTATED:
                 is_ours_alone = self._versions.is_ours(record) and not self._is_pledged(record, now)
                 return "" if is_ours_alone else RELIED_ON
+            case Cause.SURPLUS:
+                return self._in_use(record, now) or self._backup_obstacle(Purpose.SURPLUS, removal)
+            case Cause.NO_ROOM:
+                return self._in_use(record, now) or self._backup_obstacle(Purpose.NO_ROOM, removal)
             case Cause.SOURCE_DELETED:
                 return self._in_use(record, now) or self._deleted_source_obstacle(removal)
 
@@ -190,11 +196,16 @@ class Guard:
         visible = self._versions.visible(newest.key)
         return NOT_CONTAINED if visible is None or descent(newest, visible).may_lack_data else ""
 
-    def _eviction_obstacle(self, removal: RemoveCopy) -> str:
+    def _backup_obstacle(self, purpose: Purpose, removal: RemoveCopy) -> str:
+        if not self._rules.is_backup_copy(removal.record):
+            return WANTED_HERE
+        return self._eviction_obstacle(purpose, removal)
+
+    def _eviction_obstacle(self, purpose: Purpose, removal: RemoveCopy) -> str:
         record = removal.record
         if self._is_given_up(record) and not record.life.offloaded:
             return ""
-        missing = self._missing_pledges(Purpose.EVICTION, removal)
+        missing = self._missing_pledges(purpose, removal)
         if missing in (NO_HOLDER, TOO_FEW):
             return missing
         staying = [holder.peer for holder in self._placement.staying(removal.holders)]
@@ -341,8 +352,9 @@ class Guard:
         ]
 
     def other_holders(self, record: Record) -> list[PeerId]:
-        """Return the staying members whose copies could stand in for ours."""
-        return list(self._placement.stand_ins(record, self.needs_exact(record)))
+        """Return the staying members whose copies are known to stand in for ours."""
+        stand_ins = self._placement.stand_ins(record, self.needs_exact(record))
+        return [peer for peer, stand_in in stand_ins.items() if stand_in.is_known]
 
     # --- a user's file ----------------------------------------------------------------------------
 

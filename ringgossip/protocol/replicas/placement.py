@@ -5,8 +5,9 @@ ephemeral node that repair spares from holding games once a non-ephemeral ("last
 """
 
 from collections.abc import Callable, Hashable, Iterable
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
+from ringgossip._base.bounded import put_newest
 from ringgossip.config.settings import PRIORITIES
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.descent import Descent, descent
@@ -19,9 +20,10 @@ from ringgossip.protocol.catalog.rollback import source_of
 from ringgossip.protocol.connections import Dialing, Unsent
 from ringgossip.protocol.core import NEVER, Draw, Out
 from ringgossip.protocol.membership.membership import Membership
+from ringgossip.protocol.membership.node_metadata import BACKUPS
 from ringgossip.protocol.policy.eligibility import Candidate, No, may_push
 from ringgossip.protocol.policy.rules import Rules
-from ringgossip.protocol.policy.wanting import is_spot
+from ringgossip.protocol.policy.wanting import Incumbents, is_spot, selects
 from ringgossip.protocol.policy.weights import push_weight, sample
 from ringgossip.protocol.replicas.copies import (
     Copy,
@@ -34,12 +36,16 @@ from ringgossip.protocol.replicas.inventory import Versions
 from ringgossip.protocol.replicas.replica_map import ReplicaMap, entry_of, version_of
 from ringgossip.wire.messages import News, Offer
 
+_MAX_DECLINED: Final = 10_000
+
 
 class StandIn(NamedTuple):
     """What to ask a holder to pledge in place of our copy."""
 
     entry: bytes
-    is_exact: bool  # No later version will do.
+    is_exact: bool  # A higher sequence alone will not do.
+    records: tuple[bytes, ...] = ()  # our packed record, if the holder may pledge a version that continues it
+    is_known: bool = True  # False: we lack the record of the holder's version, and cannot judge it.
 
 
 class Placement:
@@ -73,6 +79,7 @@ class Placement:
         self._me = membership.me
         # The bucket counts as one lasting copy.
         self.bucket = Contents(self._catalog, KeyHolders(self._membership, self._rules))
+        self._declined: dict[tuple[ArtifactKey, PeerId], None] = {}  # offers for which a peer had no room
         self.draining = False  # In a drain, an ephemeral holder is better than none.
         # The versions for which the drain finds too few members -> whether no later version can stand in.
         self.unsecured: dict[Record, bool] = {}
@@ -106,16 +113,44 @@ class Placement:
             return {holder.peer: ours for holder in holders if holder.name != record.origin}
         if not KINDS[record.kind].has_games:
             return {holder.peer: ours for holder in self.staying(self._replica_map.confirmed(record))}
-        # A holder cannot know which games we have, so we name a version whose record shows that it has them.
+        return self._stand_ins_for_games(record)
+
+    def _stand_ins_for_games(self, record: Record) -> dict[PeerId, StandIn]:
+        """A later version may lack games, so its holder gets our record to compare it with.
+
+        Holders before 0.6.0 ignore that. For them we name a version whose record shows that it has our games.
+        """
         known = (record, self._catalog.get(record.key) or record, *self._older(record.key))
         same_or_newer = (later for later in known if later.sequence >= record.sequence)
-        roots = {later.root for later in same_or_newer if descent(record, later) is Descent.CONTINUES}
-        return {
-            holder.peer: StandIn(entry, is_exact=True)
-            for entry, peers in sorted(self._replica_map.versions_of(record.key.hash).items())
-            if version_of(entry)[1] in roots
-            for holder in self.staying(peers)
-        }
+        continuing = {later.root for later in same_or_newer if descent(record, later) is Descent.CONTINUES}
+        sure: dict[PeerId, StandIn] = {}
+        unsure: dict[PeerId, StandIn] = {}
+        for entry, peers in sorted(self._replica_map.versions_of(record.key.hash).items()):
+            sequence, root = version_of(entry)
+            holders = [holder.peer for holder in self.staying(peers)]
+            if root in continuing:
+                sure |= dict.fromkeys(holders, StandIn(entry, True, (record.packed,)))
+            elif sequence > record.sequence and entry not in map(entry_of, known):
+                unsure |= dict.fromkeys(
+                    holders, StandIn(entry_of(record), True, (record.packed,), is_known=False)
+                )
+        return unsure | sure
+
+    def incumbents(self, record: Record) -> Incumbents:
+        """Return the nodes that have this version, or that would update their copy of an earlier one."""
+        held = self._replica_map.latest_held(record.key.hash)
+        if ours := self.held_sequence(record.key):
+            held[self._me] = ours
+        return tuple(
+            (peer, sequence)
+            for peer, sequence in held.items()
+            if sequence >= record.sequence or self.has_ability(peer, BACKUPS)
+        )
+
+    def has_ability(self, peer: PeerId, ability: str) -> bool:
+        """Return whether a member's release has an ability."""
+        member = self._membership.member(peer)
+        return member is not None and ability in member.facts.abilities
 
     def held_sequence(self, key: ArtifactKey) -> int:
         """Return the sequence of the newest version held here; 0 if there is none."""
@@ -171,7 +206,7 @@ class Placement:
     def on_nodes(self, record: Record, holders: Iterable[Candidate]) -> list[Copy]:
         """Describe the copies that these members have of a version."""
         origin = self._origin(record)
-        return [Copy(holder.place, _as_holder(holder, origin)) for holder in holders]
+        return [Copy(holder.place, _as_holder(holder, origin, record)) for holder in holders]
 
     def with_bucket(self, record: Record, holders: Iterable[Candidate]) -> list[Copy]:
         """Like `on_nodes`, with the bucket's copy."""
@@ -343,8 +378,7 @@ class Placement:
 
     def offer_to_spots(self, record: Record, copies: int, tried: dict[PeerId, None]) -> Out:
         """Offer a version to the chosen spots that repair skips, because a caller waits for `copies`."""
-        census = self._rules.census_of(record)
-        chosen = census.holders(record.key.hash, record.origin)
+        chosen = self._rules.holders(record)
         alive = [
             member.peer
             for member in chosen
@@ -391,9 +425,14 @@ class Placement:
         peer = pool[self._rng.getrandbits(16) % len(pool)]
         return self.offer_to(peer, record, insist=peer not in chosen)
 
-    def offer_to(self, peer: PeerId, record: Record, insist: bool, priority: str = "normal") -> Out:
-        """Offer a version to one peer. `insist`: it takes the version even if it was not chosen."""
-        offer = Offer(entry_of(record), PRIORITIES.index(priority), insist, 0)
+    def offer_to(
+        self, peer: PeerId, record: Record, insist: bool, priority: str = "normal", backup: bool = True
+    ) -> Out:
+        """Offer a version to one peer. `insist`: it takes the version even if it was not chosen.
+
+        Without `backup`, the peer keeps its copy like one that a user has requested there.
+        """
+        offer = Offer(entry_of(record), PRIORITIES.index(priority), insist, 0, backup)
         return self._unsent.say(peer, News((record.packed,))) + self._unsent.say(peer, offer)
 
     def _is_spot(self, peer: PeerId, kind: str) -> bool:
@@ -401,7 +440,13 @@ class Placement:
         return candidate is not None and is_spot(candidate, kind)
 
     def offer(
-        self, record: Record, count: int, tried: dict[PeerId, None], insist: bool, linked: bool = False
+        self,
+        record: Record,
+        count: int,
+        tried: dict[PeerId, None],
+        insist: bool,
+        linked: bool = False,
+        backup: bool = True,
     ) -> Out:
         """Offer a version to up to `count` peers that lack it and are not in `tried`; add them to `tried`.
 
@@ -427,19 +472,36 @@ class Placement:
             places.add(pool[peer].place)
             tried[peer] = None
             count -= 1
-            out += self.offer_to(peer, record, insist, priority)
+            out += self.offer_to(peer, record, insist, priority, backup)
         return out
 
+    def had_no_room(self, key: ArtifactKey, peer: PeerId) -> None:
+        """Note that a peer declined an offer for its size, so that others get the next ones."""
+        put_newest(self._declined, (key, peer), None, _MAX_DECLINED)
+
     def in_order_of_offers(self, record: Record, receivers: Iterable[Candidate]) -> list[PeerId]:
-        """Draw an order by weight: leaving and ephemeral peers last, and in each group chosen ones first."""
-        pool, chosen = {member.peer: member for member in receivers}, self._rules.pullers(record)
-        order = sample(
-            {peer: push_weight(member).value for peer, member in pool.items()}, len(pool), self._rng
-        )
-        return sorted(order, key=lambda peer: (pool[peer].leaving, pool[peer].ephemeral, peer not in chosen))
+        """Order the receivers, the best holder first; equal ones by a weighted draw."""
+        pool = {member.peer: member for member in receivers}
+        chosen = self._rules.pullers(record)
+
+        def drawbacks(peer: PeerId) -> tuple[bool, ...]:
+            member = pool[peer]
+            return (
+                (record.key, peer) in self._declined,
+                member.leaving,
+                member.name == record.origin,
+                member.ephemeral,
+                peer not in chosen,
+                not selects(member, record),
+            )
+
+        weights = {peer: push_weight(member).value for peer, member in pool.items()}
+        return sorted(sample(weights, len(pool), self._rng), key=drawbacks)
 
 
-def _as_holder(member: Candidate, origin: Candidate | None) -> Holder:
+def _as_holder(member: Candidate, origin: Candidate | None, record: Record) -> Holder:
     if origin is not None and member.place == origin.place:
         return Holder.EPHEMERAL_AUTHOR if member.ephemeral else Holder.LASTING_AUTHOR
-    return Holder.EPHEMERAL if member.ephemeral else Holder.LASTING
+    if member.ephemeral:
+        return Holder.EPHEMERAL
+    return Holder.CONSUMER if selects(member, record) else Holder.LASTING

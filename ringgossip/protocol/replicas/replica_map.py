@@ -67,6 +67,7 @@ class _Book:
     asked_at: float = -NEVER
     listed_at: float = -NEVER  # when we last sent this peer our full list
     asked: bool = False  # we requested a list, and its first part has not arrived
+    was_complete: bool = False  # It has matched the peer's digest or full list at least once.
     # While a full list is arriving: the entries that the book had before.
     before: set[bytes] | None = None
 
@@ -291,6 +292,7 @@ class ReplicaMap:
                 added = [entry for entry in entries_of(message.entries) if self._add(book, entry)]
                 if message.last:
                     book.before = None
+                    book.was_complete = True
                 return self._overfull(sender), [entry for entry in added if entry not in before]
         return [], []
 
@@ -303,6 +305,7 @@ class ReplicaMap:
     def _compare(self, message: Holding | HoldingsDigest, sender: PeerId, now: float) -> Out:
         book = self._book(sender)
         agrees = book.count == message.count and book.xor == int.from_bytes(message.xor)
+        book.was_complete |= agrees
         if agrees or now < book.asked_at + LIST_PAUSE:
             return []
         book.asked, book.asked_at = True, now
@@ -423,6 +426,17 @@ class ReplicaMap:
     def versions_of(self, key_hash: bytes) -> dict[bytes, list[PeerId]]:
         """Return the entries of all versions of an artifact that peers hold, each with those peers."""
         return {entry: self._names(self._versions[entry]) for entry in self._by_key.get(key_hash, ())}
+
+    def latest_held(self, key_hash: bytes) -> dict[PeerId, int]:
+        """Return the peers that hold any version of an artifact, each with its highest sequence."""
+        entries = sorted(self._by_key.get(key_hash, ()))
+        return {
+            peer: version_of(entry)[0] for entry in entries for peer in self._names(self._versions[entry])
+        }
+
+    def knows_holdings(self, peer: PeerId) -> bool:
+        """Return whether we have had a peer's complete holdings since our start."""
+        return peer in self._books and self._books[peer].was_complete
 
     def rollback_sources(self, record: Record) -> list[PeerId]:
         """Return the peers that hold a rollback's content under the version that it was taken from."""

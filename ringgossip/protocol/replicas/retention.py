@@ -13,7 +13,8 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 
 from ringgossip._base.text import names_text
-from ringgossip.content.record import EPOCH, Record
+from ringgossip.content.descent import Descent, descent
+from ringgossip.content.record import EPOCH, Record, unpack_record
 from ringgossip.identity import PeerId
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.context import Context
@@ -21,6 +22,7 @@ from ringgossip.protocol.core import LINK, NEVER, Cause, Effect, NeedLink, Out, 
 from ringgossip.protocol.replicas.delivery_needs import DeliveryNeeds
 from ringgossip.protocol.replicas.guard import LAST_OUTSIDE, NO_HOLDER, ONLY_EPHEMERAL, TOO_FEW, Guard
 from ringgossip.protocol.replicas.keep_rules import KeepRules
+from ringgossip.protocol.replicas.placement import StandIn
 from ringgossip.protocol.replicas.replica_map import entries_of, entry_of, version_of
 from ringgossip.wire.messages import Message, Pledged, PledgeWanted
 
@@ -29,6 +31,7 @@ _TIMEOUT = 10.0  # seconds that holders have to answer
 _MAX_PENDING = 200  # evictions waiting for pledges at one time
 _DIALED = 3  # holders to connect to, if none is linked
 _UNDELIVERED = "`deliver:` still needs it"
+_LACKS_HOLDERS = (NO_HOLDER, TOO_FEW, ONLY_EPHEMERAL, LAST_OUTSIDE)
 _REMEDIES = {
     LAST_OUTSIDE: "let a lasting node outside that zone `want:` it, or let it expire with `retention:`",
     ONLY_EPHEMERAL: "add a lasting node or a bucket that takes it, or let it expire with `retention:`",
@@ -77,29 +80,54 @@ class Retention:
         """Schedule an eviction scan soon, because `keep:` changed."""
         self._scan_at = min(self._scan_at, now + _SOON * (0.5 + self._rng.random()))
 
+    def lacks_holders(self, removal: RemoveCopy, now: float) -> bool:
+        """Return whether a removal would have too few pledges even if every holder gave one."""
+        stand_ins = self._placement.stand_ins(removal.record, self._guard.needs_exact(removal.record))
+        return self._obstacle(removal, stand_ins, now) in _LACKS_HOLDERS
+
+    def _obstacle(self, removal: RemoveCopy, pledged: Iterable[PeerId], now: float) -> str:
+        return self._guard.obstacle(replace(removal, holders=tuple(pledged)), now)
+
     def release(self, removal: RemoveCopy, now: float) -> Out:
         """Remove a copy as soon as it has the pledges that it needs. May be repeated, as links open."""
-        record, guard = removal.record, self._guard
-        if not guard.obstacle(removal, now):
+        if not self._guard.obstacle(removal, now):
             return [removal]
-        stand_ins = self._placement.stand_ins(record, guard.needs_exact(record))
-        entry, holders = entry_of(record), list(stand_ins)
-        if guard.obstacle(replace(removal, holders=tuple(holders)), now):
+        stand_ins = self._placement.stand_ins(removal.record, self._guard.needs_exact(removal.record))
+        if self._obstacle(removal, stand_ins, now):
             return []
-        linked = [peer for peer in holders if self._dialing.linked(peer)]
-        if guard.obstacle(replace(removal, holders=tuple(linked)), now):
-            others = [peer for peer in holders if peer not in linked]
-            return [] if removal.cause is Cause.KEEP else [NeedLink(peer) for peer in others[:_DIALED]]
-        leaving = self._leaving.get(entry)
-        if leaving is None or leaving.removal != removal or now >= leaving.until:
-            leaving = self._leaving[entry] = _Eviction(removal, now + _TIMEOUT, {})
-        new = {peer: stand_ins[peer] for peer in linked if leaving.asked.get(peer) != stand_ins[peer][0]}
-        leaving.asked |= {peer: theirs for peer, (theirs, _) in new.items()}
-        return [Send(peer, PledgeWanted(*wanted), LINK) for peer, wanted in new.items()]
+        linked = {peer: stand_in for peer, stand_in in stand_ins.items() if self._dialing.linked(peer)}
+        if not self._obstacle(removal, linked, now):
+            return self._request_pledges(removal, linked, now)
+        if removal.cause in (Cause.KEEP, Cause.SURPLUS):
+            return []  # No caller waits for these.
+        unlinked = [peer for peer in stand_ins if peer not in linked]
+        return [NeedLink(peer) for peer in unlinked[:_DIALED]]
+
+    def _request_pledges(self, removal: RemoveCopy, stand_ins: dict[PeerId, StandIn], now: float) -> Out:
+        entry = entry_of(removal.record)
+        eviction = self._leaving.get(entry)
+        if eviction is None or eviction.removal != removal or now >= eviction.until:
+            eviction = self._leaving[entry] = _Eviction(removal, now + _TIMEOUT, {})
+        # A binding pledge stops its holder's updates in place, so the trainer would fall behind whenever a
+        # player gives up a backup copy. To remove its own copy, that holder needs new pledges anyway.
+        is_binding = removal.cause not in (Cause.SURPLUS, Cause.NO_ROOM)
+        out: Out = []
+        for peer, stand_in in stand_ins.items():
+            if eviction.asked.get(peer) != stand_in.entry:
+                eviction.asked[peer] = stand_in.entry
+                out.append(
+                    Send(
+                        peer,
+                        PledgeWanted(stand_in.entry, stand_in.is_exact, is_binding, stand_in.records),
+                        LINK,
+                    )
+                )
+        return out
 
     def pledge_verified(self, record: Record, now: float) -> bool:
         """Pledge a copy that was just hashed; return False if the pledge must be refused."""
-        return self._pledge(entry_of(record), True, now) is not None
+        held = self._versions.stays(entry_of(record))
+        return held is not None and self._pledge(held, True, now)
 
     # --- time -----------------------------------------------------------------------------------
 
@@ -129,7 +157,7 @@ class Retention:
                 out += self.release(RemoveCopy(record, Cause.KEEP, reason), now)
             at_best = RemoveCopy(record, Cause.KEEP, reason, tuple(self._guard.other_holders(record)))
             obstacle = self._guard.obstacle(at_best, now)
-            if obstacle in (NO_HOLDER, TOO_FEW, ONLY_EPHEMERAL, LAST_OUTSIDE):
+            if obstacle in _LACKS_HOLDERS:
                 self._blocked[record] = obstacle, record in before
         return out
 
@@ -180,15 +208,7 @@ class Retention:
         """Handle a request for pledges, or a granted pledge."""
         match message:
             case PledgeWanted():
-                kept: list[tuple[bytes, Record]] = []
-                refused: list[bytes] = []
-                for entry in entries_of(message.entries):
-                    if (held := self._pledge(entry, message.exact, now, message.binding)) is None:
-                        refused.append(entry)
-                    else:
-                        kept.append((entry, held))
-                answers: Out = [SendPledges(sender, tuple(kept), message.binding)] if kept else []
-                return answers + ([Send(sender, Pledged(b"".join(refused), False), LINK)] if refused else [])
+                return self._answer(message, sender, now)
             case Pledged(granted=True):
                 out: Out = []
                 for entry in entries_of(message.entries):
@@ -196,14 +216,52 @@ class Retention:
                 return out
         return []
 
-    def _pledge(self, entry: bytes, exact: bool, now: float, binding: bool = True) -> Record | None:
-        held = self._versions.stays(entry) if exact else self._placement.held_version(entry)
-        if held is None or self._rules.is_leaving or (not exact and _is_later_epoch(held, entry)):
-            return None
-        ours = entry_of(held)
-        if ours in self._leaving and now < self._leaving[ours].until:
-            return None
-        return held if not binding or self._guard.pledge(held, now + self._settings.pledge, now) else None
+    def _answer(self, request: PledgeWanted, sender: PeerId, now: float) -> Out:
+        theirs = dict(zip(entries_of(request.entries), map(unpack_record, request.records)))
+        granted: list[tuple[bytes, Record]] = []
+        refused: list[bytes] = []
+        for entry in entries_of(request.entries):
+            held = self._named(entry, request.exact)
+            if held is None and entry in theirs:
+                held = self._continuing(theirs[entry])
+            if held is not None and self._pledge(held, request.binding, now):
+                granted.append((entry, held))
+            else:
+                refused.append(entry)
+        out: Out = [SendPledges(sender, tuple(granted), request.binding)] if granted else []
+        if refused:
+            out.append(Send(sender, Pledged(b"".join(refused), False), LINK))
+        return out
+
+    def _named(self, entry: bytes, is_exact: bool) -> Record | None:
+        """Return our copy of the version that an entry names or, unless `is_exact`, of a later one."""
+        if is_exact:
+            return self._versions.stays(entry)
+        held = self._placement.held_version(entry)
+        return None if held is None or _is_later_epoch(held, entry) else held
+
+    def _continuing(self, theirs: Record) -> Record | None:
+        """Return our first version after the requester's, if it has all its data.
+
+        The record is not verified: a false one can only mislead its sender.
+        """
+        visible = self._versions.visible(theirs.key)
+        kept = [*self._versions.predecessors_of(theirs.key), *filter(None, [visible])]
+        later = min(
+            (held for held in kept if held.sequence > theirs.sequence),
+            key=lambda held: held.sequence,
+            default=None,
+        )
+        return later if later is not None and descent(theirs, later) is Descent.CONTINUES else None
+
+    def _pledge(self, held: Record, is_binding: bool, now: float) -> bool:
+        if self._rules.is_leaving or self._is_evicting(held, now):
+            return False
+        return not is_binding or self._guard.pledge(held, now + self._settings.pledge, now)
+
+    def _is_evicting(self, held: Record, now: float) -> bool:
+        eviction = self._leaving.get(entry_of(held))
+        return eviction is not None and now < eviction.until
 
     def _receive_pledge(self, entry: bytes, sender: PeerId, now: float) -> Out:
         out: Out = []

@@ -119,7 +119,7 @@ class Verification:
         if all(peer in check.offered for peer in eligible):
             check.offered.clear()
         check.offered |= {peer: None for peer in self._membership.alive() if peer not in eligible}
-        return self._placement.offer(check.record, count, check.offered, insist=True)
+        return self._placement.offer(check.record, count, check.offered, insist=True, backup=False)
 
     def end(self, check: Check) -> None:
         """Stop listening for answers."""

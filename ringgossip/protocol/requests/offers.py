@@ -118,25 +118,39 @@ class Fetching:
             return ""
         return verdict.code
 
-    def fetch(self, record: Record, priority: int, limit: TokenBucket | None, now: float) -> tuple[str, Out]:
-        """Fetch a version; return a code (`present`, a refusal, or empty if started) and effects."""
+    def fetch(
+        self, record: Record, priority: int, limit: TokenBucket | None, now: float, is_backup: bool = False
+    ) -> tuple[str, Out]:
+        """Fetch a version; return a code (`present`, a refusal, or empty if started) and effects.
+
+        `is_backup`: another node's repair or drain asks for it, and no user.
+        """
         if self._shared_storage.shows(record):
             return "present", []
         if self._shared_storage.group_holder(record) is None or self._shared_storage.is_unreadable(record):
-            return self.pull(record, priority, limit, now)
+            return self.pull(record, priority, limit, now, is_backup)
         return "", self._shared_storage.ask(record, now)
 
-    def pull(self, record: Record, priority: int, limit: TokenBucket | None, now: float) -> tuple[str, Out]:
+    def pull(
+        self, record: Record, priority: int, limit: TokenBucket | None, now: float, is_backup: bool = False
+    ) -> tuple[str, Out]:
         """Like `fetch`, but always download our own copy instead of using the shared disk."""
         if self._placement.held_sequence(record.key) >= record.sequence:
-            return "present", []
+            return "present", [] if is_backup else self.claim(record)
         code = self.refusal(self._me, record)
         if code:
             return code, []
+        stays_backup = is_backup and self._rules.is_backup_copy(record)
+        if stays_backup and not self._rules.has_room_for(record):
+            return "disk", []
         self._rules.ask(record.key, record.sequence, PRIORITIES[priority])
-        out = self._flags.ask(record, PRIORITIES[priority])
+        out = [] if stays_backup else self._flags.ask(record, PRIORITIES[priority])
         self._transfer.limit(record.key, limit)
         return "", out + self._transfer.want(record, now, insist=True)
+
+    def claim(self, record: Record) -> Out:
+        """Note that a user relies on a version, so that it is no backup copy any more."""
+        return self._flags.ask(record) if self._rules.is_backup_copy(record) else []
 
 
 class Offers:
@@ -197,7 +211,7 @@ class Offers:
     ) -> tuple[str, Out]:
         """Accept or refuse one offered version, and start pulling it if accepted."""
         if offer.asked:
-            code, out = self._fetching.fetch(record, offer.priority, limit, now)
+            code, out = self._fetching.fetch(record, offer.priority, limit, now, offer.backup)
         elif self._placement.held_sequence(record.key) >= record.sequence:
             code, out = "present", []
         else:

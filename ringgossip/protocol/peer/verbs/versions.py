@@ -77,7 +77,7 @@ def fetch(m: Machines, record: Record) -> tuple[str, Out]:
     if record == newest:
         out = ask(m, record)
     elif not is_refused or record in m.versions.held(record.key):
-        out = m.history.fetch(record, m.tasks.now)
+        out = m.fetching.claim(record) + m.history.fetch(record, m.tasks.now)
     return f"{m.name}: {CODES.get(code, code)}" if is_refused else "", out
 
 

@@ -92,6 +92,9 @@ def wait(m: Machines, ticket: int, request: WaitRequest) -> Task[Arrived]:
         if local is not None and local.sequence <= above:
             local = None
         if local is not None and local == m.versions.visible(local.key):
+            if claim := m.fetching.claim(local):
+                yield Pause(claim, m.tasks.now)
+                continue
             # Hash our copy only if it could be the answer.
             could_answer = _reaches(local, target) or m.tasks.now >= deadline or _is_refused(m, wanted)
             is_usable = False

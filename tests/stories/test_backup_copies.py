@@ -1,0 +1,148 @@
+"""Backup copies in a cluster of one trainer and its players: who takes them, and when they go."""
+
+import pytest
+from cores import act, core, holders, publish_with, request, told, world_of
+
+from ringgossip.events import ArtifactEvicted
+from ringgossip.protocol.policy.eligibility import DiskUse
+from ringgossip.protocol.requests.answers import WaitRequest
+from ringgossip.simulation.specs import PeerSpec
+
+FLOOR = 2 * 2**30
+SIZE = 100_000  # of what `publish_with` publishes
+TRAINER, AUTHOR = 0, 1
+
+
+def fleet(players):
+    return world_of(PeerSpec("t", role="training"), *(PeerSpec(f"p{n}") for n in range(1, players + 1)))
+
+
+def backups(world, record):
+    """The indices of the players that hold any version of the author's file."""
+    return {int(name[1:]) for name in holders(world, *record.key) - {"t", "p1"}}
+
+
+def measure(world, index, free):
+    world.nodes[index].give(3, 0, core(world, index).disk_changed, DiskUse(10**9, free))
+
+
+def offer(world, record, index):
+    peer = core(world, index).me
+    act(world, AUTHOR, lambda m, now: m.placement.offer_to(peer, record, insist=True))
+    world.run(2.0)
+
+
+def problem_codes(world, index):
+    return {found.code for found in core(world, index).query.problems(world.nodes[index].clock())}
+
+
+def test_late_players_take_no_copy_of_what_has_enough():
+    world = fleet(7)
+    for index in range(4, 8):
+        world.crash(index)
+    world.run(90.0)
+    records = [publish_with(world, AUTHOR, "games", f"{n}.db", 20) for n in range(6)]
+    for index in range(4, 8):
+        world.restart(index)
+    world.run(40.0)
+    for record in records:
+        publish_with(world, AUTHOR, "games", record.name, 30)
+    world.run(150.0)
+    assert [holders(world, *record.key, 2) for record in records] == [{"t", "p1", "p2", "p3"}] * 6
+    assert not any(told(world, index, ArtifactEvicted) for index in range(8))
+
+
+def test_returning_holder_gives_up_its_outdated_copy():
+    world = fleet(4)
+    record = publish_with(world, AUTHOR, "games", "g.db", 20)
+    absent = min(backups(world, record))
+    world.crash(absent)
+    world.run(90.0)
+    publish_with(world, AUTHOR, "games", "g.db", 30)
+    world.restart(absent)
+    world.run(60.0)
+    assert backups(world, record) == {2, 3, 4} - {absent}
+
+
+@pytest.mark.parametrize(("is_read", "left"), [(False, 2), (True, 3)])
+def test_surplus_copy_goes_unless_a_user_has_waited_for_it(is_read, left):
+    world = fleet(4)
+    record = publish_with(world, AUTHOR, "games", "g.db", 20)
+    [extra] = {2, 3, 4} - backups(world, record)
+    offer(world, record, extra)
+    assert len(backups(world, record)) == 3
+    if is_read:
+        request(
+            world, extra, WaitRequest(kind="games", name="g.db", origin="p1", newer_than=None, timeout=5.0)
+        )
+    world.run(60.0)
+    assert len(backups(world, record)) == left
+
+
+def test_surplus_copy_that_is_offered_again_stays():
+    world = fleet(4)
+    record = publish_with(world, AUTHOR, "games", "g.db", 20)
+    [extra] = {2, 3, 4} - backups(world, record)
+    for _ in range(2):
+        offer(world, record, extra)
+        world.run(60.0)
+    assert extra in backups(world, record) and len(told(world, extra, ArtifactEvicted)) == 1
+
+
+def test_player_takes_only_the_copies_that_leave_its_disk_within_the_limits():
+    world = fleet(2)
+    measure(world, 2, FLOOR + 5 * SIZE // 2)
+    records = [publish_with(world, AUTHOR, "games", f"{n}.db", 20) for n in range(4)]
+    offer(world, records[-1], 2)
+    assert [backups(world, record) for record in records] == [{2}, {2}, set(), set()]
+    measure(world, 2, 2 * FLOOR)
+    world.run(5.0)
+    assert all(backups(world, record) for record in records)
+
+
+def test_repair_passes_over_a_chosen_player_without_room():
+    world = fleet(4)
+    measure(world, 2, FLOOR + SIZE // 2)
+    records = [publish_with(world, AUTHOR, "games", f"{n}.db", 20) for n in range(12)]
+    assert any(len(backups(world, record)) == 1 for record in records)
+    world.run(300.0)
+    assert all(backups(world, record) == {3, 4} for record in records)
+
+
+def test_short_disk_gives_up_as_many_backup_copies_as_it_must():
+    world = fleet(2)
+    records = [publish_with(world, AUTHOR, "games", f"{n}.db", 20) for n in range(4)]
+    model = publish_with(world, TRAINER, "models", "best.pth")
+    measure(world, 2, FLOOR - 3 * SIZE // 2)
+    world.run(5.0)
+    assert sum(len(backups(world, record)) for record in records) == 2
+    assert "p2" in holders(world, *model.key)
+
+
+def test_copy_that_a_user_claims_during_its_removal_stays():
+    world = fleet(2)
+    record = publish_with(world, AUTHOR, "games", "g.db", 20)
+    measure(world, 2, FLOOR - SIZE)
+    act(world, 2, lambda m, now: m.fetching.claim(record))
+    world.run(5.0)
+    assert backups(world, record) == {2}
+
+
+def test_wanted_model_that_found_no_room_displaces_a_backup_copy():
+    world = fleet(2)
+    record = publish_with(world, AUTHOR, "games", "g.db", 20)
+    model = publish_with(world, TRAINER, "models", "best.pth")
+    act(world, 2, lambda m, now: m.transfer.backlog.backoff.park(model, now, "no room"))
+    measure(world, 2, FLOOR + SIZE // 2)
+    world.run(1.0)
+    assert not backups(world, record)
+
+
+def test_short_disk_keeps_and_reports_what_only_other_players_have():
+    world = fleet(3)
+    record = publish_with(world, AUTHOR, "games", "g.db", 20)
+    world.crash(TRAINER)
+    for _ in range(2):  # First the trainer does not answer, and then it is known to be lost.
+        measure(world, 2, FLOOR - SIZE)
+        world.run(60.0)
+    assert backups(world, record) == {2, 3} and "backups_blocked" in problem_codes(world, 2)
