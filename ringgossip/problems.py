@@ -70,6 +70,7 @@ CODES: Final = {
     "status_port_open": WARNING,
     "leaving": NOTE,
     "artifacts_lost": NOTE,
+    "not_pruned": NOTE,
     "deleted_pile_up": NOTE,
     "left_behind": NOTE,
     "cluster_too_small": NOTE,

@@ -34,7 +34,7 @@ _LABELS = {
     "sync budget": "byte budget",
     "sync below_copies": "published here, with too few copies",
     "sync oldest_below_copies_seconds": "longest wait for copies",
-    "sync lag_seconds": "age of the oldest unsent change",
+    "sync lag_seconds": "age of the oldest unsent or late change",
     "kept count": "kept older versions of databases",
     "kept bytes": "their size",
     "disk growth_bytes_per_day": "disk growth per day",
@@ -80,9 +80,13 @@ def folders_text(folders: Sequence[Mapping[str, str]]) -> str:
 
 
 def _text(status: Mapping[str, Any], everything: bool = False) -> str:
-    # The verdict of a peer that is not healthy is its first problem.
+    # The verdict of a peer that is not healthy is its first problem. A healthy one's may be its lag.
     others = problems_of(status)[status["status"] != HEALTHY :]
-    warnings = [printable(f"{one.severity}: {one.message}") for one in others]
+    warnings = [
+        printable(f"{other.severity}: {other.message}")
+        for other in others
+        if other.message != status["verdict"]
+    ]
     summary = [
         f"{label:<11}{', '.join(filter(None, words))}" for label, words in _summary(status) if any(words)
     ]

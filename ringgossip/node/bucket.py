@@ -14,7 +14,7 @@ from typing import Any, Final
 import trio
 
 from ringgossip._base.clock import monotonic
-from ringgossip._base.text import printable, seconds_text
+from ringgossip._base.text import count_text, names_text, printable, seconds_text
 from ringgossip.bucket.backend import Backend, BucketError, Counted
 from ringgossip.bucket.index import Index
 from ringgossip.bucket.marker import FileMemory, Marker
@@ -199,6 +199,17 @@ class BucketDriver:
             found.append(
                 problem("lagging", text, "if this lasts, check the link to the bucket and `bandwidth:`")
             )
+        if view.unproven:
+            bases = count_text(sum(view.unproven.values()), "old base", "old bases")
+            text = (
+                f"the bucket keeps {bases} of {names_text(sorted(view.unproven))}: "
+                "`prune` cannot prove that later versions have all their games"
+            )
+            remedy = (
+                "that needs a table `games` whose finished games do not change, and one writer that saw each "
+                "version; delete them by hand if you know better"
+            )
+            found.append(problem("not_pruned", text, remedy))
         return found
 
     def _failure(self, view: BucketView) -> list[Problem]:

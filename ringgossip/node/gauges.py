@@ -25,7 +25,7 @@ def gauges_of(engine: Engine, healthy: Health, skipped: int, lag: float) -> Mapp
     return {
         "artifacts_below_copies": ("Artifacts with too few copies on other nodes", float(below)),
         "oldest_below_copies_seconds": ("Longest time that an artifact has had too few copies", oldest),
-        "lag_seconds": ("Age of the oldest change here that no other node has", lag),
+        "lag_seconds": ("Age of the oldest change that is unsent, or late where it is wanted", lag),
         **{f"members_{state}": (f"Members that are {state}", float(states[state])) for state in MemberState},
         "breakers_open": ("Routes to peers whose circuit breaker is open", float(breakers["open"])),
         "breakers_half_open": ("Routes whose breaker is half open", float(breakers["half_open"])),

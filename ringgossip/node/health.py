@@ -156,10 +156,16 @@ def _artifacts_are(count: int) -> str:
 
 
 def health_of(problems: Iterable[Problem], summary: str, details: dict[str, Any]) -> Health:
-    """Return the health of a peer with these problems. Its message is the worst one, or else `summary`."""
+    """Return the health of a peer with these problems.
+
+    Its message is the worst one. A healthy peer's is `summary`, unless it lags.
+    """
     found = sorted(problems, key=urgency)
     status = verdict(found)
-    message = summary if status == HEALTHY else found[0].message
+    if status == HEALTHY:
+        message = next((warning.message for warning in found if warning.code == "lagging"), summary)
+    else:
+        message = found[0].message
     return Health(
         status != UNHEALTHY, status, message, wall_time(), details, tuple(map(Problem.to_json, found))
     )

@@ -28,6 +28,7 @@ from ringgossip.node.gauges import gauges_of
 from ringgossip.node.gone_nodes import GoneNodes
 from ringgossip.node.health import Facts, Watch, health_of, problems_in, summary_of
 from ringgossip.node.housekeeping import expiry, written_replicas
+from ringgossip.node.lag import NodeLag
 from ringgossip.node.membership_problems import membership_problems
 from ringgossip.node.overlays import OverlayWatch
 from ringgossip.node.results import (
@@ -96,6 +97,7 @@ class Monitor:
         self.first_contact = FirstContact(engine)
         self.unsent = UnsentData(engine, shares)
         self.continued_games = ContinuedGames(engine)
+        self.lag = NodeLag(engine, self.unsent)
         self.gone = GoneNodes(engine)
         self.forecast = DiskForecast()
         self.overlays = OverlayWatch(engine)
@@ -167,7 +169,7 @@ class Monitor:
                 ),
                 "budget": self.budget_spent() or None,
                 **copies_to_json(core.query.below_copies(now)),
-                "lag_seconds": self.unsent.lag(),
+                "lag_seconds": self.lag.seconds(),
                 "missing_seconds": outcomes.missing_seconds(self.missing, now),
             },
             "members": {
@@ -234,7 +236,7 @@ class Monitor:
             *engine.bucket.problems(),
             *self._collector.problems(),
             *self._shares.problems(),
-            *self.unsent.problems(),
+            *self.lag.problems(),
             *self.gone.problems,
             *self.continued_games.problems(),
             *self.deliveries.problems(),
@@ -267,7 +269,7 @@ class Monitor:
             "pinned": sum(subject_of(key.name) == key.name for key in core.query.pins()),
             "kept": len(kept),
             "kept_bytes": sum(record.size for record in kept),
-            "lag_seconds": int(self.unsent.lag()),
+            "lag_seconds": int(self.lag.seconds()),
             "bucket_waiting": core.query.bucket(trio.current_time()).waiting,
             "bytes_sent_to_other_zones": self.counters.get("bytes_sent_to_other_zones", 0),
         }
@@ -277,13 +279,14 @@ class Monitor:
         """Keep our report current, so that a member's first request gets the truth, and drop stale labels."""
         while True:
             began = time.thread_time()
+            self.lag.sample()
             self.report()
             self.tally.forget_all_but({member.name for member in self.recent_members()})
             await trio.sleep(max(_REPORT_INTERVAL, (time.thread_time() - began) / _REPORT_SHARE))
 
     def gauges(self) -> Mapping[str, tuple[str, float]]:
         """Return the gauges of `/metrics`, as name -> (help text, value)."""
-        return gauges_of(self._engine, self.health_check(), len(self.skipped.files()), self.unsent.lag())
+        return gauges_of(self._engine, self.health_check(), len(self.skipped.files()), self.lag.seconds())
 
     def warn(self, found: Problem) -> None:
         """Log a problem that lasts until the peer is restarted, and list it."""

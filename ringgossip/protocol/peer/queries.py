@@ -12,6 +12,7 @@ from ringgossip.problems import Problem
 from ringgossip.protocol.catalog.choice import Slot
 from ringgossip.protocol.catalog.pointing import Pointing
 from ringgossip.protocol.explaining import Waiting
+from ringgossip.protocol.lateness import Arrears
 from ringgossip.protocol.membership.membership import Membership
 from ringgossip.protocol.membership.node_metadata import BRIDGES, LEAF, max_streams
 from ringgossip.protocol.peer import on_certificates
@@ -151,9 +152,11 @@ class Queries(MemberQueries):
         self.facts = m.rules.facts
         self.explain = explainer.explain
         self.held_back = explainer.held_back
+        self.why_not_here = explainer.why_not_here
         self.stall_cause = explainer.stall_cause
 
         # Transfers.
+        self.arrears = Arrears(context)
         self.pulls = m.transfer.pulls
         self.transfers = views.transfers
         self.uploads = views.uploads

@@ -1,0 +1,61 @@
+"""A node's lag: the age of its oldest unsent change, or of the oldest version that is wanted and late."""
+
+from typing import Final
+
+import trio
+
+from ringgossip._base.text import seconds_text
+from ringgossip.node.engine import Engine
+from ringgossip.node.unsent import UnsentData
+from ringgossip.problems import Problem, problem
+from ringgossip.protocol.lateness import Late, Lateness
+
+_MAX_LAG: Final = 60.0  # seconds; a longer lag is a warning
+_OVERLOADED: Final = 1.0  # The allowance for late timers is at its limit.
+
+
+class NodeLag:
+    """Joins `UnsentData` and `Lateness`. It does no I/O."""
+
+    def __init__(self, engine: Engine, unsent: UnsentData) -> None:
+        self._me = engine.core.me
+        self._query = engine.core.query
+        self._unsent = unsent
+        self._lateness = Lateness(self._query.arrears)
+
+    def sample(self) -> None:
+        """Note which versions are late now. Call it every few seconds."""
+        self._lateness.sample(trio.current_time())
+
+    def seconds(self) -> float:
+        """Return the lag; 0 if nothing is unsent or late."""
+        late = self._lateness.worst(trio.current_time())
+        return max(self._unsent.lag(), 0.0 if late is None else late.seconds)
+
+    def problems(self) -> list[Problem]:
+        """Return a warning with the cause for each direction in which the lag is too long."""
+        found = self._unsent.problems()
+        late = self._lateness.worst(trio.current_time())
+        if late is None or late.seconds <= _MAX_LAG:
+            return found
+        if late.arrear.peer == self._me:
+            return [*found, self._late_here(late)]
+        return found or [self._late_there(late)]
+
+    def _late_here(self, late: Late) -> Problem:
+        record = late.arrear.record
+        cause = self._query.why_not_here(record, trio.current_time())
+        text = f"{record.key.text} is {seconds_text(late.seconds)} late here: {cause}"
+        if self._query.lag.allowance >= _OVERLOADED:
+            return problem("lagging", text, "this peer gets too little CPU time: check the machine's load")
+        return problem(
+            "lagging", text, "if this lasts, check `ringgossip transfers`, the link and `bandwidth:`"
+        )
+
+    def _late_there(self, late: Late) -> Problem:
+        key = late.arrear.record.key
+        node = self._query.name_of(late.arrear.peer)
+        is_pulled = any(self._query.is_pulled(record.root) for record in self._query.held_of(key))
+        cause = "it is still being sent" if is_pulled else "no node is downloading it from here"
+        text = f"{key.text} is {seconds_text(late.seconds)} late on {node}, which wants it: {cause}"
+        return problem("lagging", text, f"`ringgossip status` on {node} says more")

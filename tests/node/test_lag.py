@@ -1,0 +1,33 @@
+"""The first line of a real peer's status says that games are late, and why."""
+
+import os
+
+import pytest
+from peer_configs import config as config
+from waiting import until_async
+
+from ringgossip.cli.status import _text
+from ringgossip.config.settings import Bandwidth
+from ringgossip.service.host import open_peer
+
+
+@pytest.mark.trio
+async def test_late_games_are_the_first_line_on_both_sides(config, tmp_path, monkeypatch, publishes_at_once):
+    monkeypatch.setattr("ringgossip.node.lag._MAX_LAG", 0.0)
+    monkeypatch.setattr("ringgossip.node.status._REPORT_INTERVAL", 0.1)
+    games = tmp_path / "a.jsonl"
+    games.write_text("{}\n")
+    slow = Bandwidth(receive_bytes_per_second=10_000)
+    async with (
+        open_peer(config("alice", drain_seconds=0)) as player,
+        open_peer(config("bob", player.address, want=("games",), bandwidth=slow, drain_seconds=0)) as trainer,
+    ):
+        await player.publish("games", games, copies=1)
+        with games.open("a") as file:
+            file.writelines(f'{{"id": "{os.urandom(5000).hex()}"}}\n' for _ in range(1000))
+        await player.publish("games", games)
+        for peer, words in ((trainer, "late here: "), (player, "late on bob, which wants it: ")):
+            await until_async(lambda peer=peer, words=words: words in peer.status()["verdict"], words)
+            status = peer.status()
+            assert status["status"] == "healthy" and status["sync"]["lag_seconds"] > 0
+            assert _text(status).count(words) == 1

@@ -1,0 +1,67 @@
+"""Lag counts what a node wants and lacks, on both sides, but neither backup copies nor lost artifacts."""
+
+from cores import core
+
+from ringgossip.config.settings import Bandwidth
+from ringgossip.protocol.lateness import Lateness, Timeline
+from ringgossip.protocol.settings import RuleSettings
+from ringgossip.simulation.specs import PeerSpec
+from ringgossip.simulation.world import World
+
+
+class Pair:
+    """A player, and a node that receives 20 kB a second and has the first version."""
+
+    def __init__(self, want: tuple[str, ...]) -> None:
+        slow = RuleSettings(want=want, bandwidth=Bandwidth(receive_bytes_per_second=20_000))
+        self.world = World([PeerSpec("player"), PeerSpec("other", rules=slow)], seed=1)
+        self.world.start(0, 1)
+        self.world.run(15.0)
+        self._sides = [Lateness(core(self.world, index).query.arrears) for index in (0, 1)]
+        self.play(1000, 1)
+        self.world.run(90.0)
+        assert core(self.world, 1).query.held()
+
+    def play(self, size: int, versions: int) -> None:
+        for _ in range(versions):
+            self.world.publish(0, "games", "games.db", size=size)
+            for _ in range(2):
+                self.world.run(5.0)
+                for side in self._sides:
+                    side.sample(self.world.now)
+
+    def lags(self) -> list[float]:
+        return [getattr(side.worst(self.world.now), "seconds", 0.0) for side in self._sides]
+
+
+def test_both_sides_count_from_the_first_version_that_is_lacking() -> None:
+    pair = Pair(want=("games",))
+    pair.play(20_000_000, 12)
+    assert pair.lags() == [115.0, 115.0]
+
+
+def test_node_that_is_always_a_version_behind_has_little_lag() -> None:
+    pair = Pair(want=("games",))
+    pair.play(260_000, 30)
+    assert all(0 < lag < 45 for lag in pair.lags())
+
+
+def test_backup_copy_is_never_late() -> None:
+    pair = Pair(want=())
+    pair.play(20_000_000, 12)
+    assert core(pair.world, 1).query.missing() and pair.lags() == [0, 0]
+
+
+def test_version_that_was_lost_with_its_author_is_not_late() -> None:
+    pair = Pair(want=("games",))
+    pair.play(20_000_000, 2)
+    pair.world.crash(0, machine=True)
+    pair.world.run(600.0)
+    assert pair.lags()[1] == 0
+
+
+def test_long_timeline_never_understates_an_age() -> None:
+    timeline = Timeline()
+    for sequence in range(1, 1001):
+        timeline.add(sequence, float(sequence), held=0)
+    assert all(999 - held <= timeline.age(1000.0, held=held) <= 1040 - held for held in range(1000))
