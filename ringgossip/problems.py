@@ -69,6 +69,7 @@ CODES: Final = {
     "https_port_closed": WARNING,
     "status_port_open": WARNING,
     "leaving": NOTE,
+    "not_followed": NOTE,
     "artifacts_lost": NOTE,
     "not_pruned": NOTE,
     "deleted_pile_up": NOTE,

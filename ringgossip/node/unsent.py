@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 import trio
 
-from ringgossip._base.text import seconds_text
+from ringgossip._base.text import names_text, seconds_text
 from ringgossip.content.record import ArtifactKey
 from ringgossip.kinds import KINDS
 from ringgossip.node.engine import Engine
@@ -57,6 +57,20 @@ class UnsentData:
         return now - min((change.since for change in self._changes()), default=now)
 
     def problems(self) -> list[Problem]:
+        """Return what delays our changes."""
+        return [*self._lagging(), *self._not_followed()]
+
+    def _not_followed(self) -> Iterator[Problem]:
+        """Yield a note for each reason why large databases are read in full."""
+        snapshots = self._engine.store.snapshots
+        paths: dict[tuple[str, str], list[str]] = {}
+        for path in snapshots.not_followed():
+            if reason := snapshots.why_slow(path):
+                paths.setdefault(reason, []).append(str(path))
+        for (cause, remedy), names in paths.items():
+            yield problem("not_followed", f"{names_text(names)}: {cause}", remedy)
+
+    def _lagging(self) -> list[Problem]:
         """Return a warning, with the cause for the oldest change, if the lag is too long."""
         now = trio.current_time()
         oldest = min(self._changes(), key=lambda change: change.since, default=None)

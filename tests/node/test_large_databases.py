@@ -49,6 +49,21 @@ async def test_games_do_not_wait_for_the_cooldown_of_a_pass(settings, database, 
         await published(peer, 102)
 
 
+async def test_status_says_why_a_database_is_not_followed_until_it_is(settings, database):
+    def remedies():
+        return [found["remedy"] for found in peer.status()["problems"] if found["code"] == "not_followed"]
+
+    database.execute("PRAGMA journal_mode=DELETE")
+    async with open_peer(settings) as peer:
+        await published(peer, 100)
+        assert not remedies()  # It may be finished.
+        play(database)
+        await published(peer, 101)
+        assert "journal_mode=WAL" in remedies()[0]
+        database.execute("PRAGMA journal_mode=WAL")
+        await until_async(lambda: play(database) or not remedies())
+
+
 async def test_restart_on_a_tight_disk_writes_no_snapshot(settings, database, monkeypatch):
     monkeypatch.setattr(layout, "_TIGHT_FRACTION", 0.0)
     with monkeypatch.context() as full:
