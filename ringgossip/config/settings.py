@@ -45,6 +45,7 @@ from ringgossip.identity import Address, check_cluster_name
 from ringgossip.kinds import KINDS
 from ringgossip.strategies import PLANS, strategy_words
 
+DEFAULT_COPIES = 3
 DRAIN_SECONDS = 8.0  # ends the drain before Docker kills the process, 10 s after SIGTERM
 # A backbone or proxy node stores the replicas assigned to it, and requests nothing for itself.
 ROLES = ("selfplay", "training", "coordinator", "backbone", "proxy")
@@ -478,7 +479,7 @@ class Policy:
     receive: tuple[str, ...] | None = key(
         KIND_LIST, "kinds this node may be given; none: as the rules say", default=None, reload=True
     )
-    copies: int = key(_COPIES, "copies wanted beside the origin's own", default=3, reload=True)
+    copies: int = key(_COPIES, "copies wanted beside the origin's own", default=DEFAULT_COPIES, reload=True)
     copies_per_kind: tuple[tuple[str, int], ...] = key(
         map_of(KIND, _COPIES, "{models: 5}"), "copies wanted of one kind", default=(), reload=True
     )

@@ -40,7 +40,7 @@ class Stopping:
         self._at_start = self._unsent_versions()
 
     async def hand_over(self, emit: Log = _log) -> None:
-        """Wait up to `drain_seconds` until a node that stays has our own data, or drain if so configured.
+        """Wait up to `drain_seconds` until a node that stays has each last copy, or drain if so configured.
 
         Logs what stays behind, also if the wait is cancelled or the peer is closed.
         """
@@ -55,7 +55,7 @@ class Stopping:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._announce, seconds, emit)
                 with suppress(PeerGone):
-                    result = await self._syncing.run_drain(seconds, is_stop=True, own_only=not is_full)
+                    result = await self._syncing.run_drain(seconds, is_stop=True, is_brief=not is_full)
                 nursery.cancel_scope.cancel()
         finally:
             self._report(result, emit)
@@ -85,6 +85,14 @@ class Stopping:
             what = count_text(len(unknown), "artifact")
             emit(f"leaving before other nodes have said whether they hold {what} of earlier runs", "warning")
         bare = {short["artifact"] for short in below if not short["copies"]}
+        name = self._engine.core.name
+        if for_others := {artifact for artifact in bare if artifact.split("/")[1] != name}:
+            bare -= for_others
+            what = names_text(sorted(for_others))
+            emit(
+                f"leaving, and no node that stays has confirmed a copy of {what}: keep {config.data}",
+                "warning",
+            )
         has_failures = any(
             member.state in (MemberState.SUSPECT, MemberState.DEAD)
             for member in self._monitor.recent_members()

@@ -18,7 +18,7 @@ from typing import Annotated, Any, NamedTuple, get_args, get_origin, get_type_hi
 from ringgossip.config.bucket import Bucket
 from ringgossip.config.checks import did_you_mean, read_size, unquoted
 from ringgossip.config.model import Type, keys_of, section
-from ringgossip.config.settings import PeerConfig, Policy
+from ringgossip.config.settings import DEFAULT_COPIES, PeerConfig, Policy
 from ringgossip.errors import UsageError
 from ringgossip.filters import Filter, globs_of
 from ringgossip.strategies import PLANS
@@ -298,6 +298,13 @@ class RuleSettings(Policy):
     ephemeral_interval: Seconds | None = None
     collects: bool = False  # the local collector reads every database that arrives
     bucket: Bucket | None = None
+    copies_given: bool = False  # The user has set `copies`, perhaps to its default.
+
+    def has_default_copies(self, kind: str) -> bool:
+        """Return whether the target number of copies of a kind is ours, and no demand of the user."""
+        return (
+            self.copies == DEFAULT_COPIES and not self.copies_given and kind not in dict(self.copies_per_kind)
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -348,6 +355,7 @@ def rules_of(config: PeerConfig) -> RuleSettings:
         ephemeral_interval=_changed(config.ephemeral_interval_seconds, PLANS["ephemeral"].interval),
         collects=config.collect.enabled,
         bucket=config.bucket,
+        copies_given=config.origins.get("copies", "default") != "default",
     )
 
 

@@ -18,7 +18,7 @@ def lag(world: World, index: int) -> float:
 
 
 def begin_stop(world: World, index: int) -> None:
-    world.nodes[index].give(3, 0, partial(core(world, index).drain, is_stop=True, own_only=True), TICKET, 8.0)
+    world.nodes[index].give(3, 0, partial(core(world, index).drain, is_stop=True, is_brief=True), TICKET, 8.0)
 
 
 def stopped(world: World, index: int) -> DrainReport:

@@ -1,12 +1,17 @@
 """Machines that are given back: which copies a drain, `keep:`, `gc` and `offload` count."""
 
+from functools import partial
+
 import pytest
-from cores import ask, core, publish_with, quiet, world_of
+from cores import ask, core, drain, holders, publish_with, quiet, world_of
 from lifecycle_stories import Ending, play
 
+from ringgossip.config.settings import Bandwidth
 from ringgossip.errors import OperationFailed
 from ringgossip.problems import Problem
 from ringgossip.protocol.replicas.drain import Drain
+from ringgossip.protocol.settings import RuleSettings
+from ringgossip.simulation.specs import PeerSpec
 
 BUCKET = "bucket: {url: 'file:///bucket'}"
 
@@ -181,3 +186,48 @@ def test_drain_copies_requested_history_after_keep_evicted_the_newest():
     )
     assert lacking(ending, "a") == [] and "w/best@2" not in ending.held("a")
     assert sorted(ending.held("b")) == ["w/best@1", "w/best@2"]
+
+
+@pytest.mark.parametrize(
+    ("role", "is_given", "is_complete"),
+    [("training", False, True), ("training", True, False), ("selfplay", False, False)],
+)
+def test_two_machines_drain_under_default_copies_if_the_other_wants_the_data(role, is_given, is_complete):
+    world = world_of(PeerSpec("p", rules=RuleSettings(copies_given=is_given)), PeerSpec("t", role=role))
+    publish_with(world, 0, "games", "g.db", 20)
+    assert (not drain(world, 0, 8.0).below) == is_complete
+
+
+def test_drain_fails_with_the_last_copy_of_an_ended_version_that_is_pinned():
+    ending = story(
+        "{name: a, want: all}",
+        "publish: {by: w}",
+        "pin: {by: a, origin: w, at: 7}",
+        "withdraw: {by: w, at: 8}",
+        "drain: {peers: w}",
+        "drain: {peers: a, at: 20}",
+    )
+    assert lacking(ending, "a") == ["models/w/file"]
+
+
+def stop(world, index):
+    node, ticket = world.nodes[index], 77
+    node.give(3, 0, partial(core(world, index).drain, is_stop=True, is_brief=True), ticket, 8.0)
+    assert world.run_until(lambda: ticket in node.answers, 9.0, 0.05) is not None
+    world.crash(index)
+    return [short.artifact for short in node.answers[ticket].below]
+
+
+def test_players_that_stop_in_turn_pass_on_the_last_copy_and_the_last_names_it():
+    world = world_of(*quiet(3, copies=1))
+    record = publish_with(world, 0, "games", "g.db", 20)
+    first, second = (1, 2) if "n1" in holders(world, *record.key) else (2, 1)
+    assert [stop(world, index) for index in (0, first, second)] == [[], [], ["games/n0/g.db"]]
+
+
+def test_stop_waits_for_the_slow_node_that_wants_its_games():
+    slow = RuleSettings(bandwidth=Bandwidth(receive_bytes_per_second=10**6))
+    world = world_of(PeerSpec("p"), PeerSpec("q"), PeerSpec("t", role="training", rules=slow))
+    world.publish(0, "games", "g.db", size=4 * 10**6)
+    world.run(0.5)
+    assert stop(world, 0) == [] and "t" in holders(world, "games", "p", "g.db")

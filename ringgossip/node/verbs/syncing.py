@@ -1,6 +1,7 @@
 """The verbs that move artifacts now: `sync`, `drain`, and the signals of programs."""
 
 from collections.abc import Iterable, Mapping
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -22,7 +23,7 @@ from ringgossip.node.sharing.shares import Shares
 from ringgossip.node.sharing.watcher import flush_all
 from ringgossip.node.verbs.arguments import require_positive
 from ringgossip.protocol.core import Tell
-from ringgossip.protocol.requests.answers import SyncRequest
+from ringgossip.protocol.requests.answers import Short, SyncRequest
 from ringgossip.protocol.requests.requests import ORPHANS
 from ringgossip.results import DrainResult, SyncResult
 from ringgossip.storage.published.publishing import Progress
@@ -127,13 +128,13 @@ class SyncVerbs:
         await self._shares.started.wait()
         await flush_all(self._shares.folders(), trio.current_time() + seconds)
 
-    async def run_drain(self, seconds: float, is_stop: bool = False, own_only: bool = False) -> DrainResult:
+    async def run_drain(self, seconds: float, is_stop: bool = False, is_brief: bool = False) -> DrainResult:
         """Flush the shared folders during a `PeerCore.drain` with these arguments."""
         await self._shares.started.wait()
         self._engine.require_open()
         folders, end = self._shares.folders(), trio.current_time() + seconds
         with self._engine.pending.expect() as reply:
-            drain = partial(self._engine.core.drain, reply.ticket, is_stop=is_stop, own_only=own_only)
+            drain = partial(self._engine.core.drain, reply.ticket, is_stop=is_stop, is_brief=is_brief)
             # What is published already moves at once, however long a snapshot takes.
             self._engine.perform(drain(seconds, trio.current_time(), awaits_more=bool(folders)))
             try:
@@ -151,7 +152,21 @@ class SyncVerbs:
         dropped = [] if self._engine.closed else await self._shares.dropped.scan()
         if dropped:
             log.warning("%s: not published, because this run shares no folder", names_text(dropped))
-        return drain_result(report, unpublished + dropped, _unreplicated(self._engine.store.data))
+        data, orphans = self._engine.store.data, self._games_of_former_cluster()
+        report = replace(
+            report, below=(*(Short(name, 0, 0, 1, None, 0.0) for name in orphans), *report.below)
+        )
+        not_covered = [*_unreplicated(data), *(str(data / "replicas" / name) for name in orphans)]
+        return drain_result(report, unpublished + dropped, not_covered)
+
+    def _games_of_former_cluster(self) -> list[str]:
+        """Return the replicas of games that `join --move` left, of which this cluster has no record."""
+        store, query = self._engine.store, self._engine.core.query
+        if self._engine.closed or not any(store.data.glob("former.*")):
+            return []
+        unknown = (key for key in store.stray_keys() if key.kind == "games" and query.record(key) is None)
+        names = (key.text for key in unknown if not key.name.endswith(("-wal", "-shm", "-journal")))
+        return sorted(name for name in names if (store.data / "replicas" / name).is_file())
 
     async def termination_noticed(self, where: str, deadline: float | None = None) -> None:
         """Handle a termination notice for this machine by draining now. SIGTERM later drains again."""

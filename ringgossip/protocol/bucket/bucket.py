@@ -127,7 +127,7 @@ class BucketMachine:
         others = self._rules.facts().abilities
         return ability(bucket_id(settings.url, self._name, marker), marker, mode, kinds, others)
 
-    def drain(self, now: float, own_only: bool = False) -> Out:
+    def drain(self, now: float, is_brief: bool = False) -> Out:
         """Upload what we hold, or only what we published, at once, and audit what the drain relies on."""
         self._due = now
         if self._settings is not None:
@@ -135,7 +135,7 @@ class BucketMachine:
         if self.access.problem:  # The user may just have fixed it.
             self.access.retry(now)
             self.contents.is_probed = True
-        self._drained_origin = self._name if own_only else None
+        self._drained_origin = self._name if is_brief else None
         return self.uploads.drain(now, self._drained_origin)
 
     def _resume_drain(self, now: float) -> Out:

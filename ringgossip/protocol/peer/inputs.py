@@ -290,17 +290,17 @@ class PeerCore:
         now: float,
         awaits_more: bool = False,
         is_stop: bool = False,
-        own_only: bool = False,
+        is_brief: bool = False,
     ) -> list[Effect]:
         """Replicate our data for up to `seconds`; `DrainAnswered` lists what still lacks copies.
 
         `awaits_more` keeps the drain open while the driver publishes. It then repeats the call without it.
-        See `replicas/drain.py` for `is_stop` and `own_only`.
+        See `replicas/drain.py` for `is_stop` and `is_brief`.
         """
         m = self.machines
         m.announcing.check_now(now)
-        out = m.drain.set_leaving(True, now) + m.bucket.drain(now, own_only)
-        return finish(m, out + m.drain.begin(ticket, seconds, now, awaits_more, is_stop, own_only), now)
+        out = m.drain.set_leaving(True, now) + m.bucket.drain(now, is_brief)
+        return finish(m, out + m.drain.begin(ticket, seconds, now, awaits_more, is_stop, is_brief), now)
 
     def signal(self, event: Signal, now: float) -> list[Effect]:
         """Handle an application's signal about a node, and forward it to that node."""

@@ -52,6 +52,7 @@ class Purpose(Enum):
 
     STOP = auto()
     DRAIN_OWN = auto()  # of a version that this node published
+    DRAIN_SMALL = auto()  # The same under the default `copies`, once every node that could hold it does.
     DRAIN_HELD = auto()  # of a version that it holds for another node
     OFFLOAD = auto()
     EVICTION = auto()  # by `keep:`
@@ -81,6 +82,8 @@ NEEDS: Final = {
     Purpose.STOP: Need(1, ANY_NODE | READABLE_BUCKET),
     # The bucket alone is enough, so that the last nodes of a cluster can leave too.
     Purpose.DRAIN_OWN: Need(TARGET, ANY_NODE | AUDITED_BUCKET, enough_alone=Holder.BUCKET_TRUSTED),
+    # A player counts as lasting although it is rented, so a node that only holds a backup copy will not do.
+    Purpose.DRAIN_SMALL: Need(1, Holder.CONSUMER),
     # Any other holder repairs the rest.
     Purpose.DRAIN_HELD: Need(TARGET, AUDITED_BUCKET, enough_alone=ANY_NODE | Holder.BUCKET_TRUSTED),
     # The user's file is deleted afterwards.

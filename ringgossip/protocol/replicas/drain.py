@@ -3,11 +3,12 @@
 - The node first becomes *leaving*: it advertises that, and refuses all pledges. It then counts only holders
   that answer a request for a pledge. Of two nodes that drain at once, at most one can count the other, and
   then the other's drain covers that copy.
-- It covers the versions held at its start and our later publications, unless they have ended.
+- It covers the versions held at its start and our later publications, unless they have ended unpinned.
 - `copies.py` says how many copies each of them needs.
 - Few offers are in flight, so that a slow uplink carries the most endangered data first.
-- Every stop is a drain, by default an `own_only` one: it covers our own versions, and one copy is enough. A
-  stop has no second try, so it also waits for an expected receiver of what is unsent.
+- Every stop is a drain, by default a *brief* one: one copy is enough, and our own versions go first. A stop
+  has no second try, so it also waits for an expected receiver of what is unsent, and until a node that wants
+  our latest changes has them.
 """
 
 from collections.abc import Callable, Hashable, Iterable
@@ -25,7 +26,9 @@ from ringgossip.protocol.core import NEVER, BucketVersionsNeeded, DrainAnswered,
 from ringgossip.protocol.policy.eligibility import Candidate
 from ringgossip.protocol.policy.weights import endangerment, quality_of
 from ringgossip.protocol.replicas.copies import (
+    READABLE_BUCKET,
     Copy,
+    Holder,
     Purpose,
     are_enough,
     useful_domains,
@@ -37,16 +40,17 @@ from ringgossip.protocol.replicas.history import History
 from ringgossip.protocol.replicas.inventory import Reason
 from ringgossip.protocol.replicas.placement import StandIn
 from ringgossip.protocol.replicas.repair import Repair
-from ringgossip.protocol.replicas.replica_map import entries_of, entry_of, parts_of
+from ringgossip.protocol.replicas.replica_map import PART, entries_of, entry_of
 from ringgossip.protocol.replicas.unsent import UnsentVersions
 from ringgossip.protocol.requests.answers import DrainReport, Short
 from ringgossip.protocol.timers import Deadlines
-from ringgossip.wire.messages import EarlierOffer, Pledged, PledgeWanted
+from ringgossip.wire.messages import MAX_PLEDGE_RECORDS, EarlierOffer, Pledged, PledgeWanted
 
 # Limits on the versions and bytes in flight.
 _WINDOW_ITEMS: Final = 256
 _WINDOW_BYTES: Final = 2 * 2**20
 _TICK: Final = 0.5  # seconds between checks of the members that we rely on, and of the handover
+_RECENT: Final = 300.0  # seconds; a node that still lacks an older version has probably evicted it
 _BATCH: Final = 1000  # artifacts counted per input
 
 
@@ -64,12 +68,14 @@ class _Item:
     record: Record
     since: float  # when it began to lack copies
     is_exact: bool  # No later version can stand in for it.
+    is_own: bool
     copies: int = 0  # the failure domains that have confirmed it
     expected: int = 0  # the same, with the holders whose answer is not overdue
     expected_at_first: int | None = None
     asked: dict[PeerId, _Question] = field(default_factory=dict)
     answers: dict[PeerId, bool] = field(default_factory=dict)  # Silence counts as a refusal.
     tried: dict[PeerId, bool] = field(default_factory=dict)  # this round's offers -> whether declined
+    without_room: set[PeerId] = field(default_factory=set)  # They declined it for their disk or quota.
     offered_at: float = -NEVER
 
 
@@ -78,7 +84,7 @@ class _Run:
     """A running drain. Requests that overlap share it, and each is answered by its own deadline."""
 
     began: float
-    own_only: bool = True  # Every request was.
+    is_brief: bool = True  # Every request was.
     is_stop: bool = False  # Any request was.
     deadlines: dict[int, float] = field(default_factory=dict)  # by ticket
     awaits_more: dict[int, bool] = field(default_factory=dict)  # by ticket: more is about to be published
@@ -92,7 +98,8 @@ class _Run:
     bare_left: bool = False  # whether a version with no other copy is waiting for the window
     relied_on: dict[PeerId, None] = field(default_factory=dict)
     copied: set[Record] = field(default_factory=set)
-    questions: dict[tuple[PeerId, bool], list[bytes]] = field(default_factory=dict)  # by (holder, exact)
+    # Grouped by what one message has in common: the holder, `exact`, and whether it carries records.
+    questions: dict[tuple[PeerId, bool, bool], list[StandIn]] = field(default_factory=dict)
     tick_at: float = -NEVER
     wake_at: float = NEVER
 
@@ -128,7 +135,7 @@ class Drain:
     # --- inputs -----------------------------------------------------------------------------------
 
     def begin(
-        self, ticket: int, seconds: float, now: float, awaits_more: bool, is_stop: bool, own_only: bool
+        self, ticket: int, seconds: float, now: float, awaits_more: bool, is_stop: bool, is_brief: bool
     ) -> Out:
         """Start copying our holdings to other peers; `DrainAnswered` follows when done or after `seconds`.
 
@@ -138,14 +145,15 @@ class Drain:
         self._placement.draining = True
         run = self._run = self._run or _Run(now)
         if ticket not in run.deadlines:
-            run.own_only, run.is_stop = run.own_only and own_only, run.is_stop or is_stop
+            run.is_brief &= is_brief
+            run.is_stop |= is_stop
             held = sorted(self._context.inventory.versions(), key=lambda one: not self._is_own(one))
-            for key in dict.fromkeys(
-                record.key for record in held if self._is_own(record) or not run.own_only
-            ):
+            for key in dict.fromkeys(record.key for record in held):
                 self._cover(run, key, now)
-        run.deadlines[ticket], run.awaits_more[ticket], run.tick_at = now + seconds, awaits_more, now
-        if not run.own_only:
+        run.deadlines[ticket] = now + seconds
+        run.awaits_more[ticket] = awaits_more
+        run.tick_at = now
+        if not run.is_brief:
             self._handover.begin()
         return self.wake(now)
 
@@ -153,6 +161,8 @@ class Drain:
         """Cover a new version of ours."""
         if self._run is not None:
             self._cover(self._run, key, now)
+            if self._run.is_brief:  # It must not wait behind the copies that we hold for others.
+                self._run.window = {item: None for item in self._run.window if item.is_own}
 
     def changed(self, key_hash: bytes, now: float) -> None:
         """Count an artifact again, because a peer or the bucket has a new copy."""
@@ -176,6 +186,8 @@ class Drain:
         for item in (one for one in run.items.get(entry[:32], ()) if entry_of(one.record) == entry):
             if code != "present":
                 self._handover.refused(item.record.key, peer)
+                if code in ("disk", "quota"):
+                    item.without_room.add(peer)
                 if item.tried.get(peer) is False and item in run.window:
                     item.tried[peer] = True
                     out += self._offer(item)
@@ -210,7 +222,9 @@ class Drain:
                 continue  # Its successor has all its data.
             if reason not in (Reason.LEASED, Reason.UNDO, Reason.PASSING):
                 is_exact = reason in (Reason.PREDECESSOR, Reason.HISTORY)
-                item = before.pop(record, None) or _Item(record, self._repair.short_since(key, now), is_exact)
+                item = before.pop(record, None) or _Item(
+                    record, self._repair.short_since(key, now), is_exact, self._is_own(record)
+                )
                 items.append(item)
                 run.short[item] = run.pending[item] = None
         for item in before.values():
@@ -225,8 +239,10 @@ class Drain:
     def _is_exempt(self, record: Record) -> bool:
         """Return whether a version has ended, or the user wants no copies of it."""
         newest = self._context.catalog.get(record.key)
-        if newest is None or self._guard.ended(record) or self._guard.is_outlived(record):
+        if newest is None:
             return True
+        if self._guard.ended(record) or self._guard.is_outlived(record):
+            return self._is_own(record) or not self._context.flags.is_pinned(record.key)
         is_overruled = record != newest and record.sequence == newest.sequence and not is_replicated(record)
         return is_overruled or record.sequence <= self._history.ended_at(newest) or not self._wanted(record)
 
@@ -257,7 +273,7 @@ class Drain:
         return max(1 if is_kept else 0, self._rules.settings.copies_of(record.kind), pushed)
 
     def _purpose(self, run: _Run, record: Record) -> Purpose:
-        if run.own_only:
+        if run.is_brief:
             return Purpose.STOP
         return Purpose.DRAIN_OWN if self._is_own(record) else Purpose.DRAIN_HELD
 
@@ -278,8 +294,10 @@ class Drain:
             return
         confirmed = self._confirmed(run, item)
         if self._are_enough(run, item, confirmed):
+            if self._awaits_consumer(run, item, now):
+                run.pending[item] = None
+                run.recount.set(("", item.record.key.hash), now + _TICK)
             return
-        run.short[item] = None
 
         stand_ins = self._stand_ins(item)
         expected = self._ask(run, item, stand_ins, confirmed, now)
@@ -291,7 +309,10 @@ class Drain:
         if not self._are_enough(run, item, expected):
             self._placement.unsecured[item.record] = item.is_exact
             possible |= self._possible(item, stand_ins)
+        if item.copies >= len(possible) and self._is_all_we_can_ask(item, confirmed):
+            return
 
+        run.short[item] = None
         if item.copies < len(possible) or self._awaits_receiver(run, item, possible):
             run.pending[item] = None
         if item.expected < len(possible):
@@ -299,6 +320,27 @@ class Drain:
             if was_in_window:
                 run.window[item] = None
         run.recount.set(("", item.record.key.hash), now + self._settings.drain_patience)
+
+    def _is_all_we_can_ask(self, item: _Item, confirmed: list[Copy]) -> bool:
+        """Return whether these copies will do in a cluster that cannot hold more."""
+        is_default = self._rules.settings.has_default_copies(item.record.kind)
+        return is_default and are_enough(Purpose.DRAIN_SMALL, confirmed)
+
+    def _awaits_consumer(self, run: _Run, item: _Item, now: float) -> bool:
+        """Return whether a stop waits for a node that wants a version of ours which only backups have."""
+        record, placement = item.record, self._placement
+        if not run.is_brief or not item.is_own or item.is_exact:
+            return False
+        age = self._context.clock.wall(now) - record.life.published_at / 1000
+        if age > _RECENT:
+            return False
+        announced = placement.with_bucket(record, placement.staying(placement.confirmed(record)))
+        if any(copy.holder & (Holder.CONSUMER | READABLE_BUCKET) for copy in announced):
+            return False
+        linked = filter(self._context.dialing.linked, self._rules.pullers(record))
+        return any(
+            copy.holder is Holder.CONSUMER for copy in placement.on_nodes(record, placement.staying(linked))
+        )
 
     def _confirmed(self, run: _Run, item: _Item) -> list[Copy]:
         """Return the pledged copies and the bucket's, and note them in the item and the run."""
@@ -319,12 +361,18 @@ class Drain:
         origin = self._context.membership.peer_named(record.origin)
         if origin is not None and not item.is_exact and origin not in item.answers:
             # We may not have heard yet what the author holds.
-            stand_ins.setdefault(origin, StandIn(entry_of(record), is_exact=KINDS[record.kind].has_games))
+            has_games = KINDS[record.kind].has_games
+            stand_ins.setdefault(
+                origin, StandIn(entry_of(record), has_games, (record.packed,) if has_games else ())
+            )
         return stand_ins
 
     def _possible(self, item: _Item, holders: Iterable[PeerId]) -> set[Hashable]:
         """Return the failure domains that have a version or could get it."""
-        members = (*self._placement.staying(holders), *self._receivers(item))
+        if self._guard.ended(item.record):
+            return set()  # Only our pin keeps it, and no node would take it.
+        receivers = (member for member in self._receivers(item) if member.peer not in item.without_room)
+        members = (*self._placement.staying(holders), *receivers)
         domains: set[Hashable] = {member.place for member in members}
         bucket = self._placement.bucket
         if bucket.takes(item.record.kind) or bucket.serves(item.record):
@@ -363,7 +411,21 @@ class Drain:
 
     def _put_question(self, run: _Run, item: _Item, peer: PeerId, stand_in: StandIn, now: float) -> None:
         item.asked[peer] = _Question(stand_in.entry, now + self._settings.drain_patience)
-        run.questions.setdefault((peer, stand_in.is_exact), []).append(stand_in.entry)
+        run.questions.setdefault((peer, stand_in.is_exact, bool(stand_in.records)), []).append(stand_in)
+
+    def _send_questions(self, run: _Run) -> Out:
+        out: Out = []
+        for (peer, is_exact, has_records), stand_ins in run.questions.items():
+            step = MAX_PLEDGE_RECORDS if has_records else PART
+            for start in range(0, len(stand_ins), step):
+                part = stand_ins[start : start + step]
+                entries = b"".join(stand_in.entry for stand_in in part)
+                records = tuple(packed for stand_in in part for packed in stand_in.records)
+                out += self._context.unsent.say(
+                    peer, PledgeWanted(entries, is_exact, binding=False, records=records)
+                )
+        run.questions.clear()
+        return out
 
     def _forget_departed(self, run: _Run, now: float) -> None:
         """Discard the answers of members that have since begun to leave, died, or lost their link."""
@@ -416,7 +478,7 @@ class Drain:
         bare = sum(not item.expected for item in run.window) if run.bare_left else _WINDOW_ITEMS
         if min(len(run.window), bare) < _WINDOW_ITEMS // 2:
             _refill(run)
-        window, timeout = _in_order(run.window), self._settings.drain_patience
+        window, timeout = _in_order(run, run.window), self._settings.drain_patience
         out = self._context.serving.give_first([item.record.root for item in window], now)
         for item in window:
             if self._is_earlier(item) and self._context.serving.is_pulled(item.record.root):
@@ -444,16 +506,12 @@ class Drain:
             assert isinstance(due[1], bytes)
             for item in run.items[due[1]]:
                 self._count(run, item, now)
-        for (peer, is_exact), entries in run.questions.items():
-            for part in parts_of(entries):
-                out += self._context.unsent.say(peer, PledgeWanted(b"".join(part), is_exact, binding=False))
-        run.questions.clear()
+        out += self._send_questions(run)
         if now >= run.tick_at:
             offers, handed_over = self._handover.advance(now)
             run.copied.update(filter(None, map(self._context.versions.visible, handed_over)))
             out, run.tick_at = out + offers, now + _TICK
-        is_busy = run.pending or self._handover.is_pending or any(map(run.awaits_more.get, run.deadlines))
-        if now >= max(run.deadlines.values()) or not (is_busy or (not run.own_only and self._is_uploading())):
+        if now >= max(run.deadlines.values()) or not self._is_busy(run):
             return self._end(run, now)
         for ticket in [ticket for ticket, deadline in run.deadlines.items() if now >= deadline]:
             del run.deadlines[ticket]
@@ -462,9 +520,16 @@ class Drain:
         run.wake_at = min(run.tick_at, recount_at, *run.deadlines.values())
         return out + self._offer_window(run, now)
 
+    def _is_busy(self, run: _Run) -> bool:
+        if run.pending or self._handover.is_pending:
+            return True
+        if any(run.awaits_more[ticket] for ticket in run.deadlines):
+            return True
+        return not run.is_brief and self._is_uploading()
+
     def _report(self, run: _Run, now: float) -> DrainReport:
         below = []
-        for item in sorted(_in_order(run.short), key=lambda item: item.copies):
+        for item in sorted(_in_order(run, run.short), key=lambda item: item.copies):
             record, age = item.record, now - item.since
             name = f"{record.key.text}@{record.sequence}" if self._is_earlier(item) else record.key.text
             below.append(
@@ -485,7 +550,7 @@ class Drain:
         return [
             *self._context.serving.give_first([], now),
             *answers,
-            *([] if run.own_only else [Tell(event)]),
+            *([] if run.is_brief else [Tell(event)]),
         ]
 
     def next_wakeup(self) -> float:
@@ -493,15 +558,18 @@ class Drain:
         return self._stays_at if self._run is None else self._run.wake_at
 
 
-def _in_order(items: Iterable[_Item]) -> list[_Item]:
-    return sorted(items, key=lambda one: endangerment(one.expected, quality_of(one.record), -one.since))
+def _in_order(run: _Run, items: Iterable[_Item]) -> list[_Item]:
+    ordered = sorted(
+        items, key=lambda item: endangerment(item.expected, quality_of(item.record), -item.since)
+    )
+    return sorted(ordered, key=lambda item: not item.is_own) if run.is_brief else ordered
 
 
 def _refill(run: _Run) -> None:
     # A version with one copy can spread from there, so it yields its slot to those with none.
     run.window = {item: None for item in run.window if not item.expected}
     size, run.bare_left = sum(item.record.size for item in run.window), False
-    for item in _in_order(one for one in run.to_offer if one not in run.window):
+    for item in _in_order(run, (item for item in run.to_offer if item not in run.window)):
         if len(run.window) >= _WINDOW_ITEMS or size >= _WINDOW_BYTES:
             run.bare_left = not item.expected
             return
