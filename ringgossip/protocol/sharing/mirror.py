@@ -316,8 +316,8 @@ class Mirror:
         for author, names in list(self._of_lost_trainers.items())[:_SHOWN]:
             text = f"{author} is gone, and its checkpoints stay although {folder} lacks them: {_some(names)}"
             remedy = (
-                f"if you need nothing more of it, `ringgossip retire {author}` ends all its names, "
-                "and `ringgossip gc --force` then deletes a node's replicas"
+                f"if you need nothing more of it, `ringgossip retire AUTHORITY --node {author}` ends all "
+                "its names, and `ringgossip gc --force` then deletes a node's replicas"
             )
             yield problem("left_behind", text, remedy)
 
