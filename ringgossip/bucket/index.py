@@ -28,7 +28,7 @@ from ringgossip.protocol.bucket.jobs import (
     Scanned,
     StoredVersions,
 )
-from ringgossip.protocol.replicas.replica_map import entry_of
+from ringgossip.protocol.replicas.replica_map import entry_of, key_hash_of
 
 _MAX_SMALL: Final = 4096  # bytes of an order or a member object
 _MAX_MEMBERS: Final = 32  # Only the most recently written member objects are read.
@@ -193,7 +193,7 @@ class Index:
         """Return the record objects that make up a version, from its own down to a base. Raises `Damaged`."""
         chain: list[Stored] = []
         needed = short(entry[40:])
-        for stored in self.versions(entry[:32], int.from_bytes(entry[32:40])):
+        for stored in self.versions(key_hash_of(entry), int.from_bytes(entry[32:40])):
             if not chain and stored.entry[:40] != entry[:40]:
                 break
             if short(stored.root) != needed or stored.form is Form.WITHDRAWN:

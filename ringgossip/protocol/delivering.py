@@ -201,16 +201,17 @@ class Planner:
         if (otherwise := self._hold_shard(slot, record, now)) is not None:
             return otherwise
         newest, bundle = self.query.sidecars(record)
-        if newest is not None and bundle is None and _is_of_later_version(newest, record):
-            self._behind_bundle[slot] = record
-            if record != was_behind and not (
-                entry and entry.holds(record) and self.entries.sidecars(slot.path)
-            ):
-                self.may_have_older[slot] = None
         due = now
-        if newest is not None and bundle is None and not (entry and entry.holds(record)):
-            self._bare_since[slot] = since
-            due = since + (_BUNDLE_SECONDS if belongs_to(newest, record) else _SIDECAR_SECONDS)
+        if newest is not None and bundle is None:  # The sidecars of this version are missing.
+            is_delivered = entry is not None and entry.holds(record)
+            if _is_of_later_version(newest, record):
+                self._behind_bundle[slot] = record
+                is_complete = is_delivered and self.entries.sidecars(slot.path)
+                if record != was_behind and not is_complete:
+                    self.may_have_older[slot] = None
+            if not is_delivered:
+                self._bare_since[slot] = since
+                due = since + (_BUNDLE_SECONDS if belongs_to(newest, record) else _SIDECAR_SECONDS)
         # A replica changes under its link before we could remove the old sidecars, and heeds no pointer.
         is_bound = bundle or target_of(record) or self._pointers_to(slot) or self._shards.has_index(slot)
         return PutVersion(record, bundle, may_link(rule, mirrored) and not is_bound, due)

@@ -17,7 +17,6 @@ from ringgossip.protocol.bucket.contents import Contents
 from ringgossip.protocol.bucket.discovery import Discovery
 from ringgossip.protocol.bucket.fetches import Fetches
 from ringgossip.protocol.bucket.first_read import FirstRead
-from ringgossip.protocol.bucket.jobs import key_hash_of
 from ringgossip.protocol.bucket.kept_versions import KeptVersions
 from ringgossip.protocol.bucket.key_holders import READS, WRITES, ability, bucket_id
 from ringgossip.protocol.bucket.pending_fetches import PendingFetches
@@ -27,7 +26,7 @@ from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import LINK, NEVER, BucketProgressed, Out, Send
 from ringgossip.protocol.replicas.earlier import EarlierVersions
 from ringgossip.protocol.replicas.history import History
-from ringgossip.protocol.replicas.replica_map import entry_of
+from ringgossip.protocol.replicas.replica_map import entry_of, key_hash_of
 from ringgossip.wire import messages as wire
 
 

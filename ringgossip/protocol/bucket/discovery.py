@@ -26,11 +26,17 @@ from ringgossip.protocol.bucket.jobs import (
     Scan,
     Scanned,
     StoredVersions,
-    key_hash_of,
 )
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import LINK, NEVER, BucketChanged, BucketRead, Out, Send
-from ringgossip.protocol.replicas.replica_map import LIST_PAUSE, PART, entries_of, entry_of, version_of
+from ringgossip.protocol.replicas.replica_map import (
+    LIST_PAUSE,
+    PART,
+    entries_of,
+    entry_of,
+    key_hash_of,
+    version_of,
+)
 from ringgossip.wire.messages import (
     MAX_BUCKET_VERSIONS,
     BucketList,

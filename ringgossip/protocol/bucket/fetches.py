@@ -25,12 +25,12 @@ from ringgossip.protocol.bucket.access import Access
 from ringgossip.protocol.bucket.claims import Claims
 from ringgossip.protocol.bucket.contents import Contents
 from ringgossip.protocol.bucket.discovery import Discovery
-from ringgossip.protocol.bucket.jobs import Culprit, Failed, FetchChunks, FetchManifest, key_hash_of
+from ringgossip.protocol.bucket.jobs import Culprit, Failed, FetchChunks, FetchManifest
 from ringgossip.protocol.bucket.pending_fetches import PendingFetches
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, BucketNeeded, Out, WantChanged
 from ringgossip.protocol.replicas.history import History
-from ringgossip.protocol.replicas.replica_map import entry_of
+from ringgossip.protocol.replicas.replica_map import entry_of, key_hash_of
 from ringgossip.protocol.replicas.survivors import GRACE
 from ringgossip.wire.messages import FETCH, HURRY, BucketWanted
 

@@ -9,6 +9,7 @@ from enum import Enum
 from ringgossip._base.frozen import frozen
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record
+from ringgossip.protocol.replicas.replica_map import key_hash_of
 
 
 @frozen
@@ -124,11 +125,6 @@ Job = (
     | Audit
     | Prune
 )
-
-
-def key_hash_of(entry: bytes) -> bytes:
-    """Return the key hash of an entry."""
-    return entry[:32]
 
 
 @frozen

@@ -15,7 +15,7 @@ from ringgossip.identity import PeerId
 from ringgossip.protocol.core import Cause, Evict, Out, RemoveCopy, SendLocation, Source, Tell, UnreadableHere
 from ringgossip.protocol.peer.machines import Machines
 from ringgossip.protocol.peer.schedule import ALL
-from ringgossip.protocol.replicas.replica_map import entries_of, entry_of, version_of
+from ringgossip.protocol.replicas.replica_map import entries_of, entry_of, key_hash_of, version_of
 from ringgossip.wire.messages import (
     EarlierOffer,
     Have,
@@ -227,7 +227,7 @@ def confirmed(m: Machines, holder: PeerId, entries: list[bytes], now: float) -> 
     out: Out = []
     for entry in m.replica_map.take_dropped():
         m.survivors.copy_dropped(entry, now)
-        if newest := m.catalog.in_memory(entry[:32]):
+        if newest := m.catalog.in_memory(key_hash_of(entry)):
             m.backups.holders_changed(newest, now)
     if not entries:
         return out
@@ -237,15 +237,15 @@ def confirmed(m: Machines, holder: PeerId, entries: list[bytes], now: float) -> 
         out += m.transfer.replies.holder_known(root, holder, now)
         # Several names, or versions that differ only in metadata, may share the same content.
         for own in m.inventory.with_content(root):
-            if own.origin == m.name and own.key.hash == entry[:32] and own.sequence == sequence:
+            if own.origin == m.name and own.key.hash == key_hash_of(entry) and own.sequence == sequence:
                 m.rules.weights.given(holder, now)
                 out.append(Tell(CopyConfirmed(own.key.text, sequence, name)))
     for entry in entries:
         out += m.offers.answered(holder, entry)
-        out += m.pushes.confirmed(entry[:32], version_of(entry)[0], name, now)
-        out += m.requests.held(holder, entry[:32], version_of(entry)[0], now)
+        out += m.pushes.confirmed(key_hash_of(entry), version_of(entry)[0], name, now)
+        out += m.requests.held(holder, key_hash_of(entry), version_of(entry)[0], now)
     for entry in entries:
-        record = m.catalog.in_memory(entry[:32])
+        record = m.catalog.in_memory(key_hash_of(entry))
         if record is not None:
             out += m.survivors.copy_found(record.key, now)
             if m.placement.is_spared(m.me, record) and not m.rules.is_asked(record):
@@ -281,7 +281,7 @@ def offer_answered(m: Machines, message: OfferAnswered, sender: PeerId, source: 
     if message.code in ("", "present"):
         return out
     for entry in entries_of(message.entries):
-        record = m.catalog.with_key_hash(entry[:32])
+        record = m.catalog.with_key_hash(key_hash_of(entry))
         if record is None or record.sequence != version_of(entry)[0]:
             continue
         m.repair.refused(record.key, sender)

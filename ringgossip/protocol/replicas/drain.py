@@ -40,7 +40,7 @@ from ringgossip.protocol.replicas.history import History
 from ringgossip.protocol.replicas.inventory import Reason
 from ringgossip.protocol.replicas.placement import StandIn
 from ringgossip.protocol.replicas.repair import Repair
-from ringgossip.protocol.replicas.replica_map import PART, entries_of, entry_of
+from ringgossip.protocol.replicas.replica_map import PART, entries_of, entry_of, key_hash_of
 from ringgossip.protocol.replicas.unsent import UnsentVersions
 from ringgossip.protocol.requests.answers import DrainReport, Short
 from ringgossip.protocol.timers import Deadlines
@@ -173,17 +173,17 @@ class Drain:
     def pledged(self, message: Pledged, sender: PeerId, now: float) -> None:
         """Handle a holder's answer."""
         for entry in entries_of(message.entries):
-            for item in self._run.items.get(entry[:32], ()) if self._run else ():
+            for item in self._run.items.get(key_hash_of(entry), ()) if self._run else ():
                 if sender in item.asked and item.asked[sender].entry == entry:
                     item.answers[sender] = message.granted
-                    self.changed(entry[:32], now)
+                    self.changed(key_hash_of(entry), now)
 
     def offer_answered(self, entry: bytes, peer: PeerId, code: str, now: float) -> Out:
         """Handle the answer to an offer. After a peer's first refusal, the next peer gets one at once."""
         run, out = self._run, Out()
         if run is None or not code:
             return out
-        for item in (one for one in run.items.get(entry[:32], ()) if entry_of(one.record) == entry):
+        for item in (one for one in run.items.get(key_hash_of(entry), ()) if entry_of(one.record) == entry):
             if code != "present":
                 self._handover.refused(item.record.key, peer)
                 if code in ("disk", "quota"):
@@ -193,7 +193,7 @@ class Drain:
                     out += self._offer(item)
             elif peer in item.tried and peer not in item.asked and self._is_earlier(item):
                 item.answers[peer] = True  # It has the data in other versions, and is not leaving.
-                self.changed(entry[:32], now)
+                self.changed(key_hash_of(entry), now)
         return out
 
     def set_leaving(self, is_leaving: bool, now: float) -> Out:

@@ -32,7 +32,7 @@ from ringgossip.protocol.core import (
     WantChanged,
 )
 from ringgossip.protocol.membership.node_metadata import LIFECYCLE
-from ringgossip.protocol.replicas.replica_map import entries_of, entry_of, version_of
+from ringgossip.protocol.replicas.replica_map import entries_of, entry_of, key_hash_of, version_of
 from ringgossip.wire.messages import MAX_VERSIONS_WANTED, News, Offer, Records, VersionsWanted
 
 MAX_CACHED = 20_000  # records, about 1 kB each
@@ -235,7 +235,7 @@ class History:
         known: dict[bytes, dict[bytes, Record]] = {}
         found: dict[bytes, bytes] = {}
         for entry in entries_of(message.entries):
-            key_hash = entry[:32]
+            key_hash = key_hash_of(entry)
             if key_hash not in known:
                 newest = self._catalog.with_key_hash(key_hash)
                 known[key_hash] = {} if newest is None else self.known(newest.key)

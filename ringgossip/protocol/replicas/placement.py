@@ -33,7 +33,7 @@ from ringgossip.protocol.replicas.copies import (
     useful_domains,
 )
 from ringgossip.protocol.replicas.inventory import Versions
-from ringgossip.protocol.replicas.replica_map import ReplicaMap, entry_of, version_of
+from ringgossip.protocol.replicas.replica_map import ReplicaMap, entry_of, key_hash_of, version_of
 from ringgossip.wire.messages import News, Offer
 
 _MAX_DECLINED: Final = 10_000
@@ -159,7 +159,7 @@ class Placement:
 
     def held_version(self, entry: bytes) -> Record | None:
         """Return our own visible copy of the version that an entry names, or of a later one."""
-        record = self._catalog.with_key_hash(entry[:32])
+        record = self._catalog.with_key_hash(key_hash_of(entry))
         held = None if record is None else self._versions.visible(record.key)
         return held if held is not None and held.sequence >= version_of(entry)[0] else None
 

@@ -47,6 +47,11 @@ def entry_of(record: Record) -> bytes:
     return record.key.hash + record.sequence.to_bytes(8) + record.root
 
 
+def key_hash_of(entry: bytes) -> bytes:
+    """Return the key hash of an entry."""
+    return entry[:32]
+
+
 def version_of(entry: bytes) -> tuple[int, bytes]:
     """Return the sequence and root of an entry."""
     return int.from_bytes(entry[32:40]), entry[40:]
@@ -351,7 +356,7 @@ class ReplicaMap:
                 book.count += 1
                 book.xor ^= fingerprint(entry)
                 return False
-            self._by_key.setdefault(entry[:32], []).append(entry)
+            self._by_key.setdefault(key_hash_of(entry), []).append(entry)
             holders = 0
         if holders & bit:
             return False
@@ -376,10 +381,10 @@ class ReplicaMap:
             self._versions[entry] = holders & ~bit
             return
         del self._versions[entry]
-        entries = self._by_key[entry[:32]]
+        entries = self._by_key[key_hash_of(entry)]
         entries.remove(entry)
         if not entries:
-            del self._by_key[entry[:32]]
+            del self._by_key[key_hash_of(entry)]
 
     def _empty(self, book: _Book) -> set[bytes]:
         bit = 1 << book.slot
@@ -398,7 +403,9 @@ class ReplicaMap:
         """Return a peer's entries for the artifacts with these key hashes. Scans every version."""
         book = self._books.get(peer)
         bit = 0 if book is None else 1 << book.slot
-        return [entry for entry, holders in self._versions.items() if holders & bit and entry[:32] in keys]
+        return [
+            entry for entry, holders in self._versions.items() if holders & bit and key_hash_of(entry) in keys
+        ]
 
     def counted(self, keys: Set[bytes]) -> list[PeerId]:
         """Return the peers that hold any version of the artifacts with these key hashes."""

@@ -31,7 +31,7 @@ from ringgossip.protocol.core import (
     WantChanged,
 )
 from ringgossip.protocol.policy.eligibility import No
-from ringgossip.protocol.replicas.replica_map import entry_of
+from ringgossip.protocol.replicas.replica_map import entry_of, key_hash_of
 from ringgossip.wire.messages import PlaceWanted
 
 _FIRST = 2.0
@@ -174,7 +174,7 @@ class SharedStorage:
         """Handle copies that a member has confirmed."""
         out: Out = []
         for entry in entries if self.is_in_group(holder) else ():
-            record = self._catalog.with_key_hash(entry[:32])
+            record = self._catalog.with_key_hash(key_hash_of(entry))
             if record is not None and entry_of(record) == entry and self._would_show(record):
                 out += self._consider(record, now)
         return out

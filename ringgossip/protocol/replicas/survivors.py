@@ -27,7 +27,7 @@ from ringgossip.protocol.replicas.history import History
 from ringgossip.protocol.replicas.inventory import Versions
 from ringgossip.protocol.replicas.placement import Placement
 from ringgossip.protocol.replicas.repair import Repair
-from ringgossip.protocol.replicas.replica_map import entry_of, version_of
+from ringgossip.protocol.replicas.replica_map import entry_of, key_hash_of, version_of
 
 GRACE = 6.0  # seconds for links to open and holdings to arrive before a version counts as gone
 FORGET_EPHEMERAL = 3600.0  # seconds until a departed ephemeral node is left out of health and metrics
@@ -135,7 +135,7 @@ class Survivors:
 
     def copy_dropped(self, entry: bytes, now: float) -> None:
         """Handle a member, or this peer, dropping a version."""
-        newest = self._catalog.with_key_hash(entry[:32])
+        newest = self._catalog.with_key_hash(key_hash_of(entry))
         current = None if newest is None else self._placement.current(newest)
         if newest is not None and current is not None and entry_of(current) == entry:
             self._suspect(newest, now)
@@ -221,11 +221,23 @@ class Survivors:
             return out
         self._fallbacks[key] = fallback
         if fallback is None:
-            # What the bucket has is out of reach for now, but not lost.
-            if key.hash in self._seen and not self._placement.bucket.sequence(key):
-                self._seen.remove(key.hash)
-                out.append(Tell(ArtifactLost(key.text, newest.sequence)))
-            return out + self._transfer.unwant(key, now)
+            return out + self._give_up(newest, now)
+        return out + self._fall_back(newest, before, fallback, now)
+
+    def _give_up(self, newest: Record, now: float) -> Out:
+        """Stop downloading an artifact of which no version can be had, and report its loss once."""
+        key = newest.key
+        out: Out = []
+        # What the bucket has is out of reach for now, but not lost.
+        if key.hash in self._seen and not self._placement.bucket.sequence(key):
+            self._seen.remove(key.hash)
+            out.append(Tell(ArtifactLost(key.text, newest.sequence)))
+        return out + self._transfer.unwant(key, now)
+
+    def _fall_back(self, newest: Record, before: Record | None, fallback: Record, now: float) -> Out:
+        """Download and repair `fallback` in place of the version that was current `before`."""
+        key = newest.key
+        out: Out = []
         if key.hash in self._seen and before is not None and before.sequence > fallback.sequence:
             out.append(Tell(VersionLost(key.text, before.sequence, fallback.sequence)))
         self._seen.add(key.hash)
@@ -235,11 +247,8 @@ class Survivors:
         return out + self._want(newest, now) + self._repair.published(fallback, now)
 
     def _has_any_holder(self, key: ArtifactKey) -> bool:
-        alive = self._membership.alive()
-        holders = self._replica_map.versions_of(key.hash).values()
-        return bool(self._placement.held_sequence(key)) or any(
-            peer in alive for one in holders for peer in one
-        )
+        holders = self._replica_map.latest_held(key.hash)
+        return bool(self._placement.held_sequence(key) or self._placement.living(holders))
 
     def _want(self, newest: Record, now: float) -> Out:
         return [WantChanged(newest, True)] if self._rules.wants_now(newest, now) else []

@@ -20,7 +20,7 @@ from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import LINK, Out, Send
 from ringgossip.protocol.policy.eligibility import No
 from ringgossip.protocol.rate_limits import TokenBucket
-from ringgossip.protocol.replicas.replica_map import entries_of, entry_of, version_of
+from ringgossip.protocol.replicas.replica_map import entries_of, entry_of, key_hash_of, version_of
 from ringgossip.protocol.replicas.shared_storage import SharedStorage
 from ringgossip.wire.messages import Offer, OfferAnswered, RecordsWanted, SyncDone, SyncWanted
 
@@ -184,11 +184,11 @@ class Offers:
         unknown: list[bytes] = []
         limit = TokenBucket(max(offer.rate, _MIN_RATE), now) if offer.rate else None
         for entry in entries_of(offer.entries):
-            record = self._catalog.with_key_hash(entry[:32])
+            record = self._catalog.with_key_hash(key_hash_of(entry))
             if record is None or record.sequence < version_of(entry)[0]:
                 # Drop the oldest, so that bogus offers from one member cannot block later ones.
-                put_newest(self._early, entry[:32], (entry, sender, offer, limit), _MAX_EARLY)
-                unknown.append(entry[:32])
+                put_newest(self._early, key_hash_of(entry), (entry, sender, offer, limit), _MAX_EARLY)
+                unknown.append(key_hash_of(entry))
                 continue
             code, effects = self._take(record, offer, limit, entry, sender, now)
             answers.setdefault(code, []).append(entry)
@@ -272,7 +272,7 @@ class Offers:
 
     def answered(self, peer: PeerId, entry: bytes) -> Out:
         """Drop the pending offer of this version, because the peer answered it or has the version."""
-        record = self._catalog.with_key_hash(entry[:32]) if self._pending_offers else None
+        record = self._catalog.with_key_hash(key_hash_of(entry)) if self._pending_offers else None
         if record is None:
             return []
         return self._pending_offers.drop(self._membership.name_of(peer), record.key, version_of(entry)[0])

@@ -29,7 +29,7 @@ from ringgossip.protocol.catalog.anti_entropy import AntiEntropy
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import LINK, NEVER, NeedLink, Out, Send, SyncAnswered, Tell
 from ringgossip.protocol.rate_limits import TokenBucket
-from ringgossip.protocol.replicas.replica_map import entries_of, entry_of, version_of
+from ringgossip.protocol.replicas.replica_map import entries_of, entry_of, key_hash_of, version_of
 from ringgossip.protocol.requests.answers import (
     FAILED,
     MOVED,
@@ -232,12 +232,12 @@ class Requests:
             del request.listing[message.request]
         records, unknown = [], []
         for entry in entries_of(message.entries):
-            record = self._catalog.with_key_hash(entry[:32])
+            record = self._catalog.with_key_hash(key_hash_of(entry))
             if record is not None and record.sequence >= version_of(entry)[0]:
                 records += [] if self._catalog.unlisted(record) else [record]
             elif len(request.awaited) < _MAX_ROWS - self._rows:
-                request.awaited[entry[:32]] = version_of(entry)[0]
-                unknown.append(entry[:32])
+                request.awaited[key_hash_of(entry)] = version_of(entry)[0]
+                unknown.append(key_hash_of(entry))
         out: Out = []
         if unknown:
             out.append(Send(sender, RecordsWanted(kind, b"".join(unknown)), LINK))
@@ -407,7 +407,7 @@ class Requests:
         outcome, detail = outcome_of(code)
         touched: dict[Request, None] = {}
         for entry in entries_of(entries):
-            for request, row in list(self._waiting.get((entry[:32], peer), ())):
+            for request, row in list(self._waiting.get((key_hash_of(entry), peer), ())):
                 if not outcome:
                     row.accepted = True
                     continue

@@ -11,9 +11,7 @@ from typing import Final
 from ringgossip._base.log import log
 from ringgossip.content.chunks import hash_bytes
 from ringgossip.protocol.catalog.delivered import Entry
-from ringgossip.storage.delivery.contents import (
-    signature_at,
-)
+from ringgossip.storage.delivery.contents import signature_at
 from ringgossip.storage.delivery.labels import labelled_entries
 from ringgossip.storage.delivery.ledger import Ledger, read_entries
 

@@ -8,9 +8,7 @@ from ringgossip._base.disks import threshold
 from ringgossip.errors import StoreError
 from ringgossip.protocol.catalog.delivered import Content, Entry
 from ringgossip.storage.delivery.adoption import ledger_file, name_ledger
-from ringgossip.storage.delivery.contents import (
-    signature_at,
-)
+from ringgossip.storage.delivery.contents import signature_at
 from ringgossip.storage.delivery.labels import put_label
 from ringgossip.storage.delivery.ledger import Ledger
 from ringgossip.storage.delivery.order import RACED, Order, Unsettled
@@ -20,10 +18,7 @@ from ringgossip.storage.delivery.rounds import Rounds
 from ringgossip.storage.delivery.staging import Lane, Staging
 from ringgossip.storage.delivery.swapping import back_up, swap_in
 from ringgossip.storage.files import sqlite_files
-from ringgossip.storage.files.disk import (
-    Signature,
-    Steps,
-)
+from ringgossip.storage.files.disk import Signature, Steps
 from ringgossip.storage.store import MIN_FREE_BYTES
 
 

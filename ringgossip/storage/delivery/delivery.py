@@ -37,11 +37,7 @@ from ringgossip.storage.delivery.removing import Remover
 from ringgossip.storage.delivery.sidecars import Sidecars
 from ringgossip.storage.delivery.staging import Lane
 from ringgossip.storage.delivery.takings import Takings
-from ringgossip.storage.files.disk import (
-    Signature,
-    Steps,
-    set_mtime,
-)
+from ringgossip.storage.files.disk import Signature, Steps, set_mtime
 from ringgossip.storage.files.folders import list_folder
 from ringgossip.storage.files.openers import has_opener
 from ringgossip.storage.files.sqlite_files import are_unused, journals_of

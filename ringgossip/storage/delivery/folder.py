@@ -19,9 +19,7 @@ from ringgossip.storage.delivery.recovery import Recovery
 from ringgossip.storage.delivery.removing import Remover
 from ringgossip.storage.delivery.staging import Staging
 from ringgossip.storage.delivery.takings import Takings
-from ringgossip.storage.files.disk import (
-    in_step,
-)
+from ringgossip.storage.files.disk import in_step
 
 
 class DeliveryFolder:

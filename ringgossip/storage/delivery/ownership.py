@@ -17,16 +17,10 @@ from typing import Final, NamedTuple
 from ringgossip._base.bounded import put_newest
 from ringgossip._base.clock import monotonic
 from ringgossip.protocol.catalog.delivered import UNVERIFIED, Content, Entry, Files
-from ringgossip.storage.delivery.contents import (
-    has_content,
-    is_partly_deleted,
-    signature_at,
-)
+from ringgossip.storage.delivery.contents import has_content, is_partly_deleted, signature_at
 from ringgossip.storage.delivery.ledger import Ledger
 from ringgossip.storage.delivery.order import RACED, Blocked, Order, Unsettled
-from ringgossip.storage.files.disk import (
-    Signature,
-)
+from ringgossip.storage.files.disk import Signature
 
 _MAX_VERDICTS: Final = 9  # remembered comparisons for each path
 

@@ -9,17 +9,11 @@ from itertools import chain
 from pathlib import Path
 
 from ringgossip.protocol.catalog.delivered import Entry
-from ringgossip.storage.delivery.contents import (
-    additions,
-    signature_at,
-)
+from ringgossip.storage.delivery.contents import additions, signature_at
 from ringgossip.storage.delivery.ledger import Ledger
 from ringgossip.storage.delivery.staging import Lane, Staging
 from ringgossip.storage.delivery.swapping import is_folder, move_into
-from ringgossip.storage.files.disk import (
-    Signature,
-    sync_folder,
-)
+from ringgossip.storage.files.disk import Signature, sync_folder
 
 
 class Recovery:

@@ -14,10 +14,7 @@ from ringgossip.storage.delivery.recovery import Recovery
 from ringgossip.storage.delivery.staging import Staging
 from ringgossip.storage.delivery.swapping import displace
 from ringgossip.storage.files import sqlite_files
-from ringgossip.storage.files.disk import (
-    Signature,
-    sync_folder,
-)
+from ringgossip.storage.files.disk import Signature, sync_folder
 from ringgossip.storage.files.folders import remove_all
 
 

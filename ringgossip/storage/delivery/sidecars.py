@@ -9,17 +9,13 @@ from ringgossip.content.sidecars import CHECKSUMS, MAX_BUNDLE_BYTES, unpack
 from ringgossip.errors import ArtifactRefused
 from ringgossip.protocol.catalog.delivered import Content, Entry
 from ringgossip.storage.delivery.batch import Batch, Placed
-from ringgossip.storage.delivery.contents import (
-    write_file,
-)
+from ringgossip.storage.delivery.contents import write_file
 from ringgossip.storage.delivery.ledger import Ledger
 from ringgossip.storage.delivery.order import Blocked, Order, SourceChanged
 from ringgossip.storage.delivery.ownership import Ownership
 from ringgossip.storage.delivery.removing import Remover
 from ringgossip.storage.delivery.swapping import back_up
-from ringgossip.storage.files.disk import (
-    Steps,
-)
+from ringgossip.storage.files.disk import Steps
 
 
 class Sidecars:

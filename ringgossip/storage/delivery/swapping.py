@@ -10,15 +10,9 @@ from typing import Final
 
 from ringgossip._base.log import log
 from ringgossip.protocol.catalog.delivered import Files
-from ringgossip.storage.delivery.contents import (
-    signature_at,
-)
+from ringgossip.storage.delivery.contents import signature_at
 from ringgossip.storage.delivery.staging import Lane
-from ringgossip.storage.files.disk import (
-    Signature,
-    exchange,
-    rename_if_free,
-)
+from ringgossip.storage.files.disk import Signature, exchange, rename_if_free
 from ringgossip.storage.files.folders import remove_all
 
 BACKUP: Final = ".ringgossip-backup."

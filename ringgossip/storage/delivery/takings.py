@@ -5,9 +5,7 @@ from pathlib import Path
 
 from ringgossip.content.record import Record
 from ringgossip.protocol.catalog.delivered import Entry
-from ringgossip.storage.delivery.contents import (
-    signature_at,
-)
+from ringgossip.storage.delivery.contents import signature_at
 from ringgossip.storage.delivery.ledger import Ledger
 from ringgossip.storage.delivery.ownership import Ownership
 from ringgossip.storage.delivery.removing import Remover

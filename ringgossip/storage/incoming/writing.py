@@ -3,9 +3,7 @@
 from ringgossip.content import planes
 from ringgossip.content.chunks import chunk_length, decompress, hash_bytes
 from ringgossip.errors import PeerMisbehaved, StoreError
-from ringgossip.storage.files.disk import (
-    ChunkMissing,
-)
+from ringgossip.storage.files.disk import ChunkMissing
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.incoming.partial import Partial
 
