@@ -7,9 +7,9 @@ is the one that the job's docstring names, or `Failed`. Before that, a job may r
 from enum import Enum
 
 from ringgossip._base.frozen import frozen
+from ringgossip.content.chunks import HASH_BYTES
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record
-from ringgossip.protocol.replicas.replica_map import key_hash_of
 
 
 @frozen
@@ -137,7 +137,7 @@ class Head:
 
     @property
     def key_hash(self) -> bytes:
-        return key_hash_of(self.entry)
+        return self.entry[:HASH_BYTES]
 
 
 @frozen
