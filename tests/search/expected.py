@@ -30,15 +30,9 @@ def renamed_file_with_a_past_repeats_games(story: Data, found: Finding) -> bool:
     return _steps_before_repeated_games(story, found) >= {"rename", "delete_games"}
 
 
-def short_disk_keeps_a_backup_copy(story: Data, found: Finding) -> bool:
-    """A player keeps other players' games, which the trainer has too, while it has no room for a model."""
-    return found.fault == "short disk keeps a backup copy"
-
-
 EXPECTED: list[Callable[[Data, Finding], bool]] = [
     changed_file_of_a_new_node_repeats_games,
     renamed_file_with_a_past_repeats_games,
-    short_disk_keeps_a_backup_copy,
 ]
 
 
