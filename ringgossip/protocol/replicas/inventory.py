@@ -266,12 +266,14 @@ class Versions:
     def _previous(self, key: ArtifactKey) -> Record | None:
         """Return the last version that we received with another content, if its replacement is undoable."""
         visible = self._visible.get(key)
-        if visible is None or not visible.life.undoable or visible.life.versions > 1:
+        if visible is None or not visible.life.undoable:
             return None
         received = (record for record in self._superseded(key) if not self.is_ours(record))
         valid = (record for record in received if record.sequence > visible.life.since)
         different = (record for record in valid if content_id(record) != content_id(visible))
-        return max(different, key=lambda record: record.sequence, default=None)
+        previous = max(different, key=lambda record: record.sequence, default=None)
+        # The history usually has it, unless a replaced author has published the same content again.
+        return None if previous in self._history(key) else previous
 
     def lease(self, record: Record, now: float) -> None:
         """Keep an older version for `LEASE` seconds, also if it has yet to arrive."""
