@@ -23,6 +23,7 @@ from ringgossip.protocol.peer.queries import Queries
 from ringgossip.protocol.replicas import guard
 from ringgossip.protocol.replicas.earlier import EarlierVersions
 from ringgossip.protocol.replicas.guard import Guard
+from ringgossip.protocol.replicas.inventory import Versions
 from ringgossip.protocol.replicas.retention import Retention
 from ringgossip.protocol.replicas.stragglers import Stragglers
 from ringgossip.simulation.explore.search import drawn, fault_of
@@ -38,9 +39,12 @@ class Bug(NamedTuple):
     owner: Any
     name: str
     wrap: Callable[[Any], Any]
+    without_undo: bool = False  # The previous version that holders keep would make up for this bug.
 
     def plant(self, patch: pytest.MonkeyPatch) -> None:
         patch.setattr(self.owner, self.name, self.wrap(getattr(self.owner, self.name)))
+        if self.without_undo:
+            patch.setattr(Versions, "_previous", lambda versions, key: None)
 
 
 def returns(value: object) -> Callable[[Any], Any]:
@@ -93,6 +97,7 @@ BUGS = {
         Authorship,
         "_is_own_leftover",
         returns(False),
+        without_undo=True,
     ),
     "expiry_hides_nothing": Bug(
         203,
@@ -155,7 +160,7 @@ BUGS = {
         lambda original: lambda self, ticket, key, now, renamed: original(self, ticket, key, now),
     ),
     "cutoffs_end_nothing": Bug(
-        101,
+        21,
         "space_returns: `newest` leaves too many names",
         Cutoffs,
         "ends",
