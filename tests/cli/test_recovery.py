@@ -14,6 +14,7 @@ import pytest
 from manual import REPOSITORY
 from waiting import until
 
+from ringgossip import connect
 from ringgossip._base.locations import default_data
 from ringgossip.content.record import ArtifactKey
 from ringgossip.identity.authority import create_cluster, enroll
@@ -97,6 +98,9 @@ def test_player_follows_a_restored_trainer_and_then_a_new_cluster(machines: list
     third.start(START)
     player.kill()
     shutil.copy(third.data / "join.token", player.folder)
+    orphan = player.data / "replicas/games/gone/old.jsonl"
+    orphan.parent.mkdir(parents=True)
+    orphan.write_text("{}\n")
     player.start(MOVE)
     [replica] = player.data.glob("former.*/models/a/model.pth")
     assert replica.read_bytes() == player.model.read_bytes() == second.model.read_bytes()
@@ -104,6 +108,10 @@ def test_player_follows_a_restored_trainer_and_then_a_new_cluster(machines: list
     exchange(third, player)
     until(lambda: linked.read_bytes() == third.model.read_bytes())
     assert "was lost" not in (player.folder / "log").read_text()
+    with connect(player.data) as client:
+        assert [short["artifact"] for short in client.drain(60).below] == ["games/gone/old.jsonl"]
+        orphan.unlink()
+        assert client.drain(60).complete
 
 
 def test_several_folders_read_a_former_ledger_at_once(tmp_path: Path) -> None:

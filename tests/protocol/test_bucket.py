@@ -209,7 +209,7 @@ def test_drain_does_not_rely_on_a_bucket_that_has_gone_unnoticed() -> None:
 
 
 def test_token_node_cannot_vouch_for_a_drain_or_an_offload() -> None:
-    world = started(spec("home", copies=3), spec("rented", KEYS, joined=True))
+    world = started(spec("home", copies=3), spec("rented", KEYS, want=(), joined=True))
     record = publish(world, 0, "models", "net.pt")
     assert "(bucket)" in receipt(world, 0, record) and drain(world, 0, 5.0).below
     act(world, 0, lambda m, now: m.bucket.verify(record, now))

@@ -75,7 +75,7 @@ class _Item:
     asked: dict[PeerId, _Question] = field(default_factory=dict)
     answers: dict[PeerId, bool] = field(default_factory=dict)  # Silence counts as a refusal.
     tried: dict[PeerId, bool] = field(default_factory=dict)  # this round's offers -> whether declined
-    without_room: set[PeerId] = field(default_factory=set)  # They declined it for their disk or quota.
+    without_room: dict[PeerId, None] = field(default_factory=dict)  # They declined for their disk or quota.
     offered_at: float = -NEVER
 
 
@@ -187,7 +187,7 @@ class Drain:
             if code != "present":
                 self._handover.refused(item.record.key, peer)
                 if code in ("disk", "quota"):
-                    item.without_room.add(peer)
+                    item.without_room[peer] = None
                 if item.tried.get(peer) is False and item in run.window:
                     item.tried[peer] = True
                     out += self._offer(item)
@@ -309,8 +309,15 @@ class Drain:
         if not self._are_enough(run, item, expected):
             self._placement.unsecured[item.record] = item.is_exact
             possible |= self._possible(item, stand_ins)
-        if item.copies >= len(possible) and self._is_all_we_can_ask(item, confirmed):
+        full = {
+            member.place
+            for member in self._placement.staying(item.without_room)
+            if member.peer not in stand_ins
+        }
+        if item.copies >= len(possible - full) and self._is_all_we_can_ask(item, confirmed):
             return
+        if run.is_brief and not item.is_own:
+            possible -= full  # A restart does not wait for others to make room.
 
         run.short[item] = None
         if item.copies < len(possible) or self._awaits_receiver(run, item, possible):
@@ -371,8 +378,7 @@ class Drain:
         """Return the failure domains that have a version or could get it."""
         if self._guard.ended(item.record):
             return set()  # Only our pin keeps it, and no node would take it.
-        receivers = (member for member in self._receivers(item) if member.peer not in item.without_room)
-        members = (*self._placement.staying(holders), *receivers)
+        members = (*self._placement.staying(holders), *self._receivers(item))
         domains: set[Hashable] = {member.place for member in members}
         bucket = self._placement.bucket
         if bucket.takes(item.record.kind) or bucket.serves(item.record):
