@@ -108,8 +108,10 @@ class RenamedGames:
             return False  # That version is of the file which the rename replaced.
         if not await self._verify(before, after):
             return True
+        query = self._engine.core.query
         while self._is_current(before, after):
-            if self._engine.core.query.is_safe(after, Purpose.DELETED_FILE):
+            # What a holder keeps beside the last version may be an earlier file that we have forgotten.
+            if query.is_safe(after, Purpose.DELETED_FILE) and not query.has_kept_versions(before.key.hash):
                 await self._withdraw(before.key, new)
                 return True
             await trio.sleep(_POLL_INTERVAL)

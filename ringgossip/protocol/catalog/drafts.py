@@ -118,12 +118,18 @@ def with_epoch(known: Record | None, draft: Draft, sequence: int, is_source_gone
     if is_jsonl_name(draft.kind, draft.name):
         # The store names the epochs of JSON Lines. A restored one continues an epoch whose end it has lost.
         stem = str(draft.metadata.get(EPOCH)).partition("+")[0]
-        if before is None or str(before).partition("+")[0] != stem:
+        if before is None:
             return draft
-        metadata[EPOCH] = f"{stem}+{sequence}" if is_new else before
+        is_other_file = str(before).partition("+")[0] != stem
+        metadata[EPOCH] = f"{stem}+{sequence}" if is_new or is_other_file else before
     elif is_new or before is not None:
         metadata[EPOCH] = sequence if is_new else before
     return replace(draft, metadata=metadata)
+
+
+def has_earlier_epoch(record: Record) -> bool:
+    """Return whether `with_epoch` has marked a version. Before 0.6.0, most JSON Lines got no such mark."""
+    return "+" in str(record.metadata[EPOCH]) if record.is_jsonl else EPOCH in record.metadata
 
 
 def is_leftover(life: Life, rival: Record) -> bool:

@@ -123,6 +123,7 @@ class Queries(MemberQueries):
         self.has_shared_copy = m.shared_storage.shows
 
         # Copies in the cluster.
+        self.has_kept_versions = m.replica_map.has_kept_versions
         self.confirmed_holders = m.replica_map.confirmed  # holders of this version or a later one
         self.is_backup_copy = m.rules.is_backup_copy
         self.is_safe = m.placement.is_safe

@@ -441,6 +441,11 @@ class ReplicaMap:
             peer: version_of(entry)[0] for entry in entries for peer in self._names(self._versions[entry])
         }
 
+    def has_kept_versions(self, key_hash: bytes) -> bool:
+        """Return whether any peer holds more than one version of an artifact."""
+        copies = sum(map(len, self.versions_of(key_hash).values()))
+        return copies > len(self.latest_held(key_hash))
+
     def knows_holdings(self, peer: PeerId) -> bool:
         """Return whether we have had a peer's complete holdings since our start."""
         return peer in self._books and self._books[peer].was_complete

@@ -10,7 +10,8 @@ from typing import Final
 
 from ringgossip._base.signature import Signature
 from ringgossip.content.descent import descent
-from ringgossip.content.record import EPOCH, Record
+from ringgossip.content.record import Record
+from ringgossip.protocol.catalog.drafts import has_earlier_epoch
 
 _MAX_MISSES: Final = 2  # A scan that races with a rename can miss both names.
 
@@ -86,6 +87,6 @@ def has_earlier_files(record: Record, held: Iterable[Record]) -> bool:
     """Return whether a name also stands for games that its newest version lacks."""
     if record.life.offloaded or record.life.last_offloaded:
         return True
-    if not record.is_jsonl and EPOCH in record.metadata:
-        return True  # The first epoch of a database has no mark.
+    if has_earlier_epoch(record):
+        return True
     return any(descent(earlier, record).may_lack_data for earlier in held)
