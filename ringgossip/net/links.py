@@ -204,7 +204,7 @@ class Links:
         self._limiter = AcceptLimiter()
         self._budget = StreamBudget(streams or Streams(), has_threads=readers.mailbox.executor is None)
         self._dials = trio.CapacityLimiter(MAX_DIALS)
-        self.bridges = Relays(host, self.current, self._accept_relayed, nursery)
+        self.bridges = Relays(host=host, current=self.current, accept=self._accept_relayed, nursery=nursery)
         self._starvation_logged_at = -math.inf
         self._rest: trio.CancelScope | None = None  # the idle sleep of `watch`
         self._framed: tuple[Message, bytes] | None = None

@@ -53,16 +53,21 @@ class _Arrival:
     sock: socket.socket | None = None
 
 
-@dataclass(eq=False, repr=False)
 class Relays:
     """One peer's relayed connections, in all three roles: requester, target and relay."""
 
-    _host: CoreHost
-    _current: Callable[[PeerId], Link | None]
-    _accept: Callable[[socket.socket, Address], Awaitable[None]]
-    _nursery: trio.Nursery
-
-    def __post_init__(self) -> None:
+    def __init__(
+        self,
+        *,
+        host: CoreHost,
+        current: Callable[[PeerId], Link | None],
+        accept: Callable[[socket.socket, Address], Awaitable[None]],
+        nursery: trio.Nursery,
+    ) -> None:
+        self._host = host
+        self._current = current
+        self._accept = accept
+        self._nursery = nursery
         self._legs: dict[bytes, _Arrival] = {}
         self._through_us: dict[PeerId, int] = {}  # count per requesting member
         self._offers = 0

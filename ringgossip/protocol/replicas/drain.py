@@ -243,21 +243,34 @@ class Drain:
             return True
         if self._guard.ended(record) or self._guard.is_outlived(record):
             return self._is_own(record) or not self._context.flags.is_pinned(record.key)
-        is_overruled = record != newest and record.sequence == newest.sequence and not is_replicated(record)
-        return is_overruled or record.sequence <= self._history.ended_at(newest) or not self._wanted(record)
+        if record != newest and record.sequence == newest.sequence and not is_replicated(record):
+            return True  # Its author has signed another version with this sequence.
+        if record.sequence <= self._history.ended_at(newest):
+            return True  # Its name ended, and was published again.
+        return not self._wanted(record)
 
     def _is_covered(self, item: _Item) -> bool:
-        record, versions = item.record, self._context.versions
+        record = item.record
         if not self._context.inventory.holds(record):
             # A node that relied on this version now relies on our later one.
-            if item.is_exact or self._placement.held_sequence(record.key) <= record.sequence:
+            has_later = self._placement.held_sequence(record.key) > record.sequence
+            if item.is_exact or not has_later:
                 return False
-        elif not item.is_exact and is_replicated(record):
-            is_kept = versions.reason(record) in (Reason.NEWEST, Reason.PREDECESSOR)
-            if is_kept and self._guard.needs_exact(record):
-                item.is_exact, item.asked, item.answers, item.tried = True, {}, {}, {}
         is_history = item.is_exact and not is_replicated(record)
-        return not (self._is_exempt(record) or (is_history and self._history.is_outnumbered(record)))
+        if is_history and self._history.is_outnumbered(record):
+            return False
+        return not self._is_exempt(record)
+
+    def _update_exactness(self, item: _Item) -> None:
+        """Start over with a version if it turns out that no later one can stand in for it."""
+        if item.is_exact or not is_replicated(item.record):
+            return
+        is_kept = self._context.versions.reason(item.record) in (Reason.NEWEST, Reason.PREDECESSOR)
+        if is_kept and self._guard.needs_exact(item.record):
+            item.is_exact = True
+            item.asked.clear()
+            item.answers.clear()
+            item.tried.clear()
 
     def _is_own(self, record: Record) -> bool:
         return record.origin == self._context.name
@@ -290,6 +303,7 @@ class Drain:
         """
         was_in_window = item in run.window
         self._settle(run, item)
+        self._update_exactness(item)
         if not self._is_covered(item):
             return
         confirmed = self._confirmed(run, item)
