@@ -101,7 +101,8 @@ def test_file_of_a_restored_trainer_is_a_leftover():
           - save: {by: a, size: 4 KiB, at: 16}
           - replace: {peers: a, backup: 8.51, at: 22}
     """)
-    assert ending.held("b") == ["a/file@3"]
+    assert ending.listed("b") == ["a/file@3"]
+    assert ending.held("b") == ["a/file@2", "a/file@3"]  # with the one step that can be undone
 
 
 @pytest.mark.parametrize("rules", ["[{kind: models, seconds: 3600}]", "[]"], ids=["raised", "removed"])
