@@ -6,6 +6,7 @@ from cores import act, core, holders, publish_with, request, told, world_of
 from ringgossip.events import ArtifactEvicted
 from ringgossip.protocol.policy.eligibility import DiskUse
 from ringgossip.protocol.requests.answers import WaitRequest
+from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.specs import PeerSpec
 
 FLOOR = 2 * 2**30
@@ -146,3 +147,14 @@ def test_short_disk_keeps_and_reports_what_only_other_players_have():
         measure(world, 2, FLOOR - SIZE)
         world.run(60.0)
     assert backups(world, record) == {2, 3} and "backups_blocked" in problem_codes(world, 2)
+
+
+def test_copy_stays_until_the_local_collector_has_read_it():
+    collector = PeerSpec("p2", rules=RuleSettings(collects=True))
+    world = world_of(PeerSpec("t", role="training"), PeerSpec("p1"), collector)
+    record = publish_with(world, AUTHOR, "games", "g.db", 20)
+    for read, left in (([], {2}), ([record], set())):
+        core(world, 2).machines.guard.collector_read(read)
+        measure(world, 2, FLOOR - SIZE)
+        world.run(1.0)
+        assert backups(world, record) == left
