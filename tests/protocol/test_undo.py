@@ -128,11 +128,19 @@ def test_lifetime_ends_them_too():
     assert held(world) == []
 
 
-@pytest.mark.parametrize(("free", "expected"), [(10**9, WITHOUT_UNDO), (10**12, WITH_UNDO)])
+@pytest.mark.parametrize(
+    ("free", "expected"),
+    [
+        pytest.param(10**9, WITHOUT_UNDO, id="below the floor"),
+        pytest.param(10**10, WITH_UNDO, id="refuses games anyway"),
+        pytest.param(10**11 * 3 // 7 + KB, WITHOUT_UNDO, id="about to refuse games"),
+        pytest.param(10**12, WITH_UNDO, id="roomy"),
+    ],
+)
 def test_copies_go_when_the_disk_is_short(free, expected):
     world = take_both_steps(cluster())
     world.nodes[PLAYER].give(3, 0, core(world, PLAYER).disk_changed, DiskUse(10**11, free))
-    world.run(1.0)
+    world.run(1.0 if free == 10**9 else 31.0)
     assert held(world) == expected
 
 

@@ -7,7 +7,8 @@ such a step as `Life.undoable`, and each holder then keeps what it had before:
 - the last checkpoint that the mirror ended in each series. Expiry *sets it aside* instead of removing it.
 
 These copies serve `versions`, `wait --version` and `rollback`. They are not delivered, repaired or handed
-over. They go a week after the step, or when the disk, a quota or `keep:` needs their room.
+over. They go a week after the step, or when the disk, a quota or `keep:` needs their room. A disk that
+refuses games with or without them gains nothing by their removal, so they stay while the next model fits.
 """
 
 from collections.abc import Iterator
@@ -27,6 +28,7 @@ from ringgossip.protocol.replicas.keep_rules import KeepRules
 WEEK: Final = 7 * 86400.0
 _DELAY: Final = 0.5  # seconds to wait, so that one check handles many steps
 _INTERVAL: Final = 30.0
+_NEXT_SAVE: Final = 2  # It takes room for a replica and for a delivered copy.
 _TOGETHER: Final = 2000  # milliseconds within which an author signs the ends of one deletion
 
 
@@ -94,7 +96,7 @@ class Undo:
     def disk_measured(self, now: float) -> None:
         """Handle a new reading of the disk."""
         self._freed = 0
-        if self._due != NEVER and self._is_disk_short(self._largest_failed_download()):
+        if self._due != NEVER and self._is_disk_short(self._largest_failed_download(), self._bytes()):
             self._due = now
 
     # --- what goes --------------------------------------------------------------------------------
@@ -108,6 +110,7 @@ class Undo:
         displaced = self._displaced()
         limited = self._kinds_beyond_keep(copies, displaced)
         failed_download = self._largest_failed_download()
+        releasable = self._bytes()
         out: Out = []
         # The displaced ones go anyway, and may make enough room. Of the others, the largest goes first.
         for record in sorted(copies, key=lambda record: (record not in displaced, -record.size)):
@@ -117,13 +120,14 @@ class Undo:
                 reason = "the time to undo its replacement has passed"
             elif record.kind in limited or self._context.transfer.quotas.is_short(record):
                 reason = "`keep:` or `quota:` leaves no room for it"
-            elif self._is_disk_short(max(record.size, failed_download)):  # The next save must fit too.
+            elif self._is_disk_short(max(_NEXT_SAVE * record.size, failed_download), releasable):
                 reason = "the disk is short of space"
             else:
                 continue
             removal = RemoveCopy(record, Cause.UNDO_OVER, reason)
             if not self._guard.obstacle(removal, now):
                 self._freed += record.size
+                releasable -= record.size
                 out.append(removal)
         return out
 
@@ -174,15 +178,26 @@ class Undo:
         failed = self._context.transfer.progress.refused()
         return max((record.size for _, record, _ in failed), default=0)
 
-    def _is_disk_short(self, needed: int) -> bool:
-        """Return whether the disk would pass a limit of `disk:` with `needed` more bytes."""
+    def _bytes(self) -> int:
+        return sum(record.size for record in self.copies())
+
+    def _is_disk_short(self, needed: int, releasable: int) -> bool:
+        """Return whether `releasable` bytes of undo copies are in the way once `needed` more are stored."""
         me = self._rules.myself()
+        limits = self._rules.settings.disk
         if me.disk is None:
             return False
-        growth = needed - self._freed
-        after = DiskUse(me.disk.used + growth, me.disk.free - growth)
-        return disk_stops(me.disk_stopped, after, self._rules.settings.disk)
+        with_next = _grown(me.disk, needed - self._freed)
+        if with_next.free < limits.floor_bytes:
+            return True  # Not even a model would arrive.
+        if disk_stops(me.disk_stopped, _grown(me.disk, -releasable - self._freed), limits):
+            return False  # Other kinds are refused anyway.
+        return disk_stops(me.disk_stopped, with_next, limits)
 
     def next_wakeup(self) -> float:
         """Return the nearest deadline."""
         return self._due
+
+
+def _grown(disk: DiskUse, growth: int) -> DiskUse:
+    return DiskUse(disk.used + growth, disk.free - growth)
