@@ -27,6 +27,7 @@ from ringgossip.protocol.sharing.renames import Renames
 from ringgossip.protocol.sharing.settling import PublishedFile, Seen, Settling
 
 _MAX_WARNINGS: Final = 5
+_SAME_SAVE: Final = 60_000  # milliseconds within which the ranks of one job finish a checkpoint
 
 
 class ShareRecords:
@@ -200,14 +201,23 @@ class ShareRecords:
             ours = self.listed(name)
             if ours is None:
                 del self._checkpoints[name]
-            elif (rival := self._fuller_rival(ours)) is not None:
+            elif why := self._why_outranked(ours):
                 yield problem(
                     "thinner_checkpoint",
-                    f"this node saved {self._share.folder / file} without some files of {rival.key.text}, "
-                    "which still counts",
+                    f"this node saved {self._share.folder / file} {why}, which counts instead",
                     "if several ranks save one checkpoint, see `ringgossip help pipelines`; "
                     "to make ours count, `ringgossip publish` it",
                 )
+
+    def _why_outranked(self, ours: Record) -> str:
+        """Return why our checkpoint looks like one rank's share of the one that counts; else empty."""
+        rival = self._query.latest(ours.kind, ours.name)
+        if rival is None or rival.root == ours.root:
+            return ""
+        if self._fuller_rival(ours) is not None:
+            return f"without some files of {rival.key.text}"
+        is_simultaneous = abs(rival.life.saved_at - ours.life.saved_at) < _SAME_SAVE
+        return f"at the same time as {rival.key.text}" if is_simultaneous and rival.life.parts else ""
 
     def _leftover_problems(self) -> list[Problem]:
         """Return a warning for each outdated file from startup that differs from the current version."""

@@ -17,6 +17,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from ringgossip._base.durable import sync_file
+from ringgossip.content.checkpoints import is_of_one_rank
 from ringgossip.content.folders import Listing
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.catalog.delivered import Content, Entry, may_append
@@ -38,7 +39,7 @@ from ringgossip.storage.delivery.sidecars import Sidecars
 from ringgossip.storage.delivery.staging import Lane
 from ringgossip.storage.delivery.takings import Takings
 from ringgossip.storage.files.disk import Signature, Steps, set_mtime
-from ringgossip.storage.files.folders import list_folder
+from ringgossip.storage.files.folders import list_folder, scan
 from ringgossip.storage.files.openers import has_opener
 from ringgossip.storage.files.sqlite_files import are_unused, journals_of
 
@@ -161,10 +162,18 @@ class Delivery:
             return Found(users, Content.of_bytes(b""))
         if order.published is not None and order.supersedes:
             published = Content.of(order.published)
-            if self._ownership.has(self._path, users, published):
+            if self._ownership.has(self._path, users, published) and not self._is_of_another_rank():
                 return Found(users, is_superseded=True)
         self._ownership.require_replaceable(self._path, users, order, self._is_new)
         return Found(users)
+
+    def _is_of_another_rank(self) -> bool:
+        """Return whether the user's folder complements this version, by a rank's file that it lacks."""
+        folder = self._folder / self._path
+        if self._listing is None or not folder.is_dir():
+            return False
+        arriving = {entry.path for entry in self._listing.entries}
+        return any(is_of_one_rank(entry.path) for entry, _ in scan(folder) if entry.path not in arriving)
 
     def _is_left_by_reader(self, users: Signature) -> bool:
         """Return whether this is the empty file that SQLite creates when it opens a missing database."""
