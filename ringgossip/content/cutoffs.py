@@ -7,13 +7,19 @@ carry a `cutoff`, which says that `cutoff_count` names at or above that position
 - its position is below the cutoff;
 - the signer of the cutoff may publish its name, and has not been retired.
 
+In the series of a mirror, a cutoff covers only its carrier's own name, and is a time of publication. That is
+how `expire` ends what a lost trainer left: the mirrored versions of that name from before then, with their
+sidecars, unless they are pinned or offloaded. Releases before 0.6.0 go on listing them.
+
 Like all of the catalog, the result depends only on the set of records and certificates.
 """
 
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
+from ringgossip.content.order import is_mirrored
 from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.content.sidecars import subject_of
 
 
 class _Cutoff(NamedTuple):
@@ -30,13 +36,20 @@ class Cutoffs:
         self._may_end = may_end
         self._by_series: dict[tuple[str, int], dict[ArtifactKey, _Cutoff]] = {}
         self._sorted: dict[tuple[str, int], list[_Cutoff]] = {}  # cache: the highest first
+        self._by_name: dict[tuple[int, str], dict[str, Record]] = {}  # a mirror's carriers, by origin
 
     def replace(self, before: Record | None, record: Record | None) -> None:
         """Note that `record` has taken the place of `before` in the catalog."""
         if before is not None and before.key in self._by_series.get((before.kind, before.series), ()):
             del self._by_series[before.kind, before.series][before.key]
             self._sorted.pop((before.kind, before.series), None)
-        if record is not None and record.series and (life := record.life).cutoff:
+        if before is not None:
+            self._by_name.get((before.series, before.name), {}).pop(before.origin, None)
+        if record is None or not record.series or not (life := record.life).cutoff:
+            return
+        if is_mirrored(record):
+            self._by_name.setdefault((record.series, record.name), {})[record.origin] = record
+        else:
             series = record.kind, record.series
             self._by_series.setdefault(series, {})[record.key] = _Cutoff(
                 life.cutoff, life.cutoff_count, record
@@ -56,7 +69,21 @@ class Cutoffs:
 
     def ends(self, record: Record) -> bool:
         """Return whether a cutoff ends this record."""
-        if record.withdrawn or (record.kind, record.series) not in self._by_series:
+        return not record.withdrawn and (self._ends_by_name(record) or self._ends_by_count(record))
+
+    def _ends_by_name(self, record: Record) -> bool:
+        carriers = self._by_name.get((record.series, subject_of(record.name))) if self._by_name else None
+        if not carriers:
+            return False
+        life = record.life
+        if life.pinned or life.offloaded or life.is_exempt:
+            return False
+        others = (carrier for carrier in carriers.values() if carrier.origin != record.origin)
+        later = (carrier for carrier in others if life.published_at < carrier.life.cutoff)
+        return any(self._may_end(carrier, carrier.name) for carrier in later)
+
+    def _ends_by_count(self, record: Record) -> bool:
+        if (record.kind, record.series) not in self._by_series:
             return False
         life = record.life
         for position, names, carrier in self._of(record.kind, record.series):

@@ -120,6 +120,21 @@ def test_thinner_folder_of_another_rank_displaces_nothing(tmp_path, delay):
     story(tmp_path)
 
 
+@pytest.mark.parametrize("more", [(), ("models/c-1/weights",)], ids=["equal", "thinner"])
+def test_rank_that_also_delivers_keeps_its_own_files(tmp_path, more):
+    @on(a=TRAINER, b=TRAINER)
+    async def story(start: Start, a, b) -> None:
+        await rest()
+        async with trio.open_nursery() as ranks:
+            ranks.start_soon(save, b, "models/c-1/random_1")
+            await trio.sleep(2)
+            await save(a, "models/c-1/random_0", *more)
+        assert tree(a) == ["models/c-1/random_0", *more] and tree(b) == ["models/c-1/random_1"]
+        assert "models/a/c-1/" in problems(b)["thinner_checkpoint"]
+
+    story(tmp_path)
+
+
 @on(a=MIRROR, b={}, c={"deliver": [MODELS], "bandwidth": {"receive_bytes_per_second": 100_000}})
 async def test_slow_holder_keeps_a_folder_until_it_has_all_of_the_next(start: Start, a, b, c) -> None:
     await save(a, *full("models/step_1"))
@@ -259,6 +274,28 @@ async def test_restored_trainer_can_end_its_earlier_checkpoints(run: Run) -> Non
     await run.a.peer.expire(run.folder)
     await trio.sleep(REST)
     assert run.delivered() == {"step-2"} and not run.problem("left_behind")
+
+
+@on(a=MIRROR, b=MIRROR, c={"deliver": [MODELS]})
+async def test_expire_ends_what_a_lost_trainer_left_until_it_returns(start: Start, a, b, c) -> None:
+    rotated = ["models/step-2", "models/step-2.sha256"]
+    await save(a, "models/step-1", *rotated, "models/step-3")
+    await a.peer.pin("models/a/step-3")
+    for name in (*rotated, "models/step-3"):
+        (b.work / name).unlink()
+    await save(b, "models/step-4", "models/step-4.sha256")
+    assert await b.peer.expire(b.work / "models") == {"expired": []}
+    await a.stop(cleanly=True)
+    await rest()
+    assert "models/a/step-2" in (await b.peer.expire(b.work / "models"))["expired"]
+    await b.stop()
+    await start(b)
+    await rest()
+    assert tree(c) == ["models/step-1", "models/step-3", "models/step-4", "models/step-4.sha256"]
+    assert not list(c.data.rglob("step-2*")) and "left_behind" not in problems(b)
+    await start(a)
+    await rest()
+    assert {*rotated} < {*tree(c)} == {*tree(a)}
 
 
 @on_peers(share=[MODELS])

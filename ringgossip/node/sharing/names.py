@@ -97,6 +97,7 @@ class SharedNames:
     async def _survey(self, settling: Settling, workers: Workers) -> None:
         """Find the names that were left behind. Their records may arrive at any time."""
         began = trio.current_time()
+        self.mirror.reclaim(settling)
         records = self.mirror.unaccounted(settling, began)
         with suppress(StoreError):
             left = await workers.call(partial(self._in_no_folder, settling.share, records)) if records else []
@@ -118,13 +119,14 @@ class SharedNames:
 
     async def expire_deleted(self) -> list[str]:
         """End the deleted names without waiting for successors, and return them."""
-        engine, records = self._engine, set(self.mirror.expirable())
-        while left := [one for one in self.mirror.expirable() if one in records]:
+        engine = self._engine
+        records = set(self.mirror.expirable(trio.current_time()))
+        while left := [record for record in self.mirror.expirable(trio.current_time()) if record in records]:
             with engine.together():
                 for record in left:  # Without a series, holders do not keep the last one.
                     engine.perform(engine.core.expire(record, Life(expired=True), trio.current_time()))
             await trio.sleep(_RETRY)
-        return [one.key.text for one in records if engine.core.query.is_unlisted(one.key)]
+        return [record.key.text for record in records if engine.core.query.is_unlisted(record.key)]
 
     async def _withdraw(self, key: ArtifactKey, new: str) -> None:
         try:

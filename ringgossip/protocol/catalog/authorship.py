@@ -26,7 +26,7 @@ from functools import partial
 
 from ringgossip.content.catalog import Unlisted
 from ringgossip.content.descent import Descent, descent
-from ringgossip.content.order import is_older, mirror_series
+from ringgossip.content.order import is_mirrored, is_older, mirror_series
 from ringgossip.content.parts import yields_to
 from ringgossip.content.record import NO_LIFE, ArtifactKey, Life, Record, anchor_of, make_record
 from ringgossip.content.sidecars import bundle_key, bundle_life, is_bundle
@@ -166,6 +166,18 @@ class Authorship:
         bundle = self._bundle_of(key)
         out = [] if bundle is None else self.withdraw(REPUBLICATION, bundle.key, now, end)
         return out + self.publish(draft, now)
+
+    def cut_off(self, record: Record, now: float) -> Out:
+        """End another author's mirrored version, by an ended record of ours under its name."""
+        key = record.key._replace(origin=self._signer.certificate.name)
+        known = self._catalog.get(key)
+        if self.is_busy(key) or (known is not None and not self._catalog.unlisted(known)):
+            return []
+        last = max(part.life.published_at for part in (record, self._bundle_of(record.key) or record))
+        end = Life(expired=True, series=record.series, cutoff=last + 1)
+        stamp = LEFTOVER_STAMP if known is None else known.stamp  # It must not hide an author that returns.
+        draft = replace(draft_of(REPUBLICATION, record), withdrawn=True, life=end, forced=True, stamp=stamp)
+        return self.publish(draft, now)
 
     def end_older(self, ticket: int, key: ArtifactKey, up_to: int, now: float) -> Out:
         """Withdraw the older versions of one of our artifacts, up to this sequence. The newest stays."""
@@ -363,7 +375,8 @@ class Authorship:
             return False
         if draft.life.preexisting and self._is_detached(end):
             return True  # It came with a new machine's image.
-        is_back_in_mirror = end.life.expired and draft.life.series == mirror_series(draft.kind, draft.name)
+        is_by_mirror = end.life.expired or (is_mirrored(end) and self._catalog.cutoffs.ends(end))
+        is_back_in_mirror = is_by_mirror and draft.life.series == mirror_series(draft.kind, draft.name)
         return not is_back_in_mirror
 
     def _is_worth_repeating(self, known: Record, draft: Draft) -> bool:

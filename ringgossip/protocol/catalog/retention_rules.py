@@ -200,10 +200,12 @@ class RetentionRules:
         return out
 
     def expire(self, record: Record, end: Life, now: float) -> Out:
-        """End one of our names for a mirror, which asks again for as long as the name is listed."""
+        """End a name for a mirror, which asks again for as long as the name is listed."""
         is_current = self._catalog.get(record.key) == record and not self._authorship.is_busy(record.key)
         if not (is_current and self._may_sign(now)):
             return []
+        if record.origin != self._name:
+            return self._authorship.cut_off(record, now)
         is_guess = bool(end.series) and not end.renamed  # The command `expire` gives no series.
         end = end._replace(undoable=is_guess and self._allows_undo(record.key, record.life))
         return self._authorship.withdraw(REPUBLICATION, record.key, now, end)

@@ -1,8 +1,10 @@
 """The listed records of each series that have consented to `authors: all`, and the pointers to records."""
 
 from ringgossip.content.catalog import Catalog
+from ringgossip.content.order import is_mirrored
 from ringgossip.content.pointers import Target, target_of
 from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.content.sidecars import bundle_key
 from ringgossip.protocol.core import Expired, Out
 
 
@@ -31,6 +33,10 @@ class Series:
         self._add(record)
         if not (record.series and record.life.cutoff):
             return []
+        if is_mirrored(record):
+            names = (record.name, bundle_key(record.key).name)
+            rivals = (rival for name in names for rival in self._catalog.rivals(record.kind, name))
+            return [Expired(rival) for rival in rivals if self._catalog.cutoffs.ends(rival)]
         ended = [
             member for member in self._known(record.kind, record.series) if self._catalog.cutoffs.ends(member)
         ]

@@ -90,6 +90,8 @@ class Queries(MemberQueries):
         self.latest = m.catalog.latest
         self.unlisted = m.catalog.unlisted  # why a record is not listed; empty if it is
         self.is_unlisted = m.catalog.is_unlisted
+        self.is_cut_off = m.catalog.cutoffs.ends
+        self.may_publish = m.authorship.may_publish
         self.set_root = m.catalog.added_root
         self.is_beyond_count = m.retention_rules.is_beyond_count
         self.pointers = m.series.pointers
@@ -98,6 +100,7 @@ class Queries(MemberQueries):
         self.target_slots = pointing.slots
         self.is_target_there = pointing.is_there
         self.sidecars = m.choice.sidecars
+        self.obtainable = m.choice.available
         self.rivals = m.choice.rivals
         self.candidates = m.choice.candidates
         self.counting_of = m.choice.counting

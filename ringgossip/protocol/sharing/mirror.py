@@ -83,7 +83,7 @@ class Mirror:
         self._deleted: dict[str, _Deletion] = {}
         self._unseen: set[str] = set()  # those of both that were in it only before it was mirrored
         self._from_elsewhere: list[Record] = []  # by an earlier data folder, or from an earlier folder
-        self._of_lost_trainers: dict[str, list[str]] = {}  # by author
+        self._of_lost_trainers: list[Record] = []
         self._ending: dict[Record, None] = {}  # Our copies outlast their names while they are being received.
         self._held: dict[str, list[str]] = {}  # reason -> the names to report
         self._due = -math.inf
@@ -111,6 +111,7 @@ class Mirror:
             self._known[name] = None
         self._unseen = {name for name in self._unseen if name not in found}
         self._from_elsewhere = [record for record in self._from_elsewhere if record.name not in found]
+        self._of_lost_trainers = [record for record in self._of_lost_trainers if record.name not in found]
         return [name for name in self._known if name not in found]
 
     def unaccounted(self, settling: Settling, now: float) -> list[Record]:
@@ -121,23 +122,46 @@ class Mirror:
         for record in self._query.listed(self._share.kind):
             if record.name in names or not is_mirrored(record) or self._is_protected(record):
                 continue
-            is_lost = family_of(record.name) in families and not self._query.is_living(record.origin, now)
+            is_lost = family_of(record.name) in families and self._is_abandoned(record, now)
             if is_lost or record.origin == self._core.name:
                 found.append(record)
         return found
 
+    def _is_abandoned(self, record: Record, now: float) -> bool:
+        """Return whether we may publish a name, and no living author lists it."""
+        named = self._query.named(record.kind, record.name)
+        authors = (rival.origin for rival in named if not self._query.unlisted(rival))
+        is_in_use = any(self._query.is_living(author, now) for author in authors)
+        return not is_in_use and self._query.may_publish(record.kind, record.name)
+
+    def reclaim(self, settling: Settling) -> None:
+        """Have our files published again whose names another trainer ended, taking us for lost."""
+        for record in filter(self._query.is_cut_off, self._query.records(self._share.kind)):
+            seen = settling.seen.get(record.name)
+            if seen is not None and record.origin == self._core.name and is_mirrored(record):
+                seen.done = None
+
     def left_behind(self, records: Iterable[Record]) -> None:
         """Take those `unaccounted` records that this entry selects, and that no shared folder has."""
         self._from_elsewhere = []
-        self._of_lost_trainers = {}
+        self._of_lost_trainers = []
         for record in records:
             if record.origin == self._core.name:
                 self._from_elsewhere.append(record)
             else:
-                self._of_lost_trainers.setdefault(record.origin, []).append(record.name)
+                self._of_lost_trainers.append(record)
 
-    def expirable(self) -> list[Record]:
-        """Return what the command `expire` ends: our listed records that the folder lacks."""
+    def expirable(self, now: float) -> list[Record]:
+        """Return what the command `expire` ends: what the folder lacks, of ours and of lost trainers."""
+        return self._own_absent() + [record for record in self._orphans() if self._is_abandoned(record, now)]
+
+    def _orphans(self) -> list[Record]:
+        current = (record for record in self._of_lost_trainers if self._query.record(record.key) == record)
+        return [
+            record for record in current if not (self._query.unlisted(record) or self._is_protected(record))
+        ]
+
+    def _own_absent(self) -> list[Record]:
         earlier = (record for record in self._from_elsewhere if self._listed(record.name) == record)
         return self._deleted_records() + [record for record in earlier if not self._is_protected(record)]
 
@@ -309,16 +333,16 @@ class Mirror:
     def _not_followed(self) -> Iterator[Problem]:
         folder = self._share.folder
         followed = self._deleted.keys() - self._unseen
-        if names := [record.name for record in self.expirable() if record.name not in followed]:
+        if names := [record.name for record in self._own_absent() if record.name not in followed]:
             text = f"names from before {folder} was mirrored here stay in the cluster: {_some(names)}"
             remedy = f"`ringgossip pin` those that you need or have offloaded; for the rest, {self._remedy()}"
             yield problem("left_behind", text, remedy)
-        for author, names in list(self._of_lost_trainers.items())[:_SHOWN]:
+        by_author: dict[str, list[str]] = {}
+        for record in self._orphans():
+            by_author.setdefault(record.origin, []).append(record.name)
+        for author, names in list(by_author.items())[:_SHOWN]:
             text = f"{author} is gone, and its checkpoints stay although {folder} lacks them: {_some(names)}"
-            remedy = (
-                f"if you need nothing more of it, `ringgossip retire AUTHORITY --node {author}` ends all "
-                "its names, and `ringgossip gc --force` then deletes a node's replicas"
-            )
+            remedy = f"`ringgossip pin` those that you need; for the rest, {self._remedy()}"
             yield problem("left_behind", text, remedy)
 
     def _piled_up(self) -> Iterator[Problem]:
