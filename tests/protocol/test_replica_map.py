@@ -250,7 +250,8 @@ def test_full_table_still_matches_the_digest(monkeypatch: MonkeyPatch) -> None:
     talk(one, other, one.replica_map.link_opened(other.me, 0.0), 0.0)
     assert sum(one.me in other.replica_map.holders(record) for record in RECORDS) == 3
     digest = HoldingsDigest(6, one.replica_map._own_xor.to_bytes(16))
-    assert other.replica_map.receive(digest, one.me, ON, 60.0) == ([], [])
+    effects, added = other.replica_map.receive(digest, one.me, ON, 60.0)
+    assert ([type(effect) for effect in effects], added) == ([LimitHit], [])  # and no request for a list
     one.replica_map.link_opened(other.me, 60.0)
     for record in RECORDS[:4]:  # some fit in the table and some did not
         one.drop(record, 61.0)
@@ -258,3 +259,14 @@ def test_full_table_still_matches_the_digest(monkeypatch: MonkeyPatch) -> None:
     talk(one, other, one.replica_map.wake(62.0), 62.0)
     digest = HoldingsDigest(3, one.replica_map._own_xor.to_bytes(16))
     assert other.replica_map.receive(digest, one.me, ON, 90.0) == ([], [])
+
+
+def test_limit_is_reported_if_a_record_announced_the_copy_before_the_link_opened(monkeypatch) -> None:
+    monkeypatch.setattr("ringgossip.protocol.replicas.replica_map._MAX_PER_PEER", 0)
+    alice, bob = PeerId(b"a" * 16), PeerId(b"b" * 16)
+    [digest] = Keeper("a", 1, RECORDS[:1]).replica_map.link_opened(bob, 0.0)
+    bobs_map = Keeper("b", 2, []).replica_map
+    bobs_map.note(Holding(entry_of(RECORDS[0]), b""), alice)
+    assert bobs_map.receive(digest.message, alice, ON, 1.0)[0] == [
+        LimitHit(alice, "copies that it says it holds")
+    ]

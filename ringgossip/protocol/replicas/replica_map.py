@@ -279,7 +279,8 @@ class ReplicaMap:
                 out = self._compare(message, sender, now) if message.xor else []
                 return out + self._overfull(sender), added
             case HoldingsDigest():
-                return self._compare(message, sender, now), []
+                # An author's record may have told us of its copy before the link opened.
+                return self._compare(message, sender, now) + self._overfull(sender), []
             case HoldingsWanted():
                 book = self._book(sender)
                 if now < book.listed_at + 0.8 * LIST_PAUSE:
