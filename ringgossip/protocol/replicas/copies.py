@@ -36,7 +36,8 @@ READABLE_BUCKET: Final = Holder.BUCKET_READABLE | AUDITED_BUCKET
 ANY_BUCKET: Final = Holder.BUCKET_LISTED | READABLE_BUCKET
 LASTING_REPLICA: Final = Holder.CONSUMER | Holder.LASTING
 REPLICA: Final = LASTING_REPLICA | Holder.EPHEMERAL
-ANY_NODE: Final = REPLICA | Holder.LASTING_AUTHOR | Holder.EPHEMERAL_AUTHOR
+AUTHOR: Final = Holder.LASTING_AUTHOR | Holder.EPHEMERAL_AUTHOR
+ANY_NODE: Final = REPLICA | AUTHOR
 DURABLE: Final = LASTING_REPLICA | Holder.LASTING_AUTHOR | READABLE_BUCKET
 
 
@@ -84,8 +85,10 @@ NEEDS: Final = {
     Purpose.DRAIN_OWN: Need(TARGET, ANY_NODE | AUDITED_BUCKET, enough_alone=Holder.BUCKET_TRUSTED),
     # A player counts as lasting although it is rented, so a node that only holds a backup copy will not do.
     Purpose.DRAIN_SMALL: Need(1, Holder.CONSUMER),
-    # Any other holder repairs the rest.
-    Purpose.DRAIN_HELD: Need(TARGET, AUDITED_BUCKET, enough_alone=ANY_NODE | Holder.BUCKET_TRUSTED),
+    # An author answers for its own data. Backup copies alone must be as many as for our own.
+    Purpose.DRAIN_HELD: Need(
+        TARGET, ANY_NODE | AUDITED_BUCKET, enough_alone=AUTHOR | Holder.CONSUMER | Holder.BUCKET_TRUSTED
+    ),
     # The user's file is deleted afterwards.
     Purpose.OFFLOAD: Need(TARGET, LASTING_REPLICA | Holder.BUCKET_TRUSTED),
     # With fewer, repair would bring the copy back.
