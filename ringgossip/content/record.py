@@ -146,6 +146,7 @@ class Life(NamedTuple):
     parts: bytes = b""  # of a checkpoint folder that a scan found: `content/parts.py`
     # In a mirror's withdrawal: this many characters of the name are a folder whose files end together.
     folder_length: int = 0
+    has_offloaded_games: bool = False  # in this epoch or an earlier one; `retire --gone-for` spares them
 
     @property
     def runs(self) -> list[tuple[int, ...]]:
@@ -359,8 +360,9 @@ def make_record(
             kind, origin, name, sequence, stamp, store, size, chunk_size, root, packed_metadata, signer,
         )  # fmt: skip
         extended = (*fields, withdrawn, _encoded(life))
-        if (life.parts or life.folder_length) and _length(msgpack.packb(extended)) > MAX_RECORD_BYTES:
-            life = life._replace(parts=b"", folder_length=0)  # rather than refuse what fitted in 0.5.0
+        if _length(msgpack.packb(extended)) > MAX_RECORD_BYTES:
+            # Drop these rather than refuse what fitted in 0.5.0.
+            life = life._replace(parts=b"", folder_length=0, has_offloaded_games=False)
             extended = (*fields, withdrawn, _encoded(life))
         if life.anchor and _length(msgpack.packb(extended)) > MAX_RECORD_BYTES:
             life = life._replace(anchor=0)  # It only saves messages.

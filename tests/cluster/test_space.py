@@ -59,7 +59,7 @@ def test_offload_deletes_only_after_copies_were_hashed(cluster: Cluster, tmp_pat
     assert path.exists()
 
     done = json.loads(run(worker, "offload", "games", path, "--copies", 2, "--json"))
-    assert (done["deleted"], done["sequence"], done["holders"]) == (True, 1, ["one", "two"])
+    assert (done["deleted"], done["sequence"], done["holders"]) == (True, 2, ["one", "two"])
     assert not list(tmp_path.glob("selfplay.db*"))
     assert [replica(holder, "run/1.db").read_bytes() for holder in holders] == [published] * 2
 

@@ -107,3 +107,32 @@ async def test_drain_names_collected_games_and_the_authority(config):
             file.touch()
         result = await peer.drain(TIMEOUT)
         assert (result.complete, result.not_covered) == (True, tuple(str(file.parent) for file in files))
+
+
+@pytest.mark.parametrize("is_reused_first", [True, False])
+async def test_offloaded_model_outlives_its_last_holder_and_its_name(
+    config, tmp_path, publishes_at_once, is_reused_first
+):
+    path = tmp_path / "final.bin"
+    path.write_bytes(b"offloaded")
+    trainer_config = config("alice")
+
+    async def reuse_name():
+        path.write_bytes(b"the next run")
+        await trainer.publish("models", path)
+
+    async with open_peer(trainer_config) as trainer:
+        async with open_peer(config("bob", trainer.address, want=("models",))) as player:
+            await trainer.publish("models", path, copies=1, timeout=TIMEOUT)
+            sequence = (await trainer.offload("models", path, copies=1, timeout=TIMEOUT))["sequence"]
+            await until_async(lambda: player.artifacts()[0].holders == ("bob",), "the trainer to let go")
+            if is_reused_first:
+                await reuse_name()
+                await player.wait_for("models", path.name, version=sequence + 1, timeout=TIMEOUT)
+            assert (await player.drain(TIMEOUT)).complete
+        if not is_reused_first:
+            assert not path.exists()
+            await reuse_name()
+    async with open_peer(trainer_config) as trainer:
+        found = await trainer.wait_for("models", path.name, version=sequence, timeout=TIMEOUT)
+        assert Path(found.path).read_bytes() == b"offloaded"

@@ -9,6 +9,7 @@ from lifecycle_stories import Ending, play
 from ringgossip.config.settings import Bandwidth
 from ringgossip.errors import OperationFailed
 from ringgossip.problems import Problem
+from ringgossip.protocol.membership.absences import why_spared
 from ringgossip.protocol.replicas.drain import Drain
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.specs import PeerSpec
@@ -104,6 +105,40 @@ def test_drain_covers_an_offloaded_version_whose_name_was_reused(drained: str) -
     )
     assert lacking(ending, "a") == []
     assert any(one.life.offloaded for _, one in ending.node("n").shared.bucket.uploads)
+
+
+OFFLOAD = ("publish: {by: w}", "offload: {by: w, copies: 1, at: 8}")
+
+
+@pytest.mark.parametrize("reused_at", [None, 14, 30])
+def test_last_holder_returns_an_offloaded_version_to_its_author(reused_at: int | None) -> None:
+    reuse = [] if reused_at is None else [f"publish: {{by: w, at: {reused_at}}}"]
+    ending = story("{name: a, want: all}", *OFFLOAD, *reuse, "drain: {peers: a, at: 20, destroy: true}")
+    assert not ending.node("a").running
+    assert "w/file@2" in ending.held("w")
+
+
+def test_offloaded_version_goes_to_any_other_node_before_its_author() -> None:
+    peers = "{name: a, want: all}, {name: n, want: [], stay: {at: 12}}"
+    ending = story(peers, *OFFLOAD, "drain: {peers: a, at: 20, destroy: true}")
+    assert (ending.held("w"), ending.held("n")) == ([], ["w/file@2"])
+
+
+def test_author_gives_up_a_returned_version_once_it_has_enough_copies() -> None:
+    peers = "{name: a, want: all}, {name: n, want: all, stay: {at: 30}}"
+    ending = story(peers, *OFFLOAD, "drain: {peers: a, at: 20, destroy: true}", more="safety: 100")
+    assert (ending.held("w"), ending.held("n")) == ([], ["w/file@2"])
+
+
+def test_offloaded_games_spare_their_author_from_retirement_after_their_name_is_reused() -> None:
+    ending = story(
+        "{name: a, want: all}",
+        "publish: {by: w, kind: games, games: 30}",
+        "offload: {by: w, kind: games, copies: 1, at: 8}",
+        "publish: {by: w, kind: games, games: 5, at: 15}",
+    )
+    query = ending.node("a").core.query
+    assert why_spared(query.listed(), query.is_pinned) == "games/w/file has an offloaded version"
 
 
 def test_drain_names_unlisted_versions_without_failing() -> None:

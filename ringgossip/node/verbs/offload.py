@@ -60,7 +60,7 @@ async def offload(
         reading=Reading(thorough=True),
         versions=versions,
         lifetime=life.given_lifetime,
-        offloaded=not KINDS[kind].has_games,
+        offloaded=True,
     )
     answer, prepared = only(await publisher.publish([publication], workers, deadline))
     record = answer.record

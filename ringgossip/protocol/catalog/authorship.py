@@ -34,7 +34,7 @@ from ringgossip.errors import UsageError
 from ringgossip.identity.certificate import allows
 from ringgossip.kinds import KINDS
 from ringgossip.problems import Problem, problem
-from ringgossip.protocol.catalog.drafts import draft_of, following, is_leftover, with_epoch
+from ringgossip.protocol.catalog.drafts import draft_of, following, is_leftover, with_epoch, with_offload_mark
 from ringgossip.protocol.catalog.rollback import is_rollback, rollback_draft, was_rolled_back
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, Draft, Out, Persist, Published, PublishRefused
@@ -117,7 +117,7 @@ class Authorship:
             draft = replace(draft, life=draft.life._replace(published_at=int(1000 * self._wall(now))))
         key = ArtifactKey(draft.kind, self._signer.certificate.name, draft.name)
         queue = self._queues.setdefault(key, _PublishQueue())
-        queue.waiting.append(draft)
+        queue.waiting.append(with_offload_mark(draft))
         return self._write_next(key, queue)
 
     def amend(self, ticket: int, record: Record, life: Life, now: float) -> Out:
@@ -212,7 +212,8 @@ class Authorship:
             return [Published(draft.ticket, known, unchanged=True, leftover=True)]
         if draft.forced or not self._same(known, draft):
             return self._write(key, draft, known, queue)
-        if draft.life.offloaded and not draft.amends and known.root == draft.root:
+        is_offload = draft.life.offloaded or requested.life.has_offloaded_games
+        if is_offload and not draft.amends and known.root == draft.root:
             queue.waiting.appendleft(_offload_amendment(known, draft))
             return []
         return [Published(draft.ticket, known, unchanged=True)]
@@ -552,6 +553,8 @@ class Authorship:
 
 def _offload_amendment(known: Record, draft: Draft) -> Draft:
     """Return the amendment that marks our newest version as offloaded."""
+    if KINDS[known.kind].has_games:
+        return replace(draft, life=known.life._replace(has_offloaded_games=True), amends=True)
     # A `newest` rule may have come or gone since, which decides whether it stays for good.
     series = known.series if known.life.newest or known.life.cutoff else draft.life.series
     return replace(draft, life=known.life._replace(offloaded=True, series=series), amends=True)

@@ -22,6 +22,13 @@ def draft_of(ticket: int, record: Record) -> Draft:
     )  # fmt: skip
 
 
+def with_offload_mark(draft: Draft) -> Draft:
+    """Give offloaded games their own mark. Their epoch protects them, so `Life.offloaded` stays unset."""
+    if not draft.life.offloaded or not KINDS[draft.kind].has_games:
+        return draft
+    return replace(draft, life=draft.life._replace(offloaded=False, has_offloaded_games=True))
+
+
 def following(known: Record, draft: Draft, unlisted: Unlisted) -> Draft:
     """Complete a draft with what it inherits from our newest record, which may be newer than the draft."""
     # A renamed file's old name is withdrawn, but keeps its history.
@@ -49,6 +56,7 @@ def _with_history(known: Record, life: Life, has_ended: bool) -> Life:
         resumed_from=before.resumed_from,
         resumed_at=before.resumed_at,
         earlier_runs=before.earlier_runs,
+        has_offloaded_games=life.has_offloaded_games or (before.has_offloaded_games and not has_ended),
     )
     if before.cutoff > life.cutoff and life.series in (0, before.series):
         return life._replace(series=before.series, cutoff=before.cutoff, cutoff_count=before.cutoff_count)

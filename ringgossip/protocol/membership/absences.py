@@ -70,6 +70,6 @@ def why_spared(records: Iterable[Record], is_pinned: Callable[[ArtifactKey], boo
             return f"{record.key.text} is a listed model"
         if record.life.pinned or is_pinned(record.key):
             return f"{record.key.text} is pinned"
-        if record.life.offloaded or record.life.last_offloaded:
+        if record.life.offloaded or record.life.last_offloaded or record.life.has_offloaded_games:
             return f"{record.key.text} has an offloaded version"
     return ""

@@ -491,9 +491,17 @@ class Rules:
 
     def is_backup_copy(self, record: Record) -> bool:
         """Return whether we would hold a version only for others: no user or rule here wants it."""
-        if record.origin == self._name or self.takes(record) or self._is_needed(record):
+        if record.origin == self._name:
+            is_wanted = not self.has_offloaded(record)
+        else:
+            is_wanted = self.takes(record) or self._is_needed(record)
+        if is_wanted:
             return False
         return not self._flags.is_pinned(record.key) and not self._flags.was_asked(record.key)
+
+    def has_offloaded(self, record: Record) -> bool:
+        """Return whether `offload` has deleted our own file of this version."""
+        return record.origin == self._name and record.life.offloaded and self._flags.is_evicted(record)
 
     def wanting_of(self, peer: PeerId, record: Record, asked: bool = False) -> Wanted | Verdict:
         """Return why a member wants a version, or why not, using only what all peers know."""

@@ -386,6 +386,9 @@ class Drain:
             stand_ins.setdefault(
                 origin, StandIn(entry_of(record), has_games, (record.packed,) if has_games else ())
             )
+        author = self._placement.last_resort(record)
+        if author is not None and self._context.replica_map.has_copy(author.peer, record):
+            stand_ins.setdefault(author.peer, StandIn(entry_of(record), is_exact=True))
         return stand_ins
 
     def _possible(self, item: _Item, holders: Iterable[PeerId]) -> set[Hashable]:
@@ -463,13 +466,16 @@ class Drain:
     def _receivers(self, item: _Item) -> list[Candidate]:
         """Return the members that may take a version.
 
-        A leaving one is better than no other copy at all, and it may write to the bucket.
+        If no other member stays, an offloaded version goes back to its author. A leaving member is better
+        than no other copy at all, and it may write to the bucket.
         """
         record, placement = item.record, self._placement
         found = placement.receivers(record)
         if self._is_earlier(item):
             found = [one for one in found if self._earlier.is_capable(one.peer, record)]
         staying = [one for one in found if not one.leaving]
+        if not staying and (author := placement.last_resort(record)) is not None:
+            return [author]
         holders = self._context.replica_map.holders(record) if item.is_exact else placement.confirmed(record)
         if staying or not placement.living(holders):
             return staying or found

@@ -376,6 +376,16 @@ class Placement:
                 found.append(candidate)
         return found
 
+    def last_resort(self, record: Record) -> Candidate | None:
+        """Return the author of an offloaded version, if it would take that back as a backup copy."""
+        author = self._origin(record)
+        if author is None or not record.life.offloaded or not self.staying([author.peer]):
+            return None
+        is_able = self.has_ability(author.peer, BACKUPS) and may_push(
+            self._rules.myself(), author, record.kind
+        )
+        return author if is_able else None
+
     def offer_to_spots(self, record: Record, copies: int, tried: dict[PeerId, None]) -> Out:
         """Offer a version to the chosen spots that repair skips, because a caller waits for `copies`."""
         chosen = self._rules.holders(record)

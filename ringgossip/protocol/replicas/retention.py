@@ -61,6 +61,7 @@ class Retention:
         self._guard = guard
         self._dialing = context.dialing
         self._rules = context.rules
+        self._flags = context.flags
         self._versions = context.versions
         self._serving = context.serving
         self._placement = context.placement
@@ -255,9 +256,15 @@ class Retention:
         return later if later is not None and descent(theirs, later) is Descent.CONTINUES else None
 
     def _pledge(self, held: Record, is_binding: bool, now: float) -> bool:
-        if self._rules.is_leaving or self._is_evicting(held, now):
+        if self._rules.is_leaving or self._is_evicting(held, now) or self._is_offloading(held):
             return False
         return not is_binding or self._guard.pledge(held, now + self._settings.pledge, now)
+
+    def _is_offloading(self, held: Record) -> bool:
+        """Return whether our copy is still the user's file, which `offload` is about to delete."""
+        if not held.life.offloaded or not self._versions.is_ours(held):
+            return False
+        return not self._rules.has_offloaded(held) and not self._flags.was_asked(held.key)
 
     def _is_evicting(self, held: Record, now: float) -> bool:
         eviction = self._leaving.get(entry_of(held))

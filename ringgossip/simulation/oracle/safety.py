@@ -45,6 +45,7 @@ class Oracle:
         self.fetched: set[tuple[str, str]] = set()  # (machine, name) of each `wait` and `rollback`
         self.hashed: set[tuple[str, bytes]] = set()  # (machine, content) of each verification
         self.offloaded: set[Version] = set()
+        self._has_drained: set[str] = set()
         self.returned: set[Record] = set()  # offloaded, and downloaded again by the author
         self._pinning: dict[tuple[str, ArtifactKey], tuple[int, bool]] = {}  # (ticket, whether it must work)
         self.collecting: dict[str, list[bool]] = {}  # machine -> `force` of each `gc` that runs there
@@ -229,6 +230,7 @@ class Oracle:
 
     def drains(self, name: str) -> None:
         """Note the start of a drain."""
+        self._has_drained.add(name)
         running = [one.name for one in self.machines.values() if one.running]
         self._drains.setdefault(name, (self.ledger.now, self.machines[name].held, [*running, BUCKET]))
 
@@ -268,6 +270,8 @@ class Oracle:
 
     def downloaded(self, name: str, record: Record) -> None:
         """Note a completed download."""
+        if self._has_drained - {name}:
+            return  # The last holder may hand an offloaded version back.
         if record.origin == name and self.ledger.version_of[record] in self.offloaded:
             self.returned.add(record)
 

@@ -336,7 +336,7 @@ class User:
             name,
             versions=versions,
             lifetime=life.given_lifetime,
-            offloaded=not KINDS[name[0]].has_games,
+            offloaded=True,
             revive=False,
             then=published,
         )
