@@ -19,10 +19,10 @@ from artifacts import Origin
 
 from ringgossip.content.chunks import hash_stream
 from ringgossip.content.manifest import Manifest
-from ringgossip.content.record import FILE_EPOCH
+from ringgossip.content.record import FILE_EPOCH, Life
 from ringgossip.content.sidecars import pack, unpack
 from ringgossip.errors import ArtifactRefused, StoreError
-from ringgossip.storage.delivery import batch, contents, delivery, ownership, swapping
+from ringgossip.storage.delivery import batch, contents, delivery, labels, ownership, swapping
 from ringgossip.storage.delivery.appending import Chunks
 from ringgossip.storage.delivery.folder import DeliveryFolder
 from ringgossip.storage.delivery.ledger import Ledger
@@ -52,6 +52,7 @@ class Site:
         self.top, self.folder = top, top / "out"
         (top / "data").mkdir(parents=True)
         self._numbers = count(1)
+        self.life = Life()
         self.start()
 
     def start(self) -> None:
@@ -72,7 +73,7 @@ class Site:
             with closing(FolderFiles(path, listing)) as files:
                 files.read_at(memoryview(stream), 0)
         manifest = Manifest(len(stream), CHUNK, hash_stream(io.BytesIO(stream), len(stream), CHUNK))
-        record = AUTHOR.record(manifest, kind=kind, name=name, sequence=number)
+        record = AUTHOR.record(manifest, kind=kind, name=name, sequence=number, life=self.life)
         return LocalCopy(record, path, header=bytes(stream[:100]))
 
     def order(self, data: Files, sidecars: Mapping[str, bytes] | None = None, **more: object) -> Order:
@@ -87,7 +88,7 @@ class Site:
         return only(self.files.deliver_all([order]))
 
     def tree(self) -> dict[str, bytes]:
-        files = (path for path in self.folder.rglob("*") if path.is_file())
+        files = (path for path in self.folder.rglob("*") if path.is_file() and path.name != labels._LIST)
         return {str(path.relative_to(self.folder)): path.read_bytes() for path in files}
 
 
@@ -388,6 +389,10 @@ def test_deliveries_stay_ours_with_another_path_or_data_folder(site: Site, moved
 def lose_data_folder(site: Site) -> None:
     if not hasattr(os, "listxattr") or not os.listxattr(site.folder):
         pytest.skip("no extended attributes here")
+    replace_data_folder(site)
+
+
+def replace_data_folder(site: Site) -> None:
     site.files.ledger.close()
     shutil.rmtree(site.top / "data")
     (site.top / "data").mkdir()
@@ -446,6 +451,62 @@ def test_label_does_not_make_a_users_file_ours(site: Site, change: str) -> None:
     lose_data_folder(site)
     with pytest.raises(Blocked):
         site.deliver(b"two")
+
+
+def deliver_as_0_5(site: Site, data: Files) -> None:
+    site.life = Life(modified_ns=1_700_000_000_123_456_789)
+    site.deliver(data, {".sha256": b"1"})
+    if not hasattr(os, "listxattr") or not os.listxattr(site.folder):
+        pytest.skip("no extended attributes here")
+    for path, entry in list(site.files.ledger.entries.items()):
+        os.removexattr(site.folder / path, labels._XATTR)
+        site.files.ledger.put(path, entry._replace(signature=contents.signature_at(site.folder / path)))
+
+
+@pytest.mark.parametrize("data", [b"one", {"a": b"one"}])
+def test_upgrade_labels_the_deliveries_of_0_5(site: Site, data: Files) -> None:
+    deliver_as_0_5(site, data)
+    site.files.adopt(())
+    assert site.files.changed(["m.pth"]) == []
+    lose_data_folder(site)
+    assert site.deliver(b"two", {".sha256": b"2"}) and site.tree() == {"m.pth": b"two", "m.pth.sha256": b"2"}
+
+
+@pytest.mark.parametrize("data", [b"one", {"a": b"one"}])
+def test_current_version_from_0_5_stays_ours_without_the_data_folder(site: Site, data: Files) -> None:
+    deliver_as_0_5(site, data)
+    lose_data_folder(site)
+    assert not site.deliver(data, {".sha256": b"1"})
+    lose_data_folder(site)
+    assert site.deliver(b"two", {".sha256": b"2"}) and site.tree() == {"m.pth": b"two", "m.pth.sha256": b"2"}
+
+
+@pytest.mark.parametrize("doubt", ["another mtime", "a shared folder"])
+def test_unlabelled_file_that_may_be_the_users_copy_stays_theirs(site: Site, doubt: str) -> None:
+    deliver_as_0_5(site, b"one")
+    if doubt == "another mtime":
+        (site.folder / "m.pth").touch()
+    lose_data_folder(site)
+    site.deliver(b"one", grace=float(doubt == "a shared folder"))
+    assert not site.files.owns("m.pth")
+
+
+@pytest.mark.parametrize("is_modified", [False, True])
+def test_unchanged_model_stays_ours_without_extended_attributes(site: Site, monkeypatch, is_modified) -> None:
+    def refuse(*_: object) -> None:
+        raise OSError(errno.ENOTSUP, os.strerror(errno.ENOTSUP))
+
+    for call in ("getxattr", "setxattr"):
+        monkeypatch.setattr(os, call, refuse, raising=False)
+    site.deliver(b"old", {".sha256": b"0"})
+    site.deliver(b"one", {".sha256": b"1"})
+    if is_modified:
+        (site.folder / "m.pth").write_bytes(b"own")
+    for _ in range(2):
+        replace_data_folder(site)
+    with pytest.raises(Blocked) if is_modified else nullcontext():
+        site.deliver(b"two", {".sha256": b"2"})
+    assert site.tree()["m.pth"] == (b"own" if is_modified else b"two")
 
 
 def test_copy_of_a_database_survives_readers_but_not_writers(site: Site) -> None:

@@ -1,14 +1,12 @@
 """Find the ledger of a delivery folder, also after the folder or the data folder has moved, or was lost."""
 
 import contextlib
-import errno
 import os
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain
 from pathlib import Path
 from typing import Final
 
-from ringgossip._base.log import log
 from ringgossip.content.chunks import hash_bytes
 from ringgossip.protocol.catalog.delivered import Entry
 from ringgossip.storage.delivery.contents import signature_at
@@ -24,36 +22,39 @@ def ledger_file(folder: Path, data: Path) -> Path:
     return data / LEDGERS / f"{hash_bytes(os.fsencode(folder))[:8].hex()}.db"
 
 
-def name_ledger(folder: Path, data: Path) -> None:
-    """Note on the folder where its ledger is, for a peer with another data folder."""
-    with contextlib.suppress(OSError, AttributeError):  # The deliveries then end with the data folder.
+def name_ledger(folder: Path, data: Path) -> bool:
+    """Note on the folder where its ledger is, for another data folder; return whether that worked."""
+    with contextlib.suppress(OSError, AttributeError):
         os.setxattr(folder, _LEDGER_XATTR, os.fsencode(ledger_file(folder, data).absolute()))
+        return True
+    return False
 
 
-def adopt(folder: Path, data: Path, ledger: Ledger, retired: Iterable[Mapping[str, Entry]]) -> None:
-    """Fill an empty ledger from one that this folder had before, or else from the labels of its files."""
+def adopt(folder: Path, data: Path, ledger: Ledger, retired: Iterable[Mapping[str, Entry]]) -> bool:
+    """Fill an empty ledger from one that this folder had before, or else from the labels of its files.
+
+    Return whether the folder may have deliveries without labels: 0.5.0 named its ledger, but set none.
+    """
     named = _named_ledger(folder)
+    may_lack_labels = False
     if not ledger.entries:
         earlier = chain(retired, _stored_ledgers(data, named))
         entries = next((entries for entries in earlier if _describes(entries, folder)), {})
-        if not entries and named is not None:
-            entries = _unnumbered(labelled_entries(folder, {named, ledger_file(folder, data)}))
+        has_attributes = name_ledger(folder, data) if named is None else True
+        is_first_use = named is None and has_attributes
+        if not entries and not is_first_use:
+            ours = ledger_file(folder, data)
+            entries = _unnumbered(labelled_entries(folder, {named or ours, ours}))
+            may_lack_labels = named is not None and all(entry.is_link for entry in entries.values())
         ledger.put_all(entries, durable=True)
     name_ledger(folder, data)
+    return may_lack_labels
 
 
 def _named_ledger(folder: Path) -> Path | None:
-    try:
+    with contextlib.suppress(OSError, AttributeError):  # macOS has no `getxattr`.
         return Path(os.fsdecode(os.getxattr(folder, _LEDGER_XATTR)))
-    except AttributeError:  # macOS has no `getxattr`.
-        return None
-    except OSError as error:
-        if error.errno == errno.ENOTSUP:
-            log.warning(
-                "%s has no extended attributes: if the data folder is lost, old deliveries block new ones",
-                folder,
-            )
-        return None
+    return None
 
 
 def _stored_ledgers(data: Path, named: Path | None) -> Iterator[Mapping[str, Entry]]:

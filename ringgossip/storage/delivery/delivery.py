@@ -20,7 +20,7 @@ from ringgossip._base.durable import sync_file
 from ringgossip.content.checkpoints import is_of_one_rank
 from ringgossip.content.folders import Listing
 from ringgossip.kinds import KINDS
-from ringgossip.protocol.catalog.delivered import Content, Entry, may_append
+from ringgossip.protocol.catalog.delivered import UNVERIFIED, Content, Entry, may_append
 from ringgossip.protocol.catalog.rollback import is_rollback
 from ringgossip.storage.delivery.appending import Chunks, append
 from ringgossip.storage.delivery.batch import Batch, Placed
@@ -79,6 +79,7 @@ class Delivery:
         self._claim_path()
         if self._record.is_folder and not self._order.link:
             self._list_files()
+        self._adopt_unlabelled()
         found = self._ownership.inspect(self._path)
         is_appended = self._append(found)
         if is_appended:
@@ -128,6 +129,12 @@ class Delivery:
             self._before = self._before._replace(contents=(listed,))
             self._ledger.put(self._path, self._before)
         self._content = listed
+
+    def _adopt_unlabelled(self) -> None:
+        modified_ns = self._record.life.modified_ns
+        if self._ownership.is_unlabelled_delivery(self._path, self._content, modified_ns, self._order):
+            self._before = self._before.after_delivery(self._record, self._content, UNVERIFIED)
+            self._ledger.put(self._path, self._before)
 
     def _require_not_just_taken(self, found: Found) -> None:
         """Raise `Unsettled` if a program took the last delivery after this one was decided."""

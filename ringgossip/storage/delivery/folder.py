@@ -12,6 +12,7 @@ from ringgossip.protocol.catalog.delivered import Entry
 from ringgossip.storage.delivery.adoption import adopt, ledger_file
 from ringgossip.storage.delivery.batch import Batch
 from ringgossip.storage.delivery.delivery import Delivery
+from ringgossip.storage.delivery.labels import MissingLabels
 from ringgossip.storage.delivery.ledger import Ledger
 from ringgossip.storage.delivery.order import Order
 from ringgossip.storage.delivery.ownership import Ownership
@@ -31,6 +32,7 @@ class DeliveryFolder:
         self._data = data
         self._staging = Staging(folder, ledger_file(folder, data), node)
         self._ownership = Ownership(folder=folder, ledger=ledger)
+        self._labels = MissingLabels(folder=folder, ledger=ledger, ledger_file=ledger_file(folder, data))
         self._recovery = Recovery(folder=folder, ledger=ledger, staging=self._staging)
         self._remover = Remover(
             folder=folder,
@@ -61,7 +63,8 @@ class DeliveryFolder:
 
         `retired` has the ledgers that a reload has left open without a rule.
         """
-        adopt(self.folder, self._data, self.ledger, retired)
+        self._ownership.may_lack_labels = adopt(self.folder, self._data, self.ledger, retired)
+        self._labels.add(list(self.ledger.entries))
 
     def deliver_all(self, orders: Sequence[Order]) -> list[bool | Exception]:
         """Make each path and its sidecars hold what its order says; return whether that changed anything.
@@ -77,7 +80,10 @@ class DeliveryFolder:
             staging=self._staging,
             recovery=self._recovery,
         )
-        return in_step(batch.recovering(order, self._delivery(order, batch).run()) for order in orders)
+        outcomes = in_step(batch.recovering(order, self._delivery(order, batch).run()) for order in orders)
+        sidecars = self.ledger.entries.sidecars
+        self._labels.add(path for order in orders for path in (order.path, *sidecars(order.path)))
+        return outcomes
 
     def _delivery(self, order: Order, batch: Batch) -> Delivery:
         return Delivery(

@@ -3,6 +3,9 @@
 The label is an extended attribute, because programs would find a file of ours when they list the folder. It
 is only a claim: a path counts as ours once its bytes hash to the content that the label names. A symlink
 cannot have a label, and is recognised by its target.
+
+Where a file system has no extended attributes, one hidden file lists the labels of the models: an old model
+that counted as the user's would keep a machine from all later ones.
 """
 
 import contextlib
@@ -10,54 +13,142 @@ import json
 import os
 import re
 import zlib
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
+from enum import Enum, auto
 from pathlib import Path
 from typing import Final
 
+from ringgossip._base.log import log
 from ringgossip.content.record import ArtifactKey
+from ringgossip.errors import StoreError
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.catalog.delivered import UNVERIFIED, Content, Entry
-from ringgossip.storage.delivery.ledger import parse_entry
+from ringgossip.storage.delivery.contents import signature_at, write_file
+from ringgossip.storage.delivery.ledger import Ledger, parse_entry
 from ringgossip.storage.holdings.links import key_of_link
 
 _XATTR: Final = "user.ringgossip.delivery"
+_LIST: Final = ".ringgossip-delivered"
+_OLDEST: Final = 315619200  # 1980-01-02, which a zip file can still store
+_UNREADABLE: Final = (OSError, AttributeError, zlib.error, TypeError, ValueError)
 _MAX_BYTES: Final = 3072  # ext4 has 4 KiB for all attributes of a file
 
 
-def put_label(file: Path | int, ledger: Path, path: str, entry: Entry) -> None:
-    """Label a file or folder that holds the only content of `entry`. That changes its ctime."""
+def put_label(file: Path | int, ledger: Path, path: str, entry: Entry) -> bool:
+    """Label what holds the only content of `entry`, which changes its ctime; return whether that worked."""
     [content] = entry.contents
     if content.target:
-        return
+        return False
     label = _packed(ledger, path, entry)
     if len(label) > _MAX_BYTES:  # Without its list of files, a folder is ours only if nothing was added.
         label = _packed(ledger, path, entry._replace(contents=(content._replace(files=None),)))
-    with contextlib.suppress(OSError, AttributeError):  # `adopt` reports such a file system.
+    with contextlib.suppress(OSError, AttributeError):  # macOS has no `setxattr`.
         os.setxattr(file, _XATTR, label)
+        return True
+    return False
 
 
 def _packed(ledger: Path, path: str, entry: Entry) -> bytes:
     """Programs copy and move attributes with their file, so a label names its ledger and its path."""
-    entry = entry._replace(signature=UNVERIFIED, run_due=False, taken=(), prefixes=())
-    return zlib.compress(json.dumps([ledger.stem, path, entry]).encode())
+    return zlib.compress(json.dumps([ledger.stem, path, _as_claim(entry)]).encode())
+
+
+def _as_claim(entry: Entry) -> Entry:
+    return entry._replace(signature=UNVERIFIED, run_due=False, taken=(), prefixes=())
+
+
+class MissingLabels:
+    """Labels the deliveries that got none when they were placed, such as those of 0.5.0. Methods block."""
+
+    def __init__(self, *, folder: Path, ledger: Ledger, ledger_file: Path) -> None:
+        self._folder = folder
+        self._ledger = ledger
+        self._ledger_file = ledger_file
+        self._listed: dict[str, Entry] = {}  # what the hidden file has
+        self._has_warned = False
+
+    def add(self, paths: Iterable[str]) -> None:
+        """Label those of these paths that need it. A failure stops no delivery."""
+        entries = self._ledger.entries
+        listed = {path: claim for path, claim in self._listed.items() if path in entries}
+        for path in paths:
+            entry = entries.get(path)
+            if entry is None or entry.is_link or len(entry.contents) != 1 or self._has_label(path):
+                continue
+            with contextlib.suppress(OSError, StoreError):
+                if self._label(path, entry) is _Outcome.REFUSED and entry.key.kind == "models":
+                    listed[path] = _as_claim(entry)
+        if listed != self._listed:
+            self._write_list(listed)
+
+    def _has_label(self, path: str) -> bool:
+        with contextlib.suppress(*_UNREADABLE):
+            return _entry_of_label(self._folder / path, path, [self._ledger_file]) is not None
+        return False
+
+    def _label(self, path: str, entry: Entry) -> "_Outcome":
+        file = self._folder / path
+        files = entry.contents[0].files
+        before = signature_at(file, files)
+        if before is None or entry.signature not in (before, UNVERIFIED) or file.is_symlink():
+            return _Outcome.CHANGED
+        if not put_label(file, self._ledger_file, path, entry):
+            return _Outcome.REFUSED
+        after = signature_at(file, files)
+        if entry.signature == before and after is not None and after.same_file(before):
+            self._ledger.put(path, entry._replace(signature=after))  # This saves hashing it again.
+        return _Outcome.LABELLED
+
+    def _write_list(self, listed: dict[str, Entry]) -> None:
+        new = self._folder / f"{_LIST}.tmp"
+        try:
+            new.unlink(missing_ok=True)
+            # A program may load whichever file of the folder is the newest.
+            write_file(new, json.dumps([self._ledger_file.stem, listed]).encode(), _OLDEST * 10**9)
+            new.replace(self._folder / _LIST)
+        except OSError as error:
+            if not self._has_warned:
+                harm = "if the data folder is lost, old models block new ones"
+                log.warning("%s cannot be written (%s): %s", self._folder / _LIST, error.strerror, harm)
+            self._has_warned = True
+        self._listed = listed
+
+
+class _Outcome(Enum):
+    LABELLED = auto()
+    REFUSED = auto()  # by the file system
+    CHANGED = auto()  # It may be the user's now.
+
+
+# --- reading --------------------------------------------------------------------------------------
 
 
 def labelled_entries(folder: Path, ledgers: Collection[Path]) -> dict[str, Entry]:
     """Return the entries of what was delivered below `folder` for one of these ledgers. Blocks."""
+    listed = _listed_entries(folder, ledgers)
     entries = {}
     for top, subfolders, files in os.walk(folder):
         for name in (*subfolders, *files):
             file = Path(top, name)
             path = str(file.relative_to(folder))
-            with contextlib.suppress(OSError, zlib.error, TypeError, ValueError):
+            entry = listed.get(path)
+            with contextlib.suppress(*_UNREADABLE):
                 read = _entry_of_link if file.is_symlink() else _entry_of_label
                 entry = read(file, path, ledgers)
-                if entry is not None and entry.key.kind in KINDS:
-                    entries[path] = entry
+            if entry is not None and entry.key.kind in KINDS:
+                entries[path] = entry
         subfolders[:] = [
             name for name in subfolders if os.path.relpath(f"{top}/{name}", folder) not in entries
         ]
     return entries
+
+
+def _listed_entries(folder: Path, ledgers: Collection[Path]) -> dict[str, Entry]:
+    with contextlib.suppress(*_UNREADABLE):
+        stem, rows = json.loads((folder / _LIST).read_bytes())
+        if any(ledger.stem == stem for ledger in ledgers):  # Else the user has copied the folder.
+            return {path: parse_entry(json.dumps(fields)) for path, fields in rows.items()}
+    return {}
 
 
 def _entry_of_label(file: Path, path: str, ledgers: Collection[Path]) -> Entry | None:

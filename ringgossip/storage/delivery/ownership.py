@@ -63,6 +63,7 @@ class Ownership:
         self._folder = folder
         self._ledger = ledger
         self._foreign: dict[str, _Foreign] = {}
+        self.may_lack_labels = False  # The ledger of a release that set no labels was lost.
         self.witnessed: dict[str, int] = {}  # mirrored paths seen since the start, with the folder's inode
 
     def inspect(self, path: str) -> Found:
@@ -105,6 +106,18 @@ class Ownership:
         if key not in verdicts:
             put_newest(verdicts, key, has_content(self._folder / path, content), _MAX_VERDICTS)
         return verdicts[key]
+
+    def is_unlabelled_delivery(self, path: str, content: Content, modified_ns: int, order: Order) -> bool:
+        """Return whether a lost ledger had this version at `path`: a delivery has its source's mtime."""
+        if not self.may_lack_labels or path in self._ledger.entries:
+            return False
+        if order.grace or order.once:
+            return False  # A shared folder may have the source itself, and an inbox gives its files away.
+        file = self._folder / path
+        signature = signature_at(file)
+        if signature is None or file.lstat().st_mtime_ns != modified_ns:
+            return False
+        return self.has(path, signature, content)
 
     def _seen(self, path: str, signature: Signature) -> _Foreign:
         if path not in self._foreign or self._foreign[path].signature != signature:

@@ -114,6 +114,8 @@ class Sidecars:
             return False
         order = self._order
         wanted = Content.of_bytes(self._new[path])
+        if self._ownership.is_unlabelled_delivery(path, wanted, modified_ns, order):
+            self._ledger.put(path, Entry(subject.key, contents=(wanted,), subject=order.path))
         found = self._ownership.inspect(path)
         entry = self._ledger.entries.get(path, Entry(subject.key))
         entry = Entry(subject.key, contents=entry.contents, signature=entry.signature, subject=order.path)
