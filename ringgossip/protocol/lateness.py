@@ -7,7 +7,7 @@ Backup copies follow slowly on purpose, and are never late. Times count from whe
 version, so they need no other machine's clock.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, islice
 from typing import Final, NamedTuple
 
@@ -15,8 +15,8 @@ from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.context import Context
+from ringgossip.protocol.policy.eligibility import No, may_receive
 from ringgossip.protocol.policy.wanting import first_match, wanted_kinds
-from ringgossip.protocol.replicas.replica_map import version_of
 
 _MAX_VERSIONS: Final = 64  # of a timeline; beyond that, neighbours are merged, which can only overstate a lag
 _MAX_ARREARS: Final = 1024
@@ -60,7 +60,9 @@ class Arrear(NamedTuple):
 class Arrears:
     """Finds what this node wants and lacks, and what others want and lack of its live files."""
 
-    def __init__(self, context: Context) -> None:
+    def __init__(self, context: Context, *, wanters: Callable[[Record], Iterable[PeerId]]) -> None:
+        self._wanters = wanters
+        self._is_pulled = context.serving.is_pulled
         self._me = context.me
         self._name = context.name
         self._catalog = context.catalog
@@ -79,13 +81,21 @@ class Arrears:
             (record for _, record, _ in transfer.progress.refused()),
             (parked.record for parked in transfer.unserved),
             transfer.progress.queued(),
+            self._without_room(),
         )
         yield from filter(None, (self.of(record.key, self._me) for record in incoming))
         for record in self._versions.all_visible():
             if record.origin == self._name and KINDS[record.kind].live:
-                for entry, holders in self._replica_map.versions_of(record.key.hash).items():
-                    if version_of(entry)[0] < record.sequence:
-                        yield from filter(None, (self.of(record.key, holder) for holder in holders))
+                lacking = (
+                    peer for peer in self._wanters(record) if not self._replica_map.has_copy(peer, record)
+                )
+                yield from filter(None, (self.of(record.key, peer) for peer in lacking))
+
+    def _without_room(self) -> Iterable[Record]:
+        """Return the records that we lack of the kinds which our disk refuses. No download tracks them."""
+        kinds = [kind for kind in KINDS if not self._rules.fits(kind, 0)]
+        refused = (record for record in self._catalog.records() if record.kind in kinds) if kinds else ()
+        return (record for record in refused if self._placement.held_sequence(record.key) < record.sequence)
 
     def of(self, key: ArtifactKey, peer: PeerId) -> Arrear | None:
         """Return a node's arrear of one artifact, if it has any."""
@@ -100,7 +110,9 @@ class Arrears:
 
     def _held_here(self, record: Record) -> int | None:
         """Return the sequence that we have; None unless we wait for the artifact for our own use."""
-        if self._transfer.wanted(record.key) is None or not self._rules.takes(record):
+        if not self._rules.takes(record):
+            return None
+        if self._transfer.wanted(record.key) is None and not _is_for_disk(self._rules.wanting(record)):
             return None
         return self._placement.held_sequence(record.key)
 
@@ -111,11 +123,15 @@ class Arrears:
             return None  # Only a link keeps us informed of its copies.
         if record.kind not in wanted_kinds(member) and first_match(member.filters, record) is None:
             return None
-        versions = self._replica_map.versions_of(record.key.hash)
-        # A member without any version may have evicted the artifact on purpose.
-        return max(
-            (version_of(entry)[0] for entry, holders in versions.items() if peer in holders), default=None
-        )
+        if held := self._replica_map.latest_held(record.key.hash).get(peer):
+            return held
+        # A member without any version may have evicted the artifact on purpose, so we need a visible cause.
+        is_being_sent = any(self._is_pulled(version.root) for version in self._versions.reasons(record.key))
+        return 0 if is_being_sent or _is_for_disk(may_receive(member, record.kind)) else None
+
+
+def _is_for_disk(verdict: object) -> bool:
+    return isinstance(verdict, No) and verdict.code == "disk"
 
 
 class Late(NamedTuple):

@@ -4,6 +4,7 @@ from cores import core
 
 from ringgossip.config.settings import Bandwidth
 from ringgossip.protocol.lateness import Lateness, Timeline
+from ringgossip.protocol.policy.eligibility import DiskUse
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.specs import PeerSpec
 from ringgossip.simulation.world import World
@@ -22,9 +23,9 @@ class Pair:
         self.world.run(90.0)
         assert core(self.world, 1).query.held()
 
-    def play(self, size: int, versions: int) -> None:
+    def play(self, size: int, versions: int, name: str = "games.db") -> None:
         for _ in range(versions):
-            self.world.publish(0, "games", "games.db", size=size)
+            self.world.publish(0, "games", name, size=size)
             for _ in range(2):
                 self.world.run(5.0)
                 for side in self._sides:
@@ -44,6 +45,20 @@ def test_node_that_is_always_a_version_behind_has_little_lag() -> None:
     pair = Pair(want=("games",))
     pair.play(260_000, 30)
     assert all(0 < lag < 45 for lag in pair.lags())
+
+
+def test_both_sides_count_a_new_file_that_a_full_disk_refuses() -> None:
+    pair = Pair(want=("games",))
+    pair.world.nodes[1].give(3, 0, core(pair.world, 1).disk_changed, DiskUse(10**12, 10**6))
+    pair.world.run(5.0)
+    pair.play(1000, 12, "new.db")
+    assert pair.lags() == [115.0, 115.0]
+
+
+def test_both_sides_count_a_slow_first_copy() -> None:
+    pair = Pair(want=("games",))
+    pair.play(20_000_000, 12, "new.db")
+    assert pair.lags() == [115.0, 115.0]
 
 
 def test_backup_copy_is_never_late() -> None:

@@ -160,7 +160,7 @@ class Queries(MemberQueries):
         self.stall_cause = explainer.stall_cause
 
         # Transfers.
-        self.arrears = Arrears(context)
+        self.arrears = Arrears(context, wanters=m.audience.wanters)
         self.pulls = m.transfer.pulls
         self.transfers = views.transfers
         self.uploads = views.uploads
