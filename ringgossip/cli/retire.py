@@ -52,9 +52,9 @@ def retire_command(
     """Unlist everything that a permanently removed node published.
 
     The retirement order is signed with the authority in DIR, or read from FILE. With --data it is sent to the
-    local peer, which forwards it to all nodes. No file is moved or deleted, but the node's artifacts are
-    hidden on every node. To keep them available, do not retire the node: a dead node needs no action. If the
-    machine comes back, enroll it again.
+    local peer, which forwards it to all nodes. The node's artifacts are hidden on every node. Their files
+    stay until `gc`, except backup copies on a disk that is short of space. To keep them available, do not
+    retire the node: a dead node needs no action. If the machine comes back, enroll it again.
 
     --gone-for counts only the time in which the local peer ran. It skips nodes with listed models, or with
     pinned or offloaded versions.

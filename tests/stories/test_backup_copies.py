@@ -149,6 +149,24 @@ def test_short_disk_keeps_and_reports_what_only_other_players_have():
     assert backups(world, record) == {2, 3} and "backups_blocked" in problem_codes(world, 2)
 
 
+@pytest.mark.parametrize(
+    ("free", "is_kept"), [(FLOOR - 1, False), (FLOOR + SIZE // 2, False), (2 * FLOOR, True)]
+)
+def test_copy_of_a_retired_node_goes_without_a_pledge_only_if_its_room_is_needed(free, is_kept):
+    world = fleet(3)
+    record = publish_with(world, AUTHOR, "games", "g.db", 20)
+    world.crash(AUTHOR)
+    world.retire("p1", TRAINER)
+    world.run(10.0)
+    world.crash(TRAINER)
+    measure(world, 2, free)
+    publish_with(world, 3, "games", "g.db", 20)
+    world.run(60.0)
+    measure(world, 2, free)
+    world.run(5.0)
+    assert (2 in backups(world, record)) == is_kept
+
+
 def test_copy_stays_until_the_local_collector_has_read_it():
     collector = PeerSpec("p2", rules=RuleSettings(collects=True))
     world = world_of(PeerSpec("t", role="training"), PeerSpec("p1"), collector)

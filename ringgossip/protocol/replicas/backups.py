@@ -7,7 +7,8 @@ The machine's own work comes first.
 - A *surplus* copy is one for which this node is no longer chosen. The choice prefers the holders of the
   latest versions (`policy/wanting.py`), so the most outdated copy is the one that goes.
 - When the disk passes its limits, or a wanted file does not fit, backup copies go, the largest first. Spares
-  count as free space here, because the store gives those up earlier.
+  count as free space here, because the store gives those up earlier. Copies of what has ended go before the
+  others, and also to make room for other backup copies.
 
 This machine only proposes removals. `retention.py` collects the pledges, and `guard.py` decides.
 """
@@ -121,17 +122,22 @@ class Backups:
 
     def _make_room(self, needed: int, now: float) -> Out:
         self._stuck = []
-        if all(self._rules.fits(kind, needed) for kind in KINDS):
+        for_listed = min(self._refused.values(), default=0)  # Only what has ended makes way for that.
+        if all(self._rules.fits(kind, needed + for_listed) for kind in KINDS):
             return []
         held = filter(self._rules.is_backup_copy, self._context.inventory.versions())
         out: Out = []
         proposed = 0
-        for record in sorted(filter(self._goes_alone, held), key=lambda record: -record.size):
-            if proposed == _BATCH or self._rules.fits(record.kind, needed):
+        has_ended = self._context.catalog.is_unlisted
+        candidates = filter(self._goes_alone, held)
+        for record in sorted(candidates, key=lambda record: (not has_ended(record.key), -record.size)):
+            room = needed + for_listed if has_ended(record.key) else needed
+            if proposed == _BATCH or self._rules.fits(record.kind, room):
                 continue
             removal = RemoveCopy(record, Cause.NO_ROOM, "this machine needs the room of its backup copies")
             if self._retention.lacks_holders(removal, now):
-                self._stuck.append(record)
+                if not self._rules.fits(record.kind, needed):
+                    self._stuck.append(record)
             elif requests := self._retention.release(removal, now):
                 out += requests
                 needed -= record.size

@@ -7,7 +7,8 @@ that it is carried out, so whatever happened since the proposal counts. A propos
 |---|---|
 | `EXPIRED` | its artifact is expired, and our catalog has been compared since the start |
 | `KEEP` | enough other disks have pledged it, or its author has ended it |
-| `SURPLUS`, `NO_ROOM` | the same, and it is still a backup copy |
+| `SURPLUS` | the same, and it is still a backup copy |
+| `NO_ROOM` | as for `SURPLUS`, or it is a backup copy whose author is retired |
 | `GC` | its artifact has ended, and another disk has pledged it; or it is a superseded model |
 | `FORCED_GC` | its artifact has ended |
 | `SOURCE_DELETED` | the version is safe, and another disk has pledged it |
@@ -199,7 +200,15 @@ class Guard:
     def _backup_obstacle(self, purpose: Purpose, removal: RemoveCopy) -> str:
         if not self._rules.is_backup_copy(removal.record):
             return WANTED_HERE
+        if purpose is Purpose.NO_ROOM and self._is_of_retired_node(removal.record):
+            return ""  # No node wants it any more, so none could pledge it once `gc` has run there.
         return self._eviction_obstacle(purpose, removal)
+
+    def _is_of_retired_node(self, record: Record) -> bool:
+        """Return whether a version is retired, and its author had not asked to keep it."""
+        newest = self._catalog.get(record.key) or record
+        is_to_keep = record.life.offloaded or newest.life.has_offloaded_games or newest.life.pinned
+        return self.ended(record) is Unlisted.RETIRED and not is_to_keep
 
     def _eviction_obstacle(self, purpose: Purpose, removal: RemoveCopy) -> str:
         record = removal.record
