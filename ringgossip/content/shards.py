@@ -5,7 +5,8 @@ metadata of the index says which contents make one save. To an older peer these 
 """
 
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
+from itertools import islice, product
 from typing import Final, NamedTuple
 
 from ringgossip.content.chunks import hash_bytes
@@ -17,6 +18,7 @@ INDEXES: Final = (".safetensors.index.json", ".bin.index.json")
 _SHARD: Final = re.compile(r"(?P<stem>.+)-\d{5}-of-00(?P<count>\d{3})\.(?P<format>safetensors|bin)", re.ASCII)
 _SAVE: Final = re.compile(r"(\d{1,3}) ([0-9a-f]{24})", re.ASCII)
 _LABEL: Final = "shards_of_save"
+_MAX_COMBINATIONS: Final = 64
 
 
 class Save(NamedTuple):
@@ -30,6 +32,11 @@ class Save(NamedTuple):
         """Return the save that consists of these contents, in the order of `shard_names`."""
         roots = "".join(content.root for content in contents)
         return cls(len(contents), hash_bytes(roots.encode())[:12].hex())
+
+    @classmethod
+    def of_versions(cls, shards: Iterable[Record]) -> "Save":
+        """Like `of`, for published shards."""
+        return cls.of([Target.of(shard.kind, shard.name, shard.root.hex()) for shard in shards])
 
     @property
     def metadata(self) -> dict[str, Scalar]:
@@ -61,3 +68,19 @@ def shard_names(index: str, count: int) -> list[str]:
     """Return the names of an index's shards."""
     stem, _, suffix = index.removesuffix(".index.json").rpartition(".")
     return [f"{stem}-{number:05}-of-{count:05}.{suffix}" for number in range(1, count + 1)]
+
+
+def shards_of(index: Record, versions: Callable[[str], Iterable[Record]]) -> list[Record]:
+    """Return the shards that a version of an index names, given each name's versions; none if one lacks."""
+    save = save_of(index)
+    if save is None:
+        return []
+
+    def distance(shard: Record) -> tuple[bool, int]:
+        """A save publishes its shards just before their index, so the first combination usually fits."""
+        delay = shard.life.published_at - index.life.published_at
+        return delay > 0, abs(delay)
+
+    candidates = [sorted(versions(name), key=distance) for name in shard_names(index.name, save.shards)]
+    combinations = islice(product(*candidates), _MAX_COMBINATIONS)
+    return next((list(shards) for shards in combinations if Save.of_versions(shards) == save), [])

@@ -22,7 +22,7 @@ from ringgossip.kinds import KINDS
 from ringgossip.protocol.catalog.choice import Otherwise, Slot
 from ringgossip.protocol.catalog.delivered import UNVERIFIED, Entries, Entry
 from ringgossip.protocol.catalog.pointing import first_usable
-from ringgossip.protocol.delivering_shards import Shards
+from ringgossip.protocol.delivering_shards import Shards, Swap
 from ringgossip.protocol.peer.queries import Queries
 from ringgossip.protocol.requests.answers import VersionsRequest, WaitRequest
 
@@ -38,6 +38,7 @@ class PutVersion(NamedTuple):
     bundle: Record | None  # its sidecars
     link: bool
     not_before: float  # Until then, its sidecars may still arrive.
+    swap: Swap
 
 
 def identity(rule: DeliverRule) -> str:
@@ -167,6 +168,7 @@ class Planner:
         changed = {author for author, _ in living.items() - self._living.items()}
         self._living = living
         self._shards.check_all(now)
+        self.may_have_older |= dict.fromkeys(self._shards.to_search(now))
         for slot, rivals in self._contested.items():
             if not changed.isdisjoint(rivals):
                 self.mark(slot)
@@ -193,13 +195,15 @@ class Planner:
         entry = self.entry(slot)
         was_behind = self._behind_bundle.pop(slot, None)
         since = self._bare_since.pop(slot, now)
-        record = self._choose(slot, rule, entry, now)
-        if record is Otherwise.REMOVE or isinstance(record, Record) or (entry and entry.is_away):
-            self.users.pop(slot.path, None)
-        if not isinstance(record, Record):
-            return record
-        if (otherwise := self._hold_shard(slot, record, now)) is not None:
-            return otherwise
+        chosen = self._choose(slot, rule, entry, now)
+        if not isinstance(chosen, Record):
+            if chosen is Otherwise.REMOVE or (entry and entry.is_away):
+                self.users.pop(slot.path, None)
+            return chosen
+        record, swap = self._in_step_with_shards(slot, chosen, now)
+        self.users.pop(slot.path, None)
+        if record is None:
+            return Otherwise.HELD
         newest, bundle = self.query.sidecars(record)
         due = now
         if newest is not None and bundle is None:  # The sidecars of this version are missing.
@@ -214,14 +218,15 @@ class Planner:
                 due = since + (_BUNDLE_SECONDS if belongs_to(newest, record) else _SIDECAR_SECONDS)
         # A replica changes under its link before we could remove the old sidecars, and heeds no pointer.
         is_bound = bundle or target_of(record) or self._pointers_to(slot) or self._shards.has_index(slot)
-        return PutVersion(record, bundle, may_link(rule, mirrored) and not is_bound, due)
+        return PutVersion(record, bundle, may_link(rule, mirrored) and not is_bound, due, swap)
 
-    def _hold_shard(self, slot: Slot, record: Record, now: float) -> Otherwise | None:
-        otherwise = self._shards.instead_of(slot, record, now)
-        if otherwise is Otherwise.HELD:
+    def _in_step_with_shards(self, slot: Slot, chosen: Record, now: float) -> tuple[Record | None, Swap]:
+        record, swap = self._shards.choose(slot, chosen, now)
+        if record != chosen and self._shards.is_behind(slot):
             self.held.add(slot)
+        if record is None or slot in self.held:
             self.notes[slot.path] = f"waits for all shards of one save, which ends with {index_of(slot.name)}"
-        return otherwise
+        return record, swap
 
     def _choose(self, slot: Slot, rule: DeliverRule, entry: Entry | None, now: float) -> Record | Otherwise:
         """Return the catalog's choice, amended by the pointers and renames in the delivery folders."""
@@ -240,6 +245,8 @@ class Planner:
         # A program follows a pointer by name, also to the content of another author.
         pointers = to_content if slot.origin else to_name
         if chosen is Otherwise.REMOVE and pointers and not entry.is_link:
+            return Otherwise.HELD
+        if chosen is Otherwise.REMOVE and self._shards.outlives_its_name(slot, now):
             return Otherwise.HELD
         if chosen is Otherwise.REMOVE and self._may_be_last_model(entry):
             return Otherwise.LEAVE  # The sweep comes back to it.
@@ -357,16 +364,19 @@ class Planner:
                 self.mark(slot)
 
     def searches(self) -> dict[Slot, VersionsRequest]:
-        """Take the due searches for versions that this node has missed: of waiting pointers, or sidecars."""
+        """Take the due searches for versions that this node has missed: of pointers, sidecars or shards."""
         found = {}
         for slot in self.may_have_older:
             if slot in self._behind_bundle:
                 bundle = bundle_key(self._behind_bundle[slot].key)
                 found[slot] = VersionsRequest(bundle.kind, bundle.name, bundle.origin)
-            elif slot in self._awaiting and [rival.sequence for rival in self.query.rivals(slot)] != [1]:
+            elif self._shards.is_sought(slot) or self._has_earlier_pointer(slot):
                 found[slot] = VersionsRequest(slot.kind, slot.name, slot.origin or None)
         self.may_have_older = {}
         return found
+
+    def _has_earlier_pointer(self, slot: Slot) -> bool:
+        return slot in self._awaiting and [rival.sequence for rival in self.query.rivals(slot)] != [1]
 
     def older_version(self, slot: Slot, found: Iterable[tuple[Record, object]]) -> WaitRequest | None:
         """Return the request for the newest version that a search found, of those that fit what is here."""
@@ -375,6 +385,8 @@ class Planner:
             record = next(
                 (bundle for bundle in versions if belongs_to(bundle, self._behind_bundle[slot])), None
             )
+        elif index_of(slot.name) is not None:
+            record = self._shards.to_fetch(slot)
         else:
             entry = self.entry(slot)
             later = (version for version in versions if entry is None or is_older(entry, version))

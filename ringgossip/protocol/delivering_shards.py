@@ -1,21 +1,27 @@
 """Deliver the shards of a model together (`content/shards.py`).
 
-No shard changes until all shards of one save are on this node. Then the index is removed, the shards are
-replaced, and the index is delivered. A program that begins to load meanwhile, or after a crash in between,
-finds no model instead of a mixture.
+A folder gets the newest save of which this node has the index and all shards. The shards are staged in one
+batch. Then the index is removed, they are renamed into place, and the index is delivered. A program that
+begins to load in that moment, or after a crash in it, finds no model instead of a mixture.
+
+If the newest versions make no save, because a save or its upload was interrupted, a folder without the model
+gets the last whole save from the previous versions that other nodes keep.
 """
 
-from enum import Enum, auto
-from typing import NamedTuple, Protocol
+from collections.abc import Callable, Iterator
+from typing import Final, NamedTuple, Protocol
 
+from ringgossip._base.backoff import Backoff
 from ringgossip.config.settings import DeliverRule
-from ringgossip.content.pointers import Target
+from ringgossip.content.order import is_older, precedence
 from ringgossip.content.record import Record
-from ringgossip.content.shards import Save, index_of, save_of, shard_names
-from ringgossip.protocol.catalog.choice import Otherwise, Slot
+from ringgossip.content.shards import Save, index_of, save_of, shard_names, shards_of
+from ringgossip.protocol.catalog.choice import Slot
 from ringgossip.protocol.catalog.delivered import Entry
 from ringgossip.protocol.catalog.rollback import is_rollback
 from ringgossip.protocol.peer.queries import Queries
+
+_SEARCH: Final = Backoff(5.0, 600.0)  # A search may cost requests to the bucket.
 
 
 class _Folder(Protocol):
@@ -30,87 +36,185 @@ class _Folder(Protocol):
     def mark(self, slot: Slot) -> None: ...
 
 
-class _Phase(Enum):
-    INCOMPLETE = auto()  # The shards on this node are not those of one save.
-    REMOVING_INDEX = auto()
-    REPLACING_SHARDS = auto()
-    FREE = auto()  # No delivered shard is of another save.
+class Swap(NamedTuple):
+    """Shards that are delivered in one batch."""
+
+    shards: tuple[Slot, ...] = ()
+    index_path: str = ""  # removed once they are staged
 
 
 class _Change(NamedTuple):
-    phase: _Phase
-    shards: list[Slot]
+    """What a folder should have of one model."""
+
+    newest: list[Slot]  # the shards and the index of its newest save
+    wanted: dict[Slot, Record]  # those of the save to deliver; empty if this node has no whole one
+    due: tuple[Slot, ...] = ()  # the wanted shards that the folder lacks
+    is_behind: bool = False  # The newest save is not whole on this node.
+
+
+class _Search(NamedTuple):
+    tries: int = 0
+    due: float = 0.0
+
+
+_UNBOUND: Final = _Change(newest=[], wanted={})
 
 
 class Shards:
-    """Holds back the shards and indexes of one delivery folder."""
+    """Chooses the versions of the shards and indexes in one delivery folder."""
 
     def __init__(self, *, query: Queries, folder: _Folder) -> None:
         self._query = query
         self._folder = folder
         self._changing: dict[Slot, _Change] = {}  # by index: the state on which a decision was based
+        self._outliving: dict[Slot, dict[Slot, None]] = {}  # by index: ended shards that are still needed
+        self._searches: dict[Slot, _Search] = {}  # by index
 
     def has_index(self, slot: Slot) -> bool:
         """Return whether a slot belongs to a model whose index names its save."""
         index = _index_slot(slot)
         return index is not None and any(map(save_of, self._query.rivals(index)))
 
-    def instead_of(self, slot: Slot, record: Record, now: float) -> Otherwise | None:
-        """Return what to do instead of delivering a version; None if it may be delivered."""
+    def is_behind(self, slot: Slot) -> bool:
+        """Return whether a slot's model lacks a shard of its newest save, as of the last decision."""
+        return self._changing.get(_index_slot(slot) or slot, _UNBOUND).is_behind
+
+    def choose(self, slot: Slot, record: Record, now: float) -> tuple[Record | None, Swap]:
+        """Return the version to deliver in place of `record`, or None if the slot has to wait."""
         index = _index_slot(slot)
         if index is None:
-            return None
-        change = self._change(index, now)
-        if change.phase is _Phase.FREE or (slot != index and slot not in change.shards):
-            return None
-        self._advance(index, change)
-        if slot == index and change.phase is _Phase.REMOVING_INDEX:
-            return Otherwise.REMOVE
-        if slot != index and change.phase is _Phase.REPLACING_SHARDS:
-            return None
-        return None if self._folder.has(slot, record.root.hex()) else Otherwise.HELD
+            return record, Swap()
+        change = self._advance(index, now)
+        if slot in change.due:
+            return change.wanted[slot], Swap(change.due, index.path if self._is_delivered(index) else "")
+        if slot == index and change.due:
+            return None, Swap()
+        if slot in change.wanted:
+            return change.wanted[slot], Swap()
+        is_harmless = slot not in change.newest or self._folder.has(slot, record.root.hex())
+        return record if is_harmless else None, Swap()
+
+    def outlives_its_name(self, slot: Slot, now: float) -> bool:
+        """Return whether an ended shard stays, because a save with another number of them is on its way."""
+        index = _index_slot(slot)
+        if index is None:
+            return False
+        self._advance(index, now)
+        if index not in self._changing or slot in _shard_slots(index, self._counting(index)):
+            return False
+        self._outliving.setdefault(index, {})[slot] = None
+        return True
 
     def checked(self, slot: Slot, now: float) -> None:
-        """Go on with the next phase, if this slot has completed one."""
+        """Go on with the other files of a slot's model."""
         index = _index_slot(slot)
         if index is not None and index in self._changing:
-            self._advance(index, self._change(index, now))
+            self._advance(index, now)
 
     def check_all(self, now: float) -> None:
         """Like `checked`, for the changes that wait for the record of a name that is not delivered here."""
         for index in list(self._changing):
-            self.checked(index, now)
+            self._advance(index, now)
 
-    def _advance(self, index: Slot, change: _Change) -> None:
-        before = self._changing.pop(index, None)
-        if change.phase is not _Phase.FREE:
+    def _advance(self, index: Slot, now: float) -> _Change:
+        """Return a model's state, and mark its slots if that has changed."""
+        change = self._change(index, now)
+        before = self._changing.pop(index, _UNBOUND)
+        if change.due or change.is_behind:
             self._changing[index] = change
-        if change != before:
-            for slot in (*change.shards, *(before.shards if before else ()), index):
+        if self._changing.get(index, _UNBOUND) != before:
+            for slot in (*change.wanted, *change.newest, *before.newest, *self._outliving.pop(index, ())):
                 self._folder.mark(slot)
+        return change
+
+    # --- which save -------------------------------------------------------------------------------
 
     def _change(self, index: Slot, now: float) -> _Change:
         record = self._local(index, now) or self._counting(index)
-        save = None if record is None else save_of(record)
-        if save is None:
-            return _Change(_Phase.FREE, [])
-        shards = [index._replace(name=name) for name in shard_names(index.name, save.shards)]
-        return _Change(self._phase(index, save, shards, now), shards)
+        shards = _shard_slots(index, record)
+        if record is None or not shards or self._is_chosen_by_hand(index, shards):
+            return _UNBOUND
+        newest = [*shards, index]
+        at_hand = [version for shard in shards if (version := self._at_hand(shard, now))]
+        is_behind = Save.of_versions(at_hand) != save_of(record)
+        if not is_behind:
+            wanted = dict(zip(newest, [*at_hand, record], strict=True))
+        elif any(map(self._is_saved_here, [*at_hand, record])):
+            wanted = {}  # An earlier save must not replace the files of our own program.
+        else:
+            wanted = self._last_whole(index, self._held)
+        due = tuple(slot for slot, version in wanted.items() if slot != index and self._lacks(slot, version))
+        return _Change(newest=newest, wanted=wanted, due=due, is_behind=is_behind)
 
-    def _phase(self, index: Slot, save: Save, shards: list[Slot], now: float) -> _Phase:
-        records = [record for shard in shards if (record := self._at_hand(shard, now))]
-        if any(map(is_rollback, records)):
-            return _Phase.FREE  # The user chooses the shards, one by one.
-        if Save.of([Target.of(record.kind, record.name, record.root.hex()) for record in records]) != save:
-            return _Phase.INCOMPLETE
-        outdated = (
-            self._is_delivered(shard) and not self._folder.has(shard, record.root.hex())
-            for shard, record in zip(shards, records, strict=True)
-            if not self._query.is_ours(record)  # Our own program may have saved it over the delivery.
-        )
-        if not any(outdated):
-            return _Phase.FREE
-        return _Phase.REMOVING_INDEX if self._is_delivered(index) else _Phase.REPLACING_SHARDS
+    def _is_chosen_by_hand(self, index: Slot, shards: list[Slot]) -> bool:
+        """Return whether the model's last change was the rollback of a single shard."""
+        record = self._counting(index)
+        if record is None or is_rollback(record):
+            return False
+        versions = [record, *filter(None, map(self._counting, shards))]
+        return is_rollback(max(versions, key=lambda version: version.life.published_at))
+
+    def _last_whole(self, index: Slot, versions: Callable[[Slot], list[Record]]) -> dict[Slot, Record]:
+        """Return the newest save that `versions` has in full, unless the folder has a later one."""
+        delivered = self._folder.entry(index)
+        for record in sorted(versions(index), key=precedence):
+            if delivered is not None and is_older(record, delivered):
+                continue
+            if shards := shards_of(record, lambda name: versions(index._replace(name=name))):
+                return {index._replace(name=version.name): version for version in (*shards, record)}
+        return {}
+
+    def _lacks(self, shard: Slot, record: Record) -> bool:
+        entry = self._folder.entry(shard)
+        if self._folder.rule_for(shard) is None:
+            return False
+        if self._is_saved_here(record):
+            return False  # Our own program may have saved it over the delivery.
+        if entry is not None and entry.is_away and entry.was_taken(record):
+            return False  # Our own program has deleted it.
+        return not self._folder.has(shard, record.root.hex())
+
+    def _is_saved_here(self, record: Record) -> bool:
+        return self._query.is_ours(record) and not is_rollback(record)
+
+    # --- an earlier save from other nodes ---------------------------------------------------------
+
+    def to_search(self, now: float) -> Iterator[Slot]:
+        """Yield the slots whose earlier versions other nodes are to be asked for."""
+        stranded = filter(self._is_stranded, self._changing)
+        self._searches = {index: self._searches.get(index, _Search()) for index in stranded}
+        for index, (tries, due) in self._searches.items():
+            if now >= due:
+                self._searches[index] = _Search(tries + 1, now + _SEARCH.delay(tries))
+                yield index
+                for record in self._obtainable(index):
+                    yield from _shard_slots(index, record)
+
+    def _is_stranded(self, index: Slot) -> bool:
+        """Return whether the folder lacks a model, and the downloads of what counts will not bring one."""
+        record = self._counting(index)
+        if record is None or self._changing[index].wanted or self._folder.rule_for(index) is None:
+            return False
+        if self._is_delivered(index) or self._is_saved_here(record):
+            return False
+        counting = filter(None, map(self._counting, _shard_slots(index, record)))
+        return Save.of_versions(counting) != save_of(record)
+
+    def is_sought(self, slot: Slot) -> bool:
+        """Return whether an earlier save of a slot's model is being searched for."""
+        return _index_slot(slot) in self._searches
+
+    def to_fetch(self, slot: Slot) -> Record | None:
+        """Return a slot's version in the last whole save that the cluster is known to have."""
+        return self._last_whole(_index_slot(slot) or slot, self._obtainable).get(slot)
+
+    # --- lookups ----------------------------------------------------------------------------------
+
+    def _obtainable(self, slot: Slot) -> list[Record]:
+        return [record for record, _ in self._query.obtainable(slot)]
+
+    def _held(self, slot: Slot) -> list[Record]:
+        return list(filter(self._query.holds, self._obtainable(slot)))
 
     def _at_hand(self, shard: Slot, now: float) -> Record | None:
         """Return the version of a shard that counts, unless the folder still needs its download."""
@@ -137,3 +241,10 @@ class Shards:
 def _index_slot(slot: Slot) -> Slot | None:
     name = index_of(slot.name) if slot.kind == "models" else None
     return None if name is None else slot._replace(name=name)
+
+
+def _shard_slots(index: Slot, record: Record | None) -> list[Slot]:
+    save = None if record is None else save_of(record)
+    return (
+        [] if save is None else [index._replace(name=name) for name in shard_names(index.name, save.shards)]
+    )

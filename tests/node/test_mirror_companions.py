@@ -3,12 +3,15 @@
 import hashlib
 from collections.abc import Callable
 from pathlib import Path
+from random import Random
 
 import pytest
 import trio
 
+from ringgossip.storage.delivery import delivery
 from tests.node.test_mirror import REST, Run, on_peers
 from tests.search import virtual_time
+from tests.search.test_delivering import MODELS, Start, everything, on, rest
 
 pytestmark = pytest.mark.linux
 SLOW = {"send_bytes_per_second": 100_000}
@@ -139,7 +142,7 @@ async def test_interrupted_save_changes_no_shard_until_the_index_is_touched(run:
         await run.nursery.start(machine.run)
         await trio.sleep(REST)
     assert loaded(run) == (100, 100)
-    assert INDEX in str(run.b.peer.status())
+    assert f"touch {INDEX}" in run.problem("not_published")
     await save_shards(run)
     await trio.sleep(REST)
     assert loaded(run) == (200, 100)
@@ -164,3 +167,92 @@ async def test_index_is_away_while_a_shard_cannot_be_replaced(run: Run) -> None:
     (run.b.inbox / "models" / SHARDS[1]).unlink()
     await trio.sleep(60)
     assert loaded(run) == (200, 200)
+
+
+def test_old_save_loads_while_the_new_shards_are_copied(tmp_path, monkeypatch):
+    @on_peers()
+    async def story(run: Run) -> None:
+        def copy_file(source: Path, *more):
+            if not source.name.endswith(".json"):
+                meanwhile.append(loaded(run))
+            return copy(source, *more)
+
+        await save_shards(run, 100, 100)
+        await trio.sleep(REST)
+        meanwhile, copy = [], delivery.copy_file
+        monkeypatch.setattr(delivery, "copy_file", copy_file)
+        await save_shards(run, LARGE, LARGE)
+        await trio.sleep(REST)
+        assert meanwhile == [(100, 100), (100, 100)] and loaded(run) == (LARGE, LARGE)
+
+    story(tmp_path)
+
+
+async def save_pretrained(folder: Path, number: int, *sizes: int) -> None:
+    """Save new files, each of which begins with the number of the save."""
+    for old in folder.glob("best/*-of-*"):
+        old.unlink()
+    for shard, size in enumerate(sizes, 1):
+        name = f"best/model-{shard:05}-of-{len(sizes):05}.bin"
+        await write(folder, name, bytes([number]) + Random(f"{name}{number}").randbytes(size))
+    await write(folder, INDEX, b"%05d" % len(sizes))
+
+
+def saves_in(folder: Path) -> list[int]:
+    shards = sorted(folder.glob(f"best/*-of-{(folder / INDEX).read_text()}.bin"))
+    return [shard.read_bytes()[0] for shard in shards]
+
+
+@on_peers(bandwidth={"send_bytes_per_second": 40_000})
+async def test_shards_advance_although_saves_outrun_the_link(run: Run) -> None:
+    for number in range(1, 30):
+        await save_pretrained(run.folder, number, *[150_000] * 6)
+        await trio.sleep(7)
+        saves = saves_in(run.b.inbox / "models") if read(run, INDEX) else [0]
+        if saves[0] > 1:
+            break
+    assert saves == [saves[0]] * 6 and saves[0] > 1
+
+
+@on(a={"share": [MODELS | {"mirror": True}], "bandwidth": SLOW}, b={}, c={"deliver": [MODELS]})
+async def test_new_node_gets_the_last_whole_save_after_a_lost_upload(start: Start, a, b, c) -> None:
+    await c.stop(cleanly=True)
+    for number, size in ((1, 100), (2, 2 * LARGE)):
+        await save_pretrained(a.work / "models", number, 100, size)
+        await rest()
+    await a.stop()
+    await trio.sleep(60)
+    await start(c)
+    await everything(c)
+    assert saves_in(c.work / "models") == [1, 1]
+
+
+@on(
+    a={"share": [MODELS | {"mirror": True}]},
+    b={},
+    c={"deliver": [MODELS], "bandwidth": {"receive_bytes_per_second": 100_000}},
+)
+async def test_old_shards_stay_until_a_save_with_more_of_them_is_whole(start: Start, a, b, c) -> None:
+    for number, sizes in ((1, (100, 100)), (2, (100, 100, 2 * LARGE))):
+        await save_pretrained(a.work / "models", number, *sizes)
+        await rest()
+    assert saves_in(c.work / "models") == [1, 1]
+    await trio.sleep(90)
+    assert saves_in(c.work / "models") == [2, 2, 2]
+
+
+@on_peers()
+async def test_rollback_of_the_index_brings_back_its_shards_until_the_next_save(run: Run) -> None:
+    for size in (100, 200):
+        await save_shards(run, size, size)
+        await trio.sleep(REST)
+    await run.a.peer.rollback("models", INDEX, to=1)
+    await trio.sleep(REST)
+    assert loaded(run) == (100, 100)
+    await run.a.stop(cleanly=True)
+    await run.nursery.start(run.a.run)
+    await trio.sleep(REST)
+    assert loaded(run) == (100, 100)
+    await save_shards(run, 300, 300)
+    await trio.sleep(REST)
+    assert loaded(run) == (300, 300)

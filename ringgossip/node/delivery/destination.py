@@ -73,13 +73,14 @@ class _Turn:
     rule: DeliverRule | None
     record: Record | None = None  # the version to deliver
     job: Job | None = None
+    shards: tuple[Slot, ...] = ()  # those that share its batch, whatever their size
     error: Exception | None = None
 
     @property
     def goes_alone(self) -> bool:
         """Whether it may not share a batch. A pointer and its target each depend on what the other holds."""
         record = self.record
-        return record is not None and (record.size > _SMALL_BYTES or target_of(record) is not None)
+        return record is not None and bool(self.shards or record.size > _SMALL_BYTES or target_of(record))
 
 
 class Destination:
@@ -309,19 +310,13 @@ class Destination:
         for slot in list(islice(self.planner.dirty, LANES)):
             if not is_independent(slot.path, batch):
                 continue
-            rule, waiters = self.planner.begin(slot), list(self._waiters.get(slot, ()))
-            turn = _Turn(slot, self._pending.pop(slot, None), self.planner.entry(slot), waiters, rule)
-            self._announcer.in_progress.append(slot)
-            try:
-                await self._plan(files, turn)
-            except Exception as error:
-                turn.error = error
+            turn = await self._begin(files, slot)
             if turn.job is None:
                 await self._end(files, turn)
             elif not turn.goes_alone:
                 batch[slot.path] = turn
             elif not batch:
-                return [turn]
+                return [turn, *await self._other_shards(files, turn)]
             else:  # It is planned afresh after this batch, which may change its plan.
                 self.planner.mark(slot)
                 self.planner.dirty.move_to_end(slot, last=False)
@@ -329,6 +324,29 @@ class Destination:
                     self._pending[slot] = turn.pending
                 break
         return list(batch.values())
+
+    async def _other_shards(self, files: DeliveryFolder, first: _Turn) -> list[_Turn]:
+        turns = []
+        for slot in [shard for shard in first.shards if shard != first.slot][: LANES - 1]:
+            self.planner.mark(slot)
+            turn = await self._begin(files, slot)
+            if turn.job is None:
+                await self._end(files, turn)
+            else:
+                turns.append(turn)
+        return turns
+
+    async def _begin(self, files: DeliveryFolder, slot: Slot) -> _Turn:
+        """Take a dirty slot, and plan it."""
+        rule = self.planner.begin(slot)
+        waiters = list(self._waiters.get(slot, ()))
+        turn = _Turn(slot, self._pending.pop(slot, None), self.planner.entry(slot), waiters, rule)
+        self._announcer.in_progress.append(slot)
+        try:
+            await self._plan(files, turn)
+        except Exception as error:
+            turn.error = error
+        return turn
 
     async def _end(self, files: DeliveryFolder, turn: _Turn) -> None:
         """Do what follows a delivery, or schedule the slot's retry if the turn has failed."""
@@ -429,6 +447,7 @@ class Destination:
                 self._pending[slot] = _Pending(due)
             case PutVersion() as place:
                 turn.record = place.record
+                turn.shards = place.swap.shards
                 turn.job = self._orders.job(files, rule, slot, place, awaited=bool(turn.waiters))
 
     def _leads_to_database(self, entry: Entry | None) -> bool:
@@ -461,7 +480,7 @@ class Destination:
             self._announcer.announced.pop(path, None)
 
     async def _fetch_older_versions(self) -> None:
-        """Get the versions of pointers and sidecars that this node has missed, if they fit what is here."""
+        """Get the missed versions of pointers, sidecars and shards that fit what is here."""
         while True:
             await trio.sleep(_OLDER_SECONDS)
             for slot, search in self.planner.searches().items():

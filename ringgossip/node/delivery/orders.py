@@ -116,6 +116,7 @@ class Orders:
                 suffixes=tuple(suffix for share in shares for suffix in share.sidecars),
                 once=rule.once,
                 mirrored=mirrored,
+                index=place.swap.index_path,
             )
 
         return work

@@ -104,10 +104,11 @@ class Attempts:
             share.name_of(name),
             share.metadata if reference is None else {**share.metadata, **reference.metadata},
             replace=bool(share.as_),
-            revive=self.settling.revives(name),
+            revive=self.settling.revives(name)
+            or bool(self.references and self.references.ends_rollback(name)),
             inside=share.folder,
             preexisting=seen.preexisting,
-            versions=KEPT_VERSIONS if isinstance(reference, Target) else 0,
+            versions=0 if reference is None else KEPT_VERSIONS,
             modified_ns=max(0, self.scanner.modified(name, signature)) if reference or is_folder else None,
             size=signature.size if is_folder else None,
             reading=seen.reading,

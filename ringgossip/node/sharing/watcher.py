@@ -124,7 +124,7 @@ class SharedFolder:
                 if self._names is not None and KINDS[self.share.kind].has_games:
                     await self._names.renamed_games.scanned(found, self._workers, nursery)
                 absent = [] if self._names is None else self._names.mirror.absent(settling, found)
-                settling.unfinished = self._completion.unfinished(self.scanner.folders.found, settling.seen)
+                settling.unfinished = self._unfinished(found)
                 backlog.add(settling.finished(found, now))
                 settling.scanned_at = started
                 if self._references is not None:
@@ -141,6 +141,10 @@ class SharedFolder:
                 due = [pacer.due - now for pacer in settling.pacers.values() if pacer.due > now]
                 with trio.move_on_after(max(min([POLL_INTERVAL, *due]), (now - started) / _MAX_SCAN_DUTY)):
                     await self._scan_now.wait()
+
+    def _unfinished(self, found: Mapping[str, Signature]) -> dict[str, str]:
+        folders = self._completion.unfinished(self.scanner.folders.found, self.settling.seen)
+        return folders if self._references is None else folders | self._references.unfinished(found)
 
     async def flush(self, deadline: float) -> list[Path]:
         """Publish what the folder holds now; return the paths that are still unpublished at `deadline`.

@@ -3,6 +3,8 @@
 - A download that no peer serves is parked, so that it holds no slot and no reserved space.
 - A version that is superseded during its download is finished as long as a peer serves it. Of the versions
   published meanwhile, only the newest is queued.
+- A shard waits while its model's earlier save is being downloaded. On a slow link each shard would otherwise
+  skip other saves, and they would never make a whole one.
 - An origin with read restrictions must prove that it has the content. It could otherwise publish the root of
   an artifact that it may not read, have us complete that from our own or other copies, and read it back as
   its own. So the manifest's top page, which the root does not reveal, must come from the origin, or from a
@@ -12,6 +14,7 @@
 from collections.abc import Callable
 
 from ringgossip.content.record import Record
+from ringgossip.content.shards import index_of
 from ringgossip.events import TransferStalled
 from ringgossip.identity import PeerId
 from ringgossip.kinds import kinds_by_rank
@@ -79,6 +82,9 @@ class Lifecycle:
                     if self._backlog.quotas.hold(record, now):
                         out.append(Tell(TransferStalled(record.key.text, record.sequence, full.sentence)))
                     continue
+                if self._awaits_earlier_save(record, now):
+                    postponed.append(entry)
+                    continue
                 rival = self._slots.by_root.get(record.root)
                 if rival is not None and not self._gives_way(rival, record, now):
                     postponed.append(entry)  # The same content is being downloaded under another name.
@@ -95,6 +101,23 @@ class Lifecycle:
             for entry in postponed:
                 self._backlog.queue.put_back(entry)
         return out + self._scheduler.fill(now)
+
+    def _awaits_earlier_save(self, record: Record, now: float) -> bool:
+        index = index_of(record.name)
+        if index is None:
+            return False
+        by_author = (pull for pull in self._slots.by_root.values() if pull.record.origin == record.origin)
+        shards = (pull for pull in by_author if index_of(pull.record.name) == index)
+        earlier = (pull for pull in shards if pull.record.life.published_at < record.life.saved_at)
+        return any(now < self._last_served(pull, now) + STALLED for pull in earlier)
+
+    def _last_served(self, pull: Pull, now: float) -> float:
+        """Return when a download last advanced. A shard also does while it waits for its turn on a link."""
+        if index_of(pull.record.name) is None or not (pull.asked or pull.offered()):
+            return pull.last_progress
+        sources = filter(None, map(self._scheduler.sources.get, pull.holders))
+        answering = (source for source in sources if now >= source.slow_until)
+        return max([pull.last_progress, *(source.last_progress for source in answering)])
 
     def _start(self, record: Record, urgency: float, now: float) -> Out:
         pull = Pull(record, self._rules.rank(record), now, urgency, last_progress=now)
@@ -159,7 +182,7 @@ class Lifecycle:
         """Switch to the waiting newer version if no peer serves the missing part of this one."""
         if pull.newer is None or pull.phase not in ASKING or pull.copying:
             return []
-        waited = now - pull.last_progress
+        waited = now - self._last_served(pull, now)
         # Abandon the older version after `timeout` seconds without progress if no peer offers it, or after
         # `silence` seconds even if one does.
         if (waited < timeout or pull.offered()) and waited < self._settings.silence:

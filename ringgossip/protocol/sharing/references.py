@@ -4,12 +4,15 @@
 - A shard index names the contents of its shards (`content/shards.py`).
 
 Such a file is published again when what it refers to has changed. One that refers to nothing in the folder is
-an ordinary file.
+an ordinary file. The shards of a save that is under way or was interrupted wait for their index: a crash loop
+would otherwise replace even the previous versions that holders keep.
 """
 
+from collections.abc import Mapping
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
+from ringgossip._base.signature import Signature
 from ringgossip.content.pointers import Target
 from ringgossip.content.shards import INDEXES, Save, index_of, save_of, shard_count, shard_names
 from ringgossip.protocol.sharing.records import ShareRecords
@@ -65,6 +68,31 @@ class References:
         counting = self._records.counting(name)
         is_known = counting is not None and save_of(counting) == save
         return not is_known and any(map(self._records.is_counting, shard_names(name, save.shards)))
+
+    def ends_rollback(self, name: str) -> bool:
+        """Return whether an index was saved since its rollback. Its bytes are usually the same."""
+        record = self._records.listed(name)
+        if record is None or not self._records.is_rolled_back(name) or not self.is_new_save(name):
+            return False
+        return self._settling.modified(name) > record.life.published_at * 10**6
+
+    def unfinished(self, found: Mapping[str, Signature]) -> dict[str, str]:
+        """Return name -> reason for the shards of which only some were saved after their index."""
+        reasons = {}
+        for name, signature in found.items():
+            seen = self._settling.seen.get(name)
+            index = None if seen is not None and seen.done == signature else index_of(name)
+            if index is not None and self._is_partly_saved(name, index, found):
+                reasons[name] = f"only some shards were saved again; if they belong together, touch {index}"
+        return reasons
+
+    def _is_partly_saved(self, shard: str, index: str, found: Mapping[str, Signature]) -> bool:
+        record = self._records.counting(index)
+        if index not in found or record is None or save_of(record) is None:
+            return False  # There is no earlier save to protect.
+        shards = shard_names(index, shard_count(shard))
+        later = [name for name in shards if name in found and found[name].mtime > found[index].mtime]
+        return shard in later and later != shards
 
     def scanned(self) -> None:
         """Have the files published again whose reference is outdated."""
@@ -138,13 +166,11 @@ class References:
             shards = self._shards(index)
         if not shards:
             return None
-        contents = self._contents(shards)
-        if not isinstance(contents, list):
-            return contents
         later = [name for name in shards if settling.modified(name) > written]
         if before is not None and 0 < len(later) < len(shards):
             return _Refusal("only some of its shards were saved again; if they belong together, touch it")
-        return Save.of(contents)
+        contents = self._contents(shards)
+        return Save.of(contents) if isinstance(contents, list) else contents
 
     def _shards(self, index: str) -> list[str]:
         """Return the shards of the latest save; none if the entry does not select all of them."""

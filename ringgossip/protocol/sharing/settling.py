@@ -101,7 +101,7 @@ class Settling:
     def __init__(self, share: ShareFolder, scanner: Marks) -> None:
         self.seen: dict[str, Seen] = {}
         self.refused: dict[str, str] = {}  # name -> reason, until it is published or gone
-        self.unfinished: Mapping[str, str] = {}  # name -> reason, for folders that no settle time finishes
+        self.unfinished: Mapping[str, str] = {}  # name -> reason, for saves that no settle time finishes
         self.pacers: dict[str, SnapshotPacer] = {}  # of live databases
         self.renames = Renames()
         self.scanned_at = -math.inf  # when the last completed scan began

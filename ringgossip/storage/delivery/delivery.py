@@ -2,7 +2,7 @@
 
 1. Copy the version to a staging path, hashing it on the way, and sync the copy.
 2. Add the new content to the path's entry, durably. The old and the new content are now both ours.
-3. Remove the old sidecars.
+3. Remove the old sidecars, and a shard's index.
 4. Exchange the copy with the old file. If another program changed that since the last check, undo this.
 5. Reduce the entry to the new content.
 6. Place each new sidecar by steps 1, 2, 4 and 5.
@@ -235,6 +235,8 @@ class Delivery:
         if outdated:
             self._ownership.require_unchanged(self._path, found)
             self._sidecars.vacate(outdated, found.is_superseded)
+        if self._order.index:
+            self._remover.remove_one(self._order.index)
         # The files of a folder get their names last, because a program may search hidden folders.
         inner = name_files(lane.new, self._listing, self._record.life.modified_ns) if self._listing else ()
         is_database = bool(self._content.header) or KINDS[self._record.kind].has_games

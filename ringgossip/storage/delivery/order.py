@@ -60,6 +60,7 @@ class Order:
     suffixes: tuple[str, ...] = ()  # Files with these suffixes are sidecars, delivered or not.
     once: bool = False  # Note what a program takes away, instead of delivering it again.
     mirrored: bool = False  # The same for what a program is seen to delete.
+    index: str = ""  # A shard's index, which is removed just before the shard changes.
 
 
 def is_independent(path: str, others: Iterable[str]) -> bool:

@@ -1,7 +1,8 @@
-"""`rollback`: publish the content of an older version, and its sidecars, as the next version."""
+"""`rollback`: publish the content of an older version, and its sidecars or shards, as the next version."""
 
 from ringgossip.content.pointers import target_of
 from ringgossip.content.record import Record
+from ringgossip.content.shards import save_of, shard_names, shards_of
 from ringgossip.content.sidecars import belongs_to, bundle_key
 from ringgossip.errors import OperationFailed, TimedOut, UsageError
 from ringgossip.kinds import KINDS
@@ -29,10 +30,10 @@ def roll_back(m: Machines, ticket: int, request: RollbackRequest) -> Task[Rolled
     if target is None or not _is_available(m, target):
         why = versions.why_unavailable(m, slot, sequence)
         raise OperationFailed(f"cannot roll {kind} {name} back to version {sequence}: {why}")
-    counting = m.catalog.latest(kind, target.name)
-    current = counting or target
-    if counting and counting.root == target.root and _is_available(m, counting):
-        return RolledBack(counting, unchanged=True)
+    shards = yield from _changed_shards(m, target, deadline)
+    current = m.catalog.latest(kind, target.name) or target
+    if _counts(m, target) and not shards:
+        return RolledBack(current, unchanged=True)
     named = target_of(target)
     listed = [] if named is None else m.choice.listed(Slot(named.kind, "", named.name))
     if named is not None and not any(record.root.hex().startswith(named.root) for record in listed):
@@ -50,9 +51,13 @@ def roll_back(m: Machines, ticket: int, request: RollbackRequest) -> Task[Rolled
             f"cannot roll {kind} {name} back to version {sequence}: {m.name} may not read it, so no node "
             "would complete the rollback; run it on a node that may"
         )
-    yield from _fetch_if_only_in_bucket(m, target, deadline)
+    for record in (target, *shards):
+        yield from _fetch_if_only_in_bucket(m, record, deadline)
     warnings = yield from _roll_back_sidecars(m, ticket, target, deadline)
     answer = yield from _publish(m, ticket, target, current, deadline)
+    for shard in shards:  # They follow their index, which makes receivers wait for all of them.
+        warnings += yield from _roll_back_sidecars(m, ticket, shard, deadline)
+        yield from _publish(m, ticket, shard, m.catalog.latest(kind, shard.name) or shard, deadline)
     return RolledBack(answer.record, answer.unchanged, warnings)
 
 
@@ -74,6 +79,34 @@ def arrival(m: Machines, request: ArrivalRequest) -> Task[tuple[str, ...]]:
             return (f"it is published, but not on this node yet: {why.rstrip('.')}",)
         yield Pause([], deadline)
     return ()
+
+
+def _is_same(version: Record, other: Record) -> bool:
+    return version.root == other.root and save_of(version) == save_of(other)
+
+
+def _changed_shards(m: Machines, index: Record, deadline: float) -> Task[list[Record]]:
+    """Return the versions of the shards that an index names, except those that count already."""
+    save = save_of(index)
+    if save is None:
+        return []
+    found = {}
+    for name in shard_names(index.name, save.shards):
+        available = yield from versions.find(m, Slot(index.kind, "", name), deadline)
+        found[name] = [record for record, _ in available]
+    shards = shards_of(index, found.__getitem__)
+    if not shards:
+        raise OperationFailed(
+            f"cannot roll back to {index.key.text}@{index.sequence}: no living member holds one of its "
+            "shards; see `ringgossip versions`"
+        )
+    return [shard for shard in shards if not _counts(m, shard)]
+
+
+def _counts(m: Machines, record: Record) -> bool:
+    """Return whether the version that counts has this content, and can be obtained."""
+    counting = m.catalog.latest(record.kind, record.name)
+    return counting is not None and _is_same(counting, record) and _is_available(m, counting)
 
 
 def _is_available(m: Machines, record: Record) -> bool:
