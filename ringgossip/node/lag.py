@@ -55,7 +55,13 @@ class NodeLag:
     def _late_there(self, late: Late) -> Problem:
         key = late.arrear.record.key
         node = self._query.name_of(late.arrear.peer)
+        text = f"{key.text} is {seconds_text(late.seconds)} late on {node}, which wants it"
+        if not any(member.is_live and member.peer == late.arrear.peer for member in self._query.members()):
+            return problem(
+                "lagging",
+                f"{text}: it is stopped or unreachable",
+                f"start the peer on {node}, or another node that wants {key.kind}",
+            )
         is_pulled = any(self._query.is_pulled(record.root) for record in self._query.held_of(key))
         cause = "it is still being sent" if is_pulled else "no node is downloading it from here"
-        text = f"{key.text} is {seconds_text(late.seconds)} late on {node}, which wants it: {cause}"
-        return problem("lagging", text, f"`ringgossip status` on {node} says more")
+        return problem("lagging", f"{text}: {cause}", f"`ringgossip status` on {node} says more")

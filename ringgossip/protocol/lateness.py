@@ -62,6 +62,7 @@ class Arrears:
 
     def __init__(self, context: Context, *, wanters: Callable[[Record], Iterable[PeerId]]) -> None:
         self._wanters = wanters
+        self._members = context.membership.members
         self._is_pulled = context.serving.is_pulled
         self._me = context.me
         self._name = context.name
@@ -87,9 +88,20 @@ class Arrears:
         for record in self._versions.all_visible():
             if record.origin == self._name and KINDS[record.kind].live:
                 lacking = (
-                    peer for peer in self._wanters(record) if not self._replica_map.has_copy(peer, record)
+                    peer for peer in self._audience(record) if not self._replica_map.has_copy(peer, record)
                 )
-                yield from filter(None, (self.of(record.key, peer) for peer in lacking))
+                yield from filter(None, (self.of(record.key, peer) for peer in lacking if peer != self._me))
+
+    def _audience(self, record: Record) -> list[PeerId]:
+        """Return the living members that want a version; without any, the lasting ones that are away."""
+        if living := list(self._wanters(record)):
+            return living
+        away = (member for member in self._members() if not member.is_live and not member.facts.ephemeral)
+        return [
+            member.peer
+            for member in away
+            if record.kind in (member.facts.wants or ()) and not self._catalog.retired(member.name)
+        ]
 
     def _without_room(self) -> Iterable[Record]:
         """Return the records that we lack of the kinds which our disk refuses. No download tracks them."""
@@ -118,12 +130,16 @@ class Arrears:
 
     def _held_by(self, peer: PeerId, record: Record) -> int | None:
         """Return the sequence that a member has; None unless it is known to follow the artifact."""
+        held = self._replica_map.latest_held(record.key.hash).get(peer, 0)
+        if not self._placement.living([peer]):
+            is_known = self._replica_map.knows_holdings(peer)
+            return held if is_known and peer in self._audience(record) else None
         member = self._rules.candidate(peer)
         if member is None or not self._dialing.linked(peer):
             return None  # Only a link keeps us informed of its copies.
         if record.kind not in wanted_kinds(member) and first_match(member.filters, record) is None:
             return None
-        if held := self._replica_map.latest_held(record.key.hash).get(peer):
+        if held:
             return held
         # A member without any version may have evicted the artifact on purpose, so we need a visible cause.
         is_being_sent = any(self._is_pulled(version.root) for version in self._versions.reasons(record.key))

@@ -1,5 +1,6 @@
 """Lag counts what a node wants and lacks, on both sides, but neither backup copies nor lost artifacts."""
 
+import pytest
 from cores import core
 
 from ringgossip.config.settings import Bandwidth
@@ -59,6 +60,15 @@ def test_both_sides_count_a_slow_first_copy() -> None:
     pair = Pair(want=("games",))
     pair.play(20_000_000, 12, "new.db")
     assert pair.lags() == [115.0, 115.0]
+
+
+@pytest.mark.parametrize(("want", "lag"), [(("games",), 115.0), ((), 0.0)])
+def test_author_counts_while_the_only_node_that_wants_its_games_is_away(want, lag) -> None:
+    pair = Pair(want=want)
+    pair.world.crash(1)
+    pair.world.run(60.0)
+    pair.play(1000, 12)
+    assert pair.lags()[0] == lag
 
 
 def test_backup_copy_is_never_late() -> None:
