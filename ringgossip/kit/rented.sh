@@ -22,8 +22,13 @@ set -u
 folders=(--deliver models=./checkpoints --share games=./games)
 export RINGGOSSIP_EPHEMERAL="${RINGGOSSIP_EPHEMERAL:-1}"
 export RINGGOSSIP_DRAIN_SECONDS="${RINGGOSSIP_DRAIN_SECONDS:-@DRAIN@}"
-log="${RINGGOSSIP_LOG_FILE:-/var/log/ringgossip.log}"
-prefix="${RINGGOSSIP_PREFIX:-/opt/ringgossip}"
+
+# Print the first path if this user may write it, and else the second.
+writable_or() {
+    if [ -w "$1" ] || [ -w "${1%/*}" ]; then echo "$1"; else echo "$2"; fi
+}
+log="${RINGGOSSIP_LOG_FILE:-$(writable_or /var/log/ringgossip.log "$PWD/ringgossip.log")}"
+prefix="${RINGGOSSIP_PREFIX:-$(writable_or /opt/ringgossip "$PWD/.ringgossip-program")}"
 
 # --- installing ---
 

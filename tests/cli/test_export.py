@@ -270,9 +270,11 @@ def test_start_script_fetches_python_and_stops_the_command_before_the_peer(
         "PATH": str(tools),
         "CALLS": calls,
         "RINGGOSSIP_PACKAGE": "x",
-        "RINGGOSSIP_PREFIX": tmp_path / "opt",
     }
-    with subprocess.Popen(["bash", tmp_path / "onstart.sh", "job", "job"], env=around) as script:
+    for only_for_root in ("/opt/", "/var/", "/usr/local/"):
+        text = text.replace(only_for_root, f"{tmp_path}/missing/")
+    (tmp_path / "onstart.sh").write_text(text)
+    with subprocess.Popen(["bash", "onstart.sh", "job", "job"], cwd=tmp_path, env=around) as script:
         try:
             until(lambda: calls.exists() and "job starts" in calls.read_text())
         finally:
@@ -286,3 +288,4 @@ def test_start_script_fetches_python_and_stops_the_command_before_the_peer(
     ]
     assert "drain" in lines[lines.index("job stops") : lines.index("peer stops")]
     assert script.returncode == 7
+    assert (tmp_path / ".ringgossip-program/bin/ringgossip").exists()
