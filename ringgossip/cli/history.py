@@ -70,6 +70,8 @@ def rollback_command(kind: str, name: str, to: int, data: Path | None, as_json: 
     Works on any node that may publish NAME. Nodes that hold version N transfer nothing,
     and no file of yours is changed. Exit code 1 if fewer than --copies nodes have it
     in time; it stays published.
+
+    A shard index brings its shards, and a folder that a mirror has ended all its files.
     """
     with local_client(data) as client:
         receipt = client.rollback(kind, name, to=to, **options)

@@ -67,7 +67,9 @@ class Peer:
         self.search = listing.search
         self.explain = listing.explain
 
-        versions = VersionVerbs(engine, publisher, deliveries, monitor.first_contact)
+        versions = VersionVerbs(
+            engine, publisher, deliveries, shares=shares, first_contact=monitor.first_contact
+        )
         self.wait_for = versions.wait_for
         self.wait_for_all = versions.wait_for_all
         self.versions = versions.versions

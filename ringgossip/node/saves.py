@@ -10,7 +10,7 @@ from ringgossip.content.chunks import hash_stream
 from ringgossip.content.kinds import open_steady
 from ringgossip.content.kinds.stumps import is_blank, why_stump
 from ringgossip.content.manifest import Manifest
-from ringgossip.content.parts import parts_of, yields_to
+from ringgossip.content.parts import lacks_parts, parts_of, yields_to
 from ringgossip.content.record import Record
 from ringgossip.errors import ArtifactRefused
 from ringgossip.storage.files.folders import scan
@@ -26,6 +26,7 @@ class Expectation(NamedTuple):
     name: str
     predecessor: Record | None  # for a file, by any author; for a folder, our own version of this name
     is_checkpoint: bool  # A folder's files are to be compared with those of other saves.
+    is_next_run: bool = False  # The predecessor came from another folder.
 
 
 class _Contents(NamedTuple):
@@ -61,6 +62,8 @@ def _check_folder(top: Path, expected: Expectation) -> bytes:
     before = expected.predecessor
     if before is None:
         return parts
+    if expected.is_next_run and lacks_parts(before.life.parts, of=parts):
+        return parts  # It saves other files, such as an adapter instead of the model.
     # If some files are still those of the last version, the user has removed the others.
     is_saved_anew = all(state.st_mtime_ns > before.life.modified_ns for state in files.values())
     if is_saved_anew and yields_to(parts, sum(state.st_size for state in files.values()), before):
@@ -88,4 +91,8 @@ def _is_zeros(record: Record) -> bool:
 
 def _stump(source: Path, expected: Expectation, flaw: str) -> Stump:
     command = shlex.join(["ringgossip", "publish", "models", str(source), "--name", expected.name])
-    return Stump(f"{source} {flaw}, so its save seems interrupted; if it is whole, run `{command}`")
+    remedy = f"if it is whole, run `{command}`"
+    if expected.predecessor is not None:
+        good = shlex.quote(expected.predecessor.name)
+        remedy = f"`ringgossip wait models {good}` fetches the one before; {remedy}"
+    return Stump(f"{source} {flaw}, so its save seems interrupted; {remedy}")

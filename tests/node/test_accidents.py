@@ -155,6 +155,16 @@ async def test_files_that_rotate_inside_a_numbered_folder_end_singly(run: Run) -
     assert files(run) == {"run-1/step-2", "run-1/notes"}
 
 
+@on_peers()
+async def test_one_rollback_brings_back_a_folder_of_single_files(run: Run) -> None:
+    await run.save(*full("step_1"))
+    await run.save(*full("step_2"), delete="step_1")
+    await run.a.peer.rollback("models", "step_1", to=1)
+    await run.a.stop(cleanly=True)
+    await restart(run)
+    assert files(run) == {*full("step_1"), *full("step_2")} and not run.problem("left_behind")
+
+
 # --- the trainer's disk ---------------------------------------------------------------------------
 
 
@@ -167,6 +177,15 @@ async def test_without_a_receiver_only_the_last_whole_checkpoint_stays_open(run:
     assert not held_open(run) and run.listed() == {"step-1", "step-3", "step-4"}
     await run.save(delete="step-3 step-4")
     assert held_open(run) == {"step-4"}
+
+
+@on_peers()
+async def test_of_names_that_differ_only_in_a_score_one_stays_open(run: Run) -> None:
+    await run.save("best-0.9")
+    await run.b.stop(cleanly=True)
+    for score in (8, 7, 6):
+        await run.save(f"best-0.{score}", delete=f"best-0.{score + 1}")
+    assert held_open(run) == {"best-0.7"} and run.listed() == {"best-0.9", "best-0.7", "best-0.6"}
 
 
 @on_peers(bandwidth=SLOW)
@@ -219,6 +238,32 @@ async def test_joined_node_must_have_heard_from_a_member_once(start: Start, a, b
     assert "step-1" in await everything(b)
 
 
+@on(a=MIRROR, b={})
+async def test_gate_refuses_the_trainers_own_stump(start: Start, a, b) -> None:
+    await save(a, "models/last", text="good")
+    (last := a.work / "models/last").write_bytes(bytes(100))
+    with pytest.raises(OperationFailed, match="wait models last --delivered"):
+        await everything(a)
+    with pytest.raises(OperationFailed):
+        await a.peer.wait_for("models", "last", delivered=True)
+    last.unlink()
+    await a.peer.wait_for("models", "last", delivered=True)
+    assert await everything(a) == ["last"] and last.read_text() == "good"
+
+
+@on(a=MIRROR, b={})
+async def test_gate_puts_back_what_was_deleted_for_a_killed_save(start: Start, a, b) -> None:
+    await save(a, *full("models/checkpoint_1"))
+    shutil.rmtree(a.work / "models/checkpoint_1")
+    await save(a, "models/checkpoint_2/weights")
+    good, thin = await a.peer.wait_for_all("models")
+    assert {*full("models/checkpoint_1")} < {*tree(a)} and good.path in thin.warning
+    shutil.rmtree(good.path)
+    await save(a, *full("models/checkpoint_3"))
+    assert await everything(a) == ["checkpoint_2", "checkpoint_3"]
+    assert "checkpoint_1/" not in {found.name for found in b.peer.artifacts()}
+
+
 @on(a=MIRROR)
 async def test_first_machine_passes_unless_it_is_restored(start: Start, a) -> None:
     assert await everything(a) == []
@@ -260,6 +305,17 @@ async def test_next_run_in_another_folder_takes_over_the_names(run: Run) -> None
     assert (run.b.inbox / "models/last").read_bytes() == (run.folder / "last").read_bytes()
     assert "step-1" in run.problem("left_behind")
     assert await run.a.peer.expire(run.folder) == {"expired": ["models/a/step-1"]}
+
+
+@on_peers()
+async def test_next_run_may_save_other_files_under_an_old_name(run: Run) -> None:
+    await run.save(*full("checkpoint_1"))
+    await run.a.stop(cleanly=True)
+    run.a.work = run.a.work.with_name("next")
+    run.folder = run.a.work / "models"
+    await run.save("checkpoint_1/adapter", rest=1)
+    await restart(run)
+    assert files(run) == {"checkpoint_1/adapter"}
 
 
 @on_peers()

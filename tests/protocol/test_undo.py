@@ -82,11 +82,12 @@ def test_older_checkpoint_that_was_deleted_last_is_the_one_that_stays():
     assert held(world) == ["step-1@1", "step-3@1"]
 
 
-def test_all_shards_of_the_newest_deleted_checkpoint_stay():
+@pytest.mark.parametrize("name", ["v0/{0}/rank-{1}", "rank{1}_step{0}.pt"])
+def test_all_shards_of_the_newest_deleted_checkpoint_stay(name):
     world = cluster()
-    shards = [save(world, f"v0/{step}/rank-{rank}") for step in (1, 2, 3) for rank in (0, 1)]
+    shards = [save(world, name.format(step, rank)) for step in (1, 2, 3) for rank in (0, 1)]
     rotate(world, *shards[:4])
-    assert held(world) == [f"{shard.name}@1" for shard in shards[2:]]
+    assert held(world) == sorted(f"{shard.name}@1" for shard in shards[2:])
 
 
 @pytest.mark.parametrize("name", ["best", "step-1"])

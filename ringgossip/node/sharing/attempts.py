@@ -126,7 +126,12 @@ class Attempts:
         if self.records.has_version_of(artifact, self.scanner.modified(name, signature)):
             return None
         is_checkpoint = share.mirror or last_file(name) is not None
-        return Expectation(artifact, self.records.predecessor(artifact), is_checkpoint)
+        return Expectation(
+            name=artifact,
+            predecessor=self.records.predecessor(artifact),
+            is_checkpoint=is_checkpoint,
+            is_next_run=self.records.is_from_elsewhere(artifact),
+        )
 
     def _skip_superseded(self, name: str, signature: Signature) -> bool:
         """With `as:`, skip a file that is older than the source of the current version."""

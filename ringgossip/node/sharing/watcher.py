@@ -96,6 +96,7 @@ class SharedFolder:
         self._complained = False
         self._unreadable: list[str] = []  # what the last scan found, but had to skip
         self._scan_now = trio.Event()
+        self._scanned = trio.Event()
 
     async def run(self) -> None:
         """Scan and publish until cancelled."""
@@ -137,6 +138,8 @@ class SharedFolder:
                 self._skipped.left_out[self] = {str(folder / name): why for name, why in left_out}
                 if self._names is not None and not self._complained:
                     await self._names.follow_deletions(settling, absent, self._workers)
+                self._scanned.set()
+                self._scanned = trio.Event()
                 # Rescan as soon as a database's next snapshot is allowed.
                 due = [pacer.due - now for pacer in settling.pacers.values() if pacer.due > now]
                 with trio.move_on_after(max(min([POLL_INTERVAL, *due]), (now - started) / _MAX_SCAN_DUTY)):
@@ -170,6 +173,22 @@ class SharedFolder:
             return [self.share.folder]
         names = {*self.settling.unpublished(pending, began), *self.settling.refused, *unreadable}
         return [self.share.folder / name for name in names]
+
+    async def judged(self) -> None:
+        """Wait until each file that is at rest now is published or refused, and the mirror has seen that."""
+        await self._next_scan()
+        states = {name: self.settling.seen[name].signature for name, _ in self.settling.changes()}
+        while any(self.settling.is_untried(name, signature) for name, signature in states.items()):
+            await self._scanned.wait()
+        if states:
+            await self._next_scan()
+
+    async def _next_scan(self) -> None:
+        began = trio.current_time()
+        self._scan_now.set()
+        await self._scanned.wait()
+        while self.settling.scanned_at < began:
+            await self._scanned.wait()
 
     async def _first_scan(self, found: Mapping[str, Signature], now: float) -> None:
         """Note which files existed at startup, and which of them are already published."""

@@ -3,7 +3,9 @@
 import trio
 
 from ringgossip._base.log import log
+from ringgossip.content.checkpoints import Step
 from ringgossip.content.metadata import require_artifact_name
+from ringgossip.content.parts import is_thinner
 from ringgossip.content.record import MAX_SEQUENCE, Record
 from ringgossip.errors import OperationFailed, UsageError
 from ringgossip.identity import PeerId
@@ -14,6 +16,8 @@ from ringgossip.node.engine import Engine
 from ringgossip.node.first_contact import FirstContact
 from ringgossip.node.publisher import Publisher
 from ringgossip.node.results import artifact_of
+from ringgossip.node.sharing.own_saves import OwnSaves
+from ringgossip.node.sharing.shares import Shares
 from ringgossip.protocol.bucket.contents import BUCKET, BUCKET_NAME
 from ringgossip.protocol.requests.answers import (
     ArrivalRequest,
@@ -30,9 +34,16 @@ class VersionVerbs:
     """The verbs of one peer that choose among the versions of a name."""
 
     def __init__(
-        self, engine: Engine, publisher: Publisher, deliveries: Deliveries, first_contact: FirstContact
+        self,
+        engine: Engine,
+        publisher: Publisher,
+        deliveries: Deliveries,
+        *,
+        shares: Shares,
+        first_contact: FirstContact,
     ) -> None:
         self._first_contact = first_contact
+        self._shares = shares
         self._deliveries = deliveries
         self._engine = engine
         self._query = engine.core.query
@@ -82,6 +93,10 @@ class VersionVerbs:
         if delivered:
             wanted = arrived.record, version is not None, deadline
             found = [await wait_for_one(self._engine, folder, *wanted) for folder in folders]
+            if self._query.is_ours(arrived.record):
+                own = OwnSaves(self._shares, kind, (folder.folder for folder in folders))
+                await own.judged(deadline)
+                own.require_whole(arrived.record, found[0].path)
             return self._delivered(found[0], self._warning(arrived))
         record, shared = arrived.record, self._query.shared_copy(arrived.record.key)
         file, view = self._engine.store.path_of(record), self._query.artifact(record)
@@ -108,8 +123,19 @@ class VersionVerbs:
         self._engine.require_open()
         kind = normalise_kind(kind)
         folders = self._deliveries.getting(kind)
-        found = await WaitForAll(self._engine, folders, kind, first_contact=self._first_contact).run(timeout)
-        return [self._delivered(one, self._query.first_read_warning(trio.current_time())) for one in found]
+        deadline = trio.current_time() + timeout
+        own = OwnSaves(self._shares, kind, (folder.folder for folder in folders))
+        await own.judged(deadline)
+        for record in own.last_good():
+            is_matched = any(folder.planner.rule_for(record.key) for folder in folders)
+            if is_matched and self._query.counting_of([record]) is not None:
+                await self.wait_for(kind, record.name, timeout=_until(deadline), delivered=True)
+        waiting = WaitForAll(self._engine, folders, kind, first_contact=self._first_contact)
+        there = await waiting.run(_until(deadline))
+        for found in there:
+            own.require_whole(found.record, found.path)
+        unread = self._query.first_read_warning(trio.current_time())
+        return [self._delivered(found, _thinner_warning(found, there) or unread) for found in there]
 
     def _delivered(self, found: Found, warning: str) -> Artifact:
         artifact = artifact_of(self._query.artifact(found.record), None)._replace(path=str(found.path))
@@ -144,3 +170,20 @@ class VersionVerbs:
 def _require_sequence(sequence: int) -> None:
     if isinstance(sequence, bool) or not isinstance(sequence, int) or not 1 <= sequence <= MAX_SEQUENCE:
         raise UsageError(f"a version is a whole number from 1, not {sequence!r}")
+
+
+def _until(deadline: float) -> float:
+    return max(0.0, round(deadline - trio.current_time(), 1))
+
+
+def _thinner_warning(found: Found, there: list[Found]) -> str:
+    """Return a warning if a checkpoint lacks files of the latest full one before it."""
+    record = found.record
+    if not record.life.parts:
+        return ""
+    step = Step.of(record.kind, record.name)
+    unlike = (other for other in reversed(there) if other.record.life.parts != record.life.parts)
+    for other in unlike:
+        if is_thinner(record, other.record) and step.succeeds(Step.of(record.kind, other.record.name)):
+            return f"{found.path} lacks files of {other.path}, so its save may have been interrupted"
+    return ""

@@ -14,6 +14,7 @@ refuses games with or without them gains nothing by their removal, so they stay 
 from collections.abc import Iterator
 from typing import Final
 
+from ringgossip.content.checkpoints import step_of
 from ringgossip.content.order import numbers, position
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.sidecars import is_bundle
@@ -155,7 +156,7 @@ class Undo:
             step = counters[:length]
             if all(other[:length] != step for other in staying):
                 return [record for record in together if numbers(record.name)[:length] == step]
-        return [last]
+        return [record for record in together if step_of(record.name) == step_of(last.name)]
 
     def _is_too_old(self, record: Record, now: float) -> bool:
         clock = self._context.clock

@@ -9,6 +9,7 @@ space that the program meant to free, so that of a model is released as early as
 | has a successor that no other node has yet | if no other node has or receives it | goes once idle |
 | has only successors that were deleted too | no | goes once idle |
 | has none, or only thinner ones | no | stays: it is the last whole one |
+| has none, but the next score was deleted too | if no other node has or receives it | goes once idle |
 
 A copy is idle while no node or bucket receives it, or a delta against it. If the disk has no room for the
 next save, all these copies go at once.
@@ -27,12 +28,13 @@ from typing import Final, NamedTuple
 
 from ringgossip._base.signature import Signature
 from ringgossip.config import ShareFolder
-from ringgossip.content.checkpoints import checkpoint_of, step_of
+from ringgossip.content.checkpoints import Step, checkpoint_of, step_of
 from ringgossip.content.order import is_mirrored, mirror_series
 from ringgossip.content.pointers import Target
 from ringgossip.content.record import Life, Record
 from ringgossip.kinds import KINDS
 from ringgossip.problems import Problem, problem
+from ringgossip.protocol.catalog.rollback import is_rollback
 from ringgossip.protocol.peer import PeerCore
 from ringgossip.protocol.replicas.copies import Purpose
 from ringgossip.protocol.sharing.settling import Seen, Settling
@@ -87,6 +89,7 @@ class Mirror:
         self._ending: dict[Record, None] = {}  # Our copies outlast their names while they are being received.
         self._held: dict[str, list[str]] = {}  # reason -> the names to report
         self._due = -math.inf
+        self.last_good: list[Record] = []  # deleted for a save that was then interrupted
 
     # --- which names are gone ---------------------------------------------------------------------
 
@@ -95,6 +98,8 @@ class Mirror:
         if not self._is_on:
             return
         for record in filter(None, map(self._listed, names)):
+            if is_rollback(record):
+                continue  # The user has brought it back, and not into the folder.
             self._known[record.name] = None
             if not is_mirrored(record):
                 self._unseen.add(record.name)  # Until 0.4.0, `offload` left no mark in the record.
@@ -198,6 +203,7 @@ class Mirror:
             return Decisions([], [])
         self._due = now + (len(self._known) + len(self._deleted)) / _NAMES_PER_SECOND
         self._held = {}
+        self.last_good = []
         self._ending = dict.fromkeys(filter(self._query.holds, self._ending))
         deleted = self._deleted_records()
         return self._decide(settling, deleted, now, free) if self.may_hold_space else Decisions([], [])
@@ -210,6 +216,7 @@ class Mirror:
         saves, unfinished = self._families_of(settling, rotated)
         arriving = {family_of(save.record.name) for save in saves if self._query.is_pulled(save.record.root)}
         verdicts = list(judge(saves, unfinished, settling.seen))
+        self.last_good = _before_interrupted_saves(settling, verdicts)
         idle = []
         for verdict in verdicts:
             self._note_use(verdict, arriving, now)
@@ -227,7 +234,7 @@ class Mirror:
 
     def _note_use(self, verdict: Verdict, arriving: Collection[str], now: float) -> None:
         """Restart the idle time of the copies that have a use. `arriving` are the families in transfer."""
-        is_last_whole = verdict.standing >= Standing.SUCCESSOR_THINNER
+        is_last_whole = verdict.standing >= Standing.SUCCESSOR_THINNER and not verdict.is_outscored
         for save in verdict.saves:
             is_delta_base = save.is_copied and family_of(save.record.name) in arriving
             if is_last_whole or is_delta_base or self._query.is_pulled(save.record.root):
@@ -239,7 +246,7 @@ class Mirror:
     def _may_end(self, verdict: Verdict, now: float) -> bool:
         if now < verdict.deleted_at + GRACE:
             return False
-        if verdict.standing is not Standing.SUCCESSOR_UNSENT:
+        if verdict.standing is not Standing.SUCCESSOR_UNSENT and not verdict.is_outscored:
             return verdict.standing is Standing.REPLACED
         # Otherwise a slow node would fall ever further behind.
         is_received = any(self._query.is_pulled(record.root) for record in verdict.records)
@@ -322,7 +329,8 @@ class Mirror:
         folder = self._share.folder
         for why, names in self._held.items():
             text = f"names deleted from {folder} stay in the cluster, because {why}: {_some(names)}"
-            yield problem("mirror_holds_back", text, self._remedy())
+            fetch = f"`ringgossip wait {self._share.kind} {shlex.quote(names[0])}` fetches a copy"
+            yield problem("mirror_holds_back", text, f"{fetch}; if you need none of them, {self._remedy()}")
         gone = filter(None, map(self._listed, self._deleted))
         reused = [record for record in gone if record.life.last_offloaded and not record.life.offloaded]
         for record in reused[:_SHOWN]:
@@ -354,6 +362,20 @@ class Mirror:
 
     def _remedy(self) -> str:
         return f"`ringgossip expire {shlex.quote(str(self._share.folder))}` deletes their last copies"
+
+
+def _before_interrupted_saves(settling: Settling, verdicts: list[Verdict]) -> list[Record]:
+    """Return the deleted checkpoints after which there are only thinner, refused or unfinished ones."""
+    failed = [Step.of(settling.share.kind, name) for name in (*settling.refused, *settling.unfinished)]
+    records = []
+    for verdict in verdicts:
+        if verdict.standing is Standing.SUCCESSOR_THINNER:
+            records += verdict.records
+        elif verdict.standing is Standing.NO_SUCCESSOR and not verdict.is_outscored:
+            steps = [Step.of(record.kind, record.name) for record in verdict.records]
+            has_failed = any(later.succeeds(step) for later in failed for step in steps)
+            records += verdict.records if has_failed else []
+    return records
 
 
 def _some(names: list[str]) -> str:

@@ -42,6 +42,7 @@ class ShareRecords:
         self._leftovers: dict[str, tuple[str, Record]] = {}
         self._last_models: dict[str, Record] = {}  # by template
         self._checkpoints: dict[str, str] = {}  # our folders that have parts: artifact name -> file name
+        self._earlier_folders: set[str] = set()  # published from here before the start
 
     def _record(self, name: str) -> Record | None:
         return self._query.record(ArtifactKey(self._share.kind, self._core.name, name))
@@ -75,6 +76,10 @@ class ShareRecords:
         if name.endswith("/"):
             return self.listed(name)  # `Authorship` and `Mirror` compare it with other authors and names.
         return self._query.latest(self._share.kind, name) or self._last_models.get(template(name))
+
+    def is_from_elsewhere(self, name: str) -> bool:
+        """Return whether our version of a checkpoint folder was not published from this shared folder."""
+        return name not in self._checkpoints and name not in self._earlier_folders
 
     def has_version_of(self, name: str, modified_ns: int) -> bool:
         """Return whether a file with this mtime is listed as it is, without parts: by `publish`, say."""
@@ -124,6 +129,7 @@ class ShareRecords:
         """Note the files that exist at startup, of which `done` are published, and the renames meanwhile."""
         if self._share.kind == "models":
             self._last_models = {template(record.name): record for record in self._query.listed("models")}
+        self._earlier_folders = {name for name in sources if name.endswith("/")}
         ctimes = {signature.ctime for signature in found.values()}
         for name, source in sources.items():
             # If a scanned file still has this ctime, only a symlink to it was deleted. A rename would have

@@ -130,6 +130,19 @@ class Settling:
         waiting = (name for name, seen in self.seen.items() if seen.done != seen.signature)
         return ((name, self.seen[name].changed_at) for name in waiting if name not in self.unfinished)
 
+    def is_untried(self, name: str, signature: Signature) -> bool:
+        """Return whether a file still has this signature, and awaits the first attempt to publish it so."""
+        seen = self.seen.get(name)
+        if seen is None or seen.signature != signature or name in self.unfinished:
+            return False
+        return seen.done != signature and max(seen.tried_at, seen.done_at) < seen.since
+
+    def why_withheld(self, name: str) -> str:
+        """Return why a file is not published as it is now; empty if it is, or may yet be."""
+        seen = self.seen.get(name)
+        is_final = seen is not None and seen.done == seen.signature
+        return self.refused.get(name, "") if is_final else self.unfinished.get(name, "")
+
     def can_finish(self, names: Iterable[str], deadline: float) -> bool:
         """Return whether any of these files may still be published before `deadline`."""
         settle = 0.0 if self._live else self.share.settle_seconds

@@ -17,7 +17,7 @@ from enum import IntEnum, auto
 from typing import Final, NamedTuple
 
 from ringgossip.content.checkpoints import Step, checkpoint_of, numbered_folders
-from ringgossip.content.order import position, template
+from ringgossip.content.order import numbers, position, template
 from ringgossip.content.parts import is_thinner, lacks_parts, parts_of
 from ringgossip.content.record import Record
 
@@ -49,6 +49,7 @@ class Verdict(NamedTuple):
     saves: list[Save]
     standing: Standing
     folder: str = ""  # the numbered folder that was deleted whole, if any
+    is_outscored: bool = False  # See `_outscored`.
 
     @property
     def records(self) -> list[Record]:
@@ -68,12 +69,15 @@ def judge(saves: list[Save], unfinished: Mapping[str, float], present: Iterable[
     """Judge the deleted saves. `unfinished` says when each such file was found; `present` are all names."""
     standings = _judge_singly(saves, unfinished)
     remaining = {folder for name in present for folder in numbered_folders(name)}
+    outscored = _outscored(saves)
     gone: dict[str, list[Save]] = {}
     for save, standing in standings.items():
         folders = numbered_folders(save.record.name) if save.record.kind == "models" else []
         folder = next((folder for folder in folders if folder not in remaining), None)
         if folder is None:
-            yield Verdict([save], standing)
+            yield Verdict(
+                [save], standing, is_outscored=standing is Standing.NO_SUCCESSOR and save in outscored
+            )
         else:
             gone.setdefault(folder, []).append(save)
     others = _folders_of(saves, unfinished) if gone else []
@@ -116,6 +120,20 @@ def _judge_singly(saves: list[Save], unfinished: Mapping[str, float]) -> dict[Sa
     for family, members in families.items():
         standings.update(_sweep(members, oldest.get(family, math.inf)))
     return standings
+
+
+def _outscored(saves: list[Save]) -> set[Save]:
+    """Return the deleted models, except the last, that differ from a later file only in scores or ids.
+
+    `best-0.25.ckpt` is no successor of `best-0.31.ckpt`, but only one of such a row is the last whole one.
+    """
+    rows: dict[tuple[str, str, tuple[int, ...], bytes], list[Save]] = {}
+    for save in sorted(saves, key=lambda save: save.record.life.published_at):
+        name = save.record.name
+        parent = name.removesuffix("/").rpartition("/")[0]
+        rows.setdefault((parent, template(name), numbers(name), save.record.life.parts), []).append(save)
+    continued = (row for row in rows.values() if row[-1].record.kind == "models" and not row[-1].is_deleted)
+    return {earlier for row in continued for earlier in [save for save in row if save.is_deleted][:-1]}
 
 
 def _sweep(saves: list[Save], unsent_since: float) -> Iterator[tuple[Save, Standing]]:

@@ -3,7 +3,7 @@
 from ringgossip.content.pointers import target_of
 from ringgossip.content.record import Record
 from ringgossip.content.shards import save_of, shard_names, shards_of
-from ringgossip.content.sidecars import belongs_to, bundle_key
+from ringgossip.content.sidecars import belongs_to, bundle_key, is_bundle
 from ringgossip.errors import OperationFailed, TimedOut, UsageError
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.bucket.contents import BUCKET
@@ -12,7 +12,7 @@ from ringgossip.protocol.core import Published, PublishRefused
 from ringgossip.protocol.peer import on_records
 from ringgossip.protocol.peer.machines import Machines
 from ringgossip.protocol.peer.verbs import versions
-from ringgossip.protocol.peer.verbs.wait import slot_of
+from ringgossip.protocol.peer.verbs.wait import first_exchange, slot_of
 from ringgossip.protocol.requests.answers import ArrivalRequest, RollbackRequest, RolledBack
 from ringgossip.protocol.requests.tasks import Pause, Task
 
@@ -26,10 +26,39 @@ def roll_back(m: Machines, ticket: int, request: RollbackRequest) -> Task[Rolled
             f"{kind} cannot be rolled back, because the next snapshot of the live database would undo "
             f"it: get the file with `ringgossip wait {kind} {name} --version {sequence}`"
         )
+    yield from first_exchange(m, slot, deadline)
+    targets = []
+    for file in _ended_files_in(m, slot) or [slot]:  # Find all before any is published.
+        targets.append((yield from _target(m, file, sequence, deadline)))
+    results = []
+    for target in sorted(targets, key=lambda record: record.size):
+        results.append((yield from _roll_back_to(m, ticket, target, deadline)))
+    warnings = tuple(warning for result in results for warning in result.warnings)
+    return results[-1]._replace(warnings=warnings)  # The largest file stands for a folder.
+
+
+def _ended_files_in(m: Machines, slot: Slot) -> list[Slot]:
+    """Return the names that a mirror has ended below a folder whose files it published singly."""
+    if m.choice.records(slot):
+        return []
+    folder = slot.name.removesuffix("/") + "/"
+    records = m.catalog.with_archived(slot.kind, slot.origin or None)
+    ended = (record for record in records if record.name.startswith(folder) and record.is_undoable_end)
+    return list(dict.fromkeys(slot._replace(name=record.name) for record in ended if not is_bundle(record)))
+
+
+def _target(m: Machines, slot: Slot, sequence: int, deadline: float) -> Task[Record]:
     target = yield from versions.resolve(m, slot, sequence, deadline)
     if target is None or not _is_available(m, target):
         why = versions.why_unavailable(m, slot, sequence)
-        raise OperationFailed(f"cannot roll {kind} {name} back to version {sequence}: {why}")
+        raise OperationFailed(f"cannot roll {slot.kind} {slot.name} back to version {sequence}: {why}")
+    return target
+
+
+def _roll_back_to(m: Machines, ticket: int, target: Record, deadline: float) -> Task[RolledBack]:
+    kind = target.kind
+    name = target.name
+    sequence = target.sequence
     shards = yield from _changed_shards(m, target, deadline)
     current = m.catalog.latest(kind, target.name) or target
     if _counts(m, target) and not shards:

@@ -1,0 +1,54 @@
+"""What `wait --delivered` must know of the saves in a folder of models that this node also shares.
+
+A trainer's own file stands in for the delivery of its version. After a killed save that file may be a stump,
+or the program may have deleted the last good checkpoint to make room for it.
+"""
+
+import shlex
+from collections.abc import Iterable
+from pathlib import Path
+
+import trio
+
+from ringgossip.content.record import Record
+from ringgossip.errors import OperationFailed
+from ringgossip.node.sharing.shares import Shares
+
+
+class OwnSaves:
+    """The shared folders that overlap the delivery folders of one wait."""
+
+    def __init__(self, shares: Shares, kind: str, delivered_to: Iterable[Path]) -> None:
+        self._shares = shares
+        tops = list(delivered_to)
+        of_models = (folder for folder in shares.folders() if folder.share.kind == kind == "models")
+        self._folders = [
+            folder for folder in of_models if any(_overlap(folder.share.folder, top) for top in tops)
+        ]
+
+    async def judged(self, deadline: float) -> None:
+        """Wait for the verdict on the last save: a restarted trainer asks before its files have settled."""
+        with trio.move_on_at(deadline):
+            for folder in self._folders:
+                await folder.judged()
+
+    def last_good(self) -> list[Record]:
+        """Return the checkpoints that were deleted for a save which was then interrupted."""
+        mirrors = (
+            names.mirror for folder in self._folders for names in self._shares.mirrors(folder.share.folder)
+        )
+        return [record for mirror in mirrors for record in mirror.last_good if record.kind == "models"]
+
+    def require_whole(self, record: Record, path: Path) -> None:
+        """Raise `OperationFailed` if an interrupted save has overwritten the version at `path`."""
+        for folder in self._folders:
+            why = folder.settling.why_withheld(record.name)
+            if why and path == folder.share.folder / record.name:
+                raise OperationFailed(
+                    f"{path} is no longer version {record.sequence}: {why}. To get that version back, move "
+                    f"this one away, and run `ringgossip wait models {shlex.quote(record.name)} --delivered`"
+                )
+
+
+def _overlap(folder: Path, other: Path) -> bool:
+    return folder.is_relative_to(other) or other.is_relative_to(folder)
