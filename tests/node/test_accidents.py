@@ -188,6 +188,15 @@ async def test_of_names_that_differ_only_in_a_score_one_stays_open(run: Run) -> 
     assert held_open(run) == {"best-0.7"} and run.listed() == {"best-0.9", "best-0.7", "best-0.6"}
 
 
+@on_peers()
+async def test_score_replaces_another_by_rotation_but_not_in_a_new_run(run: Run) -> None:
+    await run.save("best-0.3")
+    await run.save("best-0.2", delete="best-0.3")
+    await run.save(delete="best-0.2", rest=2)
+    await run.save("best-0.9")
+    assert run.delivered() == {"best-0.2", "best-0.9"}
+
+
 @on_peers(bandwidth=SLOW)
 async def test_checkpoint_in_transfer_stays_open_until_the_next_save_needs_the_room(run: Run) -> None:
     class Tight(disks.Disks):

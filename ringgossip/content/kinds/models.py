@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 from ringgossip.content.kinds import Inspection, open_steady
-from ringgossip.content.kinds.zips import check_members, read_directory
+from ringgossip.content.kinds.zips import check_members, is_concatenation, read_directory
 from ringgossip.errors import ArtifactRefused
 
 _ZIP = b"PK\x03\x04"
@@ -27,6 +27,8 @@ def inspect_source(path: Path) -> Inspection:
             raise ArtifactRefused(f"{path} is empty: publish it when it is written")
         head = file.read(9)
         try:
+            if head.startswith(_ZIP) and is_concatenation(file, size):
+                return Inspection(warnings=(f"{path.name} is a row of zips: their contents are unchecked",))
             if head.startswith(_ZIP):
                 return Inspection(warnings=_check_zip(file, size, path.name, from_torch=True))
             if looks_like_safetensors(head):
@@ -56,7 +58,7 @@ def check_arrival(path: Path) -> str | None:
             if size == 0:
                 return "it is empty"
             head = file.read(9)
-            if head.startswith(_ZIP):
+            if head.startswith(_ZIP) and not is_concatenation(file, size):
                 read_directory(file, size)
             elif looks_like_safetensors(head):
                 check_size(file, size)

@@ -28,6 +28,8 @@ _LOCATOR = struct.Struct("<4sLQL")
 _END64 = struct.Struct("<4sQ2H2L4Q")
 _ENTRY = struct.Struct("<4s4B4HL2L5H2L")
 _LOCAL = struct.Struct("<4s5H3L2H")
+_TRAILER64 = _END64.size + _LOCATOR.size + _END.size
+_MAX_ARCHIVES = 1_000_000
 
 
 @dataclass(slots=True)
@@ -136,6 +138,32 @@ def check_members(file: BinaryIO, members: list[Member]) -> tuple[str, ...]:
         f"{len(unchecked)} members were not checked (encrypted, an unknown compression, "
         f"or beyond {MAX_INFLATED_BYTES >> 30} GiB inflated), the first is {unchecked[0][:80]!r}",
     )
+
+
+def is_concatenation(file: BinaryIO, size: int) -> bool:
+    """Return whether a file is several archives end to end, as a shard of torch.distributed.checkpoint is."""
+    end = size
+    for count in range(_MAX_ARCHIVES):
+        if end == 0:
+            return count > 1
+        length = _length_of_archive(file, end)
+        if length is None or length > end:
+            return False
+        end -= length
+    return False
+
+
+def _length_of_archive(file: BinaryIO, end: int) -> int | None:
+    """Return the length of the archive that ends at this offset without a comment; None if none does."""
+    file.seek(max(0, end - _TRAILER64))
+    trailer = file.read(min(end, _TRAILER64)).rjust(_TRAILER64, b"\0")
+    signature, *_, length, offset, _ = _END.unpack(trailer[-_END.size :])
+    if signature != b"PK\x05\x06":
+        return None
+    if not trailer.startswith(b"PK\x06\x06"):
+        return int(offset + length + _END.size)
+    *_, length, offset = _END64.unpack_from(trailer)
+    return int(offset + length + _TRAILER64)
 
 
 def _find_directory(file: BinaryIO, size: int) -> tuple[int, int, int]:

@@ -94,9 +94,9 @@ class VersionVerbs:
             wanted = arrived.record, version is not None, deadline
             found = [await wait_for_one(self._engine, folder, *wanted) for folder in folders]
             if self._query.is_ours(arrived.record):
-                own = OwnSaves(self._shares, kind, (folder.folder for folder in folders))
-                await own.judged(deadline)
-                own.require_whole(arrived.record, found[0].path)
+                saves = OwnSaves(self._shares, kind, (folder.folder for folder in folders))
+                await saves.judged(deadline)
+                saves.require_whole(arrived.record, found[0].path)
             return self._delivered(found[0], self._warning(arrived))
         record, shared = arrived.record, self._query.shared_copy(arrived.record.key)
         file, view = self._engine.store.path_of(record), self._query.artifact(record)

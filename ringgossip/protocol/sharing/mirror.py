@@ -38,7 +38,7 @@ from ringgossip.protocol.catalog.rollback import is_rollback
 from ringgossip.protocol.peer import PeerCore
 from ringgossip.protocol.replicas.copies import Purpose
 from ringgossip.protocol.sharing.settling import Seen, Settling
-from ringgossip.protocol.sharing.succession import GRACE, Save, Standing, Verdict, family_of, judge
+from ringgossip.protocol.sharing.succession import GRACE, Save, Standing, Verdict, family_of, judge, row_of
 
 _NAMES_PER_SECOND: Final = 1000  # paces the passes over a large folder
 _BATCH: Final = 1000  # records signed per pass
@@ -70,6 +70,7 @@ class _Deletion:
     root: bytes
     used_at: float  # when our copy was last found not to be idle
     was_held: bool  # We still had it, so we have been running since its deletion, and know who else has it.
+    was_rotation: bool  # See `Save.was_rotated`.
 
 
 class Mirror:
@@ -195,10 +196,8 @@ class Mirror:
         self, settling: Settling, missing: Collection[str], now: float, free: float = math.inf
     ) -> Decisions:
         """Take the `absent` names that do not exist, and the free bytes of the folder's disk."""
-        for name in missing:
-            del self._known[name]
-            if (record := self._listed(name)) is not None:
-                self._deleted[name] = _Deletion(now, record.root, now, self._query.holds(record))
+        if missing:
+            self._note_deletions(settling, missing, now)
         if now < self._due:
             return Decisions([], [])
         self._due = now + (len(self._known) + len(self._deleted)) / _NAMES_PER_SECOND
@@ -207,6 +206,22 @@ class Mirror:
         self._ending = dict.fromkeys(filter(self._query.holds, self._ending))
         deleted = self._deleted_records()
         return self._decide(settling, deleted, now, free) if self.may_hold_space else Decisions([], [])
+
+    def _note_deletions(self, settling: Settling, names: Collection[str], now: float) -> None:
+        # What was there at the start may be of a run that has begun again.
+        new = (name for name, seen in settling.seen.items() if not seen.preexisting and name not in names)
+        models = sorted(new, key=settling.modified) if self._share.mirrors_models else []
+        last_saved = {row_of(name): settling.modified(name) for name in models}
+        for name in names:
+            del self._known[name]
+            if (record := self._listed(name)) is not None:
+                self._deleted[name] = _Deletion(
+                    at=now,
+                    root=record.root,
+                    used_at=now,
+                    was_held=self._query.holds(record),
+                    was_rotation=last_saved.get(row_of(name), 0) > record.life.modified_ns,
+                )
 
     def _decide(self, settling: Settling, deleted: list[Record], now: float, free: float) -> Decisions:
         named = {target.name for target in self._query.pointers().values() if target.kind == self._share.kind}
@@ -291,7 +306,14 @@ class Mirror:
 
     def _save(self, record: Record, since: float) -> Save:
         is_copied = self._query.is_safe(record, Purpose.ROTATION)
-        return Save(record, is_deleted=record.name in self._deleted, since=since, is_copied=is_copied)
+        deletion = self._deleted.get(record.name)
+        return Save(
+            record,
+            is_deleted=deletion is not None,
+            since=since,
+            is_copied=is_copied,
+            was_rotated=deletion is not None and deletion.was_rotation,
+        )
 
     def _is_renamed(self, settling: Settling, record: Record) -> bool:
         """Return whether a deleted name's content is safe under a new name."""

@@ -8,6 +8,8 @@ its parts (`content/parts.py`), so a killed save replaces nothing either. A dele
 2. a successor has a copy elsewhere. It may have been deleted too, if rotation is faster than the link;
 3. so have the later single files that were there at its deletion, because they may replace it only together.
 
+Scores have no order, so `best-0.25` replaces `best-0.31` only if it was there when that was deleted.
+
 The models of a numbered folder that was deleted whole are replaced only together, and by one other folder.
 """
 
@@ -41,6 +43,7 @@ class Save(NamedTuple):
     is_deleted: bool
     since: float  # when it was deleted; otherwise when it was first found
     is_copied: bool  # Another node or the bucket has it.
+    was_rotated: bool = False  # When it was deleted, the folder had a later file of its `row_of`.
 
 
 class Verdict(NamedTuple):
@@ -49,7 +52,7 @@ class Verdict(NamedTuple):
     saves: list[Save]
     standing: Standing
     folder: str = ""  # the numbered folder that was deleted whole, if any
-    is_outscored: bool = False  # See `_outscored`.
+    is_outscored: bool = False  # It is not the last whole one: a later name of its row was deleted too.
 
     @property
     def records(self) -> list[Record]:
@@ -65,21 +68,26 @@ def family_of(name: str) -> str:
     return template(checkpoint_of(name))
 
 
+def row_of(name: str) -> tuple[str, str, tuple[int, ...]]:
+    """Return what the names in one folder have in common that differ only in scores or ids."""
+    return name.removesuffix("/").rpartition("/")[0], template(name), numbers(name)
+
+
 def judge(saves: list[Save], unfinished: Mapping[str, float], present: Iterable[str]) -> Iterator[Verdict]:
     """Judge the deleted saves. `unfinished` says when each such file was found; `present` are all names."""
     standings = _judge_singly(saves, unfinished)
     remaining = {folder for name in present for folder in numbered_folders(name)}
-    outscored = _outscored(saves)
+    by_score = dict(_judge_rows(saves))
     gone: dict[str, list[Save]] = {}
     for save, standing in standings.items():
         folders = numbered_folders(save.record.name) if save.record.kind == "models" else []
         folder = next((folder for folder in folders if folder not in remaining), None)
-        if folder is None:
-            yield Verdict(
-                [save], standing, is_outscored=standing is Standing.NO_SUCCESSOR and save in outscored
-            )
-        else:
+        if folder is not None:
             gone.setdefault(folder, []).append(save)
+        elif standing is Standing.NO_SUCCESSOR and save in by_score:
+            yield by_score[save]
+        else:
+            yield Verdict([save], standing)
     others = _folders_of(saves, unfinished) if gone else []
     for folder, files in gone.items():
         standing = _judge_folder(_Folder.of(folder, files), others)
@@ -122,18 +130,20 @@ def _judge_singly(saves: list[Save], unfinished: Mapping[str, float]) -> dict[Sa
     return standings
 
 
-def _outscored(saves: list[Save]) -> set[Save]:
-    """Return the deleted models, except the last, that differ from a later file only in scores or ids.
-
-    `best-0.25.ckpt` is no successor of `best-0.31.ckpt`, but only one of such a row is the last whole one.
-    """
-    rows: dict[tuple[str, str, tuple[int, ...], bytes], list[Save]] = {}
+def _judge_rows(saves: list[Save]) -> Iterator[tuple[Save, Verdict]]:
+    """Judge the deleted models that differ from a later file in the folder only in scores or ids."""
+    rows: dict[tuple[object, bytes], list[Save]] = {}
     for save in sorted(saves, key=lambda save: save.record.life.published_at):
-        name = save.record.name
-        parent = name.removesuffix("/").rpartition("/")[0]
-        rows.setdefault((parent, template(name), numbers(name), save.record.life.parts), []).append(save)
-    continued = (row for row in rows.values() if row[-1].record.kind == "models" and not row[-1].is_deleted)
-    return {earlier for row in continued for earlier in [save for save in row if save.is_deleted][:-1]}
+        rows.setdefault((row_of(save.record.name), save.record.life.parts), []).append(save)
+    for *earlier, latest in rows.values():
+        if latest.is_deleted or latest.record.kind != "models":
+            continue
+        deleted = [save for save in earlier if save.is_deleted]
+        for save in deleted:
+            if save.was_rotated and latest.is_copied:
+                yield save, Verdict([save], Standing.REPLACED)
+            else:
+                yield save, Verdict([save], Standing.NO_SUCCESSOR, is_outscored=save is not deleted[-1])
 
 
 def _sweep(saves: list[Save], unsent_since: float) -> Iterator[tuple[Save, Standing]]:

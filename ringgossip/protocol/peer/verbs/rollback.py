@@ -66,7 +66,7 @@ def _roll_back_to(m: Machines, ticket: int, target: Record, deadline: float) -> 
     named = target_of(target)
     listed = [] if named is None else m.choice.listed(Slot(named.kind, "", named.name))
     if named is not None and not any(record.root.hex().startswith(named.root) for record in listed):
-        state, remedy = "has expired or is withdrawn", "`pin` it on its author"
+        state, remedy = "has expired or is withdrawn", "roll that back or `pin` it on its author"
         if listed:
             state, remedy = "has other content now", "roll that back"
         raise OperationFailed(
