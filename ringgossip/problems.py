@@ -59,6 +59,7 @@ CODES: Final = {
     "delivery_incomplete": WARNING,
     "keep_withholds": WARNING,
     "keep_blocked": WARNING,
+    "predecessors_kept": WARNING,
     "backups_blocked": WARNING,
     "newest_blocked": WARNING,
     "mirror_holds_back": WARNING,

@@ -38,6 +38,8 @@ class KeptGames:
 
     def select(self, client: "Client") -> "list[Artifact]":
         """Return the listed games of the nodes that are not excepted."""
+        from ringgossip.content.extracts import SOURCE_ORIGIN
+
         signed = client.signed_by(self._name, generation=self._generation)
         origins = {one.origin for one in signed}
         # After a typo, the stolen machine's games would be published under a trusted name.
@@ -46,7 +48,16 @@ class KeptGames:
                 f"no node is named {min(unknown)}, so nothing is revoked; "
                 f"these have published: {names_text(sorted(origins), 50)}"
             )
-        return [one for one in signed if one.kind == "games" and one.origin not in self._excepted]
+        honest = origins - self._excepted
+        # A holder's extract ends with the database whose deleted games it has.
+        others = (artifact for artifact in client.artifacts("games") if artifact.origin not in origins)
+        extracts = [artifact for artifact in others if artifact.metadata.get(SOURCE_ORIGIN) in honest]
+        games = (artifact for artifact in signed if artifact.kind == "games" and artifact.origin in honest)
+        return [
+            artifact
+            for artifact in (*games, *extracts)
+            if artifact.metadata.get(SOURCE_ORIGIN) not in self._excepted
+        ]
 
     def prepare(self, client: "Client") -> None:
         """Do what must precede the revocation."""

@@ -23,6 +23,7 @@ from ringgossip._base.processes import command
 from ringgossip.collecting.reading import FOLDER
 from ringgossip.config.settings import Collect
 from ringgossip.content.descent import Descent, descent
+from ringgossip.content.extracts import extracted_from, is_extract
 from ringgossip.content.record import JSONL_EPOCH, Record
 from ringgossip.errors import OperationFailed
 from ringgossip.node.engine import Engine
@@ -105,7 +106,7 @@ class Collector:
         try:
             while True:
                 unreadable = {}
-                for name, record in self._databases():
+                for origin, name, record in self._databases():
                     if store.path_of(record) is not None:
                         continue
                     work = partial(store.expand_delta, record, lambda: not ended.is_set())
@@ -115,7 +116,7 @@ class Collector:
                         self._engine.report_storage_error(
                             f"the games of {record.name} are not collected yet: {problem}"
                         )
-                        unreadable[f"{record.origin}/{name}"] = str(problem)
+                        unreadable[f"{origin}/{name}"] = str(problem)
                 self._unreadable = unreadable
                 await trio.sleep(_RETRY_SECONDS)
         finally:
@@ -190,8 +191,8 @@ class Collector:
                 await trio.sleep(_DEBOUNCE)
                 await self._engine.events.changed(_POLL_SECONDS)
 
-    def _databases(self) -> list[tuple[str, Record]]:
-        """Return (name, record) for each source database.
+    def _databases(self) -> list[tuple[str, str, Record]]:
+        """Return (origin, name, record) for each source database.
 
         Kept older versions come last, because the merge uses the first copy of a game that it sees.
         """
@@ -208,25 +209,33 @@ class Collector:
             ]
             return sorted(found, key=lambda record: (record.origin, record.name, -record.sequence))
 
-        found, kept = [(one.name, one) for one in listed(core.query.all_visible())], listed(core.query.kept())
+        visible = listed(core.query.all_visible())
+        found = [(record.origin, record.name, record) for record in visible if not is_extract(record.key)]
+        kept = listed(core.query.kept())
         twins = Counter((one.key, one.sequence) for one in kept)
         for one in kept:  # A restored author reuses sequences, and progress is stored by name.
             newest = core.query.record(one.key) or one
             is_restored = descent(one, newest) in (Descent.FORKED, Descent.RESTORED)
             is_reused = is_restored or twins[one.key, one.sequence] > 1
             name = f"{one.name}.{one.hash[:8].hex()}" if is_reused else one.name
-            found.append((f"{name}@{one.sequence}", one))
-        return found
+            found.append((one.origin, f"{name}@{one.sequence}", one))
+        return found + [self._as_kept(record) for record in visible if is_extract(record.key)]
+
+    def _as_kept(self, extract: Record) -> tuple[str, str, Record]:
+        """Name an extract like a kept version. Only for our own do we know whose games it has."""
+        source = extracted_from(extract) if extract.origin == self._engine.core.name else None
+        origin = extract.origin if source is None else source.key.origin
+        return origin, f"{extract.name}.{extract.origin}@{extract.sequence}", extract
 
     def _sources(self) -> list[Row]:
         now = trio.current_time()
         self._quarantined = {key: each for key, each in self._quarantined.items() if each[0] > now}
         store, rows = self._engine.store, list[Row]()
-        for name, record in self._databases():
+        for origin, name, record in self._databases():
             path, verified = store.path_of(record), store.signature_of(record)
-            if path is not None and f"{record.origin}/{name}" not in self._quarantined:
+            if path is not None and f"{origin}/{name}" not in self._quarantined:
                 stamp = () if verified is None else (verified.size, verified.mtime)
-                rows.append((record.origin, name, record.sequence, _epoch(record), str(path), *stamp))
+                rows.append((origin, name, record.sequence, _epoch(record), str(path), *stamp))
         return rows
 
     async def _read_reports(self, reports: trio.abc.ReceiveStream) -> None:
@@ -247,8 +256,8 @@ class Collector:
     def _take_read(self, read: set[tuple[str, int]]) -> None:
         self._engine.core.collector_read(
             record
-            for name, record in self._databases()
-            if (f"{record.origin}/{name}", record.sequence) in read
+            for origin, name, record in self._databases()
+            if (f"{origin}/{name}", record.sequence) in read
         )
 
     def _take_report(self, report: dict[str, Any]) -> None:

@@ -20,6 +20,7 @@ import trio
 
 from ringgossip._base.locations import AUTHORITY
 from ringgossip.content.descent import has_fewer_games
+from ringgossip.content.extracts import is_extract
 from ringgossip.content.kinds.games import uri_of
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.kinds import KINDS
@@ -94,6 +95,8 @@ class ContinuedGames:
     def _gone_files(self) -> Iterator[tuple[Record, list[Record]]]:
         by_name: dict[tuple[str, str], list[Record]] = {}
         for record in self._query.all_visible():
+            if is_extract(record.key):
+                continue  # Several holders publish the same rows, and none is delivered.
             if KINDS[record.kind].has_games and not self._query.is_unlisted(record.key):
                 by_name.setdefault((record.kind, record.name), []).append(record)
         now = trio.current_time()

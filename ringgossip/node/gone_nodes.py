@@ -63,7 +63,7 @@ class GoneNodes:
         self.observe()
         found = []
         for name, records in self._absences.records.items():
-            spared = why_spared(records, self._query.is_pinned)
+            spared = why_spared(records, self._query.is_pinned, self._query.is_unlisted)
             if not spared and self._absences.may_be_back(name, trio.current_time()):
                 spared = _JUST_STARTED
             signers = filter(None, map(self._query.certificate, {record.signer for record in records}))
@@ -91,7 +91,7 @@ class GoneNodes:
         """Yield the artifacts that we hold, and that `retire --gone-for` would end."""
         for name, records in self._absences.records.items():
             if self._absences.table[name].seconds >= seconds and not why_spared(
-                records, self._query.is_pinned
+                records, self._query.is_pinned, self._query.is_unlisted
             ):
                 yield from (record for record in records if self._query.visible(record.key) is not None)
 

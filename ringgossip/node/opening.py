@@ -29,6 +29,7 @@ from ringgossip.node.delivery.deliveries import Deliveries
 from ringgossip.node.disk_forecast import sample_disk
 from ringgossip.node.engine import Engine, boot_of
 from ringgossip.node.event_listeners import EventBus
+from ringgossip.node.extracting import Extractor
 from ringgossip.node.faults import first_of
 from ringgossip.node.first_contact import is_from_backup
 from ringgossip.node.housekeeping import Housekeeping, watch_sources
@@ -178,6 +179,7 @@ async def _opened(
                     ("shared folders", shares.run),
                     ("delivering", deliveries.run),
                     ("collecting games", collector.run),
+                    ("extracting deleted rows", Extractor(engine, publisher).run),
                     ("freeing snapshots", peer.monitor.overlays.run),
                     ("the disk forecast", partial(sample_disk, peer.monitor.forecast, engine)),
                     ("comparing the games of gone nodes", peer.monitor.continued_games.run),

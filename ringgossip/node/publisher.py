@@ -55,6 +55,7 @@ class Publication:
     preexisting: bool = False
     restores: bool = False  # bring back the expired version of this file, pinned
     offloaded: bool = False  # see `Life.offloaded`
+    is_temporary: bool = False  # The store takes `source` over: see `Publishing.take_over`.
     # Refuse a source with another mtime or size: only this state is finished, or described by `metadata`.
     modified_ns: int | None = None
     size: int | None = None
@@ -235,6 +236,8 @@ class Publisher:
 
     def _prepare(self, what: Publication, recycle: bool) -> Prepared:
         store, kind, name = self._engine.store, what.kind, what.name
+        if what.is_temporary:
+            return store.take_over(kind, what.source, name, what.metadata)
         before = store.source_of(kind, name)
         if (
             before is not None

@@ -624,6 +624,7 @@ class Cause(Enum):
     ROTATED = auto()
     UNDO_OVER = auto()
     CONTAINED = auto()
+    EXTRACTED = auto()
     OUTLIVED = auto()
     SURPLUS = auto()
     NO_ROOM = auto()

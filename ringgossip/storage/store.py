@@ -147,6 +147,8 @@ class Store:
         self.data = layout.data  # with symlinks resolved
         self.save_stop_reason = layout.save_stop_reason
         self.discard = self._publishing.discard
+        self.temporary_path = self._publishing.temporary_path
+        self.take_over = self._publishing.take_over
         self.reserve = self._receiving.reserve
         self.older = self._receiving.older
         self.copy_local = self._receiving.copy

@@ -58,5 +58,5 @@ def test_node_may_be_back_until_we_have_had_time_to_meet_it() -> None:
     ],
 )
 def test_what_spares_an_author(other: Record, word: str) -> None:
-    assert why_spared([record()], lambda key: False) == ""
-    assert word in why_spared([record(), other], lambda key: False)
+    assert why_spared([record()], lambda key: False, lambda key: False) == ""
+    assert word in why_spared([record(), other], lambda key: False, lambda key: False)

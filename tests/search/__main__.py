@@ -40,7 +40,7 @@ SITUATIONS = (
     *(f"saved {how}" for how in ("slowly", "by rename", *ACCIDENTS)),
     *(f"connected {how}" for how in READERS),
     *(f"read {what}" for what in (".db", ".jsonl", ".log", ".pth", ".sha256", "latest", "a folder")),
-    *(f"{command} vouched" for command in ("drain", "stop", "offload", "pin", "clear")),
+    *(f"{command} vouched" for command in ("drain", "stop", "offload", "pin", "clear", "extraction")),
     "checkpoint rotated",
     "file added to an old checkpoint",
     "file added to a delivery",

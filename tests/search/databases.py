@@ -61,7 +61,7 @@ class Recorders:
         self._history.states.add(state := content(path))
         for label in before.difference(labels(state)):
             self._history.reached["games deleted"] += 1
-            self._history.items[label].is_ended = True
+            self._history.items[label].is_deleted = True
 
     def close(self) -> None:
         """End the writers that stayed connected."""

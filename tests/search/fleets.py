@@ -99,6 +99,17 @@ class _Fleet:
         then = self._choice(({}, {"then": "VACUUM"}, {"then": "PRAGMA wal_checkpoint(PASSIVE)"}))
         self._step("save", at, name, **self._writers[name], delete_games=3, **then)
 
+    def _clean_up_fills_a_disk(self, at: float) -> None:
+        """Its successor must have fewer games, so this comes after the last game."""
+        then = self._choice(({}, {"then": "VACUUM"}))
+        self._step("save", _END + 10, "b", **self._writers["b"], delete_games=5, **then)
+        name = self._choice(("a", "a", self._player()))
+        self._step("fill_disk", _END + 25, name, free=self._choice((_TIGHT, _SHORT)), seconds=65)
+        if self._chance(0.6):
+            word = "crash" if name == "a" else self._choice(("crash", "give_back"))
+            self._step("slow_disk", _END + 25, name, seconds=15, sync=1)
+            self._step(word, _END + 25 + at / 2, name, seconds=1)
+
     def _database_is_set_aside(self, at: float) -> None:
         self._step("rename", self._choice((at, _END + 12)), self._player(), **DATABASE)
 
@@ -122,6 +133,7 @@ class _Fleet:
             (self._writer_dies, 0.2),
             (self._player_comes, 0.3),
             (self._database_is_set_aside, 0.15),
+            (self._clean_up_fills_a_disk, 0.25),
         ):
             if self._chance(probability):
                 episode(self._random.uniform(12, _END - 5))

@@ -16,6 +16,7 @@ from tests.search.files import number
 # A lifetime that is raised later than this many seconds before its end may have ended on other nodes.
 _NOTICE = 8.0
 _SETTLING = 6.0  # seconds until a finished file is published
+EXTRACTION = "extraction"  # Vouches like a command, and also for deleted games.
 
 
 class Finding(NamedTuple):
@@ -35,7 +36,8 @@ class Item:
     written_at: float = math.inf  # when a program last finished writing its file
     is_finished: bool = False
     is_overwritten: bool = False
-    is_ended: bool = False  # The user withdrew it, or deleted this game.
+    is_ended: bool = False  # The user withdrew it.
+    is_deleted: bool = False  # The user deleted this game from its database.
     is_for_good: bool = False  # It was offloaded without `--force` or a pin, so no rule may end it.
     is_rotated: bool = False  # It was deleted from a mirror that has a higher checkpoint.
     expires_at: float = math.inf  # by `publish --expires`
@@ -113,11 +115,14 @@ class History:
 
     def counts(self, item: Item) -> bool:
         """Return whether nothing that the user did or configured may have ended an item."""
-        return item.is_finished and not (item.is_ended or item.is_overwritten or self._may_have_expired(item))
+        is_gone = item.is_ended or item.is_deleted or item.is_overwritten
+        return item.is_finished and not (is_gone or self._may_have_expired(item))
 
     def is_owed(self, item: Item) -> bool:
         """Return whether an item must be obtainable, because a command vouched for it."""
         commands = {command for command, _ in item.vouchers}
+        if item.is_deleted and EXTRACTION not in commands:
+            return False
         if not commands or item.is_ended or (item.is_overwritten and "offload" not in commands):
             return False
         return item.is_finished and (

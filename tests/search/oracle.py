@@ -9,7 +9,7 @@
 5. A node that had a whole checkpoint still has one, unless a command, a rule or a lost disk removed it.
 6. Soon after a disk runs short, the peer has released what it may.
 
-The last two are in `reserves.py`.
+The last two are in `reserves.py`. `extracts.py` extends the first to deleted games.
 """
 
 import hashlib
@@ -172,7 +172,7 @@ class Oracle:
         authors = Counter(one.name for one in listed)
         for one in listed:
             counts = not one.newer_by and (authors[one.name] == 1 or one.kind != "files")
-            if one.path and one.origin != machine.node and counts:
+            if one.path and one.origin != machine.node and counts and not one.name.endswith(".deleted"):
                 due.append((one.kind, one.name, Path(one.path)))
         # The catalog may be wrong too, so also compare with the files of names that have only one author.
         for author in self.living:
@@ -231,6 +231,8 @@ class Oracle:
         """Check that a trainer which reads every delivered file gets no game twice."""
         seen: set[str] = set()
         for path in files_in(machine.inbox / "games"):
+            if path.suffix == ".deleted":
+                yield Finding("deleted games are delivered", machine.name, path.name)
             found = labels_in(path)
             for label in sorted(found & seen)[:1]:
                 yield Finding("games delivered twice", machine.name, label.split(":")[1], label)

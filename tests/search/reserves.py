@@ -86,6 +86,17 @@ def releasable(machine: Machine, living: list[Machine], history: History) -> Ite
 
     for version in kept_for_undo(machine):
         yield kept("a step to undo", machine.data / "replicas" / version)
+    status = machine.peer.status()
+    if not {"predecessors_kept", "leaving"} & {problem["code"] for problem in status["problems"]}:
+        listed = {artifact.text for artifact in machine.peer.artifacts("games")} - machine.pinned
+        for version in status["kept"]["versions"]:
+            path = machine.data / "replicas" / version["artifact"]
+            if (
+                version["size"] >= 2**20
+                and version["artifact"].rpartition("@")[0] in listed
+                and path.exists()
+            ):
+                yield kept("a whole predecessor", path)
     held = labels_in(*(path for path in files_in(machine.data / "replicas/games") if "@" not in path.name))
     for path in files_in(machine.data / "partial"):
         if set() < labels_in(path) <= held:  # An interrupted download would have newer games.

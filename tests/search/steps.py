@@ -101,6 +101,9 @@ class Steps:
     def _destroying(self, path: Path) -> Iterator[None]:
         """Release the promises for what the block destroys at `path`, unless a copy stays elsewhere."""
         doomed = labels_in(path)
+        if path.name == "replicas":  # A node's extracts stand in for replicas.
+            extracted = labels_in(path.with_name("published"))
+            doomed |= {label for label in extracted if self._history.items[label].is_deleted}
         yield
         staying = (one.data / "replicas" for one in self._machines.values() if not one.is_leaving)
         for label in doomed - labels_in(*staying) - labels_in_bucket(self._bucket):

@@ -12,6 +12,7 @@ import trio
 import yaml
 
 from ringgossip.bucket import restore
+from ringgossip.collecting import extracting
 from ringgossip.content.record import Record
 from ringgossip.node.verbs.syncing import SyncVerbs
 from ringgossip.protocol.delivering import Planner
@@ -95,6 +96,12 @@ def test_update_in_place_that_skips_a_chunk_is_found(monkeypatch: pytest.MonkeyP
 def test_spare_that_stays_on_a_short_disk_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Space, "stays_plenty", lambda *_: True)
     assert "short disk keeps a spare" in faults_of("disk_with_a_spare_runs_short")
+
+
+def test_extract_that_lacks_rows_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(extracting, "_verify", lambda *_: None)
+    monkeypatch.setattr(extracting, "_copy", lambda *_: None)
+    assert "lost after extraction" in faults_of("games_are_deleted_on_a_tight_disk")
 
 
 def test_last_checkpoint_that_vanishes_is_found(monkeypatch: pytest.MonkeyPatch) -> None:

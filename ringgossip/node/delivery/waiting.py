@@ -7,6 +7,7 @@ from typing import Final, NamedTuple
 import trio
 
 from ringgossip.content.checkpoints import Step, step_of
+from ringgossip.content.extracts import is_extract
 from ringgossip.content.order import is_older, position
 from ringgossip.content.parts import is_thinner
 from ringgossip.content.record import Record
@@ -52,6 +53,8 @@ async def wait_for_one(
     why = _obstacle(folder, slot) or "it is still being copied, or another version counts"
     if record.origin == engine.core.name and KINDS[record.kind].has_games:
         why = "a node's own games are never delivered to it; open your own file"
+    if is_extract(record.key):
+        why = "deleted games are never delivered; wait without --delivered"
     raise TimedOut(
         f"version {record.sequence} of {record.key.text} is here, but not delivered to {path}: {why}"
     )

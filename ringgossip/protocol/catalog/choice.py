@@ -9,6 +9,7 @@ from enum import Enum, auto
 from typing import Final, NamedTuple
 
 from ringgossip.content.catalog import Unlisted
+from ringgossip.content.extracts import is_extract
 from ringgossip.content.order import is_older, latest, precedence
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.sidecars import belongs_to, bundle_key, is_bundle
@@ -179,6 +180,8 @@ class Choice:
 
     def rivals(self, slot: Slot) -> list[Record]:
         """Return the listed records of the authors that may be delivered in a slot."""
+        if is_extract(ArtifactKey(*slot)):
+            return []  # The user has deleted these games.
         # This node's own databases are on this machine already; a second path would count their games twice.
         skipped = self._name if KINDS[slot.kind].has_games else ""
         return [record for record in self.listed(slot) if record.origin != skipped and not is_bundle(record)]

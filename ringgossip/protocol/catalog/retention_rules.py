@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 
 from ringgossip.config.settings import RetentionRule
 from ringgossip.content.checkpoints import checkpoint_in, checkpoint_of
+from ringgossip.content.extracts import is_extract
 from ringgossip.content.order import Position, mirror_series, position
 from ringgossip.content.parts import BULK
 from ringgossip.content.pointers import target_of
@@ -67,6 +68,8 @@ class RetentionRules:
     def _matching(self, kind: str, name: str) -> list[RetentionRule]:
         if subject_of(name) != name:
             return []  # Sidecars get their terms from their file, and expire with it.
+        if is_extract(ArtifactKey(kind, self._name, name)):
+            return []  # It ends with its source, and must not displace a database from `newest`.
         name = name.removesuffix("/")
         return [
             rule for rule in self._rules.settings.retention if rule.kind == kind and fits(name, rule.match)

@@ -7,6 +7,7 @@ An absence begins again when the node is seen, or when a later record shows that
 from collections.abc import Callable, Container, Iterable, Mapping
 from typing import Final, NamedTuple
 
+from ringgossip.content.extracts import extracted_from
 from ringgossip.content.record import ArtifactKey, Record
 
 INTERVAL: Final = 30.0  # seconds between two calls of `observe`
@@ -63,7 +64,11 @@ class Absences:
         return now < self._started_at + REJOINING and node not in self._met
 
 
-def why_spared(records: Iterable[Record], is_pinned: Callable[[ArtifactKey], bool]) -> str:
+def why_spared(
+    records: Iterable[Record],
+    is_pinned: Callable[[ArtifactKey], bool],
+    is_unlisted: Callable[[ArtifactKey], bool],
+) -> str:
     """Return why the author of these listed records is retired only by name; empty if nothing spares it."""
     for record in records:
         if record.kind == "models":
@@ -72,4 +77,7 @@ def why_spared(records: Iterable[Record], is_pinned: Callable[[ArtifactKey], boo
             return f"{record.key.text} is pinned"
         if record.life.offloaded or record.life.last_offloaded or record.life.has_offloaded_games:
             return f"{record.key.text} has an offloaded version"
+        source = extracted_from(record)
+        if source is not None and source.key.origin != record.origin and not is_unlisted(source.key):
+            return f"{record.key.text} has the deleted games of {source.key.text}"
     return ""

@@ -5,7 +5,7 @@ return None. Nothing here raises because of what another peer sent: a protocol v
 an event.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import ArtifactKey, Life, Record
@@ -54,6 +54,7 @@ from ringgossip.protocol.peer.queries import Queries
 from ringgossip.protocol.peer.schedule import ALL, TRANSFERS
 from ringgossip.protocol.peer.verbs.table import TASKS
 from ringgossip.protocol.policy.eligibility import DiskUse
+from ringgossip.protocol.replicas.extraction import ExtractJob
 from ringgossip.protocol.requests.answers import Request, SyncRequest
 from ringgossip.protocol.settings import ProtocolSettings, RuleSettings
 from ringgossip.wire.messages import Message, SignalTold
@@ -248,6 +249,24 @@ class PeerCore:
         """Handle the result of `CompareGames`."""
         m = self.machines
         return finish(m, m.predecessors.compared(missing, problem, now), now)
+
+    def begin_extraction(
+        self, has_file: Callable[[Record], bool], reserved: int, now: float
+    ) -> ExtractJob | None:
+        """Return the predecessor to extract next, if any. Then call `extracted` or `extraction_failed`."""
+        return self.machines.extraction.begin(has_file, reserved, now)
+
+    def extracted(self, job: ExtractJob, extract: Record | None, now: float) -> list[Effect]:
+        """Remove a predecessor whose extract is published; None: its successor has all its rows."""
+        return finish(self.machines, self.machines.extraction.succeeded(job, extract, now), now)
+
+    def extraction_failed(self, job: ExtractJob, reason: str, now: float, *, is_final: bool) -> None:
+        """Keep a predecessor whole, and report why."""
+        self.machines.extraction.failed(job, reason, now, is_final=is_final)
+
+    def end_outdated_extracts(self, now: float) -> list[Effect]:
+        """End those of our extracts whose source has ended."""
+        return finish(self.machines, self.machines.extraction.end_outdated(now), now)
 
     def need_copies(self, record: Record, copies: int, tried: dict[PeerId, None], now: float) -> list[Effect]:
         """Offer our version to more nodes for a caller that awaits `copies`; `tried` tracks those asked."""

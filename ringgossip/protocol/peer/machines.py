@@ -66,6 +66,7 @@ from ringgossip.protocol.replicas.delivery_needs import DeliveryNeeds
 from ringgossip.protocol.replicas.drain import Drain
 from ringgossip.protocol.replicas.earlier import EarlierVersions
 from ringgossip.protocol.replicas.expiry import Expiry
+from ringgossip.protocol.replicas.extraction import Extraction
 from ringgossip.protocol.replicas.guard import Guard
 from ringgossip.protocol.replicas.history import History
 from ringgossip.protocol.replicas.inventory import Inventory, Versions
@@ -333,7 +334,11 @@ class Machines:
         """Construct the machines that repair, retain and verify copies, and the bucket."""
         self.shared_storage = SharedStorage(context)
         self.keep = KeepRules(context)
-        self.guard = Guard(context, caught_up=self._has_compared)
+        self.guard: Guard = Guard(
+            context,
+            caught_up=self._has_compared,
+            needs_successor=lambda key: self.extraction.needs_successor(key),
+        )
         self.undo = Undo(context, guard=self.guard, keep=self.keep)
         self.expiry = Expiry(context, guard=self.guard, undo=self.undo, caught_up=self._has_compared)
         self.predecessors = Predecessors(
@@ -347,6 +352,13 @@ class Machines:
         self.series = Series(self.catalog)
         self.retention_rules: RetentionRules = RetentionRules(
             context, series=self.series, authorship=self.authorship
+        )
+        self.extraction: Extraction = Extraction(
+            context,
+            guard=self.guard,
+            may_publish=self.authorship.may_publish,
+            end=self.retention_rules.expire,
+            caught_up=self._has_compared,
         )
         self.retention = Retention(context, keep=self.keep, guard=self.guard, needs=lambda: self.needs)
         self.backups: Backups = Backups(context, retention=self.retention)

@@ -118,6 +118,7 @@ class Queries(MemberQueries):
         self.is_ours = m.versions.is_ours
         self.undo_copies = m.undo.copies
         self.predecessors = m.predecessors.kept
+        self.extractable = m.extraction.candidates
         self.is_pinned = m.flags.is_pinned
         self.overwrite_obstacle = m.guard.overwrite_obstacle
         self.may_be_overlay = m.guard.may_be_overlay
@@ -246,6 +247,7 @@ class Queries(MemberQueries):
             *m.drain.problems(now),
             *m.retention.problems(),
             *m.backups.problems(),
+            *m.extraction.problems(),
             *m.needs.problems(),
             *m.retention_rules.problems(now),
             *m.expiry.problems(now),

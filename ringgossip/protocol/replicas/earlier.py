@@ -384,9 +384,10 @@ class EarlierVersions:
         newest = self._catalog.get(record.key)
         if newest is None or self._catalog.unlisted(newest) or not is_replicated(record):
             return []
-        if removal.cause is not Cause.CONTAINED and descent(record, newest) is Descent.CONTINUES:
+        is_redundant = removal.cause in (Cause.CONTAINED, Cause.EXTRACTED)
+        if not is_redundant and descent(record, newest) is Descent.CONTINUES:
             return []
-        why = _REDUNDANT if removal.cause is Cause.CONTAINED else _EVICTED
+        why = _REDUNDANT if is_redundant else _EVICTED
         had = self._had.setdefault(record.key, {})
         had[_version(record)] = why
         oldest = [next(iter(had))] if len(had) > _MAX_PENDING else []

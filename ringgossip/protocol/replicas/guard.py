@@ -15,6 +15,7 @@ that it is carried out, so whatever happened since the proposal counts. A propos
 | `UNDO_OVER` | it is kept only to undo a step (`undo.py`), and no program has just requested it |
 | `ROTATED` | we published it, and have not pledged it; `sharing/mirror.py` weighs the rest |
 | `CONTAINED` | it is a predecessor whose games are all in versions that are still here |
+| `EXTRACTED` | it is a predecessor whose rows are all in a later version and a listed extract, both here |
 | `OUTLIVED` | it is an earlier epoch whose last version is older than the artifact's lifetime |
 
 - `copies.py` says how many pledges are enough, and from whom.
@@ -61,6 +62,7 @@ WITH_SUBJECT: Final = "the file of these sidecars is still here"
 RENAMED: Final = "its file was renamed, and `versions` keeps the history"
 OFFLOADED: Final = "it was offloaded, and only a later file of its name has ended"
 LEASED: Final = "a program requested this very version in the last minutes"
+UNCOMPARED: Final = "its predecessor has yet to be compared with it"
 UNREAD: Final = "the collector has yet to read it"
 
 _SUPERSEDED: Final = "superseded"  # how a kept model has ended, beside the words of `Unlisted`
@@ -70,7 +72,13 @@ _MAX_PLEDGES: Final = 100_000
 class Guard:
     """Judges removals, and remembers what this peer has promised about its copies."""
 
-    def __init__(self, context: Context, *, caught_up: Callable[[], bool]) -> None:
+    def __init__(
+        self,
+        context: Context,
+        *,
+        caught_up: Callable[[], bool],
+        needs_successor: Callable[[ArtifactKey], bool],
+    ) -> None:
         self._catalog = context.catalog
         self._rules = context.rules
         self._flags = context.flags
@@ -79,6 +87,7 @@ class Guard:
         self._placement = context.placement
         self._is_pulled = context.serving.is_pulled
         self._caught_up = caught_up
+        self._needs_successor = needs_successor
         self._pledges: dict[bytes, float] = {}  # entry -> when our pledge expires, earliest first
         self._collected: dict[Record, None] = {}  # databases that the local collector has read
 
@@ -133,6 +142,8 @@ class Guard:
                 return self._outlasts_end(record) or self._gc_obstacle(removal, now)
             case Cause.CONTAINED:
                 return self._relied_on(record, now) or self._predecessor_obstacle(removal)
+            case Cause.EXTRACTED:
+                return self._relied_on(record, now) or self._extracted_obstacle(removal)
             case Cause.KEEP:
                 return self._in_use(record, now) or self._eviction_obstacle(Purpose.EVICTION, removal)
             case Cause.ROTATED:
@@ -197,11 +208,26 @@ class Guard:
         visible = self._versions.visible(newest.key)
         return NOT_CONTAINED if visible is None or descent(newest, visible).may_lack_data else ""
 
+    def _extracted_obstacle(self, removal: RemoveCopy) -> str:
+        if self._versions.is_leased(removal.record):
+            return LEASED
+        if removal.record in self._inventory.retained:
+            return RELIED_ON
+        are_here = all(self._inventory.holds(held) and not self.ended(held) for held in removal.within)
+        return "" if are_here else NOT_CONTAINED
+
     def _backup_obstacle(self, purpose: Purpose, removal: RemoveCopy) -> str:
         if not self._rules.is_backup_copy(removal.record):
             return WANTED_HERE
         if purpose is Purpose.NO_ROOM and self._is_of_retired_node(removal.record):
             return ""  # No node wants it any more, so none could pledge it once `gc` has run there.
+        key = removal.record.key
+        if (
+            purpose is Purpose.NO_ROOM
+            and self._versions.visible(key) == removal.record
+            and self._needs_successor(key)
+        ):
+            return UNCOMPARED  # Without it, the predecessor would stay whole.
         return self._eviction_obstacle(purpose, removal)
 
     def _is_of_retired_node(self, record: Record) -> bool:

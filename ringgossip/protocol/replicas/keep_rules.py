@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 
 from ringgossip._base.text import bytes_text, seconds_text
 from ringgossip.config.settings import Keep
+from ringgossip.content.extracts import is_extract
 from ringgossip.content.order import Position, position
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.sidecars import is_bundle
@@ -34,6 +35,10 @@ class _Cutoff(NamedTuple):
 
     order: _Order | None
     valid_for: int  # new records until it is recomputed
+
+
+def _counts_toward_newest(record: Record) -> bool:
+    return not (is_bundle(record) or is_extract(record.key))
 
 
 class KeepRules:
@@ -136,9 +141,9 @@ class KeepRules:
         counted.sort(key=self._order)
         total = sum(record.size for record in counted)
         found = []
-        later = sum(not is_bundle(record) for record in counted)  # Sidecars do not count toward `newest`.
+        later = sum(map(_counts_toward_newest, counted))
         for record in counted:
-            later -= not is_bundle(record)
+            later -= _counts_toward_newest(record)
             if rule.newest is not None and later >= rule.newest:
                 reason = f"this node keeps only the newest {rule.newest} {rule.kind}"
             elif rule.seconds is not None and self._is_too_old(record, [rule]):

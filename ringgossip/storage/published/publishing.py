@@ -27,7 +27,7 @@ from ringgossip.content.descent import descent
 from ringgossip.content.folders import Listing, read_listing
 from ringgossip.content.kinds import Inspection, inspect_source
 from ringgossip.content.kinds.folders import inspect_folder
-from ringgossip.content.kinds.games import size_with_wal
+from ringgossip.content.kinds.games import count_games, inspection_of, open_reading, size_with_wal
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.metadata import is_folder_name, require_artifact_name, with_facts
 from ringgossip.content.record import FILE_EPOCH, Record, Scalar, is_jsonl_name
@@ -168,7 +168,7 @@ class Publishing:
                 taken = self._jsonl(rules, path, name, progress, inside, recycle, reading)
             else:
                 taken = self._immutable_file(rules, path, progress, inside)
-            displaced = self._await_record(kind, name, path, taken)
+            displaced = self._await_record(kind, name, str(path), taken)
         except OSError as problem:
             raise store_error(problem, f"{path} cannot be prepared") from None
         finally:
@@ -197,10 +197,33 @@ class Publishing:
             evidence=taken.evidence,
         )
 
-    def _await_record(self, kind: str, name: str, path: Path, taken: _Read) -> list[_Waiting]:
+    def temporary_path(self) -> Path:
+        """Return an unused path for `take_over`. The next start deletes what is left there."""
+        return _temporary(self.holdings.layout.published)
+
+    def take_over(self, kind: str, path: Path, name: str, metadata: Mapping[str, Scalar]) -> Prepared:
+        """Like `prepare`, for a finished database that this peer has written; the file becomes our copy.
+
+        The version has no source, so it takes its space once, and is never released as a deleted file.
+        """
+        chunk_size = KINDS[kind].chunk_size
+        with contextlib.closing(open_reading(path)) as database:
+            facts = dict(inspection_of(count_games(database)).facts)
+        with path.open("r+b", buffering=0) as file:
+            size = os.fstat(file.fileno()).st_size
+            manifest = Manifest(size, chunk_size, hash_stream(file, size, chunk_size))
+            self.holdings.manifests.store(manifest)
+            place = self._keep_clone((path, os.dup(file.fileno())), manifest)
+        for waiting in self._await_record(
+            kind, name, "", _Read(place, SourceRow(b"", place.root, facts, ()))
+        ):
+            self._release(waiting.place)
+        return Prepared(kind, name, size, chunk_size, place.root, with_facts(metadata, facts), source="")
+
+    def _await_record(self, kind: str, name: str, source: str, taken: _Read) -> list[_Waiting]:
         """Retain a source until it is signed; return the entries that this displaces."""
         key = (kind, name, taken.place.root)
-        waiting = _Waiting(taken.place, str(path), overwritten=taken.overwritten, sample=taken.sample)
+        waiting = _Waiting(taken.place, source, overwritten=taken.overwritten, sample=taken.sample)
         displaced = []
         with self._lock:
             earlier = self._waiting.pop(key, None)
@@ -277,7 +300,8 @@ class Publishing:
                 tables.put_changes(database, changes)
             if waiting is not None:
                 self.holdings.manifests.ensure(database, record.root)
-                tables.set_publication(database, record.kind, record.name, waiting.source)
+                if waiting.source:
+                    tables.set_publication(database, record.kind, record.name, waiting.source)
                 if waiting.sample:
                     tables.put_sample(database, record, waiting.sample)
 

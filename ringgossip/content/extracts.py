@@ -1,0 +1,43 @@
+"""Extracts: small databases with the rows of a predecessor that its successor lacks.
+
+A holder publishes an extract as games of its own, so repair, drains, the bucket and older releases treat it
+like any other database. Its name begins with that of its source, which keeps it under the same read rights,
+and does not end in `.db`. `protocol/replicas/extraction.py` decides when one is made.
+"""
+
+import re
+from typing import Final, NamedTuple
+
+from ringgossip.content.record import ArtifactKey, Record
+
+SOURCE_ORIGIN: Final = "deleted_from"  # the metadata key that names the predecessor's author
+_SUFFIX: Final = ".deleted"
+_NAME: Final = re.compile(r"(.+)\.([0-9]{1,16})-[0-9a-f]{12}\.deleted")
+
+
+class ExtractedFrom(NamedTuple):
+    """The version whose rows an extract has."""
+
+    key: ArtifactKey
+    sequence: int
+
+
+def extract_name(predecessor: Record) -> str:
+    """Return the name that every holder gives to its extract of a version."""
+    return f"{predecessor.name}.{predecessor.sequence}-{predecessor.hash[:6].hex()}{_SUFFIX}"
+
+
+def is_extract(key: ArtifactKey) -> bool:
+    """Return whether an artifact has the name of an extract."""
+    return key.kind == "games" and key.name.endswith(_SUFFIX) and _NAME.fullmatch(key.name) is not None
+
+
+def extracted_from(record: Record) -> ExtractedFrom | None:
+    """Return the source that an extract's author states; None for any other record."""
+    parts = _NAME.fullmatch(record.name) if is_extract(record.key) else None
+    if parts is None:
+        return None
+    origin = record.metadata.get(SOURCE_ORIGIN)
+    if not isinstance(origin, str):
+        return None
+    return ExtractedFrom(ArtifactKey(record.kind, origin, parts[1]), int(parts[2]))

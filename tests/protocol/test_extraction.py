@@ -1,0 +1,147 @@
+"""Which predecessors a short disk extracts, and what must hold before one goes."""
+
+import pytest
+
+from ringgossip.config.settings import Keep, RetentionRule
+from ringgossip.content.extracts import SOURCE_ORIGIN, extract_name
+from ringgossip.content.record import Life
+from ringgossip.protocol.catalog.choice import Slot
+from ringgossip.protocol.core import Cause, Persist
+from ringgossip.protocol.membership.absences import why_spared
+from ringgossip.protocol.policy.eligibility import DiskUse
+from ringgossip.protocol.replicas import extraction, guard
+from tests.protocol.test_guard import Node
+
+
+@pytest.fixture(autouse=True)
+def any_size(monkeypatch):
+    monkeypatch.setattr(extraction, "MIN_BYTES", 1)
+
+
+class Holder(Node):
+    """A node with a full disk, which has seen two clean-ups of one database."""
+
+    def __init__(self, life=(), **rules):
+        super().__init__(**rules)
+        self.first, self.second, self.third = (self.version(games, **dict(life)) for games in (9, 8, 7))
+        self.m.rules.disk = DiskUse(used=10**12, free=10**6)
+        self.extraction = self.m.extraction
+
+    def version(self, games, **life):
+        return self.hold("a.db", "games", metadata={"games_total": games}, **life)
+
+    def begin(self, now=0.0, deltas=()):
+        return self.extraction.begin(lambda record: record not in deltas, 0, now)
+
+    def extract(self, by="here"):
+        return self.hold(extract_name(self.first), "games", by, {SOURCE_ORIGIN: "author"})
+
+    def warns(self):
+        return "predecessors_kept" in [found.code for found in self.cores["here"].query.problems(0.0)]
+
+
+def test_oldest_predecessor_goes_for_its_extract_and_the_next_version():
+    node = Holder()
+    job = node.begin()
+    assert job[:2] == (node.first, node.second)
+    node.cores["here"].extracted(job, node.extract(), 0.0)
+    assert node.m.versions.predecessors() == [node.second]
+    assert not node.m.inventory.retained and not node.m.earlier.wants(node.first)
+
+
+def test_disk_with_room_keeps_whole_versions():
+    node = Holder()
+    node.m.rules.disk = DiskUse(used=0, free=10**12)
+    assert node.begin() is None and not node.warns()
+
+
+@pytest.mark.parametrize("life", [{"pinned": True}, {"versions": 3}, {"since": 2}, {"offloaded": True}])
+def test_version_that_the_user_keeps_or_has_ended_is_not_extracted(life):
+    assert Holder(life).begin() is None
+
+
+def test_leaving_node_extracts_nothing():
+    node = Holder()
+    node.m.rules.is_leaving = True
+    assert node.begin() is None
+
+
+@pytest.mark.parametrize(
+    "meanwhile",
+    [
+        lambda node, extract: node.m.versions.lost(extract),
+        lambda node, extract: node.withdraw(extract),
+        lambda node, extract: (node.version(20), node.m.versions.lost(node.second)),
+        lambda node, extract: node.guard.pledge(node.first, 9.0, 0.0),
+        lambda node, extract: node.m.versions.lease(node.first, 0.0),
+        lambda node, extract: node.m.versions.retain(node.first),
+    ],
+)
+def test_predecessor_stays_if_anything_changed_during_the_work(meanwhile):
+    node = Holder()
+    job, extract = node.begin(), node.extract()
+    meanwhile(node, extract)
+    node.cores["here"].extracted(job, extract, 0.0)
+    assert node.m.inventory.holds(node.first)
+
+
+@pytest.mark.parametrize("is_final", [False, True])
+def test_failure_is_reported_and_does_not_hold_up_other_versions(is_final):
+    node = Holder()
+    node.extraction.failed(node.begin(), "no such collation", 0.0, is_final=is_final)
+    assert node.begin(1.0).predecessor == node.second and node.warns()
+    assert node.begin(100.0).predecessor == (node.second if is_final else node.first)
+
+
+def test_older_release_that_wants_games_prevents_extracts(monkeypatch):
+    node = Holder()
+    monkeypatch.setattr(node.m.placement, "has_ability", lambda *_: False)
+    monkeypatch.setattr(extraction, "selects", lambda member, _: member.name == "lasting")
+    assert node.begin() is None and node.warns()
+
+
+def test_backup_copy_stays_only_while_its_predecessors_can_be_compared_with_it():
+    node = Holder(want=())
+    assert node.obstacle(node.third, Cause.NO_ROOM, "lasting") == guard.UNCOMPARED
+    for _ in range(2):
+        node.extraction.failed(node.begin(), "too large", 0.0, is_final=True)
+    node.begin()
+    assert not node.obstacle(node.third, Cause.NO_ROOM, "lasting")
+
+
+def test_version_without_a_whole_successor_is_reported():
+    node = Holder()
+    assert node.begin(deltas=(node.second, node.third)) is None and node.warns()
+
+
+@pytest.mark.parametrize(
+    ("end", "expired"), [({}, [False]), ({"expired": True}, [True]), ({"renamed": True}, [])]
+)
+def test_extract_ends_as_its_source_does(end, expired):
+    node = Holder()
+    node.extract()
+    assert not node.extraction.end_outdated(1000.0)
+    node.withdraw(node.third, **end)
+    signed = [effect.record for effect in node.extraction.end_outdated(1000.0) if isinstance(effect, Persist)]
+    assert [record.life.expired for record in signed if record.withdrawn] == expired
+
+
+def test_extract_is_not_delivered():
+    node = Holder()
+    assert node.m.choice.rivals(Slot.of(node.third.key))
+    assert not node.m.choice.rivals(Slot.of(node.extract("lasting").key))
+
+
+def test_extract_displaces_no_database_from_newest():
+    node = Holder(retention=(RetentionRule(kind="games", newest=1),))
+    assert not node.m.retention_rules.will_expire(node.extract().key, Life())
+    assert not node.m.keep.beyond(Keep(kind="games", newest=1), [node.third, node.extract("lasting")])
+
+
+@pytest.mark.parametrize(("by", "is_spared"), [("spot", True), ("author", False)])
+def test_gone_node_is_spared_while_it_has_the_deleted_games_of_another(by, is_spared):
+    node = Holder()
+    facts = [node.extract(by)], node.m.flags.is_pinned, node.m.catalog.is_unlisted
+    assert bool(why_spared(*facts)) == is_spared
+    node.withdraw(node.third)
+    assert not why_spared(*facts)
