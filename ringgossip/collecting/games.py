@@ -117,7 +117,7 @@ def extend_index(database: sqlite3.Connection, schema: str, table: Table, index:
         f"CREATE TABLE IF NOT EXISTS {index}(link {type_}, row INTEGER, PRIMARY KEY(link, row)) WITHOUT ROWID"
     )
     database.execute(
-        f"INSERT INTO {index} SELECT {quoted(column)}, rowid FROM {schema}.{quoted(table.name)} "
+        f"INSERT OR IGNORE INTO {index} SELECT {quoted(column)}, rowid FROM {schema}.{quoted(table.name)} "
         f"WHERE {quoted(column)} IS NOT NULL AND {where} ORDER BY 1, 2"
     )
 

@@ -2,8 +2,7 @@
 
 The previous version is gone when the next one is uploaded, so the two cannot be compared. Instead each
 upload adds its new games to a ledger, and a new base is checked against the whole ledger. An upload reads
-the new and the unfinished games, and a small sample. It reads the ids of all games only if the games at the
-table's end, and the loss of the lowest ids, do not explain the number of games in the record.
+the new and the unfinished games, and a small sample; `growth.py` finds the new and the deleted ones.
 
 When a finished game is lost, the version before is kept, unless a version that is kept already has that game.
 This is the greedy cover of the games' lifetimes by versions, so no smaller set of versions has them all.
@@ -20,10 +19,12 @@ from typing import Final
 
 from ringgossip._base.log import log
 from ringgossip.collecting import growth
+from ringgossip.collecting.btree import PageFile, UnknownPage
 from ringgossip.collecting.games import FINISHED, Shape, Table, index_rows, moves_of, quoted, read_shape, same
 from ringgossip.collecting.source import connect
 from ringgossip.content.chunks import hash_bytes
 from ringgossip.content.kinds.games import uri_of
+from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record
 from ringgossip.errors import OperationFailed
 
@@ -36,14 +37,13 @@ _BY_MOVES, _BY_ROWS, _BY_ID = range(3)  # what a fingerprint covers; a game gets
 _RUNNING: Final = ("active", "in_progress", "pending", "playing", "running", "started")
 _ERRORS: Final = (sqlite3.Error, OSError, OperationFailed, UnicodeError)
 # `top` is the highest move number that `digest` covers, and `seen` the sequence that it was taken from.
-# `counted` has the number of games of the last version. `unordered` has a row if new games may be anywhere.
+# `mapped` has the version that the maps of `growth.py` describe: an older release does not update those.
 _SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS ledger.games(
     id PRIMARY KEY, method, top, digest, is_open, seen, is_lost DEFAULT 0) WITHOUT ROWID;
 CREATE TABLE IF NOT EXISTS ledger.versions(sequence, root, PRIMARY KEY(sequence, root));
 CREATE TABLE IF NOT EXISTS ledger.kept(sequence PRIMARY KEY);
-CREATE TABLE IF NOT EXISTS ledger.counted(sequence, games);
-CREATE TABLE IF NOT EXISTS ledger.unordered(is_so PRIMARY KEY);
+CREATE TABLE IF NOT EXISTS ledger.mapped(sequence);
 CREATE INDEX IF NOT EXISTS ledger.open ON games(id) WHERE is_open;
 CREATE INDEX IF NOT EXISTS ledger.lost ON games(id) WHERE is_lost;
 CREATE TEMP TABLE plan(source_id PRIMARY KEY, top) WITHOUT ROWID;
@@ -59,10 +59,16 @@ _PLANNED: Final = "known.id IN (SELECT source_id FROM temp.plan)"
 class GameLedger:
     """The ledgers of one writer, a file per database. No method raises: an error leaves a version unseen."""
 
-    def __init__(self, folder: Path, path_of: Callable[[Record], Path | None]) -> None:
+    def __init__(
+        self,
+        folder: Path,
+        path_of: Callable[[Record], Path | None],
+        manifest_of: Callable[[Record], Manifest | None],
+    ) -> None:
         """`path_of` returns the file of a version that is held, if it has one."""
         self._folder = folder
         self._path_of = path_of
+        self._manifest_of = manifest_of
 
     def _file(self, record: Record) -> Path:
         return self._folder / f"{record.key.hash.hex()}.games"
@@ -80,11 +86,11 @@ class GameLedger:
         """
         if is_urgent and record.size > _QUICK and not self._file(record).exists():
             return 0
-        with suppress(*_ERRORS), self._opened(record) as (database, shape):
+        with suppress(*_ERRORS), self._opened(record) as (database, shape, file):
             run = database.execute
-            run("BEGIN")
-            growth.index_added_rows(database, shape)
-            added = _compare_ids(database, shape, record)
+            run("BEGIN IMMEDIATE")
+            is_followed = self._follow(database, shape, file, record)
+            added = _compare_ids(database, shape, is_followed=is_followed)
             _find_changed(database, shape)
             kept = _keep(database, stored)
             # Unfinished games are added again with their new moves, and so are the ids that were reused.
@@ -93,26 +99,38 @@ class GameLedger:
                 run("DELETE FROM ledger.versions")  # No later base covers them.
             run("INSERT INTO temp.again SELECT id FROM ledger.games WHERE is_open")
             run("DELETE FROM ledger.games WHERE is_open")
-            _add(
-                database, shape, record.sequence, f"{_unknown(shape, added)} UNION SELECT id FROM temp.again"
-            )
-            growth.move_bookmarks(database, shape)
-            run("DELETE FROM ledger.counted")
-            run(
-                "INSERT INTO ledger.counted VALUES(?, ?)",
-                (record.sequence, record.metadata.get("games_total")),
-            )
+            _add(database, shape, record.sequence, f"{added} UNION SELECT id FROM temp.again")
             run("INSERT OR IGNORE INTO ledger.versions VALUES(?, ?)", (record.sequence, record.root))
             run("COMMIT")
             return kept
         return 0
+
+    def _follow(self, database: sqlite3.Connection, shape: Shape, file: PageFile, record: Record) -> bool:
+        """Call `Growth.follow`. If that fails, index all rows, and return False."""
+        run = database.execute
+        if (manifest := self._manifest_of(record)) is None:
+            raise OperationFailed("it is no longer stored")
+        is_current = "sequence = (SELECT max(sequence) FROM ledger.versions)"
+        if not run(f"SELECT 1 FROM ledger.mapped WHERE {is_current}").fetchone():
+            growth.forget_maps(database)
+        run("DELETE FROM ledger.mapped")
+        run("SAVEPOINT unmapped")
+        try:
+            is_followed = growth.Growth(database, file, manifest).follow(shape)
+        except UnknownPage as error:
+            log.info("an upload reads all ids of %s: %s", record.key.text, error)
+            run("ROLLBACK TO unmapped")
+            index_rows(database, "main", shape)
+            return False
+        run("INSERT INTO ledger.mapped VALUES(?)", (record.sequence,))
+        return is_followed
 
     def covered(self, record: Record) -> set[bytes]:
         """Check all games against a version that is to be a base. Return the roots whose games survive.
 
         After a loss the ledger begins again with this version, so that only one chain has to stay.
         """
-        with suppress(*_ERRORS), self._opened(record) as (database, shape):
+        with suppress(*_ERRORS), self._opened(record) as (database, shape, _):
             run, sequence = database.execute, record.sequence
             index_rows(database, "main", shape)
             _check(database, shape, f"seen < {sequence} AND NOT is_lost")
@@ -122,9 +140,10 @@ class GameLedger:
                 is_last = not run("SELECT 1 FROM ledger.versions WHERE sequence > ?", (sequence,)).fetchone()
                 run("DELETE FROM ledger.versions WHERE sequence < ? OR NOT ?", (sequence, is_last))
                 run("DELETE FROM ledger.games WHERE is_lost")
-                run("DELETE FROM ledger.counted")
-                _add(database, shape, sequence, _unknown(shape, "true"))
-            growth.discard_indices(database, shape)
+                growth.forget_maps(database)
+                _add(database, shape, sequence, _unknown(_all_ids(shape)))
+            if any(table.scanned for table in shape.tables()):
+                growth.forget_maps(database)  # Otherwise deleted rows would pile up in the indices.
             latest = f"SELECT sequence FROM ledger.versions ORDER BY 1 DESC LIMIT {_MAX_VERSIONS}"
             run(f"DELETE FROM ledger.versions WHERE sequence NOT IN ({latest})")
             run("COMMIT")
@@ -132,12 +151,13 @@ class GameLedger:
         return set()
 
     @contextmanager
-    def _opened(self, record: Record) -> Iterator[tuple[sqlite3.Connection, Shape]]:
+    def _opened(self, record: Record) -> Iterator[tuple[sqlite3.Connection, Shape, PageFile]]:
         """Open a version as `main`, with its ledger attached."""
         if (path := self._path_of(record)) is None:
             raise OperationFailed("it is stored as a delta")
         self._folder.mkdir(exist_ok=True)
-        with closing(connect(f"{uri_of(path)}?mode=ro&immutable=1", 2**31 - 1, _BUSY_SECONDS)) as database:
+        uri = f"{uri_of(path)}?mode=ro&immutable=1"
+        with path.open("rb") as file, closing(connect(uri, 2**31 - 1, _BUSY_SECONDS)) as database:
             shape = read_shape(database, "games")
             if isinstance(shape, str) or self._path_of(record) != path:
                 raise OperationFailed("it has no games, or a newer version has taken its path")
@@ -145,45 +165,32 @@ class GameLedger:
             try:
                 database.execute("ATTACH ? AS ledger", (f"{uri_of(self._file(record))}?mode=rwc",))
                 database.executescript(_SCHEMA + growth.SCHEMA)
-                yield database, shape
+                yield database, shape, PageFile(file.fileno())
             except sqlite3.DatabaseError as error:
                 if type(error) is sqlite3.DatabaseError:  # A file is damaged; it may be the ledger.
                     self.forget(record)
                 raise
 
 
-def _compare_ids(database: sqlite3.Connection, shape: Shape, record: Record) -> str:
-    """Mark the games whose ids a version lacks. Return a condition for its new rows."""
-    run = database.execute
-    link = quoted(shape.root.link)
-    added = growth.added_rows(database, shape.root)
-    before = run(
-        "SELECT games FROM ledger.counted WHERE sequence = (SELECT max(sequence) FROM ledger.versions) "
-        "AND NOT EXISTS (SELECT 1 FROM ledger.unordered)"
-    ).fetchone()
-    if added is not None and before is not None and isinstance(before[0], int):
-        new = run(f"SELECT count(*) FROM ({_unknown(shape, added)})").fetchone()[0]
-        # A clean-up usually takes the oldest games.
-        if not shape.root.scanned:
-            _check(database, shape, f"id < (SELECT min({link}) FROM main.games)")
-        lost = run("SELECT count(*) FROM ledger.games WHERE is_lost").fetchone()[0]
-        if before[0] + new - lost == record.metadata.get("games_total"):
-            return added
-    ids = f"SELECT +{link} FROM main.games"
-    run(f"UPDATE ledger.games SET is_lost = 1 WHERE NOT is_lost AND id NOT IN ({ids})")
-    if added is not None and run(_unknown(shape, f"NOT ({added})")).fetchone():
-        # Its ids are random, so an unchanged count may hide as many new games as deleted ones.
-        is_news = run("INSERT OR IGNORE INTO ledger.unordered VALUES(1)").rowcount
-        if is_news:
-            log.info("the games of %s are stored out of order, so each upload reads all ids", record.key.text)
-    return "true"
+def _compare_ids(database: sqlite3.Connection, shape: Shape, *, is_followed: bool) -> str:
+    """Mark the games whose ids a version lacks. Return a query for the ids of its new games."""
+    if is_followed:
+        _check(database, shape, "id IN (SELECT id FROM temp.lost)")
+        return _unknown("SELECT id FROM temp.gained")
+    database.execute(
+        f"UPDATE ledger.games SET is_lost = 1 WHERE NOT is_lost AND id NOT IN ({_all_ids(shape)})"
+    )
+    return _unknown(_all_ids(shape))
 
 
-def _unknown(shape: Shape, where: str) -> str:
-    """Return a query for the ids that the ledger lacks, among the selected rows of the root."""
-    link = f"+theirs.{quoted(shape.root.link)}"  # The sign removes the column's affinity.
-    is_known = f"EXISTS (SELECT 1 FROM ledger.games AS known WHERE known.id = {link})"
-    return f"SELECT {link} AS id FROM main.games AS theirs WHERE {where} AND NOT {is_known}"
+def _all_ids(shape: Shape) -> str:
+    return f"SELECT +{quoted(shape.root.link)} AS id FROM main.games"  # The sign removes the affinity.
+
+
+def _unknown(ids: str) -> str:
+    """Return a query for those of another query's ids that the ledger lacks."""
+    is_known = "EXISTS (SELECT 1 FROM ledger.games AS known WHERE known.id = theirs.id)"
+    return f"SELECT id FROM ({ids}) AS theirs WHERE NOT {is_known}"
 
 
 def _find_changed(database: sqlite3.Connection, shape: Shape) -> None:

@@ -83,7 +83,7 @@ class BucketDriver:
     @cached_property
     def _worker(self) -> Worker:
         folder = self._store.data / "bucket"
-        ledger = GameLedger(folder, self._store.path_of)
+        ledger = GameLedger(folder, self._store.path_of, self._store.manifest_of)
         return Worker(self._backend, self._config.node, self._store, folder, self._verify, ledger)
 
     @cached_property

@@ -41,7 +41,7 @@ class Node:
     def __init__(self, backend: Backend, folder: Path) -> None:
         self.backend = Counted(lambda: backend)
         self._folder = folder
-        ledger = GameLedger(folder, self._path_of)
+        ledger = GameLedger(folder, self._path_of, lambda record: self._content(record.root)[1])
         self.worker = Worker(self.backend, "alice", self, folder, ALICE.signer.verify_record, ledger)
         self.rebases = True  # whether `publish` stores a new base when one is due
         self.is_urgent = False

@@ -19,6 +19,10 @@ SCHEMAS = {
     "text ids": ("games(game_id TEXT PRIMARY KEY, game_status)", INDEXED.format("TEXT")),
     "integer ids": ("games(game_id INTEGER PRIMARY KEY, game_status)", INDEXED.format("INT")),
     "without rowid": ("games(game_id INT PRIMARY KEY, game_status) WITHOUT ROWID", INDEXED.format("INT")),
+    "text without rowid": (
+        "games(game_id TEXT PRIMARY KEY, game_status) WITHOUT ROWID",
+        INDEXED.format("TEXT"),
+    ),
     "other moves": ("games(game_id INTEGER PRIMARY KEY, game_status)", "game_moves(game_id INT, ply, move)"),
     "no index": ("games(game_id TEXT, game_status)", "game_moves(game_id TEXT, move_number, move_json)"),
 }
@@ -30,14 +34,14 @@ class Games:
 
     def __init__(self, folder: Path, schema: str) -> None:
         self._path = folder / "games.db"
-        self.ledger = ledger.GameLedger(folder, lambda record: self._path)
+        self.ledger = ledger.GameLedger(folder, lambda record: self._path, lambda record: self._manifest)
         self.records = []
         self._setup = "".join(f"CREATE TABLE IF NOT EXISTS {table};" for table in SCHEMAS[schema])
 
     def version(self, added: Iterable[int], deleted: Iterable[int] = (), then: str = "") -> int:
         """Change the database; return the sequence that the ledger keeps."""
         with closing(sqlite3.connect(self._path)) as database:
-            database.executescript(f"PRAGMA synchronous = OFF; {self._setup}")
+            database.executescript(f"PRAGMA page_size = 512; PRAGMA synchronous = OFF; {self._setup}")
             for game in deleted:
                 for table in ("games", "game_moves"):
                     database.execute(f"DELETE FROM {table} WHERE game_id = ?", (game,))
@@ -47,7 +51,7 @@ class Games:
             database.executescript(then)
             [[total]] = database.execute("SELECT count(*) FROM games")
         stored = len(self.records)
-        manifest = manifest_of(b"%d" % stored, 65536)
+        manifest = self._manifest = manifest_of(self._path.read_bytes(), 4096)
         self.records.append(
             ALICE.record(manifest, "games.db", "games", sequence=stored + 1, metadata={"games_total": total})
         )
@@ -58,7 +62,8 @@ class Games:
         return [record.sequence for record in self.records if record.root in roots]
 
 
-@pytest.mark.parametrize(("schema", "deleted"), [*((schema, 0) for schema in SCHEMAS), ("integer ids", 5)])
+@pytest.mark.parametrize("deleted", [0, 3])
+@pytest.mark.parametrize("schema", SCHEMAS)
 def test_work_for_a_version_does_not_grow_with_the_database(
     tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch, schema: str, deleted: int
 ) -> None:
@@ -73,14 +78,15 @@ def test_work_for_a_version_does_not_grow_with_the_database(
 
     def work(size: int) -> int:
         games = Games(tmp_path_factory.mktemp("games"), schema)
-        games.version(range(FIRST, FIRST + size))
+        ids = random.Random(1).sample(range(-(2**61), 2**61), size + 3)
+        games.version(ids[:size])
         steps.clear()
-        games.version(range(FIRST + size, FIRST + size + 3), range(FIRST, FIRST + deleted))
+        games.version(ids[size:], ids[: size : size // 3][:deleted])
         count = len(steps)
         assert games.covered() == ([2] if deleted else [1, 2])
         return count
 
-    assert work(2000) < 1.2 * work(50)
+    assert work(4000) < 2 * work(400)  # The b-trees get deeper.
 
 
 @pytest.mark.parametrize("is_ordered", [True, False])
@@ -106,3 +112,27 @@ def test_every_game_is_in_a_kept_version_or_in_the_newest(
         assert kept | versions[-1] == set().union(*versions)
         last_loss = sequence if deleted else last_loss
     assert games.covered() == list(range(last_loss, 31))
+
+
+@pytest.mark.parametrize("schema", ["integer ids", "text without rowid", "no index"])
+def test_ledger_has_exactly_the_games_while_pages_split_move_and_vanish(tmp_path: Path, schema: str) -> None:
+    rng = random.Random(2)
+    games = Games(tmp_path, schema)
+    for _ in range(25):
+        low = rng.randrange(10**17, 10**18)
+        gone = f"game_id BETWEEN {low} AND {min(low + 10 ** rng.randrange(15, 19), 10**18 - 1)}"
+        then = rng.choice(["", "", "", "", "VACUUM", "PRAGMA auto_vacuum = FULL; VACUUM"])
+        script = f"DELETE FROM games WHERE {gone}; DELETE FROM game_moves WHERE {gone}; {then}"
+        games.version(rng.sample(range(10**17, 10**18), rng.choice([1, 9, 600])), then=script)
+        with closing(sqlite3.connect(tmp_path / "games.db")) as database:
+            database.execute("ATTACH ? AS ledger", [str(next(tmp_path.glob("*.games")))])
+            present = sorted(database.execute("SELECT game_id FROM main.games"))
+            assert sorted(database.execute("SELECT id FROM ledger.ids")) == present
+            assert sorted(database.execute("SELECT id FROM ledger.games WHERE top = 1")) == present
+
+
+def test_key_that_overflows_its_page_makes_the_ledger_read_all_ids(tmp_path: Path) -> None:
+    games = Games(tmp_path, "text without rowid")
+    games.version(["short"])
+    assert games.version(["long" * 200]) == 0
+    assert games.version(["other"], ["long" * 200]) == 2
