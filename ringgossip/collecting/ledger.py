@@ -274,6 +274,8 @@ def _fingerprint(database: sqlite3.Connection, shape: Shape, games: str) -> None
         "digest(CAST(group_concat(part, char(30)) AS BLOB)) "
         f"FROM ({' UNION ALL '.join(_rows_of(shape, table) for table in tables)}) GROUP BY id"
     )
+    # A deleted game may leave its moves behind.
+    run(f"DELETE FROM temp.found WHERE id NOT IN (SELECT id FROM temp.found WHERE method = {_BY_ID})")
 
 
 def _rows_of(shape: Shape, table: Table) -> str:
