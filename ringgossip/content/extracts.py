@@ -8,6 +8,7 @@ and does not end in `.db`. `protocol/replicas/extraction.py` decides when one is
 import re
 from typing import Final, NamedTuple
 
+from ringgossip.content.chunks import hash_bytes
 from ringgossip.content.record import ArtifactKey, Record
 
 SOURCE_ORIGIN: Final = "deleted_from"  # the metadata key that names the predecessor's author
@@ -24,7 +25,12 @@ class ExtractedFrom(NamedTuple):
 
 def extract_name(predecessor: Record) -> str:
     """Return the name that every holder gives to its extract of a version."""
-    return f"{predecessor.name}.{predecessor.sequence}-{predecessor.hash[:6].hex()}{_SUFFIX}"
+    return extract_name_for(predecessor.key, predecessor.sequence, predecessor.root)
+
+
+def extract_name_for(key: ArtifactKey, sequence: int, root: bytes) -> str:
+    """Like `extract_name`, for a version whose record is gone."""
+    return f"{key.name}.{sequence}-{hash_bytes(key.hash + root)[:6].hex()}{_SUFFIX}"
 
 
 def is_extract(key: ArtifactKey) -> bool:

@@ -10,6 +10,8 @@ from ringgossip.protocol.core import Cause, Persist
 from ringgossip.protocol.membership.absences import why_spared
 from ringgossip.protocol.policy.eligibility import DiskUse
 from ringgossip.protocol.replicas import extraction, guard
+from ringgossip.protocol.replicas.replica_map import entry_of
+from ringgossip.wire.messages import PledgeWanted
 from tests.protocol.test_guard import Node
 
 
@@ -55,7 +57,7 @@ def test_disk_with_room_keeps_whole_versions():
     assert node.begin() is None and not node.warns()
 
 
-@pytest.mark.parametrize("life", [{"pinned": True}, {"versions": 3}, {"since": 2}, {"offloaded": True}])
+@pytest.mark.parametrize("life", [{"pinned": True}, {"versions": 3}, {"since": 2}])
 def test_version_that_the_user_keeps_or_has_ended_is_not_extracted(life):
     assert Holder(life).begin() is None
 
@@ -124,6 +126,25 @@ def test_extract_ends_as_its_source_does(end, expired):
     node.withdraw(node.third, **end)
     signed = [effect.record for effect in node.extraction.end_outdated(1000.0) if isinstance(effect, Persist)]
     assert [record.life.expired for record in signed if record.withdrawn] == expired
+
+
+def test_only_the_author_of_an_extract_stands_in_for_the_predecessor():
+    node = Holder()
+    extract = node.extract("lasting")
+    assert not node.guard.other_holders(node.first)
+    for name in ("lasting", "spot"):
+        node.copy_to(name, extract)
+    assert node.guard.other_holders(node.first) == [node.cores["lasting"].me]
+
+
+def test_extract_is_pledged_for_its_predecessor_while_a_later_version_is_here():
+    node = Holder()
+    job, extract = node.begin(), node.extract()
+    node.cores["here"].extracted(job, extract, 0.0)
+    request = PledgeWanted(entry_of(node.first), True), node.cores["spot"].me, 0.0
+    assert node.m.retention.receive(*request)[0].copies == ((entry_of(node.first), extract),)
+    node.m.versions.lost(node.third)
+    assert not node.m.retention.receive(*request)[0].message.granted
 
 
 def test_extract_is_not_delivered():

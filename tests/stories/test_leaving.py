@@ -138,7 +138,10 @@ def test_offloaded_games_spare_their_author_from_retirement_after_their_name_is_
         "publish: {by: w, kind: games, games: 5, at: 15}",
     )
     query = ending.node("a").core.query
-    assert why_spared(query.listed(), query.is_pinned) == "games/w/file has an offloaded version"
+    assert (
+        why_spared(query.listed(), query.is_pinned, query.is_unlisted)
+        == "games/w/file has an offloaded version"
+    )
 
 
 def test_drain_names_unlisted_versions_without_failing() -> None:

@@ -81,8 +81,6 @@ class Extraction:
             return False
         if record.size < MIN_BYTES:
             return False
-        if record.life.offloaded:
-            return False  # The user expects this very file back.
         newest = self._catalog.get(record.key)
         if newest is None or self._guard.ended(record) or self._catalog.unlisted(record):
             return False  # An extract would list its games again.

@@ -11,6 +11,7 @@ from ringgossip._base.bounded import put_newest
 from ringgossip.config.settings import PRIORITIES
 from ringgossip.content.catalog import Catalog
 from ringgossip.content.descent import Descent, descent
+from ringgossip.content.extracts import extract_name, extract_name_for
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
@@ -109,11 +110,28 @@ class Placement:
         ours = StandIn(entry_of(record), is_exact)
         if is_exact:
             # An author holds an earlier version only until it can let go of it.
-            holders = self.staying(self._replica_map.holders(record))
+            holders = self.staying([*self._replica_map.holders(record), *self._extractors(record)])
             return {holder.peer: ours for holder in holders if holder.name != record.origin}
         if not KINDS[record.kind].has_games:
             return {holder.peer: ours for holder in self.staying(self._replica_map.confirmed(record))}
         return self._stand_ins_for_games(record)
+
+    def _extractors(self, record: Record) -> list[PeerId]:
+        """Return the peers that have a version's rows in an extract of their own and their later versions."""
+        extracts = self._catalog.rivals(record.kind, extract_name(record)) if record.kind == "games" else ()
+        listed = (extract for extract in extracts if not self._catalog.unlisted(extract))
+        return [extract.signer for extract in listed if self._replica_map.has_copy(extract.signer, extract)]
+
+    def own_extract(self, entry: bytes) -> Record | None:
+        """Return our extract of the version that an entry names, if we also hold a later version."""
+        later = self.held_version(entry)
+        if later is None:
+            return None
+        key = ArtifactKey(later.kind, self._name, extract_name_for(later.key, *version_of(entry)))
+        extract = self._versions.visible(key)
+        if extract is None or self._catalog.is_unlisted(key):
+            return None
+        return extract if self._versions.is_ours(extract) else None  # A new data folder has other versions.
 
     def _stand_ins_for_games(self, record: Record) -> dict[PeerId, StandIn]:
         """A later version may lack games, so its holder gets our record to compare it with.

@@ -237,7 +237,7 @@ class Retention:
     def _named(self, entry: bytes, is_exact: bool) -> Record | None:
         """Return our copy of the version that an entry names or, unless `is_exact`, of a later one."""
         if is_exact:
-            return self._versions.stays(entry)
+            return self._versions.stays(entry) or self._placement.own_extract(entry)
         held = self._placement.held_version(entry)
         return None if held is None or _is_later_epoch(held, entry) else held
 
