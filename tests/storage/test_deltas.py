@@ -19,7 +19,6 @@ from waiting import until
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record
 from ringgossip.storage.files.disk import ChunkChanged, ChunkMissing, NoRoom
-from ringgossip.storage.snapshots.keeping import thin_superseded
 from ringgossip.storage.store import Store
 
 KILLS = 8
@@ -99,7 +98,6 @@ def test_delta_base_is_kept_while_a_delta_needs_it(store: Store, source: Path, t
     second = publish(store, source, "games", sequence=2)
     assert store.drop(first)
     assert_whole(store, second, tmp_path)
-    assert thin_superseded(store._holdings) == 0
     commit(source, 8)
     third = publish(store, source, "games", sequence=3)
     assert store.drop(second)

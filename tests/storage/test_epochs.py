@@ -16,7 +16,6 @@ from ringgossip.content.record import JSONL_EPOCH, Record
 from ringgossip.storage.incoming import partial
 from ringgossip.storage.index import tables
 from ringgossip.storage.snapshots.helper import SnapshotHelper, SnapshotTaken
-from ringgossip.storage.snapshots.keeping import thin_superseded
 from ringgossip.storage.snapshots.samples import Continuity, Sample, is_begun_again, take_sample
 from ringgossip.storage.store import Store
 
@@ -257,15 +256,6 @@ def test_author_keeps_a_delta_predecessor_as_a_whole_database(
         whole = until(lambda: store.path_of(kept), "the whole file")
         assert whole.read_bytes() == content == read_all(store, kept)
         assert store.drop(kept, evicted=True) and not whole.exists()
-
-
-def test_authors_predecessor_is_not_thinned(tmp_path: Path) -> None:
-    path = large_games(tmp_path / "g.db", 100)
-    with Store.open(tmp_path / "data") as store:
-        kept = publish(store, path, "games")
-        run(path, "DELETE FROM games WHERE game_id = 5")
-        publish(store, path, "games", sequence=2)
-        assert thin_superseded(store._holdings) == 0 and store.path_of(kept) is not None
 
 
 @pytest.mark.parametrize("case", ["after the newest", "before the newest", "same content", "crash"])

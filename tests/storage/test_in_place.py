@@ -17,7 +17,7 @@ from four_versions import CHUNK, DATA, download, replica
 from stores import MIB, flip, manifest_of, read_all, record_of
 
 from ringgossip.errors import StoreError
-from ringgossip.storage.incoming import in_place, spares
+from ringgossip.storage.incoming import in_place, receiving, spares
 from ringgossip.storage.store import NoRoom, Store
 
 pytestmark = pytest.mark.skipif(not hasattr(fcntl, "F_SETLEASE"), reason="only Linux has leases")
@@ -26,7 +26,7 @@ pytestmark = pytest.mark.skipif(not hasattr(fcntl, "F_SETLEASE"), reason="only L
 @pytest.fixture(autouse=True)
 def _small_is_large(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(spares, "clone", lambda *_: False)
-    monkeypatch.setattr(in_place, "IN_PLACE_FROM", 0)
+    monkeypatch.setattr(receiving, "IN_PLACE_FROM", 0)
     monkeypatch.setattr(in_place, "_READER_SECONDS", 0.0)
 
 
@@ -39,7 +39,7 @@ def store(tmp_path: Path) -> Iterator[Store]:
 
 @pytest.fixture
 def tight(store: Store, monkeypatch: pytest.MonkeyPatch) -> Store:
-    monkeypatch.setattr(in_place, "IN_PLACE_FROM", 2**40)
+    monkeypatch.setattr(receiving, "IN_PLACE_FROM", 2**40)
     monkeypatch.setattr("ringgossip.storage.layout.free_bytes", lambda _: 2 * MIB)
     return store
 

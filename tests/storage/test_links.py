@@ -13,7 +13,7 @@ from four_versions import DATA, download, follow, replica, version
 from stores import MIB, read_all
 
 from ringgossip.storage.holdings import links
-from ringgossip.storage.incoming import in_place, spares
+from ringgossip.storage.incoming import in_place, receiving, spares
 from ringgossip.storage.store import Store
 
 pytestmark = pytest.mark.linux
@@ -39,7 +39,7 @@ def link(store: Store) -> Path:
 @pytest.fixture(params=["spare", "in place"])
 def method(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
     if request.param == "in place":
-        monkeypatch.setattr(in_place, "IN_PLACE_FROM", 0)
+        monkeypatch.setattr(receiving, "IN_PLACE_FROM", 0)
     return request.param
 
 

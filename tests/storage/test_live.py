@@ -11,7 +11,6 @@ from games import large_games
 from stores import fill, publish, read_all, record_of
 
 from ringgossip.storage.published.publishing import Publishing
-from ringgossip.storage.snapshots.keeping import thin_superseded
 from ringgossip.storage.store import Store
 
 
@@ -49,9 +48,7 @@ def test_without_a_commit_no_snapshot_is_taken(store: Store, source: Path) -> No
     assert len(list((store.data / "snapshots").iterdir())) == 1
 
 
-def test_an_old_snapshot_keeps_only_what_differs_and_is_still_served_whole(
-    store: Store, source: Path
-) -> None:
+def test_an_old_snapshot_is_served_until_it_is_dropped(store: Store, source: Path) -> None:
     old = publish(store, source, "games")
     old_path = store.path_of(old)
     assert old_path is not None
@@ -60,11 +57,7 @@ def test_an_old_snapshot_keeps_only_what_differs_and_is_still_served_whole(
     middle = publish(store, source, "games", sequence=2)
     commit(source, 8)
     new = publish(store, source, "games", sequence=3)
-    assert thin_superseded(store._holdings) == 2 and thin_superseded(store._holdings) == 0
-    kept = [path.stat().st_blocks * 512 for path in (store.data / "snapshots").iterdir()]
-    assert sorted(kept)[1] < len(body) / 2
     assert read_all(store, old) == body
-    # Drop the middle version while the oldest, a delta against it, is still being served.
     store.drop(middle)
     assert read_all(store, old) == body
     store.drop(old)

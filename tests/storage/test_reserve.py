@@ -10,7 +10,7 @@ from stores import MIB, manifest_of, record_of
 from ringgossip._base import disks
 from ringgossip._base.clock import monotonic
 from ringgossip.config.settings import DiskRules
-from ringgossip.storage.incoming import in_place, reserve, spares
+from ringgossip.storage.incoming import receiving, reserve, spares
 from ringgossip.storage.layout import allocated
 from ringgossip.storage.store import Store
 
@@ -88,7 +88,7 @@ def test_spare_gives_way_to_the_users_files_and_is_not_built_again(store: Store,
 
 @pytest.mark.parametrize("needed_by", ["a model", "the user"])
 def test_delta_base_gives_way(store: Store, disk: Disk, monkeypatch, needed_by: str) -> None:
-    monkeypatch.setattr(in_place, "IN_PLACE_FROM", 0)
+    monkeypatch.setattr(receiving, "IN_PLACE_FROM", 0)
     monkeypatch.setattr(reserve, "SPARE_FROM", 0)
     follow(store, 1, 2)
     assert reserved(store) == [".undo"] and 0 < store.stored(lambda _: False).reserve_bytes < MIB

@@ -155,7 +155,7 @@ class Copies:
     def recognise(self, place: Place) -> None:
         """Record the signature of a place in the index."""
         rows = [self.row(record, place) for record in list(place.records)]
-        deltas = [other for other in self._table.deltas_of(place.root) if other.kind is PlaceKind.CHANGES]
+        deltas = self._table.deltas_of(place.root)
         changes = [row for other in deltas if (row := self.changes_row(other)) is not None]
 
         def work(database: sqlite3.Connection) -> None:

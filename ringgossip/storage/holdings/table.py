@@ -241,7 +241,7 @@ class PlaceTable:
             if old not in known or old in self._awaited:
                 return False
             # The index records a delta's base by path, and expects a complete file there.
-            if any(place.kind is PlaceKind.CHANGES for place in self._deltas_of(old.root)):
+            if self._deltas_of(old.root):
                 return False
             known[known.index(old)] = new
             self._note_delta(new)
@@ -288,7 +288,7 @@ class PlaceTable:
         """Return a verified, full snapshot of `root`, if any, and keep it until `release_base`."""
         with self._lock:
             for place in self._contents.get(root, ()):
-                if place.kind is PlaceKind.SNAPSHOT and place.own is None and not place.unsure:
+                if place.kind is PlaceKind.SNAPSHOT and not place.unsure:
                     self._awaited.append(place)
                     return place
         return None

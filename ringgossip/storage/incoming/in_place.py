@@ -24,7 +24,6 @@ from secrets import token_hex
 from typing import Final
 
 from ringgossip._base.bit_set import BitSet, bits_of, full_set, without
-from ringgossip._base.disks import threshold
 from ringgossip._base.durable import sync_data, sync_file
 from ringgossip.content.chunks import chunk_count, hash_bytes
 from ringgossip.content.descent import descent
@@ -54,10 +53,9 @@ from ringgossip.storage.files.sqlite_files import (
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.holdings.table import is_database
 from ringgossip.storage.incoming.partial import Lender, Partial
-from ringgossip.storage.incoming.spares import SPARE_FROM, Spares, same_chunks
+from ringgossip.storage.incoming.spares import same_chunks
 from ringgossip.storage.index import tables
 
-IN_PLACE_FROM: Final = 256 * 2**20  # An estimate: a smaller file is copied in a second, if the copy fits.
 _READER_SECONDS: Final = 0.5  # How long to wait for a reader to close the replica.
 _FLAGS: Final = os.O_RDWR | os.O_NOFOLLOW | os.O_CLOEXEC
 NEEDED: Final = "its version is kept, or another node relies on it; free some space"
@@ -71,24 +69,10 @@ class NotInPlace(StoreError):
 class InPlace:
     """The updates in place of one store."""
 
-    def __init__(self, *, holdings: Holdings, spares: Spares, is_private: bool) -> None:
+    def __init__(self, *, holdings: Holdings, is_private: bool) -> None:
         """`is_private`: no other machine reads our files."""
         self._holdings = holdings
-        self._spares = spares
         self._is_private = is_private
-
-    def suits(self, record: Record) -> bool:
-        """Return whether this version replaces a database that is slow to copy, or may have no spare."""
-        if (
-            not is_database(record)
-            or record.is_jsonl
-            or record.is_folder
-            or record.size < threshold(SPARE_FROM)
-        ):
-            return False
-        if self._holdings.table.before(record) is None:
-            return False
-        return record.size >= threshold(IN_PLACE_FROM) or not self._spares.may_have(record, record.size)
 
     def replica(self, record: Record) -> Place:
         """Return the replica that this version may overwrite. Raises `NotInPlace`."""

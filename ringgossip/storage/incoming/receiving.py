@@ -8,6 +8,7 @@ import os
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from threading import RLock
+from typing import Final
 
 from ringgossip._base.bit_set import BitSet, bits_of, without
 from ringgossip._base.disks import threshold
@@ -28,6 +29,7 @@ from ringgossip.storage.holdings.table import is_database
 from ringgossip.storage.incoming.growing import find_prefix
 from ringgossip.storage.incoming.hashed import save_hashed
 from ringgossip.storage.incoming.in_place import InPlace, NotInPlace
+from ringgossip.storage.incoming.methods import Destination, choose_destinations
 from ringgossip.storage.incoming.naming import is_newest, orphan_of
 from ringgossip.storage.incoming.partial import Keeper, Lender, Partial
 from ringgossip.storage.incoming.reserve import Reserve
@@ -36,7 +38,8 @@ from ringgossip.storage.incoming.spares import SPARE_FROM, Basis, IdleFile, Spar
 from ringgossip.storage.incoming.writing import write_chunk
 from ringgossip.storage.index import tables
 from ringgossip.storage.layout import Space
-from ringgossip.storage.snapshots.keeping import thin_superseded
+
+IN_PLACE_FROM: Final = 256 * 2**20  # An estimate: a smaller file is copied in a second, if the copy fits.
 
 
 class Receiving:
@@ -68,11 +71,10 @@ class Receiving:
         self._spares = spares
         self._make_room = reserve.make_room
         self.in_place = in_place
-        self.updates = InPlace(holdings=holdings, spares=spares, is_private=in_place)
+        self.updates = InPlace(holdings=holdings, is_private=in_place)
 
         def tidy() -> None:
             reserve.expire()
-            thin_superseded(holdings)
             on_tidy()
 
         self._keeper = Keeper(
@@ -107,12 +109,24 @@ class Receiving:
         size = record.size
         obstacle = ""
         try:
-            if self.updates.suits(record):  # `begin` reserves the rest, once the changes are known.
+            if Destination.REPLICA in self._destinations(record):
+                # `begin` reserves the rest, once the changes are known.
                 size = max(0, size - self.updates.replica(record).size)
         except NotInPlace as problem:
             obstacle = str(problem)
         self._reserve(record, size, self._spares.path_for(record), obstacle)
         return self._holdings.manifests.get(record.root, stale=True)
+
+    def _destinations(self, record: Record) -> list[Destination]:
+        is_small = record.size < threshold(SPARE_FROM)
+        is_sqlite = is_database(record) and not record.is_jsonl
+        return choose_destinations(
+            is_folder=record.is_folder,
+            is_small=is_small,
+            is_slow_to_copy=record.size >= threshold(IN_PLACE_FROM),
+            replaces_database=is_sqlite and self._holdings.table.before(record) is not None,
+            may_have_spare=not is_small and self._spares.may_have(record, record.size),
+        )
 
     def _reserve(self, record: Record, size: int, path: Path, obstacle: str = "") -> None:
         """Reserve space, giving up the reserve if need be. `obstacle` is what prevents an update in place."""
@@ -152,7 +166,7 @@ class Receiving:
         known = self._spares.pop(root)
         partial = lender = None
         try:
-            basis = self._spares.begin(record, manifest) if known is None else None
+            basis = None if known else self._spares.begin(record, manifest, self._destinations(record))
             path = self._layout.part(root)
             lender = self._lender(record, manifest, basis, obstacle)
             older = self._older_folder(record) if record.is_folder else None
@@ -221,7 +235,8 @@ class Receiving:
             return find_prefix(self._holdings, record, manifest) if self.in_place else None
         try:
             try:
-                if not obstacle and (basis is None or basis.whole is None) and self.updates.suits(record):
+                has_copy = basis is not None and basis.whole is not None
+                if not obstacle and not has_copy and Destination.REPLICA in self._destinations(record):
                     return self.updates.borrow(
                         record, manifest, lambda size: self._reserve(record, size, path)
                     )

@@ -58,6 +58,7 @@ from ringgossip.storage.files.openers import is_in_use
 from ringgossip.storage.files.places import Place, PlaceKind
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.holdings.table import is_database
+from ringgossip.storage.incoming.methods import Destination
 from ringgossip.storage.index import manifests, tables
 from ringgossip.storage.layout import Space, allocated
 
@@ -299,16 +300,14 @@ class Spares:
                 return self._layout.part(row.record.root)
         return path
 
-    def begin(self, record: Record, manifest: Manifest) -> Basis | None:
+    def begin(self, record: Record, manifest: Manifest, allowed: Container[Destination]) -> Basis | None:
         """Put a similar file at this version's partial path and return it; None to start from scratch."""
-        if record.is_folder:
-            return None
         if is_database(record) and record.size >= threshold(SPARE_FROM):
             self.release_names(record.key, at_once=True)
         basis = None
-        if self._clones and record.size >= threshold(SPARE_FROM):
+        if Destination.REFLINK in allowed and self._clones:
             basis = self._clone(record, manifest)
-        if basis is None and self._in_place:
+        if basis is None and Destination.SPARE in allowed and self._in_place:
             basis = self._take_most_similar(record, manifest)
         return basis
 

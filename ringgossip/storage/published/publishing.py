@@ -780,7 +780,7 @@ def _serves_source(place: Place, path: Path, signature: Signature | None) -> boo
         case PlaceKind.USER:
             return place.path == path and place.signature == signature
         case PlaceKind.CLONE | PlaceKind.SNAPSHOT:
-            return place.own is None  # A thinned file does not survive a restart.
+            return True
         case PlaceKind.CHANGES:
             return place.source is None or place.source.path == path  # An overlay depends on its own source.
         case _:

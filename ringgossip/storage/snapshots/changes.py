@@ -23,7 +23,7 @@ from ringgossip.content.chunks import HASH_BYTES, chunk_count, hash_bytes
 from ringgossip.content.kinds.games import Queryable
 from ringgossip.content.manifest import changed_chunks
 from ringgossip.protocol.sharing.reading import PassNotDue
-from ringgossip.storage.files.disk import NoRoom, copy_range, prefetch, write_at, write_changed
+from ringgossip.storage.files.disk import NoRoom, prefetch, write_at, write_changed
 from ringgossip.storage.snapshots.counting import GameCounter, ReadPage
 from ringgossip.storage.snapshots.reader import reading
 from ringgossip.storage.snapshots.state import CommittedState
@@ -40,15 +40,6 @@ READERS: Final = 2
 _STEP_BYTES: Final = 1 << 20
 _CHECK_BYTES: Final = 8 << 20
 _STALE: Final = b"\xff" * HASH_BYTES  # The target's chunk must be written again.
-
-
-def copy_changed(whole: Path, sparse: Path, size: int, chunk_size: int, changed: list[int]) -> None:
-    """Copy these chunks of `whole` to the same offsets in the new file `sparse`; raises `OSError`."""
-    with whole.open("rb", buffering=0) as source, sparse.open("r+b", buffering=0) as target:
-        os.ftruncate(target.fileno(), size)
-        for index in changed:
-            at = index * chunk_size
-            copy_range(source.fileno(), at, min(chunk_size, size - at), target.fileno(), at)
 
 
 class Gathering:

@@ -313,7 +313,7 @@ class SnapshotHelper:
                 self._reap()
                 there = b""  # The file's content is now unknown.
                 if fresh and made is not None:
-                    for suffix in ("", "-wal", "-journal", ".changed"):
+                    for suffix in ("", "-wal", "-journal"):
                         Path(f"{made}{suffix}").unlink(missing_ok=True)
                 if self._hung and not self._closed:
                     raise StoreError(

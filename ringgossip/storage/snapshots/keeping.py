@@ -5,9 +5,6 @@ that differ from it, until those make up half of the database. Such a version co
 is published once that is synced. A delta cannot be opened as a database, so snapshots are stored in full
 where programs read them (on a shared disk, or on a node that collects games), and when they are small.
 
-A full snapshot that has a successor is thinned to a delta of that successor while peers still download it.
-Keeping two versions of a 1 GiB database with 1 % changed then costs 10 to 160 MB more than keeping one.
-
 The previous version is kept for a while as a delta base for transfers. If no peer is downloading the newest
 version when the next snapshot starts, the previous version's file is recycled: only the changes are written
 into it. Like a receiver's spare (`storage/incoming/spares.py`), a recycled file must be unchanged, have no
@@ -23,6 +20,7 @@ import os
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from secrets import token_hex
 from threading import get_ident
@@ -32,7 +30,6 @@ from typing import Final
 from ringgossip._base.bit_set import BitSet
 from ringgossip._base.bounded import put_newest
 from ringgossip._base.clock import monotonic
-from ringgossip._base.descriptors import open_fd
 from ringgossip._base.durable import sync_file
 from ringgossip.content.chunks import HASH_BYTES, chunk_count, hash_bytes
 from ringgossip.content.manifest import Manifest, changed_chunks
@@ -42,7 +39,6 @@ from ringgossip.storage.files.disk import (
     NoRoom,
     Signature,
     free_bytes,
-    read_at,
     remove,
     store_error,
     sync_folder,
@@ -55,6 +51,7 @@ from ringgossip.storage.holdings.copies import PREVIOUS_SECONDS
 from ringgossip.storage.incoming.spares import IDLE_SECONDS
 from ringgossip.storage.layout import Space
 from ringgossip.storage.snapshots.helper import SnapshotHelper, SnapshotTaken
+from ringgossip.storage.snapshots.methods import Form, choose_forms
 
 # An estimate: smaller databases are written in a second, and users may want them as regular files.
 CHANGES_FROM: Final = 256 * 2**20
@@ -96,7 +93,10 @@ class _Target:
     base: Place | None = None  # is held until `base_taken`
     base_hashes: bytes = b""
     recycled: bytes | None = None  # the chunk hashes of a recycled file; None for a new one
-    often: bool = False
+
+
+class _NoEarlierFile(Exception):
+    """There is no file to recycle, or no delta base."""
 
 
 class LiveDatabases:
@@ -143,57 +143,58 @@ class LiveDatabases:
         `write` is `SnapshotHelper.snapshot` with its source bound, or works like it. `before` is the root of
         the previous snapshot. `still` is called after the copy and may raise to reject it.
         """
-        if not self._prefers_overlay(artifact, before or b"", size):
-            with contextlib.suppress(NoRoom):
-                return self._take(None, write, size, chunk_size, before, still, recycle)
-        return self._take(source, write, size, chunk_size, before, still, recycle=False)
+        previous = before or b""
+        *preferred, last_resort = choose_forms(
+            is_large=self.changes_from is not None and size >= self.changes_from,
+            copy_fits=size <= self.space.room(),
+            can_recycle=recycle and self._can_recycle(),
+            is_tight=self._is_tight(previous, size),
+            is_held_elsewhere=monotonic() <= self._allowed.get(artifact, -math.inf),
+        )
+        write = partial(write, often=Form.RECYCLED_FILE in preferred and self._is_recent(previous))
+        for form in preferred:
+            with contextlib.suppress(NoRoom, _NoEarlierFile):
+                return self._take(form, source, write, size, chunk_size, previous, still)
+        return self._take(last_resort, source, write, size, chunk_size, previous, still)
 
-    def _prefers_overlay(self, artifact: tuple[str, str], before: bytes, size: int) -> bool:
-        """Return whether to write an overlay even if a snapshot fits."""
-        if self.changes_from is None or size < self.changes_from:
-            return False
-        if self._allowed.get(artifact, -math.inf) < monotonic():
-            return False
-        if any(place.source is None for place in self.holdings.table.places(before)):
-            return self.space.is_tight()
-        return self.space.is_tight(_RETURN_FACTOR * size)
+    def _is_tight(self, before: bytes, size: int) -> bool:
+        has_snapshot = any(place.source is None for place in self.holdings.table.places(before))
+        return self.space.is_tight(0 if has_snapshot else _RETURN_FACTOR * size)
+
+    def _is_recent(self, root: bytes) -> bool:
+        recently = (time() - PREVIOUS_SECONDS) * 1e9
+        return any(place.signature.mtime > recently for place in self.holdings.table.places(root))
 
     def _take(
         self,
-        source: Path | None,
+        form: Form,
+        source: Path,
         write: Callable[..., SnapshotTaken],
         size: int,
         chunk_size: int,
-        before: bytes | None,
+        before: bytes,
         still: Callable[[], None],
-        recycle: bool,
     ) -> Snapshot:
-        """Like `take`. With `source`, ask for an overlay; `write` may still make a full copy that fits."""
+        """Like `take`, in one form; `write` may still make a full copy that fits."""
         temporary = self.holdings.layout.snapshots / f"{token_hex(8)}.tmp"
         promised = str(temporary).encode()
-        # Check free space before reserving `size`: a snapshot that reuses an old file needs little of it.
-        recycle = recycle and self._can_recycle() and size <= self.space.room()
-        room = self._reserve(promised, temporary, size, is_overlay=source is not None)
+        room = self._reserve(form, promised, temporary, size)
         target = _Target()
         try:
-            if source is None:
-                target = self._target(temporary, before, size, chunk_size, recycle, copy_fits=room is None)
-            else:
-                target = _Target(base_hashes=self._common_hashes(before or b"", chunk_size))
+            target = self._target(form, temporary, before, chunk_size)
             taken = write(
                 temporary,
                 chunk_size=chunk_size,
                 base=target.base_hashes,
                 renewed=target.recycled is not None,
                 there=target.recycled or b"",
-                often=target.often,
                 room=room,
-                overlay=source is not None,
+                overlay=form is Form.OVERLAY,
             )
             still()
             snapshot = _describe(taken, temporary, chunk_size, target, source)
             if snapshot.base is not None:
-                self._prefetch_replaced(snapshot.manifest, before or b"")
+                self._prefetch_replaced(snapshot.manifest, before)
         except BaseException:
             with contextlib.suppress(OSError):
                 remove(temporary)
@@ -206,45 +207,36 @@ class LiveDatabases:
             self.holdings.copies.base_taken(target.base)
         return snapshot
 
-    def _reserve(self, promised: bytes, temporary: Path, size: int, is_overlay: bool) -> int | None:
+    def _reserve(self, form: Form, promised: bytes, temporary: Path, size: int) -> int | None:
         """Reserve space; return the bytes that may be written, or None if a full file fits."""
         available = self.space.room()
-        if is_overlay:
+        if form is Form.OVERLAY:
             # It may use the space that must stay free, or `offload` could not relieve a full disk.
             return None if size <= available else free_bytes(temporary.parent) // 2
-        if size <= available:
+        if size <= available or form is not Form.DELTA:
             self.space.reserve(promised, size, temporary)
             return None
         self.space.reserve(promised, available // 2, temporary)
         return available // 2
 
-    def _target(
-        self,
-        temporary: Path,
-        before: bytes | None,
-        size: int,
-        chunk_size: int,
-        recycle: bool,
-        copy_fits: bool,
-    ) -> _Target:
-        """Choose a recycled full file, else a delta, else a new full file; move a spare to `temporary`."""
-        often = False
-        if recycle and before is not None:
-            recently = (time() - PREVIOUS_SECONDS) * 1e9
-            often = any(place.signature.mtime > recently for place in self.holdings.table.places(before))
-            mark = str(temporary).encode()
-            self._recycle(before, mark)
-            recycled = self._take_spare(mark, temporary)
-            self._drop_spares(mark)
-            if recycled is not None:
-                return _Target(recycled=recycled, often=often)
-        base, base_hashes = self._base(before, size, chunk_size)
-        if base is not None:
-            recycled = self._take_spare(base.root, temporary)
-            return _Target(base=base, base_hashes=base_hashes, recycled=recycled, often=often)
-        if not copy_fits:
-            raise NoRoom("a full snapshot does not fit")
-        return _Target(often=often)
+    def _target(self, form: Form, temporary: Path, before: bytes, chunk_size: int) -> _Target:
+        """Find what this form starts from, and move a file to recycle to `temporary`."""
+        match form:
+            case Form.RECYCLED_FILE:
+                mark = str(temporary).encode()
+                self._recycle(before, mark)
+                recycled = self._take_spare(mark, temporary)
+                self._drop_spares(mark)
+                if recycled is None:
+                    raise _NoEarlierFile
+                return _Target(recycled=recycled)
+            case Form.DELTA:
+                base, hashes = self._base(before, chunk_size)
+                return _Target(base=base, base_hashes=hashes, recycled=self._take_spare(base.root, temporary))
+            case Form.FULL_COPY:
+                return _Target()
+            case Form.OVERLAY:
+                return _Target(base_hashes=self._common_hashes(before, chunk_size))
 
     def _prefetch_replaced(self, manifest: Manifest, before: bytes) -> None:
         """Read ahead the old chunks against which the new ones will be sent as deltas."""
@@ -288,10 +280,8 @@ class LiveDatabases:
         finally:
             del self._recycling[get_ident()]
 
-    def _base(self, before: bytes | None, size: int, chunk_size: int) -> tuple[Place | None, bytes]:
+    def _base(self, before: bytes, chunk_size: int) -> tuple[Place, bytes]:
         """Return the delta base for the next snapshot, and its chunk hashes."""
-        if before is None or self.changes_from is None or size < self.changes_from:
-            return None, b""
         for place in self.holdings.table.places(before):
             root = place.base if place.kind is PlaceKind.CHANGES else before
             base = None if root is None else self.holdings.reader.await_base(root)
@@ -301,7 +291,7 @@ class LiveDatabases:
             if manifest is not None and manifest.chunk_size == chunk_size:
                 return base, manifest.hashes
             self.holdings.copies.base_taken(base)
-        return None, b""
+        raise _NoEarlierFile
 
     def keep(self, snapshot: Snapshot) -> Place:
         """Rename a snapshot to its final name; return its place, which has no versions yet."""
@@ -391,7 +381,7 @@ class LiveDatabases:
             if not self.holdings.table.is_base(base) or not self.space.is_plenty():
                 self._drop_spares(base)
                 return False
-        elif place.kind is PlaceKind.SNAPSHOT and place.own is None and get_ident() in self._recycling:
+        elif place.kind is PlaceKind.SNAPSHOT and get_ident() in self._recycling:
             base = self._recycling[get_ident()]
         else:
             return False
@@ -453,9 +443,7 @@ class LiveDatabases:
         self._release(self._held_bases.pop(place, None))
 
 
-def _describe(
-    taken: SnapshotTaken, path: Path, chunk_size: int, target: _Target, source: Path | None
-) -> Snapshot:
+def _describe(taken: SnapshotTaken, path: Path, chunk_size: int, target: _Target, source: Path) -> Snapshot:
     """Return the snapshot in the form that it has got: an overlay, a delta or a full file."""
     manifest = Manifest(taken.size, chunk_size, taken.hashes)
     if taken.overlay is not None:
@@ -495,75 +483,3 @@ def _bits(count: int, indices: Iterable[int]) -> BitSet:
     for index in indices:
         own.add(index)
     return own
-
-
-# Above this fraction of changed chunks the file stays full: thinning would write much and save little.
-_MAX_SHARE: Final = 0.5
-
-
-def thin_superseded(holdings: Holdings) -> int:
-    """Replace superseded full snapshots by deltas where that saves space; return how many."""
-    thinned = 0
-    for place in holdings.table.all_places():
-        if place.kind is not PlaceKind.SNAPSHOT or place.own is not None or place.predecessors:
-            continue
-        successor = _successor(holdings, place)
-        if successor is not None and _thin(holdings, place, successor):
-            thinned += 1
-    return thinned
-
-
-def _successor(holdings: Holdings, place: Place) -> Place | None:
-    """Return the next newer snapshot of the artifact, if every version at this place has one."""
-    found: Place | None = None
-    for record in list(place.records):
-        versions = holdings.table.versions(record.key)
-        newer = versions[: versions.index(place)] if place in versions else []
-        if not newer or newer[-1].kind is not PlaceKind.SNAPSHOT or newer[-1].chunk_size != place.chunk_size:
-            return None
-        found = newer[-1]
-    return found
-
-
-def _thin(holdings: Holdings, place: Place, successor: Place) -> bool:
-    old = holdings.manifests.get(place.root)
-    new = holdings.manifests.get(successor.root)
-    if old is None or new is None or place.root == successor.root:
-        return False
-    differing = changed_chunks(old.hashes, new.hashes)
-    if len(differing) > _MAX_SHARE * old.chunk_count:
-        return False
-    path = place.path.with_name(f"{place.path.stem}.thin.db")
-    try:
-        _copy(holdings, place, path, differing)
-        own = _bits(old.chunk_count, differing)
-        signature = Signature.of(path.lstat())
-        thin = Place(
-            PlaceKind.SNAPSHOT, path, signature, place.root, place.chunk_size, own=own, base=successor.root
-        )
-        if not holdings.copies.replace(place, thin):
-            remove(path)
-            return False
-        remove(place.path)
-    except (OSError, StoreError) as problem:
-        with contextlib.suppress(OSError):
-            remove(path)
-        if isinstance(problem, OSError):
-            raise store_error(problem, f"{place.path} cannot be stored as a delta") from None
-        raise
-    return True
-
-
-def _copy(holdings: Holdings, place: Place, path: Path, indices: list[int]) -> None:
-    with open_fd(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o666) as target:
-        os.ftruncate(target, place.size)
-        buffer = memoryview(bytearray(place.chunk_size))
-        with holdings.files.get(place) as source:
-            for index in indices:
-                offset = index * place.chunk_size
-                view = buffer[: min(place.chunk_size, place.size - offset)]
-                if read_at(source, view, offset) < len(view) or not holdings.reader.matches(
-                    place.root, index, view
-                ):
-                    raise StoreError(f"{place.path} was changed")
-                write_at(target, view, offset)

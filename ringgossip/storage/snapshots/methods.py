@@ -1,4 +1,7 @@
-"""Choose how to read a live database: what an attempt locks, and how it copies. No I/O; `source.py` acts."""
+"""Choose how a version of a live database is read and stored. No I/O.
+
+`source.py` takes the locks and reads; `keeping.py` stores. A receiver chooses in `incoming/methods.py`.
+"""
 
 from dataclasses import dataclass
 from enum import Enum, auto
@@ -79,10 +82,38 @@ def choose_method(
 
     `wants_changes`: the caller can use less than a full copy. `can_query`: games can be counted without one.
     """
-    if wants_changes and can_query and wal_mode and not blocks_writers:
-        return Method.CHANGED_PAGES
+    if wants_changes and can_query and not blocks_writers:
+        return Method.CHANGED_PAGES if wal_mode else Method.ALL_CHUNKS
     if not copy_fits:
         return Method.ALL_CHUNKS if can_query else Method.NO_ROOM
     if blocks_writers:
         return Method.LOCKED_COMPARISON  # Comparing is faster than hashing, so the stall is shorter.
     return Method.FULL_COPY
+
+
+class Form(Enum):
+    """How a version is stored."""
+
+    RECYCLED_FILE = auto()  # The changes are written into the full file of the version before the last.
+    DELTA = auto()  # The chunks that differ from a full snapshot, in a recycled delta if there is one.
+    FULL_COPY = auto()
+    OVERLAY = auto()  # The chunks that differ from the user's file.
+
+
+def choose_forms(
+    *, is_large: bool, copy_fits: bool, can_recycle: bool, is_tight: bool, is_held_elsewhere: bool
+) -> list[Form]:
+    """Return the forms to try, in order. One fails if it lacks room, or the file that it starts from.
+
+    `is_large`: the version need not be a file that programs can open.
+    """
+    if is_large and is_tight and is_held_elsewhere:
+        return [Form.OVERLAY]  # A snapshot would soon be given up.
+    forms = []
+    if can_recycle and copy_fits:
+        forms.append(Form.RECYCLED_FILE)  # It is as cheap as a delta, and can be opened.
+    if is_large:
+        forms.append(Form.DELTA)
+    if copy_fits:
+        forms.append(Form.FULL_COPY)
+    return [*forms, Form.OVERLAY]  # It comes last because it does not count as a copy.

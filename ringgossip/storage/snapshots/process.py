@@ -19,7 +19,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager, nullcontext, suppress
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from queue import SimpleQueue
 from typing import Any, BinaryIO, NamedTuple
@@ -34,10 +34,9 @@ from ringgossip.content.kinds.games import (
     size_with_wal,
     uri_of,
 )
-from ringgossip.content.manifest import changed_chunks
 from ringgossip.errors import ArtifactRefused, RinggossipError, StoreError
 from ringgossip.storage.files.disk import NoRoom, free_bytes, store_error, sync_data
-from ringgossip.storage.snapshots.changes import MAX_SHARE, Gathering, copy_changed
+from ringgossip.storage.snapshots.changes import Gathering
 from ringgossip.storage.snapshots.counting import GameCounter, ReadPage
 from ringgossip.storage.snapshots.following import Followed, follow, followed, start_follower
 from ringgossip.storage.snapshots.hash_lists import HashLists
@@ -51,7 +50,6 @@ MAX_REQUEST_BYTES = 1 << 20
 HASHERS = 2
 SYNC_SECONDS = 0.05  # interval between syncs during a copy
 
-CHANGED_SUFFIX = ".changed"
 TOO_LARGE = "integrity not checked: it is large"
 # Constraint violations: rows that predate a constraint, or were written while it was not enforced. The pages
 # are intact in that case. (SQLite, "PRAGMA integrity_check"; the messages are from its pragma.c.)
@@ -129,9 +127,8 @@ def take_snapshot(
 
     # SQLite's integrity check needs a full file, so a small database is copied in full if that is allowed.
     is_large = path.stat().st_size > check_up_to
-    updates_full_file = bool(there) and not base
     gathering = None
-    if is_large or updates_full_file or overlay or room is not None:
+    if is_large or base or there or overlay or room is not None:
         before = known.hashes if known.chunk_size == chunk_size else b""
         gathering = Gathering(
             base=base,
@@ -151,8 +148,7 @@ def take_snapshot(
         os.truncate(target, 0)
 
     try:
-        # A full copy that is only examined and then reduced to a delta need not be synced.
-        with nullcontext() if base and gathering is None else _synced(target):
+        with _synced(target):
             copied = copy_database(
                 path, target, max_stall, lock_timeout, gathering, known.tracker, known.open_index
             )
@@ -160,9 +156,6 @@ def take_snapshot(
                 written = _finish_gathered(path, target, gathering, check_up_to, overlay)
             else:
                 written = _finish_copy(path, target, chunk_size, check_up_to, examiner)
-        if base and not copied.gathered and not overlay:
-            is_reduced = _keep_changed(target, written.size, chunk_size, written.hashes, base)
-            written = written._replace(only_changes=is_reduced)
     except BaseException:
         target.unlink(missing_ok=True)
         raise
@@ -217,25 +210,6 @@ def _finish_copy(
         with _open(target) as database:
             examiner.examine(database)
         return _Written(size, b"".join(part.result() for part in hashing), note)
-
-
-def _keep_changed(target: Path, size: int, chunk_size: int, hashes: bytes, base: bytes) -> bool:
-    """Reduce a full snapshot to a delta unless too much changed; sync it, and return whether it did."""
-    changed = changed_chunks(hashes, base)
-    if len(changed) > MAX_SHARE * len(hashes) / HASH_BYTES:
-        with _synced(target):
-            return False
-    sparse = Path(f"{target}{CHANGED_SUFFIX}")
-    try:
-        os.close(os.open(sparse, os.O_CREAT | os.O_EXCL | os.O_WRONLY | os.O_CLOEXEC, 0o666))
-        with _synced(sparse):
-            copy_changed(target, sparse, size, chunk_size, changed)
-        sparse.rename(target)
-    except OSError as problem:
-        raise StoreError(f"{sparse} cannot be written: {problem.strerror}") from None
-    finally:
-        sparse.unlink(missing_ok=True)
-    return True
 
 
 def take_fingerprint(source: str) -> Answer:
