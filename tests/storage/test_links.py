@@ -4,6 +4,7 @@ import errno
 import os
 import shutil
 import sqlite3
+import warnings
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -118,19 +119,44 @@ def test_only_the_first_switch_to_wal_mode_changes_the_file(store: Store, link: 
     assert not store.scrub_next(100 * MIB).damaged and not store.written_databases()
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another account")
-@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
-def test_another_account_reads_a_replica_in_wal_mode(store: Store, link: Path, method: str) -> None:
-    ask(link, "PRAGMA journal_mode=WAL")
-    arrive(store, 2)
-    if not (child := os.fork()):
+def ask_as_another_account(store: Store, path: Path) -> int:
+    """Like `ask`; returns 0 if that fails."""
+    if os.geteuid():
+        pytest.skip("only root can become another account")
+    with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
+        child = os.fork()
+    if not child:
         try:
             os.chroot(store.data)  # pytest's folders above it are private.
             os.setuid(65534)
-            os._exit(sum(ask("/" / path.relative_to(store.data)) for path in (link, replica(store.data))))
+            os._exit(ask("/" / path.relative_to(store.data)))
         finally:
-            os._exit(1)
-    assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 2 + 2
+            os._exit(0)
+    return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+
+
+def test_another_account_reads_a_replica_in_wal_mode(store: Store, link: Path, method: str) -> None:
+    ask(link, "PRAGMA journal_mode=WAL")
+    arrive(store, 2)
+    assert ask_as_another_account(store, link) == ask_as_another_account(store, replica(store.data)) == 2
+
+
+def test_another_account_reads_after_the_last_reader_deleted_the_journals(store: Store, link: Path) -> None:
+    for path in link, replica(store.data):
+        ask(path, "PRAGMA journal_mode=WAL")
+        store.sweep_next(10)
+        assert ask_as_another_account(store, link) == ask_as_another_account(store, replica(store.data)) == 1
+
+
+def test_another_account_reads_while_each_small_version_is_switched(store: Store, link: Path, monkeypatch):
+    monkeypatch.setattr(links, "WAL_FROM", 2**40)
+    ask(link, "PRAGMA journal_mode=WAL")
+    store.sweep_next(10)
+    for sequence in 2, 3:
+        arrive(store, sequence)
+        assert ask_as_another_account(store, replica(store.data)) == sequence
+        ask(link, "PRAGMA journal_mode=WAL")
+        assert ask_as_another_account(store, replica(store.data)) == sequence
 
 
 def test_write_in_wal_mode_reaches_no_later_version(store: Store, link: Path) -> None:

@@ -203,6 +203,20 @@ class Copies:
             if not self._table.versions(record.key._replace(name=record.name + suffix))
         ]
 
+    def keep_readable(self, place: Place) -> None:
+        """Give a replica in WAL mode the journals without which other accounts cannot open it.
+
+        A reader creates them only for the name that it opens, and the last one deletes them.
+        """
+        if not place.is_database or place.kind is not PlaceKind.REPLICA:
+            return
+        with place.rewriting:  # An update in place would take us for a reader.
+            header = sqlite_files.read_header(place.path)
+        if sqlite_files.is_in_wal_mode(header):
+            for record in place.records[:1]:
+                for name in (place.path, *self.links.names_of(record.key, place.path)):
+                    sqlite_files.provide_wal_files(name)
+
     def forget_rows(self, records: Iterable[Record]) -> None:
         """Delete the index rows of several versions in one transaction, without touching their files."""
         gone = list(records)

@@ -164,7 +164,8 @@ class ReplicaNames:
 
     def _clear_journals(self, record: Record, path: Path, in_wal_mode: bool) -> None:
         journals = self._holdings.copies.journals(record, path)
-        if not (in_wal_mode and are_unused(journals)):
+        # A reader of the link may switch any version to WAL mode; other accounts then need the empty ones.
+        if record.key not in self._holdings.links or not are_unused(journals):
             remove_journals(journals)
         if in_wal_mode:
             provide_wal_files(path)

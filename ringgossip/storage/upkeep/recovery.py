@@ -391,6 +391,7 @@ class Scrubber:
             with _noting(damaged, place):
                 if not place.forgotten:
                     self._holdings.reader.inspect(place)
+                    self._holdings.copies.keep_readable(place)
         self._overdrawn = max(0, -files)
         return tuple(damaged)
 
