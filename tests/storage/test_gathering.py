@@ -206,7 +206,7 @@ def test_stale_wal_index_of_a_closed_database_is_ignored(
 
 
 @pytest.mark.parametrize("how", ["rollback mode", "closed"])
-def test_fallback_makes_a_full_copy_and_keeps_only_the_delta(
+def test_database_without_a_wal_is_stored_as_a_delta(
     helper: SnapshotHelper, source: Path, tmp_path: Path, how: str
 ) -> None:
     under = take(helper, source, tmp_path / "base")

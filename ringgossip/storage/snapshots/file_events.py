@@ -42,7 +42,6 @@ class FileEvent(StrEnum):
     WAL_DELETED = "X"
     DATABASE_WRITTEN = "D"
     DATABASE_CLOSED = "K"  # by a program that could write it
-    INDEX_RESIZED = "S"  # The `-shm` grew, or was emptied for a recovery. Other writes use a mapping.
     INDEX_CLOSED = "I"  # SQLite closes the `-shm` before the database, unlike a program that copies files.
     LOST = "L"  # A file was renamed or replaced, or the queue overflowed: the watch is useless from here on.
 
@@ -51,7 +50,6 @@ _BY_SUFFIX: Final = {
     (b"-wal", _CREATE): FileEvent.WAL_CREATED,
     (b"-wal", _MODIFY): FileEvent.WAL_WRITTEN,
     (b"-wal", _DELETE): FileEvent.WAL_DELETED,
-    (b"-shm", _MODIFY): FileEvent.INDEX_RESIZED,
     (b"-shm", _CLOSE_WRITE): FileEvent.INDEX_CLOSED,
 }
 

@@ -13,7 +13,6 @@ Only checkpointed frames disappear, so the order of events shows whether we have
 | a program opened, wrote and closed the database without touching its journals, as `cp` does | missed |
 | the generation is the same | read on |
 | it is another, and no write of the WAL was followed by a checkpoint and then a reset | read the new one |
-| it is the next, and the rest of the old one has survived (`_read_survivors`) | read both |
 | anything else, and any other generation where events are unavailable | missed |
 
 After a miss, every page counts as changed.
@@ -27,6 +26,7 @@ import time
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
+from itertools import islice
 from pathlib import Path
 from typing import Final
 
@@ -276,62 +276,34 @@ class WalTracker:
         is_same = bool(generation.salts) and generation.salts == wal.salts
         # If a user deletes a WAL, all its pages revert to what the main file has.
         known = wal.committed if is_same and not deleted else None
-        commits = self._note(generation.frames(known.frames if known else 0))
+        has_frames = self._note(generation.frames(known.frames if known else 0))
         if not generation.is_current():
             if deleted:
                 self.miss()  # There is no next attempt.
             return False
 
-        if not is_same:
-            self._judge_reset(wal, generation, end, commits, deleted)
+        if not is_same and self._may_have_lost_frames(wal, has_frames=has_frames, deleted=deleted):
+            self.miss()
         wal.salts = generation.salts
         wal.committed = end or known
         wal.events = ""
         return True
 
-    def _judge_reset(
-        self, wal: _Wal, generation: Generation, end: Position | None, commits: list[bool], deleted: bool
-    ) -> None:
-        """Note a miss unless all frames that came before this new generation are known."""
+    def _may_have_lost_frames(self, wal: _Wal, *, has_frames: bool, deleted: bool) -> bool:
+        """Return whether unread frames may have come before a new generation."""
         if self._watch is None:
-            self.miss()
-            return
+            return True
         events = wal.events
         if not deleted:
             events += self._pending().partition(FileEvent.WAL_DELETED)[0]
         # A frame is written after its generation's header, so the event of that reset is queued by now.
-        risk = _RESET_AFTERWARDS if commits or deleted else _CHECKPOINTED
-        if not risk.match(events):
-            return
-        if wal.committed is None or end is None or FileEvent.INDEX_RESIZED in events:
-            self.miss()  # The transaction counter is unknown, or a recovery has restarted it.
-            return
-        if not self._read_survivors(generation, wal.committed, end, commits):
+        risk = _RESET_AFTERWARDS if has_frames or deleted else _CHECKPOINTED
+        return risk.match(events) is not None
+
+    def _note(self, frames: Iterable[Frame]) -> bool:
+        """Record the pages of these frames; return whether there were any."""
+        pages = [frame.page for frame in islice(frames, _MAX_FRAMES + 1)]
+        self._fresh.pages.update(pages)
+        if len(pages) > _MAX_FRAMES:
             self.miss()
-
-    def _read_survivors(
-        self, generation: Generation, before: Position, end: Position, commits: list[bool]
-    ) -> bool:
-        """Record the rest of the previous generation; return whether all of it was still there.
-
-        The new generation overwrites the old from its start, and `journal_size_limit` may cut off its end.
-        SQLite's transaction counter reveals the latter.
-        """
-        if not before.frames or end.resets != (before.resets + 1) % 2**32:
-            return False
-        survivors = self._note(generation.frames(before.frames, salts=before.salts))
-        last_seen = next(generation.frames(before.frames - 1, salts=before.salts), None)
-        if last_seen is None:
-            return False
-        return sum(survivors + commits[: end.frames]) == (end.transactions - before.transactions) % 2**32
-
-    def _note(self, frames: Iterable[Frame]) -> list[bool]:
-        """Record the pages of these frames; return for each frame whether it is a commit."""
-        commits: list[bool] = []
-        for frame in frames:
-            if len(commits) == _MAX_FRAMES:
-                self.miss()
-                break
-            self._fresh.pages.add(frame.page)
-            commits.append(frame.is_commit)
-        return commits
+        return bool(pages)

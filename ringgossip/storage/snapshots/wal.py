@@ -63,15 +63,15 @@ class Generation:
         """Return whether the WAL was not reset since: that rewrites the header or truncates the file."""
         return os.pread(self._fd, HEADER_BYTES, 0) == self.header
 
-    def frames(self, first: int = 0, *, salts: bytes | None = None) -> Iterator[Frame]:
-        """Yield the complete frames from `first` on, committed or not. `salts` selects older leftovers."""
+    def frames(self, first: int = 0) -> Iterator[Frame]:
+        """Yield the complete frames from `first` on, committed or not."""
         number = first
         while self.page_size and os.fstat(self._fd).st_size >= self._offset(number + 1):
             header = os.pread(self._fd, _FRAME_HEADER.size, self._offset(number))
             if len(header) < _FRAME_HEADER.size:
                 return
             frame = Frame(*_FRAME_HEADER.unpack(header))
-            if frame.salts != (salts or self.salts):
+            if frame.salts != self.salts:
                 return
             yield frame
             number += 1
@@ -113,10 +113,6 @@ class Position:
     transactions: int  # counted since the first connection opened the database
     salts: bytes
     frames: int
-
-    @property
-    def resets(self) -> int:
-        return int.from_bytes(self.salts[:4])
 
 
 def read_position(index: int) -> Position | None:
