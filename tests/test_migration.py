@@ -16,9 +16,16 @@ from waiting import until
 from tests.test_readme import PAGES, Machines, make_games
 
 
+class Hosts(Machines):
+    """Machines whose commands find the data folder in their node.yaml."""
+
+    def settings(self, machine: str) -> dict[str, str]:
+        return {"RINGGOSSIP_LISTEN": self.listen.get(machine, "127.0.0.1:0")}
+
+
 def test_migration_page_leads_to_a_replicated_game_and_model(tmp_path: Path) -> None:
-    machines, net = Machines(tmp_path), f"127.{random.randrange(1, 255)}.{random.randrange(1, 255)}"
-    machines.addresses = {"100.64.0.1": f"{net}.1", "100.64.0.2": f"{net}.2"}
+    machines, net = Hosts(tmp_path), f"127.{random.randrange(1, 255)}.{random.randrange(1, 255)}"
+    machines.addresses = {"10.0.0.4": f"{net}.1", "10.0.0.5": f"{net}.2"}
     machines.listen = {"gpu-1": f"{net}.1:7946", "gpu-2": f"{net}.2:7946"}
     player, trainer = (tmp_path / name / "srv/ringrift/ai-service" for name in machines.listen)
     # What the programs and the sync daemon have left on the two machines.
@@ -44,7 +51,7 @@ def test_migration_page_leads_to_a_replicated_game_and_model(tmp_path: Path) -> 
                     machines.begin(machine, text, block.place)
                 else:
                     machines.run(
-                        machine, machines.script(machine, text.replace("HOST", machine)), block.place
+                        machine, machines.script(machine, text.replace("$(hostname)", machine)), block.place
                     )
         synced = trainer / "data/games/synced"
         with closing(sqlite3.connect(f"file:{synced}/gpu-1/selfplay.db?mode=ro", uri=True)) as database:

@@ -1,4 +1,4 @@
-"""Run every command and example of the README and the manual, with folders standing in for machines.
+"""Run the commands and examples of the README and the manual, with folders standing in for machines.
 
 The README runs unchanged between two network namespaces. It also creates its two machines on loopback;
 each page of the manual then runs on those, independently of other pages.
@@ -12,8 +12,10 @@ HTML comments above a block say how to run it:
     <!-- output -->                         lines that the previous block printed, in this order
     <!-- checked by: FILE ... -->           run elsewhere, by these files
 
+`walk_guides.py` also runs the blocks that restart peers or need a cluster of their own, and has their marks.
+
 On loopback, absolute paths get the machine's folder as a prefix, and addresses become free ports.
-Stubs of `ssh` and `scp` operate on those folders.
+A stub of `scp` operates on those folders.
 """
 
 import json
@@ -25,14 +27,13 @@ import subprocess
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import closing
-from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 import pytest
 from cluster import free_port
 from games import add_games, create_games_db
-from manual import REPOSITORY, TEXTS, table_rows
+from manual import PLAYER, REPOSITORY, SET_DATA, TEXTS, Block, blocks_of, table_rows
 from netns import Lan, missing, run
 from waiting import until
 
@@ -41,53 +42,17 @@ from ringgossip.config import load_config
 from ringgossip.simulation.stories.schema import read_story
 
 DATA = "/var/lib/ringgossip"
-PLAYER = "node-k3v7oxq2mdya"  # what the manual calls the node on B
-ROOTS = ("/etc/ringgossip", "/data/ringgossip", "/srv/", DATA)
+ROOTS = ("/srv/", DATA)
 SIMULATING = ("simulation.md", "stories.md")  # pages whose examples run whole stories
-MARKS = {"on", "file", "needs", "output", "checked by"}
-
-
-@dataclass
-class Block:
-    """A fenced code block: its location, language, text and the marks above it."""
-
-    page: str
-    line: int
-    language: str
-    text: str
-    marks: dict[str, str] = field(default_factory=dict)
-
-    @property
-    def place(self) -> str:
-        return f"{self.page}:{self.line}"
-
-
-def blocks_of(text: str, page: str = "") -> list[Block]:
-    """Return the fenced blocks; a comment applies to the block that follows it."""
-    found: list[Block] = []
-    marks: dict[str, str] = {}
-    inside: Block | None = None
-    for number, line in enumerate(text.splitlines(), 1):
-        if inside is not None:
-            if line.startswith("```"):
-                inside = None
-            else:
-                inside.text += f"{line}\n"
-        elif line.startswith("```"):
-            inside = Block(page, number, line[3:], "", marks)
-            found.append(inside)
-            marks = {}
-        elif mark := re.fullmatch(r"<!-- ([a-z ]+)(?:: (.*))? -->", line):
-            marks[mark[1]] = mark[2] or ""
-        elif line.strip():
-            marks = {}
-    return found
+MARKS = {"on", "file", "needs", "output", "checked by", "walk", "first", "sample"}
 
 
 def problem_of(block: Block) -> str | None:
     """Return why this block would not be run as marked, or None."""
     if set(block.marks) - MARKS:
         return f"unknown marks: {sorted(set(block.marks) - MARKS)}"
+    if "sample" in block.marks:
+        return None if block.text.strip() else "a sample that was never recorded"
     if block.language == "text":
         commands = [
             line for line in block.text.splitlines() if re.match(r"\$? *(ringgossip|pip|python) ", line)
@@ -95,7 +60,7 @@ def problem_of(block: Block) -> str | None:
         return f"a command stands in a picture: {commands[0]}" if commands else None
     if block.language not in ("bash", "python", "yaml"):
         return f"the language {block.language!r} is none of bash, python, yaml, text"
-    if "checked by" not in block.marks and "on" not in block.marks:
+    if not block.marks.keys() & {"checked by", "on", "walk"}:
         return "says neither which machine runs it nor who checks it"
     if block.language == "yaml" and "file" not in block.marks:
         return "a configuration that is no file"
@@ -120,6 +85,7 @@ def test_every_block_is_run_here_or_names_its_checker() -> None:
         "```text\nringgossip demo\n```",
         "<!-- on: gpu-1 -->\n<!-- skip: never mind -->\n```bash\ntrue\n```",
         "```\ntrue\n```",
+        "<!-- sample -->\n```text\n```",
     ],
 )
 def test_unchecked_block_is_detected(text: str) -> None:
@@ -144,22 +110,17 @@ def test_one_line_of_the_readme_installs_and_runs(command: str) -> None:
 
 
 def test_the_page_on_starting_has_the_commands_that_the_readme_runs() -> None:
-    assert [block.text for block in PAGES["starting.md"][:2]] == [
+    peers = [block for block in PAGES["starting.md"] if "in the background" in block.marks.get("walk", "")]
+    assert [block.text for block in peers[:2]] == [
         block.text for block in PAGES["README.md"] if "in the background" in block.marks.get("on", "")
     ]
 
 
 # --- the machines ------------------------------------------------------------------
 
-SSH = """#!/bin/sh
-shift
-exec "$@"
-"""
-SCP = """#!/usr/bin/env python3
-import shutil, sys
-*sources, target = [word for word in sys.argv[1:] if not word.startswith("-")]
-for source in sources:
-    shutil.copy2(source, target.partition(":")[2])
+SCP = """#!/bin/bash
+target=${!#}
+exec cp "${@:1:$#-1}" "${target#*:}"
 """
 
 
@@ -175,7 +136,7 @@ class Machines:
         tools = folder / "bin"
         tools.mkdir()
         ringgossip = f'#!/bin/sh\nexec "{sys.executable}" -m ringgossip "$@"\n'
-        for name, text in (("ssh", SSH), ("scp", SCP), ("ringgossip", ringgossip)):
+        for name, text in (("scp", SCP), ("ringgossip", ringgossip)):
             (tools / name).write_text(text)
             (tools / name).chmod(0o755)
 
@@ -186,21 +147,17 @@ class Machines:
         return home
 
     def translate(self, machine: str, text: str) -> str:
-        """Substitute this machine's folders and ports; `ssh` and `scp` lines use the remote machine's."""
+        """Substitute this machine's folders and ports."""
         for theirs, ours in self.addresses.items():
             text = text.replace(theirs, ours)
-        lines = []
-        for line in text.splitlines(keepends=True):
-            other = re.search(r"(?<=^ssh )\S+|\S+(?=:/etc/)", line)
-            root = self.folder / (other[0] if other else machine)
-            for start in ROOTS:
-                line = line.replace(start, f"{root}{start}")
-            lines.append(line)
-        return self.with_homes("".join(lines))
+        text = text.replace(SET_DATA, "").replace("$DATA", DATA)
+        for start in ROOTS:
+            text = text.replace(start, f"{self.folder / machine}{start}")
+        return self.with_homes(text)
 
     def with_homes(self, text: str) -> str:
         """Make `scp FILE HOST:` copy to that machine's folder."""
-        return re.sub(r"(?m)^(scp .* (\w+):)$", lambda found: f"{found[1]}{self.here(found[2])}", text)
+        return re.sub(r"(?m)^(scp .* ([\w-]+):)$", lambda found: f"{found[1]}{self.here(found[2])}", text)
 
     def settings(self, machine: str) -> dict[str, str]:
         """Return the variables that stand in for this machine's own port, disk and host name."""

@@ -1,7 +1,6 @@
 """The guide `recovery`: its commands, run in folders that stand for machines."""
 
 import os
-import re
 import shutil
 import subprocess
 import sys
@@ -11,7 +10,7 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from manual import REPOSITORY
+from manual import REPOSITORY, SET_DATA, blocks
 from waiting import until
 
 from ringgossip import connect
@@ -22,10 +21,11 @@ from ringgossip.identity.tokens import make_token
 from ringgossip.protocol.catalog.delivered import Entry
 from ringgossip.storage.delivery.ledger import Ledger, read_entries
 
-GUIDE = (REPOSITORY / "ringgossip/docs/recovery.md").read_text()
-SET_DATA, BACK_UP, UNPACK, START, MOVE = "".join(
-    re.findall(r"```bash\n(.*?)```", GUIDE, re.DOTALL)
-).splitlines()
+LINES = "".join(blocks("recovery.md", "bash")).splitlines()
+[BACK_UP], [UNPACK], [RESTORE, START], [MOVE] = (
+    [line for line in LINES if words in line]
+    for words in ("tar czf", "tar xzf", "ringgossip start", "--move")
+)
 
 
 class Machine:
@@ -89,7 +89,7 @@ def test_player_follows_a_restored_trainer_and_then_a_new_cluster(machines: list
 
     shutil.copy(first.folder / "cluster.tgz", second.folder)
     second.run(UNPACK)
-    second.start(START)
+    second.start(RESTORE)
     shutil.copy(second.data / "join.token", player.folder)
     exchange(second, player)
     until(lambda: linked.exists() and linked.read_bytes() == second.model.read_bytes())
@@ -123,6 +123,7 @@ def test_several_folders_read_a_former_ledger_at_once(tmp_path: Path) -> None:
 
 
 def test_backup_names_the_default_data_folder() -> None:
+    assert SET_DATA in LINES
     assert (
         subprocess.check_output(["sh", "-c", f'{SET_DATA}; echo "$DATA"'], text=True) == f"{default_data()}\n"
     )

@@ -84,7 +84,7 @@ def test_the_manual_revokes_a_token_and_keeps_the_honest_games(
 ) -> None:
     hub = cluster.node("hub", role="training").start()
     token = token_of(cluster, hub, names="spot-*")
-    (tmp_path / "spot.token").write_text(str(token["token"]))
+    (tmp_path / "stolen.token").write_text(str(token["token"]))
     honest, stolen = (Machine(cluster, str(token["token"]), number).start() for number in (1, 2))
     for number, machine in enumerate((honest, honest, stolen)):  # The second begins a new epoch.
         games, lines = selfplay.Selfplay(tmp_path / f"{number}.db"), tmp_path / f"{number}.jsonl"
@@ -111,8 +111,9 @@ def test_the_manual_revokes_a_token_and_keeps_the_honest_games(
         KeptGames(cluster.authority, token["name"], MAX_GENERATION, stolen.name).prepare(hub.client)
         command("revoke", cluster.authority, token["name"], "--data", hub.data)
         assert hub.client.gc(force=True)["removed"]
-    script = blocks("members.md", "bash")[-1].replace("spot-k3v7oxq2mdya", stolen.name)
-    script = script.replace("/var/lib/ringgossip", f"{cluster.authority} --data {hub.data}")
+    [script] = [text for text in blocks("members.md", "bash") if "--keep-games-except" in text]
+    script = script.replace("spot-k3v7oxq2mdya", stolen.name)
+    script = script.replace('"$DATA"', f"{cluster.authority} --data {hub.data}")
     program = f'ringgossip() {{ "$0" -m ringgossip "$@"; }}\n{script}'
     subprocess.run(["bash", "-ec", program, sys.executable], cwd=tmp_path, check=True, timeout=120)
     kept = hub.client.artifacts("games")

@@ -38,7 +38,7 @@ def test_promoted_model_reaches_the_players_and_their_games_reach_the_trainer(
             (home / folder).mkdir(parents=True)
         for file, text in PROGRAMS.items():
             (home / file).write_text(text)
-        rules = RULES[name].replace("/srv/loop", str(home)).replace("[python3", f"[{sys.executable}")
+        rules = RULES[name].replace("folder: .", f"folder: {home}").replace("[python3", f"[{sys.executable}")
         cluster.node(name, want=None, **yaml.safe_load(rules)).start(wait=False)
         # Without site-packages, the program could not import ringgossip.
         cluster.others.append(subprocess.Popen([sys.executable, "-S", "-E", STARTED[name]], cwd=home))

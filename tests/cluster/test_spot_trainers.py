@@ -34,7 +34,7 @@ def test_successor_continues_and_expires_its_predecessors_checkpoints(
 
     def trainer(name: str) -> tuple[Node, Path]:
         (run := tmp_path / f"{name}-run").mkdir()
-        rules = yaml.safe_load(RULES.replace("/srv/run", str(run)))
+        rules = yaml.safe_load(RULES.replace("./checkpoints", str(run)))
         rules["share"][0]["settle_seconds"] = 0.2
         return cluster.node(name, ephemeral=True, **rules).start(), run
 

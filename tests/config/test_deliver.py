@@ -18,11 +18,17 @@ def test_examples_of_the_manual(tmp_path: Path) -> None:
     pages = TEXTS["delivering.md"] + TEXTS["folders.md"]
     blocks = [part.split("```")[0] for part in pages.split("```yaml\n")[1:]]
     config, *others = (load(tmp_path, block) for block in blocks)
-    models, games = config.deliver
-    assert (models.links, models.run, games.links) == (False, ("systemctl", "reload", "selfplay"), True)
-    assert models.matches("models", "runs/best.pth") and not models.matches("npz", "best.pth")
+    [models] = config.deliver
+    assert (models.links, models.run[:2]) == (False, ("sh", "-c"))
+    assert models.matches("models", "release-1.pth") and not models.matches("npz", "release-1.pth")
     assert (".sha256", ".meta.json") in [share.sidecars for one in others for share in one.share]
     assert any(rule.once for one in others for rule in one.deliver)
+
+
+def test_games_are_delivered_as_links_and_a_pattern_reaches_into_subfolders(tmp_path: Path) -> None:
+    rules = 'deliver: [{kind: models, match: "*.pth", folder: m}, {kind: games, folder: g}]'
+    models, games = load(tmp_path, rules).deliver
+    assert games.links and models.matches("models", "runs/best.pth")
 
 
 def test_pipeline_recipes_are_valid_and_players_get_no_candidates(tmp_path: Path) -> None:
