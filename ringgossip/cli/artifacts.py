@@ -420,7 +420,7 @@ def _copies_text(result: dict[str, Any], bucket_problem: str | None) -> str:
     if bucket_problem:
         remedy = f"fix {bucket_problem}"
     advice = (
-        f"{state}. Start a node that may receive them, raise --deadline, or {remedy}. "
+        f"{state}. Start a lasting node that wants them, raise --deadline, or {remedy}. "
         "Nodes that have drained do not count until they restart."
     )
     if any(short.get("sequence") == 0 for short in below):
