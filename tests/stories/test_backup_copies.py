@@ -53,6 +53,16 @@ def test_late_players_take_no_copy_of_what_has_enough():
     assert not any(told(world, index, ArtifactEvicted) for index in range(8))
 
 
+def test_stopped_trainer_is_replaced_as_a_holder_only_after_the_grace_period():
+    world = fleet(4)
+    record = publish_with(world, AUTHOR, "games", "g.db", 20)
+    world.leave(TRAINER)
+    world.run(25.0)
+    assert len(backups(world, record)) == 2
+    world.run(15.0)
+    assert len(backups(world, record)) == 3
+
+
 def test_returning_holder_gives_up_its_outdated_copy():
     world = fleet(4)
     record = publish_with(world, AUTHOR, "games", "g.db", 20)

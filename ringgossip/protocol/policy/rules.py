@@ -334,8 +334,13 @@ class Rules:
             self.members_changed(now)
 
     def member_down(self, peer: PeerId, left: bool, now: float) -> None:
-        """Handle a member going down. One that left cleanly gets no grace period."""
-        if left:
+        """Handle a member going down. One that left cleanly gets a grace period only if it has all games.
+
+        Otherwise each restart of the trainer would make the players copy all games once more.
+        """
+        member = self.candidate(peer)
+        has_all_games = member is not None and not member.ephemeral and "games" in wanted_kinds(member)
+        if left and not has_all_games:
             self.weights.gone(peer)
             self.members_changed(now)
         else:
@@ -510,7 +515,7 @@ class Rules:
         member = self._member(peer)
         if member is None:
             return No("status", "it is not a known member")
-        if peer not in self._gone and not member.is_live:
+        if member.state is MemberState.LEFT or (peer not in self._gone and not member.is_live):
             what = "has left" if member.state is MemberState.LEFT else "is lost"
             return No("status", f"{member.name} {what}")
         census = self.census_of(record)

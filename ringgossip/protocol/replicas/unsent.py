@@ -13,6 +13,7 @@ from typing import Final
 
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.identity import PeerId
+from ringgossip.identity.member import MemberState
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.policy.eligibility import may_push
 from ringgossip.protocol.replicas.inventory import Reason
@@ -88,7 +89,8 @@ class UnsentVersions:
             return True
         if bucket is not None and bucket.write and kind in bucket.stored_kinds:
             return True
-        lost = (one.peer for one in membership.members() if self._rules.is_remembered(one.peer))
+        not_left = (member for member in membership.members() if member.state is not MemberState.LEFT)
+        lost = (member.peer for member in not_left if self._rules.is_remembered(member.peer))
         return any(self._takes(peer, kind) for peer in lost)
 
     def _takes(self, peer: PeerId, kind: str) -> bool:
