@@ -129,7 +129,9 @@ class Life(NamedTuple):
     position: int = 0  # in the series; 0: `saved_at`. See `protocol/catalog/positions.py`.
     cutoff: int = 0
     cutoff_count: int = 0
-    renamed: bool = False  # Set in a withdrawal if the file was renamed; the name then keeps its history.
+    # The file has another name now. A withdrawn name then keeps its history. A name of games may stay listed
+    # instead, for the sake of its earlier files, and is only no longer delivered.
+    renamed: bool = False
     one_version: bool = False  # The publisher asked for one version, so no rule raises `versions`.
     # Since 0.5.0:
     lifetime_from: int = 0  # `FROM_RULE` or `FROM_PUBLISHER`; 0: unknown

@@ -10,60 +10,70 @@ import shlex
 import sqlite3
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import closing, suppress
+from contextlib import suppress
 from functools import partial
 from itertools import islice
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import trio
 
 from ringgossip._base.locations import AUTHORITY
-from ringgossip.content.descent import has_fewer_games
 from ringgossip.content.extracts import is_extract
-from ringgossip.content.kinds.games import uri_of
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.kinds import KINDS
 from ringgossip.node.engine import Engine
 from ringgossip.problems import Problem, problem
-from ringgossip.storage.snapshots.samples import has_sampled_rows, take_sample
+from ringgossip.protocol.sharing.continuations import possible_continuations
+from ringgossip.storage.snapshots.samples import Overlap, open_copy, overlap, take_sample
 
 CHECK_INTERVAL = 5.0
 _MAX_DUTY: Final = 0.002  # of one core, for listing the pairs
-_MAX_GONE: Final = 100  # of each name, only the files of the nodes that went last are compared
 _MAX_PAIRS: Final = 200  # comparisons in one round
 _MAX_WARNINGS: Final = 5
 _SAMPLE_BYTES: Final = 1 << 16  # at each end of JSON Lines
 
 
+class _Continuation(NamedTuple):
+    key: ArtifactKey
+    overlap: Overlap
+
+
 class ContinuedGames:
-    """Compares each file of a gone node, once, with the later files of the same name."""
+    """Compares each file of a gone node, once, with the later files that may continue it."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         self._query = engine.core.query
-        self._compared: dict[Record, set[str]] = {}  # the origins whose files do not continue it
-        self._continued: dict[Record, ArtifactKey] = {}
+        self._compared: dict[Record, set[ArtifactKey]] = {}  # the files that do not continue it
+        self._continued: dict[Record, _Continuation] = {}
         data = engine.store.data
         self._authority = shlex.quote(str(data)) if (data / AUTHORITY).is_dir() else "AUTHORITY"
 
     def problems(self) -> Iterator[Problem]:
         """Yield a warning for each node whose games seem to be listed twice."""
-        by_node = {
-            old.origin: (old, new) for old, new in self._continued.items() if self._is_double(old, new)
-        }
-        for old, new in islice(by_node.values(), _MAX_WARNINGS):
-            yield problem(
-                "games_continued",
-                f"{new.text} appears to continue {old.key.text}, whose node is gone: these games count twice",
-                f"`ringgossip retire {self._authority} --node {old.origin}` unlists all files of that node, "
-                "so check with --dry-run first; then delete its delivered files",
-            )
+        by_node = {old.origin: old for old, new in self._continued.items() if self._is_double(old, new.key)}
+        for old in islice(by_node.values(), _MAX_WARNINGS):
+            new = self._continued[old]
+            text = f"{new.key.text} appears to continue {old.key.text}, whose node is gone"
+            if new.overlap is Overlap.NEWEST:
+                text += ": its newest games count twice, and only the old file has its oldest"
+            else:
+                text += ": these games count twice"
+            yield problem("games_continued", text, self._remedy(old, new.key))
+
+    def _remedy(self, old: Record, new: ArtifactKey) -> str:
+        if old.origin == new.origin:  # It went before it could end the old name. `retire` would end both.
+            return f"start that node again if it renamed the file; else have your programs skip {old.name}"
+        return (
+            f"`ringgossip retire {self._authority} --node {old.origin}` unlists all files of that node, "
+            "so check with --dry-run first; then delete its delivered files"
+        )
 
     def _is_double(self, old: Record, new: ArtifactKey) -> bool:
         if self._query.visible(old.key) != old:
             return False  # It has a later version, which was not compared.
-        is_listed = not (self._query.is_unlisted(old.key) or self._query.is_unlisted(new))
+        is_listed = self._query.is_current_name(old.key) and self._query.is_current_name(new)
         return is_listed and not self._query.is_living(old.origin, trio.current_time())
 
     async def run(self) -> None:
@@ -77,55 +87,48 @@ class ContinuedGames:
 
     def _due(self) -> list[tuple[Record, list[Record]]]:
         """Return the files of gone nodes, each with the later files that it has not been compared with."""
-        self._continued = {old: new for old, new in self._continued.items() if self._is_double(old, new)}
+        self._continued = {old: new for old, new in self._continued.items() if self._is_double(old, new.key)}
         before, self._compared = self._compared, {}
         due = []
         room = _MAX_PAIRS
         for old, later in self._gone_files():
             compared = self._compared[old] = before.get(old, set())
             if room and old not in self._continued:
-                fitting = (
-                    new for new in later if new.origin not in compared and not has_fewer_games(old, new)
-                )
+                fitting = (new for new in later if new.key not in compared)
                 if candidates := list(islice(fitting, room)):
                     due.append((old, candidates))
                     room -= len(candidates)
         return due
 
     def _gone_files(self) -> Iterator[tuple[Record, list[Record]]]:
-        by_name: dict[tuple[str, str], list[Record]] = {}
-        for record in self._query.all_visible():
-            if is_extract(record.key):
-                continue  # Several holders publish the same rows, and none is delivered.
-            if KINDS[record.kind].has_games and not self._query.is_unlisted(record.key):
-                by_name.setdefault((record.kind, record.name), []).append(record)
-        now = trio.current_time()
-        for records in by_name.values():
-            records.sort(key=lambda record: -record.life.published_at)
-            gone = (at for at in range(1, len(records)) if not self._query.is_living(records[at].origin, now))
-            for at in islice(gone, _MAX_GONE):
-                yield records[at], records[:at]
+        games = (record for record in self._query.all_visible() if KINDS[record.kind].has_games)
+        current = (record for record in games if record.size and self._query.is_current_name(record.key))
+        delivered = (record for record in current if not is_extract(record.key))
+        return possible_continuations(delivered, partial(self._query.is_living, now=trio.current_time()))
 
     async def _compare(self, due: Sequence[tuple[Record, list[Record]]]) -> None:
         for old, candidates in due:
             for candidate in candidates:
                 new = self._query.visible(candidate.key) or candidate
-                continues = await self._engine.pools.chores.call(partial(self._continues, old, new))
-                if continues:
-                    self._continued[old] = new.key
+                found = await self._engine.pools.chores.call(partial(self._overlap, old, new))
+                if found is not Overlap.NONE:
+                    self._continued[old] = _Continuation(new.key, found)
                     break
                 if self._query.visible(new.key) == new:  # Otherwise it was replaced while we read it.
-                    self._compared[old].add(new.origin)
+                    self._compared[old].add(new.key)
 
-    def _continues(self, old: Record, new: Record) -> bool:
-        """Return whether samples of `old` are in `new`. Blocks."""
+    def _overlap(self, old: Record, new: Record) -> Overlap:
+        """Return which samples of `old` are in `new`. Blocks."""
         old_file = self._engine.store.path_of(old)
         new_file = self._engine.store.path_of(new)
         if old_file is None or new_file is None:
-            return False
+            return Overlap.NONE
         with suppress(OSError, sqlite3.Error):
-            return _has_lines(old_file, new_file, old.size) if old.is_jsonl else _has_rows(old_file, new_file)
-        return False
+            if not old.is_jsonl:
+                return _overlap_of_rows(old_file, new_file)
+            if _has_lines(old_file, new_file, old.size):
+                return Overlap.ALL
+        return Overlap.NONE
 
 
 def _has_lines(old: Path, new: Path, size: int) -> bool:
@@ -137,12 +140,8 @@ def _has_lines(old: Path, new: Path, size: int) -> bool:
         )
 
 
-def _has_rows(old: Path, new: Path) -> bool:
-    with _opened(old) as database:
+def _overlap_of_rows(old: Path, new: Path) -> Overlap:
+    with open_copy(old) as database:
         sample = take_sample(database, "")
-    with _opened(new) as database:
-        return has_sampled_rows(database, sample)
-
-
-def _opened(path: Path) -> "closing[sqlite3.Connection]":
-    return closing(sqlite3.connect(f"{uri_of(path)}?mode=ro&immutable=1", uri=True))
+    with open_copy(new) as database:
+        return overlap(database, sample)

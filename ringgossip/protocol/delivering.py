@@ -288,7 +288,7 @@ class Planner:
         """Return `REMOVE` if a renamed file is here under a listed name; if not, mark its slot once it is."""
         end = self.query.record(entry.key)
         root = "" if end is None else end.root.hex()
-        if any(not self.query.is_unlisted(other.key) for other in self.entries.with_root(root)):
+        if any(self.query.is_current_name(other.key) for other in self.entries.with_root(root)):
             return Otherwise.REMOVE
         # Games may have grown since. Their author has verified that the new name has them all.
         has_games = KINDS[slot.kind].has_games
@@ -299,7 +299,7 @@ class Planner:
 
     def _may_continue(self, old: Entry, other: Entry) -> bool:
         is_sibling = (other.key.kind, other.key.origin) == (old.key.kind, old.key.origin)
-        return is_sibling and other.saved_ns >= old.saved_ns and not self.query.is_unlisted(other.key)
+        return is_sibling and other.saved_ns >= old.saved_ns and self.query.is_current_name(other.key)
 
     def placed(self, slot: Slot, record: Record) -> None:
         """Note that a `PutVersion` was carried out, or that the user's own file made it unnecessary."""

@@ -59,6 +59,7 @@ from ringgossip.storage.published.sources import Sources, is_given_up
 from ringgossip.storage.snapshots.helper import SnapshotHelper
 from ringgossip.storage.snapshots.keeping import CHANGES_FROM, LiveDatabases
 from ringgossip.storage.snapshots.overlays import Overlays
+from ringgossip.storage.snapshots.samples import Sample
 from ringgossip.storage.upkeep.adoption import Strays
 from ringgossip.storage.upkeep.recovery import Scrubbed, Scrubber, restore, restore_links
 from ringgossip.storage.upkeep.usage import Stored, stored
@@ -336,6 +337,10 @@ class Store:
     def source_of(self, kind: str, name: str) -> str | None:
         """Return the absolute path from which we last published this name."""
         return self._index.read(partial(tables.publication, kind=kind, name=name), stale=True)
+
+    def sample_of(self, record: Record) -> Sample:
+        """Return the sample of the database that we last published under a name; else an empty one."""
+        return Sample.unpack(self._index.read(partial(tables.sample, record=record)) or b"")
 
     def names_of(self, kind: str, path: Path) -> list[str]:
         """Return our names that were last published from this absolute path."""

@@ -11,8 +11,9 @@ from waiting import until_async
 from ringgossip.config import DeliverRule, ShareFolder
 from ringgossip.node import continued_games
 from ringgossip.node.opening import open_runtime_peer
-from ringgossip.node.sharing import watcher
+from ringgossip.node.sharing import same_games, watcher
 from ringgossip.node.sharing.renamed_games import RenamedGames
+from ringgossip.node.sharing.same_games import Verdict
 
 pytestmark = [pytest.mark.trio, pytest.mark.usefixtures("publishes_at_once")]
 
@@ -66,10 +67,10 @@ def games_at(peer) -> list[int]:
 
 
 @pytest.fixture
-def verdicts(monkeypatch) -> list[bool]:
+def verdicts(monkeypatch) -> list[Verdict]:
     found, verify = [], RenamedGames._verify
 
-    async def noting(*arguments) -> bool:
+    async def noting(*arguments) -> Verdict:
         found.append(await verify(*arguments))
         return found[-1]
 
@@ -87,10 +88,12 @@ async def test_renamed_file_is_delivered_once(trainer, player, file, delivered, 
         assert games_at(alice) == [total]
 
 
-async def test_rename_while_no_peer_runs_is_noticed(trainer, player, file, delivered):
+@pytest.mark.parametrize("total", [20, 25])
+async def test_rename_while_no_peer_runs_is_noticed(trainer, player, file, delivered, total):
     async with trainer as alice:
         async with player("bob", alice):
             await until_async(delivered)
+        play(file, range(20, total))
         file.rename(file.with_stem("b"))
         async with player("bob", alice):
             await until_async(lambda: delivered() == ["bob/b"])
@@ -103,17 +106,45 @@ async def test_other_games_with_the_same_inode_withdraw_nothing(trainer, player,
         aside.write_bytes(other_games(file).read_bytes())
         aside.rename(file.with_stem("b"))
         await until_async(lambda: verdicts and games_at(alice) == [20, 30])
-        assert verdicts == [False]
+        assert verdicts == [Verdict.OTHER_FILE]
 
 
-async def test_name_with_an_earlier_epoch_stays(trainer, player, file, delivered, verdicts):
+async def test_name_with_an_earlier_epoch_stays_listed_but_is_not_delivered(trainer, player, file, delivered):
     async with trainer as alice, player("bob", alice):
         await until_async(delivered)
         other_games(file).rename(file)
         await until_async(lambda: games_at(alice) == [30])
         file.rename(file.with_stem("b"))
-        await until_async(lambda: verdicts)
-        assert verdicts == [False]
+        await until_async(lambda: delivered() == ["bob/b"] and games_at(alice) == [30, 30])
+        assert len(alice.status()["kept"]["versions"]) == 1
+        play(file, range(200, 205))
+        await until_async(lambda: delivered() == ["bob/a", "bob/b"] and games_at(alice) == [5, 30])
+
+
+async def test_old_name_is_not_delivered_while_its_next_file_is_empty(trainer, player, file, delivered):
+    async with trainer as alice, player("bob", alice):
+        await until_async(delivered)
+        file.rename(file.with_stem("b"))
+        file.touch()
+        await until_async(lambda: delivered() == ["bob/b"])
+
+
+async def test_rename_that_cannot_be_verified_is_reported(trainer, player, file, delivered, monkeypatch):
+    def fail(*_) -> None:
+        raise OSError
+
+    monkeypatch.setattr(same_games, "begins_with", fail)
+    monkeypatch.setattr(same_games, "_whole_file", fail)
+    async with trainer as alice:
+        async with player("bob", alice):
+            await until_async(delivered)
+        play(file, range(20, 25))
+        file.rename(file.with_stem("b"))
+        async with player("bob", alice) as bob:
+            await until_async(
+                lambda: "games_continued" in [found["code"] for found in bob.status()["problems"]]
+            )
+            await until_async(lambda: delivered() == ["bob/a", "bob/b"])
 
 
 @pytest.mark.parametrize("continues", [True, False])

@@ -1,10 +1,14 @@
 """A rename must not end the earlier files of a name, also after their author has let go of them."""
 
+from dataclasses import replace
+
 from artifacts import Origin, manifest_of
 from cores import core, publish_with, quiet, world_of
 
-from ringgossip.content.record import EPOCH
-from ringgossip.protocol.catalog.drafts import draft_of, with_epoch
+from ringgossip.content.catalog import Unlisted
+from ringgossip.content.record import EPOCH, Life
+from ringgossip.protocol.catalog.drafts import draft_of, following, with_epoch
+from ringgossip.protocol.sharing.continuations import possible_continuations
 from ringgossip.protocol.sharing.renames import has_earlier_files
 
 
@@ -26,3 +30,26 @@ def test_author_sees_that_a_holder_keeps_an_earlier_version():
         world.run(5.0)
         verdicts.append(core(world, 0).query.has_kept_versions(record.key.hash))
     assert verdicts == [False, False, True]
+
+
+def test_amendment_does_not_carry_the_mark_of_a_rename_to_the_next_file():
+    origin = Origin()
+    renamed = origin.record(manifest_of(1), "g.db", life=Life(renamed=True))
+    next_file = origin.record(manifest_of(2), "g.db", sequence=2)
+    pin = replace(draft_of(0, renamed), amends=True)
+    assert [following(known, pin, Unlisted.NO).life.renamed for known in (renamed, next_file)] == [
+        True,
+        False,
+    ]
+
+
+def test_other_names_are_compared_only_around_a_nodes_end():
+    gone, living = Origin("gone"), Origin("living")
+    names = [(gone, name) for name in "abcde"] + [(living, name) for name in "vwxya"]
+    files = [
+        origin.record(manifest_of(1), name, life=Life(published_at=at))
+        for at, (origin, name) in enumerate(names, 1)
+    ]
+    pairs = possible_continuations(files, lambda node: node == "living")
+    found = {old.name: "".join(new.name for new in later) for old, later in pairs}
+    assert found == {"e": "vwx", "d": "evwx", "c": "devwx", "a": "a"}

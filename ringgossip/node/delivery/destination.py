@@ -454,7 +454,7 @@ class Destination:
         """Return whether this is the link to a listed database whose file is still there."""
         if entry is None or not entry.is_link or not self._engine.store.is_linked(entry.key):
             return False
-        return not self._engine.core.query.is_unlisted(entry.key)
+        return self._engine.core.query.is_current_name(entry.key)
 
     def _carry_out(self, files: DeliveryFolder, jobs: Sequence[Job]) -> list[bool | Exception]:
         """Deliver the orders of these jobs together; return for each whether it changed anything. Blocks."""

@@ -53,6 +53,8 @@ async def wait_for_one(
     why = _obstacle(folder, slot) or "it is still being copied, or another version counts"
     if record.origin == engine.core.name and KINDS[record.kind].has_games:
         why = "a node's own games are never delivered to it; open your own file"
+    elif record.life.renamed:
+        why = "its author has renamed the file; wait for its new name"
     if is_extract(record.key):
         why = "deleted games are never delivered; wait without --delivered"
     raise TimedOut(

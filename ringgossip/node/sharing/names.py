@@ -20,6 +20,7 @@ from ringgossip.node.engine import Engine
 from ringgossip.node.publisher import Publisher
 from ringgossip.node.sharing.renamed_games import RenamedGames
 from ringgossip.node.sharing.scanning import selection_of
+from ringgossip.problems import Problem
 from ringgossip.protocol.sharing.folders import is_one_version
 from ringgossip.protocol.sharing.records import ShareRecords
 from ringgossip.protocol.sharing.settling import PublishedFile, Settling
@@ -44,6 +45,10 @@ class SharedNames:
         self._engine = engine
         self._publisher = publisher
         self._survey_at = -math.inf
+
+    def problems(self) -> list[Problem]:
+        """Return the warnings about files that do not count, or may count twice."""
+        return [*self.records.problems(), *self.renamed_games.problems()]
 
     async def first_scan(
         self, settling: Settling, found: Mapping[str, Signature], now: float

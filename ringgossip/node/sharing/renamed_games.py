@@ -1,12 +1,18 @@
-"""Withdraw the old name of a file of games that was renamed in its shared folder, so that they count once.
+"""Follow a file of games that was renamed in its shared folder, so that its games are delivered once.
 
 Programs write their last games just before the rename, so only the inode is the same, and a new file often
-gets the inode of a deleted one. The inode therefore only names a candidate. The old name is withdrawn once a
-version of the new name is verified to have all its games, and a node that stays holds that version.
+gets the inode of a deleted one. The inode therefore only names a candidate, which `same_games.py` verifies.
+Once a node that stays holds the new name, the old name
+
+- is withdrawn, if the new name has every game that it ever stood for;
+- else stays listed, so that its earlier files keep their copies, and is marked as renamed. That ends only
+  its deliveries, until it gets a new version.
+
+If the comparison leaves a doubt, both names are delivered, and `status` warns.
 """
 
-import sqlite3
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+import shlex
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -14,25 +20,27 @@ from typing import Final
 
 import trio
 
+from ringgossip._base.bounded import put_newest
 from ringgossip._base.log import log
 from ringgossip._base.signature import Signature
-from ringgossip.collecting.containment import Version, missing_game
-from ringgossip.collecting.faults import describe
 from ringgossip.config import ShareFolder
-from ringgossip.content.descent import descent, has_fewer_games
+from ringgossip.content.descent import descent
 from ringgossip.content.record import ArtifactKey, Record
-from ringgossip.errors import OperationFailed, StoreError
+from ringgossip.errors import StoreError
 from ringgossip.net.thread_pools import Workers
 from ringgossip.node.engine import Engine
-from ringgossip.protocol.catalog.delivered import Content
+from ringgossip.node.sharing.same_games import Verdict, compare
+from ringgossip.problems import Problem, problem
 from ringgossip.protocol.replicas.copies import Purpose
 from ringgossip.protocol.sharing.records import ShareRecords
-from ringgossip.protocol.sharing.renames import InodeRenames, has_earlier_files
-from ringgossip.storage.delivery.contents import begins_with
+from ringgossip.protocol.sharing.renames import InodeRenames, has_earlier_files, likely_file
 from ringgossip.storage.published.sources import is_missing
-from ringgossip.storage.store import Store
 
 _POLL_INTERVAL: Final = 0.5
+_PASSING_SECONDS: Final = 10.0  # A holder also keeps a superseded version while a peer downloads it.
+_FLUSH_SECONDS: Final = 3.0  # A stop waits this long at most: no data depends on it.
+_MAX_GROWN: Final = 32  # Only the files published last may have been written while no peer ran.
+_MAX_WARNINGS: Final = 5
 
 
 class RenamedGames:
@@ -51,34 +59,64 @@ class RenamedGames:
         self._records = records
         self._withdraw = withdraw
         self._renames = InodeRenames()
-        self._scanned: Mapping[str, Signature] | None = None
+        self._found: Mapping[str, Signature] = {}
+        self._is_first_scan = True
+        self._doubts: dict[Record, str] = {}  # the last version of an old name -> the new name
         self._following: set[str] = set()
         self._comparing = trio.Lock()
 
     async def scanned(self, found: Mapping[str, Signature], workers: Workers, nursery: trio.Nursery) -> None:
         """Process a scan, before its files are published."""
-        before = self._scanned or {}
+        before = self._found
         # The signature of a database with a WAL has no real inode.
         changed = [name for name in found if name not in before or before[name].inode != found[name].inode]
         inodes = await workers.call(partial(_inodes, self._share.folder, changed)) if changed else {}
-        if self._scanned is None:
+        if self._is_first_scan:
+            self._is_first_scan = False
             await self._note_renames_before_start(found, inodes, workers)
-        self._scanned = found
+        self._found = found
         self._renames.scanned(found, inodes)
         for old in sorted(self._renames.pending.keys() - self._following):
             self._following.add(old)
             nursery.start_soon(self._follow, old)
 
+    async def flush(self, scan_now: Callable[[], None]) -> None:
+        """Wait briefly until the old names have ended. A job often renames its file just before it stops."""
+        with trio.move_on_after(_FLUSH_SECONDS):
+            while self._renames.pending:
+                scan_now()
+                await trio.sleep(_POLL_INTERVAL)
+
+    def problems(self) -> Iterator[Problem]:
+        """Yield a warning for each rename that could not be verified."""
+        for before, new in self._doubts.items():
+            if self._records.listed(before.name) == before and self._records.listed(new) is not None:
+                yield problem(
+                    "games_continued",
+                    f"{before.key.text} appears to have been renamed to {new}, but that could not be "
+                    "verified: its games may count twice",
+                    f"if {new} has all the games that you need of that name, `ringgossip withdraw "
+                    f"{shlex.quote(before.key.text)}`, and delete its delivered files",
+                )
+
     async def _note_renames_before_start(
         self, found: Mapping[str, Signature], inodes: Mapping[str, int], workers: Workers
     ) -> None:
-        """No inode is stored, so take the file that has the mtime of a missing one."""
+        """Find the inode that each of our missing files had. Only that of a database is stored."""
+        core = self._engine.core
+        ours = [record for record in core.query.listed(self._share.kind) if record.origin == core.name]
+        missing = [record for record in ours if record.name not in found and not record.life.renamed]
+        missing.sort(key=lambda record: -record.life.published_at)
         by_mtime = {found[name].mtime: inode for name, inode in inodes.items()}
-        for record in list(self._engine.core.query.listed(self._share.kind)):
+        for number, record in enumerate(missing):
             inode = by_mtime.get(record.life.modified_ns)
-            if inode is None or record.origin != self._engine.core.name or record.name in found:
-                continue
-            if await workers.call(partial(self._has_left_folder, record.name)):
+            if inode is None and number < _MAX_GROWN:
+                if record.is_jsonl:
+                    inode = inodes.get(likely_file(record, found) or "")
+                else:
+                    with suppress(StoreError):
+                        inode = (await workers.call(partial(self._engine.store.sample_of, record))).inode
+            if inode is not None and await workers.call(partial(self._has_left_folder, record.name)):
                 self._renames.had_inode(record.name, inode)
 
     def _has_left_folder(self, name: str) -> bool:
@@ -89,33 +127,58 @@ class RenamedGames:
 
     async def _follow(self, old: str) -> None:
         try:
-            is_decided = await self._try_to_withdraw(old)
-            if is_decided and old in self._renames.pending:
+            new = self._renames.pending.get(old)
+            is_decided = new is not None and await self._try_to_end(old, new)
+            if is_decided and self._renames.pending.get(old) == new:  # The name may have rotated again.
                 self._renames.forget(old)
         finally:
             self._following.remove(old)
 
-    async def _try_to_withdraw(self, old: str) -> bool:
+    async def _try_to_end(self, old: str, new: str) -> bool:
         """Return False if the next scan should try again."""
-        new = self._renames.pending.get(old, "")
         before = self._records.listed(old)
         after = self._records.listed(new)
-        if after is None:
+        if before is None or before.life.renamed:
+            return True
+        if after is None or after.life.renamed:
             return False
-        if before is None:
-            return True
         if after.life.published_at < before.life.published_at:
-            return False  # That version is of the file which the rename replaced.
-        if not await self._verify(before, after):
-            return True
+            # Either `before` is of the next file already, or `after` of the file which the rename replaced.
+            return self._is_reused(old) and before.life.modified_ns > self._found[new].mtime
+        match verdict := await self._verify(before, after):
+            case Verdict.OTHER_FILE:
+                return self._is_current(before, after)
+            case Verdict.UNKNOWN:
+                put_newest(self._doubts, before, new, _MAX_WARNINGS)
+                return self._is_current(before, after)
+            case _:
+                return await self._end_when_safe(before, after, verdict)
+
+    async def _end_when_safe(self, before: Record, after: Record, verdict: Verdict) -> bool:
+        """Return False if the comparison became outdated first."""
         query = self._engine.core.query
+        passing_until = trio.current_time() + _PASSING_SECONDS
         while self._is_current(before, after):
-            # What a holder keeps beside the last version may be an earlier file that we have forgotten.
-            if query.is_safe(after, Purpose.DELETED_FILE) and not query.has_kept_versions(before.key.hash):
-                await self._withdraw(before.key, new)
-                return True
+            if query.is_safe(after, Purpose.DELETED_FILE):
+                may_withdraw = verdict is Verdict.HAS_ALL_GAMES and not self._has_other_files(before)
+                # What a holder keeps beside the last version may be an earlier file that we have forgotten.
+                if may_withdraw and not query.has_kept_versions(before.key.hash):
+                    await self._withdraw(before.key, after.name)
+                    return True
+                if not may_withdraw or trio.current_time() >= passing_until:
+                    self._engine.perform(self._engine.core.mark_renamed(before, trio.current_time()))
             await trio.sleep(_POLL_INTERVAL)
-        return False
+        is_ended = not query.is_current_name(before.key)
+        if is_ended:
+            log.info("%s is no longer delivered: it was renamed to %s", before.key.text, after.name)
+        return is_ended
+
+    def _is_reused(self, name: str) -> bool:
+        return name in self._found
+
+    def _has_other_files(self, record: Record) -> bool:
+        held = self._engine.core.query.held_of(record.key)
+        return self._is_reused(record.name) or has_earlier_files(record, held)
 
     def _is_current(self, before: Record, after: Record) -> bool:
         """Return whether the comparison of these versions still holds for their names."""
@@ -125,46 +188,14 @@ class RenamedGames:
         ):
             return False
         newest = self._records.listed(after.name)
-        return newest is not None and not descent(after, newest).may_lack_data
+        return newest is not None and not newest.life.renamed and not descent(after, newest).may_lack_data
 
-    async def _verify(self, before: Record, after: Record) -> bool:
-        """Return whether `after` has everything that the old name stands for."""
-        if has_fewer_games(before, after):
-            return False  # It is a new file.
-        why = "its name also stands for earlier files"
-        if not has_earlier_files(before, self._engine.core.query.held_of(before.key)):
-            compare = partial(self._contains, before, after)
-            try:
-                async with self._comparing:
-                    return before.root == after.root or await self._engine.pools.copiers.call(compare)
-            except (sqlite3.Error, OSError, OperationFailed, UnicodeError) as error:
-                why = f"the two cannot be compared ({describe(error)})"
-        log.warning(
-            "%s may have been renamed to %s, but stays listed, because %s: its games may be delivered twice",
-            before.key.text,
-            after.name,
-            why,
-        )
-        return False
-
-    def _contains(self, before: Record, after: Record) -> bool:
-        """Compare the contents. Blocks."""
-        if before.is_jsonl:
-            file = self._share.folder / after.name
-            return before.size <= after.size and all(
-                begins_with(file, Content.of(record)) for record in (before, after)
-            )
-        stop = self._engine.copies.stop.is_set
-        old, new = (_whole_file(self._engine.store, record, stop) for record in (before, after))
-        return missing_game(old, [Version(new, is_newer=True)], stop=stop) is None
-
-
-def _whole_file(store: Store, record: Record, stop: Callable[[], bool]) -> Path:
-    store.expand_delta(record, lambda: not stop())
-    path = store.path_of(record)
-    if path is None:
-        raise StoreError(f"there is no whole snapshot of {record.name}")
-    return path
+    async def _verify(self, before: Record, after: Record) -> Verdict:
+        engine = self._engine
+        stop = engine.copies.stop.is_set
+        job = partial(compare, before, after, folder=self._share.folder, store=engine.store, stop=stop)
+        async with self._comparing:
+            return await engine.pools.copiers.call(job)
 
 
 def _inodes(folder: Path, names: Iterable[str]) -> dict[str, int]:

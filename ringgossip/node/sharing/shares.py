@@ -48,7 +48,7 @@ class Shares:
 
     def problems(self) -> list[Problem]:
         """Return the problems of all entries, for `status`."""
-        leftovers = (one for names in self._names.values() for one in names.records.problems())
+        leftovers = (one for names in self._names.values() for one in names.problems())
         deleted = (one for names in self._names.values() for one in names.mirror.problems())
         return [*self.dropped.problems(), *self.skipped.problems(), *leftovers, *deleted]
 

@@ -169,6 +169,8 @@ class SharedFolder:
                 pending = self.settling.unpublished(pending, began)
             if self._sidecars is not None:
                 await self._sidecars.flush()
+            if self._names is not None:
+                await self._names.renamed_games.flush(lambda: self._scan_now.set())
         if pending is None:
             return [self.share.folder]
         names = {*self.settling.unpublished(pending, began), *self.settling.refused, *unreadable}

@@ -127,6 +127,12 @@ class Authorship:
             out += self.amend(REPUBLICATION, bundle, bundle_life(bundle.life, life), now)
         return out
 
+    def mark_renamed(self, record: Record, now: float) -> Out:
+        """Sign that a version's file has another name now, unless the name has a later version."""
+        if self._catalog.get(record.key) != record or self.is_busy(record.key) or not self.ready:
+            return []
+        return self.amend(REPUBLICATION, record, record.life._replace(renamed=True), now)
+
     def _bundle_of(self, key: ArtifactKey) -> Record | None:
         bundle = self._catalog.get(bundle_key(key))
         return bundle if bundle is not None and is_bundle(bundle) else None
@@ -365,6 +371,8 @@ class Authorship:
             return self._stays_ended(known, draft)
         if unlisted:
             return False  # The record was signed with revoked credentials; a new signature relists it.
+        if known.life.renamed and not draft.life.renamed:
+            return False  # The file has its old name again.
         if draft.revive and self._is_worth_repeating(known, draft):
             return False
         is_equal = known.root == draft.root and known.metadata == dict(draft.metadata)

@@ -184,7 +184,15 @@ class Choice:
             return []  # The user has deleted these games.
         # This node's own databases are on this machine already; a second path would count their games twice.
         skipped = self._name if KINDS[slot.kind].has_games else ""
-        return [record for record in self.listed(slot) if record.origin != skipped and not is_bundle(record)]
+        others = (record for record in self.listed(slot) if record.origin != skipped)
+        return [record for record in others if not is_bundle(record) and not record.life.renamed]
+
+    def is_current_name(self, key: ArtifactKey) -> bool:
+        """Return whether a name has neither ended nor lost its file to a rename."""
+        if self._catalog.is_unlisted(key):
+            return False
+        newest = self._catalog.get(key)
+        return newest is None or not newest.life.renamed
 
     def left_out(self, slot: Slot, shown: ArtifactKey, now: float) -> list[str]:
         """Return the authors whose data is missing because `shown` has their path."""
@@ -253,7 +261,7 @@ class Choice:
         has_expired = self._catalog.unlisted(newest) is Unlisted.EXPIRED
         if has_expired and copy is None and self.counting(listed) is None:
             return Otherwise.REMOVE  # A delivery ends with its replica, so the guard decides about both.
-        if not listed and self._catalog.is_renamed(newest):
+        if not listed and newest.life.renamed and not has_expired:
             return Otherwise.RENAMED
         return Otherwise.LEAVE
 

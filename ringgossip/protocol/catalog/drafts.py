@@ -32,7 +32,8 @@ def with_offload_mark(draft: Draft) -> Draft:
 def following(known: Record, draft: Draft, unlisted: Unlisted) -> Draft:
     """Complete a draft with what it inherits from our newest record, which may be newer than the draft."""
     # A renamed file's old name is withdrawn, but keeps its history.
-    has_ended = unlisted in (Unlisted.WITHDRAWN, Unlisted.EXPIRED) and not known.life.renamed
+    is_old_name = known.withdrawn and known.life.renamed
+    has_ended = unlisted in (Unlisted.WITHDRAWN, Unlisted.EXPIRED) and not is_old_name
     life = _with_history(known, draft.life, has_ended)
     if not (draft.withdrawn or has_ended):
         life = life._replace(offloaded=_is_offloaded(known, draft))
@@ -81,6 +82,7 @@ def _of_amendment(known: Record, draft: Draft, life: Life) -> Life:
         modified_ns=before.modified_ns,
         preexisting=before.preexisting,
         position=before.position or life.position,
+        renamed=before.renamed or (life.renamed and draft.root == known.root),  # It belongs to the content.
     )
 
 

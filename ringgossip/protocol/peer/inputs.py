@@ -466,6 +466,11 @@ class PeerCore:
             return finish(m, m.authorship.end_older(ticket, key, up_to, now), now)
         return finish(m, m.authorship.withdraw(ticket, key, now, Life(renamed=renamed)), now)
 
+    def mark_renamed(self, record: Record, now: float) -> list[Effect]:
+        """End the deliveries of a name that stays listed, unless `record` is outdated. Nothing answers."""
+        m = self.machines
+        return finish(m, m.authorship.mark_renamed(record, now), now)
+
     def expire(self, record: Record, end: Life, now: float) -> list[Effect]:
         """End a name that a mirror has given up, unless `record` is outdated. Nothing answers."""
         m = self.machines

@@ -10,7 +10,7 @@ from typing import Final
 
 from ringgossip._base.signature import Signature
 from ringgossip.content.descent import descent
-from ringgossip.content.record import Record
+from ringgossip.content.record import Record, is_jsonl_name
 from ringgossip.protocol.catalog.drafts import has_earlier_epoch
 
 _MAX_MISSES: Final = 2  # A scan that races with a rename can miss both names.
@@ -44,11 +44,15 @@ class Renames:
         for name, old in list(self._old.items()):
             current = next((new for new in names.get(old.identity, ()) if new not in old.links), None)
             old.misses = old.misses + 1 if current is None else 0
-            if name in found or old.misses > _MAX_MISSES:
+            if self._is_back(old, found.get(name)) or old.misses > _MAX_MISSES:
                 del self._old[name]
             elif current is not None:
                 self.pending[name] = current
         self.targets = set(self.pending.values())
+
+    def _is_back(self, old: _OldName, now_there: Signature | None) -> bool:
+        """Return whether an old name needs no end: a new file will replace its version."""
+        return now_there is not None
 
     def forget(self, name: str) -> None:
         """Stop following an old name."""
@@ -65,13 +69,21 @@ class InodeRenames(Renames):
         super().__init__()
         self._files: dict[str, Signature] = {}
 
+    def _is_back(self, old: _OldName, now_there: Signature | None) -> bool:
+        """A new file replaces nothing while it is empty, which it may stay."""
+        return now_there is not None and now_there.identity() == old.identity
+
     def had_inode(self, name: str, inode: int) -> None:
         """Note the inode that a name had before the next scan."""
         self._files[name] = Signature(0, 0, 0, inode)
 
     def scanned(self, names: Collection[str], inodes: Mapping[str, int]) -> None:
         """Process a scan that found `names`. `inodes` has those that are new, or may have been replaced."""
-        gone = [name for name in self._files if name not in names]
+        gone = [
+            name
+            for name, file in self._files.items()
+            if name not in names or inodes.get(name, file.inode) != file.inode
+        ]
         links: dict[Signature, list[str]] = {}
         for name, file in self._files.items() if gone else ():
             links.setdefault(file, []).append(name)
@@ -83,9 +95,20 @@ class InodeRenames(Renames):
         self.update(self._files)
 
 
+def likely_file(record: Record, files: Mapping[str, Signature]) -> str | None:
+    """Guess which of these files is a version of JSON Lines, renamed and maybe longer."""
+    possible = (
+        (file.mtime, name)
+        for name, file in files.items()
+        if is_jsonl_name(record.kind, name) and file.size >= record.size
+        if file.mtime >= record.life.modified_ns
+    )
+    return min(possible, default=(0, None))[1]  # Later files were begun after it.
+
+
 def has_earlier_files(record: Record, held: Iterable[Record]) -> bool:
     """Return whether a name also stands for games that its newest version lacks."""
-    if record.life.offloaded or record.life.last_offloaded:
+    if record.life.offloaded or record.life.last_offloaded or record.life.has_offloaded_games:
         return True
     if has_earlier_epoch(record):
         return True

@@ -21,14 +21,14 @@ import fcntl
 import os
 import sqlite3
 from collections.abc import Sequence
-from enum import IntEnum, auto
+from enum import Enum, IntEnum, auto
 from pathlib import Path
 from typing import Any, Final
 
 import msgspec
 
 from ringgossip.content.chunks import hash_bytes
-from ringgossip.content.kinds.games import Queryable
+from ringgossip.content.kinds.games import Queryable, uri_of
 
 _SPREAD: Final = 12  # games at even distances
 _NEWEST: Final = 4  # The newest games outlive the pruning of old ones.
@@ -65,6 +65,14 @@ class Continuity(IntEnum):
     FOLLOWED = auto()  # Each write was seen in the WAL.
 
 
+class Overlap(Enum):
+    """What a file has of the sampled games of another."""
+
+    NONE = auto()
+    NEWEST = auto()  # Older ones were deleted.
+    ALL = auto()
+
+
 class _Game(msgspec.Struct, array_like=True):
     key: list[Any]
     in_progress: bool
@@ -84,6 +92,10 @@ class Sample(msgspec.Struct, array_like=True):
     link: str = ""  # the column of `game_moves` with a game's key
     is_ordered: bool = False  # `games` begins with the newest
     tables: "list[Sample] | None" = None  # without a table `games`: a sample of each table
+
+    @property
+    def inode(self) -> int | None:
+        return int(self.file.split()[0]) if self.file else None
 
     def pack(self) -> bytes:
         return msgspec.msgpack.encode(self)
@@ -140,13 +152,27 @@ def is_begun_again(database: Queryable, file: str, earlier: Sample, continuity: 
     return bool(found) and sum(present) < max(1, _MIN_SAME * len(present))
 
 
-def has_sampled_rows(database: sqlite3.Connection, sample: Sample) -> bool:
-    """Return whether the sample of another database has finished games or rows, and all are in this one."""
-    tables = sample.tables or [sample]
-    rows = [(table, row) for table in tables for row in table.games or () if not row.in_progress]
-    with contextlib.suppress(sqlite3.Error, UnicodeError):
-        return bool(rows) and all(_is_same(database, table, row, "") for table, row in rows)
-    return False
+def overlap(database: sqlite3.Connection, sample: Sample) -> Overlap:
+    """Return what `database` has of the finished games, or the rows, in the sample of another database."""
+    found: list[bool | None] = []
+    for table in sample.tables or [sample]:
+        try:
+            rows = [_is_same(database, table, row, "") for row in table.games or () if not row.in_progress]
+        except (sqlite3.Error, UnicodeError):
+            return Overlap.NONE
+        # The first rows of two unrelated databases may be equal by chance, and a clean-up spares the newest.
+        has_newest = rows[:1] == [True] if table.is_ordered else any(rows)
+        if False in rows or (rows and not has_newest):
+            return Overlap.NONE
+        found += rows
+    if not found:
+        return Overlap.NONE
+    return Overlap.ALL if all(found) else Overlap.NEWEST
+
+
+def open_copy(path: Path) -> "contextlib.closing[sqlite3.Connection]":
+    """Open a snapshot or a replica, without locks or journals."""
+    return contextlib.closing(sqlite3.connect(f"{uri_of(path)}?mode=ro&immutable=1", uri=True))
 
 
 # --- sampling -------------------------------------------------------------------------------------

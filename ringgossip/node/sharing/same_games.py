@@ -1,0 +1,75 @@
+"""Compare two of our versions, to find out whether one is the other's file of games under a new name."""
+
+import sqlite3
+from collections.abc import Callable
+from contextlib import suppress
+from enum import Enum, auto
+from pathlib import Path
+from typing import Final
+
+from ringgossip.collecting.containment import Version, missing_game
+from ringgossip.content.descent import has_fewer_games
+from ringgossip.content.record import Record
+from ringgossip.errors import OperationFailed, StoreError
+from ringgossip.protocol.catalog.delivered import Content
+from ringgossip.storage.delivery.contents import begins_with
+from ringgossip.storage.snapshots.samples import Overlap, open_copy, overlap
+from ringgossip.storage.store import Store
+
+_UNREADABLE: Final = (sqlite3.Error, OSError, OperationFailed, UnicodeError)
+
+
+class Verdict(Enum):
+    """What the file under the new name is."""
+
+    OTHER_FILE = auto()
+    HAS_ALL_GAMES = auto()  # Each game was compared.
+    CLEANED_UP = auto()  # the same database, less old games that its program deleted
+    UNKNOWN = auto()
+
+
+def compare(
+    before: Record, after: Record, *, folder: Path, store: Store, stop: Callable[[], bool]
+) -> Verdict:
+    """Compare the last version of the old name with a version of the new one. Blocks."""
+    if before.root == after.root:
+        return Verdict.HAS_ALL_GAMES
+    if before.is_jsonl != after.is_jsonl:
+        return Verdict.OTHER_FILE
+    try:
+        if before.is_jsonl:
+            return _compare_lines(before, after, folder / after.name)
+        return _compare_databases(before, after, store, stop)
+    except _UNREADABLE:
+        return Verdict.OTHER_FILE if has_fewer_games(before, after) else Verdict.UNKNOWN
+
+
+def _compare_lines(before: Record, after: Record, file: Path) -> Verdict:
+    if before.size <= after.size and all(begins_with(file, Content.of(record)) for record in (before, after)):
+        return Verdict.HAS_ALL_GAMES
+    return Verdict.OTHER_FILE
+
+
+def _compare_databases(before: Record, after: Record, store: Store, stop: Callable[[], bool]) -> Verdict:
+    new = _whole_file(store, after, stop)
+    if not has_fewer_games(before, after):
+        with suppress(*_UNREADABLE):  # The old snapshot may be gone, but its sample stays.
+            old = _whole_file(store, before, stop)
+            if missing_game(old, [Version(new, is_newer=True)], stop=stop) is None:
+                return Verdict.HAS_ALL_GAMES
+    with open_copy(new) as database:
+        match overlap(database, store.sample_of(before)):
+            case Overlap.NONE:
+                return Verdict.OTHER_FILE
+            case Overlap.NEWEST:
+                return Verdict.CLEANED_UP
+            case Overlap.ALL:
+                return Verdict.UNKNOWN  # Two databases may differ only in what no sample reads.
+
+
+def _whole_file(store: Store, record: Record, stop: Callable[[], bool]) -> Path:
+    store.expand_delta(record, lambda: not stop())
+    path = store.path_of(record)
+    if path is None:
+        raise StoreError(f"there is no whole snapshot of {record.name}")
+    return path
