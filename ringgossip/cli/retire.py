@@ -120,15 +120,7 @@ def _retire_gone(authority: Path, gone_for: str, dry_run: bool, data: Path | Non
         raise UsageError(f"{authority} has no authority: name the folder that `start` or `init` created")
     with local_client(data) as client:
         gone = client.gone_nodes()
-        orders = {}
-        skipped = {}
-        for node in gone:
-            if node.seconds >= seconds:
-                match _order_against(node, authority):
-                    case bytes() as order:
-                        orders[node.name] = order
-                    case reason:
-                        skipped[node.name] = reason
+        orders, skipped = orders_against(gone, seconds, authority)
         hidden = _hidden([artifact for artifact in client.artifacts() if artifact.origin in orders])
         if not dry_run:
             for order in orders.values():
@@ -140,6 +132,22 @@ def _retire_gone(authority: Path, gone_for: str, dry_run: bool, data: Path | Non
         "handed": bool(orders) and not dry_run,
     }
     emit(result, as_json, lambda: _gone_text(result, gone_for, gone))
+
+
+def orders_against(
+    gone: "list[GoneNode]", seconds: float, authority: Path
+) -> tuple[dict[str, bytes], dict[str, str]]:
+    """Return the signed orders against the nodes that are gone for `seconds`, and why some are skipped."""
+    orders = {}
+    skipped = {}
+    for node in gone:
+        if node.seconds >= seconds:
+            match _order_against(node, authority):
+                case bytes() as order:
+                    orders[node.name] = order
+                case reason:
+                    skipped[node.name] = reason
+    return orders, skipped
 
 
 def _order_against(node: "GoneNode", authority: Path) -> bytes | str:

@@ -28,7 +28,6 @@ from ringgossip.simulation.explore.drawing import Data
 from ringgossip.simulation.explore.search import simplest, story_text
 from tests.search.databases import READERS
 from tests.search.drawing import draw
-from tests.search.expected import known_fault
 from tests.search.history import Finding
 from tests.search.playing import Play
 from tests.search.programs import ACCIDENTS
@@ -53,6 +52,8 @@ SITUATIONS = (
     "delivery taken",
     "rolled back",
     "drain failed",
+    "stop vouched for a last copy of another's",
+    "gone node retired",
     "several left at once",
     "peer killed",
     "disk work dropped",
@@ -73,18 +74,16 @@ SITUATIONS = (
 
 
 def play(story: Data, seed: int) -> tuple[list[Finding], set[str]]:
-    """Return the unexpected findings of a story, and the situations and known faults that it reached."""
+    """Return the findings of a story, and the situations that it reached."""
     run = Play(story, seed)
     faulthandler.dump_traceback_later(_HANG, exit=True, file=sys.__stderr__)
     try:
-        known = {finding: known_fault(story, finding) for finding in run.run()}
+        findings = run.run()
     finally:
         faulthandler.cancel_dump_traceback_later()
-    reached = {*+run.history.reached, *(f"expected: {name}" for name in known.values() if name)}
-    unexpected = [finding for finding, name in known.items() if not name]
-    if unexpected and log.isEnabledFor(logging.INFO):
+    if findings and log.isEnabledFor(logging.INFO):
         print("\n".join(f"{seed}: {line}" for line in run.lines), file=sys.stderr)
-    return unexpected, reached
+    return findings, set(+run.history.reached)
 
 
 def shrunk(story: Data, seed: int, findings: list[Finding]) -> tuple[Data, list[Finding]]:
@@ -140,7 +139,7 @@ def _sources(text: str) -> list[int | Path]:
 
 def summarize(counts: Counter[str]) -> int:
     """Print in how many stories each situation arose; return the exit code."""
-    for name in (*SITUATIONS, *sorted(name for name in counts if name.startswith("expected"))):
+    for name in SITUATIONS:
         print(f"# {counts[name]:5} {name}")
     unreached = [name for name in SITUATIONS if not counts[name] and counts["played"] >= LONG_RUN]
     print(

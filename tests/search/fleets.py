@@ -111,11 +111,30 @@ class _Fleet:
             self._step(word, _END + 25 + at / 2, name, seconds=1)
 
     def _database_is_set_aside(self, at: float) -> None:
-        self._step("rename", self._choice((at, _END + 12)), self._player(), **DATABASE)
+        name = self._player()
+        for when in self._choice(((at,), (_END + 12,), (at, _END + 12))):
+            self._step("rename", when, name, **DATABASE, to=f"until-{when:.0f}-{DATABASE['name']}")
 
     def _writer_dies(self, at: float) -> None:
         name = self._player()
         self._step("save", at, name, **self._writers[name], how="and died")
+
+    # --- endings ----------------------------------------------------------------------------------
+
+    def _last_holder_stops(self) -> None:
+        """Leave the trainer with the last copy of all games, and stop it soon after a new player has come."""
+        for name in self._writers:
+            self._step("terminate", _END + 20, name)
+        self._step("join", _END + 22, name := "abcde"[len(self._writers) + 1])
+        self._writers[name] = {}
+        self._step("give_back", _END + self._choice((22, 23, 26)), "a", only_stop=True, cleanly=True)
+
+    def _gone_players_are_retired(self) -> None:
+        at = _END + self._choice((100, 140))  # The readers have finished by then.
+        for when in (_END + 15, at - 15):
+            self._step("terminate", when, self._player())
+        self._step("retire_gone", at, "a", seconds=self._choice((20, 60)))
+        self._step("gc", at + 2, "all", force=True)
 
     def story(self) -> Data:
         for name in self._choice(("b", "bc", "bc")):
@@ -137,6 +156,8 @@ class _Fleet:
         ):
             if self._chance(probability):
                 episode(self._random.uniform(12, _END - 5))
+        if self._chance(0.3):
+            self._choice((self._last_holder_stops, self._gone_players_are_retired))()
         peers = [{"name": "a"} | TRAINER, *({"name": name} | PLAYER for name in self._writers)]
         self._steps.sort(key=lambda step: [keys["at"] for keys in step.values()])
         return {"peers": peers, "workload": self._steps, "faults": []}

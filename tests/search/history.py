@@ -63,6 +63,7 @@ class History:
         self.logs: set[bytes] = set()  # the states of files that grow byte by byte
         self.handled: set[str] = set()  # the names that a user has withdrawn, pinned or offloaded
         self.results: set[Path] = set()  # the files that readers have added, and not deleted
+        self.stopped_at: dict[str, float] = {}  # by node; infinite while its peer runs
         self.findings: list[Finding] = []
         self.reached: Counter[str] = Counter()
 

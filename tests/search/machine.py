@@ -1,6 +1,7 @@
 """One machine: its disk, its programs, and a real peer that can be stopped and started again."""
 
 import json
+import math
 import socket
 from collections import Counter
 from collections.abc import Awaitable, Callable
@@ -74,6 +75,7 @@ class Machine:
         self.peer: Peer | None = None
         self.jobs = Jobs(random)
         self.exists = False
+        self.started_at = 0.0
         self.is_leaving = False
         self.has_run_gc = False
         self.losses = 0  # of the data folder
@@ -147,6 +149,8 @@ class Machine:
             try:
                 async with trio.open_nursery() as self._commands:
                     self.peer, self.node = peer, peer.name
+                    self._history.stopped_at[self.node] = math.inf
+                    self.started_at = trio.current_time()
                     self.opened(peer)
                     task_status.started()
                     async with peer.listen(opening=True) as events:
@@ -156,6 +160,7 @@ class Machine:
                                 self.expiries[event.artifact] += 1
             finally:
                 self.peer = None
+                self._history.stopped_at[self.node] = trio.current_time()
                 if not self._is_clean:
                     await self.jobs.freeze()
                     await peer.close(graceful=False)

@@ -16,7 +16,6 @@ from ringgossip.simulation.explore.drawing import Data
 from tests.search import virtual_time
 from tests.search.commands import MACHINES
 from tests.search.disks import SmallDisks
-from tests.search.expected import known_fault
 from tests.search.extracts import Extractions
 from tests.search.files import MEMORY
 from tests.search.history import Finding, History
@@ -139,7 +138,7 @@ class Play(logging.Handler):
             silent_since = {
                 one: silent_since.get(one, now) for one in wrong if is_silent and one.fault == "not delivered"
             }
-            if now >= end or all(known_fault(self.story, finding) for finding in wrong):
+            if now >= end or not wrong:
                 self._findings += wrong
                 return
             if (

@@ -2,13 +2,16 @@
 
 import shutil
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
 import trio
 
+from ringgossip._base.locations import AUTHORITY
 from ringgossip._base.log import log
+from ringgossip.cli.retire import orders_against
+from ringgossip.content.extracts import SOURCE_ORIGIN
 from ringgossip.errors import RinggossipError
 from ringgossip.node.peer import Peer
 from ringgossip.results import Artifact
@@ -24,6 +27,7 @@ from tests.search.reserves import RELEASE_SECONDS, is_short, releasable
 from tests.search.virtual_time import next_tick, real_sleep, touch
 
 _TIMEOUT = 20.0
+_ABSENCE_NOTICED = 90  # seconds until a peer has declared a node dead, and counts its absence
 _TIDY_POLLS = 10  # A store tidies up in a thread, which needs real time.
 Step = Callable[["Steps", Machine, Data], Awaitable[None]]
 
@@ -198,7 +202,8 @@ class Steps:
         machine.programs.recorders.close()
         if any(Path(f"{path}{end}").exists() for end in JOURNALS):
             return  # A database would lose what is in its journal.
-        if path.exists() and not (target := path.with_name(f"old-{path.name}")).exists():
+        target = path.with_name(keys.get("to", f"old-{path.name}"))
+        if path.exists() and not target.exists():
             self._history.overwrite(machine.name, target.name)
             for other in self._machines.keys() - {machine.name}:  # No earlier author counts after a rename.
                 self._history.overwrite(other, path.name)
@@ -311,6 +316,36 @@ class Steps:
         await peer.gc(force=keys.get("force", False))
 
     @_command
+    async def retire_gone(self, machine: Machine, keys: Data, peer: Peer) -> None:
+        """Run `retire --gone-for` with `seconds`, and delete the retired nodes' delivered games."""
+        orders, _ = orders_against(peer.gone_nodes(), keys["seconds"], machine.data / AUTHORITY)
+        for node, stopped_at in self._history.stopped_at.items():
+            listed = peer.artifacts(origin=node)
+            is_spared = any(found.kind == "models" or found.text in machine.pinned for found in listed)
+            gone_for = trio.current_time() - stopped_at
+            watched_for = min(gone_for, trio.current_time() - machine.started_at)
+            is_due = bool(listed) and not is_spared and watched_for > keys["seconds"] + _ABSENCE_NOTICED
+            for fault, is_found in (
+                ("retired too early", node in orders and gone_for < keys["seconds"]),
+                ("retired with a model or a pin", node in orders and is_spared),
+                ("gone node is not retired", node not in orders and is_due),
+            ):
+                self._history.findings += [Finding(fault, machine.name, node)] * is_found
+        for node, order in orders.items():
+            self._reached["gone node retired"] += 1
+            peer.retire(order)
+            remove(machine.inbox / "games" / node)
+            replicas = (other.data / "replicas/games" / node for other in self._machines.values())
+            extracts = (
+                Path(found.path)
+                for other in self._machines.values()
+                for found in (other.peer.artifacts("games", unlisted=True) if other.peer else ())
+                if found.path and found.metadata.get(SOURCE_ORIGIN) == node
+            )
+            for label in labels_in(*replicas, *extracts):
+                self._history.items[label].vouchers.clear()  # A living node's file with it still counts.
+
+    @_command
     async def rollback(self, machine: Machine, keys: Data, peer: Peer) -> None:
         for version in (await peer.versions("models", keys["name"]))[keys.get("back", 1) :][:1]:
             try:
@@ -358,28 +393,35 @@ class Steps:
     async def drain(self, machine: Machine, keys: Data, peer: Peer) -> None:
         await self._drain(machine, peer, keys.get("seconds"))
 
-    async def _drain(self, machine: Machine, peer: Peer, seconds: float | None = None) -> bool:
-        def covered() -> set[str]:
-            return labels_in(*filter(self._is_finished, machine.shared())) | machine.listed_labels()
+    def _covered(self, machine: Machine) -> set[str]:
+        """Return what a stop or a drain must hand over: shared files, listed versions, and kept games."""
+        games = (machine.data / "replicas" / artifact.text for artifact in machine.peer.artifacts("games"))
+        kept = (path for newest in games for path in newest.parent.glob(f"{newest.name}@*"))
+        return labels_in(*filter(self._is_finished, machine.shared()), *kept) | machine.listed_labels()
 
-        before = covered()
+    async def _drain(self, machine: Machine, peer: Peer, seconds: float | None = None) -> bool:
+        before = self._covered(machine)
         result = await peer.drain(seconds)
         log.info("%s drained: %s", machine.name, result)
         if not result.complete:
             self._reached["drain failed"] += 1
         elif machine.peer is peer:
-            self._history.vouch("drain", machine.name, before & covered())
+            self._history.vouch("drain", machine.name, before & self._covered(machine))
         return result.complete
 
     async def _hand_over(self, machine: Machine, peer: Peer) -> bool:
         """Do what SIGTERM does first; return whether it named nothing that stays behind."""
-        own, said = labels_in(*filter(self._is_finished, machine.shared())), []
+        before, said = self._covered(machine), []
+        others = (other for other in self._machines.values() if other is not machine)
+        elsewhere = labels_in(*self._others(machine), *(other.work for other in others))
+        last_copies = before - elsewhere - labels_in(machine.work)
         await peer.hand_over(lambda text, level: said.append(text))
         log.info("%s handed over: %s", machine.name, said)
         codes = {one["code"] for one in peer.status()["problems"]}
         if "not_published" in codes or any(text.startswith("leaving") for text in said):
             return False
-        self._history.vouch("stop", machine.name, own & labels_in(*machine.shared()))
+        self._reached["stop vouched for a last copy of another's"] += bool(last_copies)
+        self._history.vouch("stop", machine.name, before & self._covered(machine))
         return True
 
     # --- machines ---------------------------------------------------------------------------------
@@ -458,9 +500,7 @@ class Steps:
             )
             await trio.sleep(keys.get("seconds", 0))
             await machine.stop(cleanly=keys.get("cleanly", False))
-            # A stop vouches only for the node's own data, so the user gives up its replicas.
-            with self._destroying(machine.data / "replicas") if keys.get("only_stop") else nullcontext():
-                self._wipe(machine)
+            self._wipe(machine)
         elif keys.get("only_stop"):
             await machine.stop(cleanly=True)
             await self._start(machine, keys)

@@ -4,6 +4,7 @@ import os
 import sqlite3
 from collections import Counter
 from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 from random import Random
 
@@ -14,15 +15,16 @@ import yaml
 from ringgossip.bucket import restore
 from ringgossip.collecting import extracting
 from ringgossip.content.record import Record
+from ringgossip.node.gone_nodes import GoneNodes
 from ringgossip.node.verbs.syncing import SyncVerbs
 from ringgossip.protocol.delivering import Planner
+from ringgossip.protocol.replicas.drain import Drain
 from ringgossip.results import DrainResult
 from ringgossip.simulation.explore.drawing import Data
 from ringgossip.storage.incoming import in_place
 from ringgossip.storage.layout import Space
 from tests.search.__main__ import LONG_RUN, SITUATIONS, main, play, summarize
 from tests.search.drawing import draw
-from tests.search.expected import EXPECTED
 from tests.search.files import bytes_in, labels_in, labels_in_bucket
 from tests.search.history import History
 from tests.search.machine import Machine
@@ -43,14 +45,6 @@ def test_stored_story_passes(name: str) -> None:
     findings, reached = play(stored(name), 0)
     assert findings == []
     assert any(one.endswith("vouched") or one.startswith("read") for one in reached)
-    assert not any(one.startswith("expected") for one in reached)
-
-
-@pytest.mark.parametrize("name", [fault.__name__ for fault in EXPECTED])
-def test_expected_failure_still_happens(name: str) -> None:
-    findings, reached = play(stored(f"expected/{name}"), 0)
-    assert findings == []
-    assert f"expected: {name}" in reached
 
 
 def test_drain_that_always_succeeds_is_found_and_shrunk(
@@ -102,6 +96,17 @@ def test_extract_that_lacks_rows_is_found(monkeypatch: pytest.MonkeyPatch) -> No
     monkeypatch.setattr(extracting, "_verify", lambda *_: None)
     monkeypatch.setattr(extracting, "_copy", lambda *_: None)
     assert "lost after extraction" in faults_of("games_are_deleted_on_a_tight_disk")
+
+
+def test_stop_that_covers_only_its_own_data_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Drain, "_is_exempt", lambda drain, record: not drain._is_own(record))
+    assert "lost after stop" in faults_of("last_holder_stops")
+
+
+def test_absence_that_is_counted_too_long_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    nodes = GoneNodes.nodes
+    monkeypatch.setattr(GoneNodes, "nodes", lambda gone: [replace(node, seconds=1e6) for node in nodes(gone)])
+    assert "retired too early" in faults_of("gone_players_are_retired")
 
 
 def test_last_checkpoint_that_vanishes_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
