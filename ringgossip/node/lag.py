@@ -46,6 +46,8 @@ class NodeLag:
         record = late.arrear.record
         cause = self._query.why_not_here(record, trio.current_time())
         text = f"{record.key.text} is {seconds_text(late.seconds)} late here: {cause}"
+        if self._query.arrears.lacks_room(record):
+            return problem("lagging", text, "free some space on this disk")
         if self._query.lag.allowance >= _OVERLOADED:
             return problem("lagging", text, "this peer gets too little CPU time: check the machine's load")
         return problem(

@@ -16,7 +16,7 @@ from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.policy.eligibility import No, may_receive
-from ringgossip.protocol.policy.wanting import first_match, wanted_kinds
+from ringgossip.protocol.policy.wanting import selects
 
 _MAX_VERSIONS: Final = 64  # of a timeline; beyond that, neighbours are merged, which can only overstate a lag
 _MAX_ARREARS: Final = 1024
@@ -96,12 +96,9 @@ class Arrears:
         """Return the living members that want a version; without any, the lasting ones that are away."""
         if living := list(self._wanters(record)):
             return living
-        away = (member for member in self._members() if not member.is_live and not member.facts.ephemeral)
-        return [
-            member.peer
-            for member in away
-            if record.kind in (member.facts.wants or ()) and not self._catalog.retired(member.name)
-        ]
+        away = (self._rules.candidate(member.peer) for member in self._members() if not member.is_live)
+        consumers = (member for member in away if member and not member.ephemeral and selects(member, record))
+        return [member.peer for member in consumers if not self._catalog.retired(member.name)]
 
     def _without_room(self) -> Iterable[Record]:
         """Return the records that we lack of the kinds which our disk refuses. No download tracks them."""
@@ -120,11 +117,15 @@ class Arrears:
         held = self._held_here(current) if peer == self._me else self._held_by(peer, current)
         return None if held is None or held >= current.sequence else Arrear(current, peer, held)
 
+    def lacks_room(self, record: Record) -> bool:
+        """Return whether only the limits of our disk keep us from downloading a version."""
+        return _is_for_disk(self._rules.wanting(record))
+
     def _held_here(self, record: Record) -> int | None:
         """Return the sequence that we have; None unless we wait for the artifact for our own use."""
         if not self._rules.takes(record):
             return None
-        if self._transfer.wanted(record.key) is None and not _is_for_disk(self._rules.wanting(record)):
+        if self._transfer.wanted(record.key) is None and not self.lacks_room(record):
             return None
         return self._placement.held_sequence(record.key)
 
@@ -137,7 +138,7 @@ class Arrears:
         member = self._rules.candidate(peer)
         if member is None or not self._dialing.linked(peer):
             return None  # Only a link keeps us informed of its copies.
-        if record.kind not in wanted_kinds(member) and first_match(member.filters, record) is None:
+        if not selects(member, record):
             return None
         if held:
             return held

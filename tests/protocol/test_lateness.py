@@ -4,6 +4,7 @@ import pytest
 from cores import core
 
 from ringgossip.config.settings import Bandwidth
+from ringgossip.filters import Filter
 from ringgossip.protocol.lateness import Lateness, Timeline
 from ringgossip.protocol.policy.eligibility import DiskUse
 from ringgossip.protocol.settings import RuleSettings
@@ -15,7 +16,10 @@ class Pair:
     """A player, and a node that receives 20 kB a second and has the first version."""
 
     def __init__(self, want: tuple[str, ...]) -> None:
-        slow = RuleSettings(want=want, bandwidth=Bandwidth(receive_bytes_per_second=20_000))
+        delivered = tuple(map(Filter, want))  # as `--deliver` does
+        slow = RuleSettings(
+            want=(), want_filters=delivered, bandwidth=Bandwidth(receive_bytes_per_second=20_000)
+        )
         self.world = World([PeerSpec("player"), PeerSpec("other", rules=slow)], seed=1)
         self.world.start(0, 1)
         self.world.run(15.0)

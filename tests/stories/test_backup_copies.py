@@ -4,6 +4,7 @@ import pytest
 from cores import act, core, holders, publish_with, request, told, world_of
 
 from ringgossip.events import ArtifactEvicted
+from ringgossip.filters import Filter
 from ringgossip.protocol.policy.eligibility import DiskUse
 from ringgossip.protocol.requests.answers import WaitRequest
 from ringgossip.protocol.settings import RuleSettings
@@ -15,7 +16,8 @@ TRAINER, AUTHOR = 0, 1
 
 
 def fleet(players):
-    return world_of(PeerSpec("t", role="training"), *(PeerSpec(f"p{n}") for n in range(1, players + 1)))
+    delivers_games = RuleSettings(want_filters=(Filter("games"),))  # as `--deliver games=DIR` does
+    return world_of(PeerSpec("t", rules=delivers_games), *(PeerSpec(f"p{n}") for n in range(1, players + 1)))
 
 
 def backups(world, record):

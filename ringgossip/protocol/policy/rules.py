@@ -63,6 +63,7 @@ from ringgossip.protocol.policy.wanting import (
     first_match,
     selects,
     wanted_kinds,
+    wants_some,
 )
 from ringgossip.protocol.policy.weights import Turns, Weighing, is_pushed, plan_for, push_targets, rank_of
 from ringgossip.protocol.settings import ReplicaSettings, RuleSettings
@@ -334,13 +335,13 @@ class Rules:
             self.members_changed(now)
 
     def member_down(self, peer: PeerId, left: bool, now: float) -> None:
-        """Handle a member going down. One that left cleanly gets a grace period only if it has all games.
+        """Handle a member going down. One that left cleanly gets a grace period only if it wants games.
 
         Otherwise each restart of the trainer would make the players copy all games once more.
         """
         member = self.candidate(peer)
-        has_all_games = member is not None and not member.ephemeral and "games" in wanted_kinds(member)
-        if left and not has_all_games:
+        is_consumer = member is not None and not member.ephemeral and wants_some(member, "games")
+        if left and not is_consumer:
             self.weights.gone(peer)
             self.members_changed(now)
         else:

@@ -60,6 +60,11 @@ def wanted_kinds(peer: Candidate) -> tuple[str, ...]:
     return tuple(kind.name for kind in KINDS.values() if role in kind.wanted_by)
 
 
+def wants_some(peer: Candidate, kind: str) -> bool:
+    """Return whether a peer wants a whole kind, or has a filter for it, as `--deliver` makes."""
+    return kind in wanted_kinds(peer) or any(wanted.kind == kind for wanted in peer.filters)
+
+
 def is_spot(peer: Candidate, kind: str) -> bool:
     """Return whether a peer is ephemeral and would hold live databases of this kind only as a backup."""
     return peer.ephemeral and KINDS[kind].live and kind not in wanted_kinds(peer)

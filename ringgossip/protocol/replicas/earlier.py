@@ -22,7 +22,7 @@ from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, Cause, Out, RemoveCopy
 from ringgossip.protocol.membership.node_metadata import EPOCHS, OFFLOADS
 from ringgossip.protocol.policy.eligibility import Candidate
-from ringgossip.protocol.policy.wanting import rendezvous, wanted_kinds
+from ringgossip.protocol.policy.wanting import rendezvous, selects, wanted_kinds
 from ringgossip.protocol.replicas.guard import Guard
 from ringgossip.protocol.replicas.history import History
 from ringgossip.protocol.replicas.replica_map import entry_of
@@ -159,7 +159,7 @@ class EarlierVersions:
         ]
 
         def order(node: Candidate) -> tuple[bool, bool, bool, float]:
-            is_taker = record.kind in wanted_kinds(node)
+            is_taker = selects(node, record)
             is_under_way = answers.offered.get(node.peer, False)
             return (
                 not is_under_way,
