@@ -64,6 +64,7 @@ class Arrears:
         self._wanters = wanters
         self._members = context.membership.members
         self._is_pulled = context.serving.is_pulled
+        self._context = context
         self._me = context.me
         self._name = context.name
         self._catalog = context.catalog
@@ -82,7 +83,7 @@ class Arrears:
             (record for _, record, _ in transfer.progress.refused()),
             (parked.record for parked in transfer.unserved),
             transfer.progress.queued(),
-            self._without_room(),
+            refused_for_room(self._context),
         )
         yield from filter(None, (self.of(record.key, self._me) for record in incoming))
         for record in self._versions.all_visible():
@@ -99,12 +100,6 @@ class Arrears:
         away = (self._rules.candidate(member.peer) for member in self._members() if not member.is_live)
         consumers = (member for member in away if member and not member.ephemeral and selects(member, record))
         return [member.peer for member in consumers if not self._catalog.retired(member.name)]
-
-    def _without_room(self) -> Iterable[Record]:
-        """Return the records that we lack of the kinds which our disk refuses. No download tracks them."""
-        kinds = [kind for kind in KINDS if not self._rules.fits(kind, 0)]
-        refused = (record for record in self._catalog.records() if record.kind in kinds) if kinds else ()
-        return (record for record in refused if self._placement.held_sequence(record.key) < record.sequence)
 
     def of(self, key: ArtifactKey, peer: PeerId) -> Arrear | None:
         """Return a node's arrear of one artifact, if it has any."""
@@ -145,6 +140,19 @@ class Arrears:
         # A member without any version may have evicted the artifact on purpose, so we need a visible cause.
         is_being_sent = any(self._is_pulled(version.root) for version in self._versions.reasons(record.key))
         return 0 if is_being_sent or _is_for_disk(may_receive(member, record.kind)) else None
+
+
+def refused_for_room(context: Context) -> Iterator[Record]:
+    """Yield the versions that we want and lack, and that no download tracks because our disk refuses them."""
+    rules = context.rules
+    kinds = [kind for kind in KINDS if not rules.fits(kind, 0)]
+    for record in context.catalog.records() if kinds else ():
+        if record.kind not in kinds or context.placement.held_sequence(record.key) >= record.sequence:
+            continue
+        if record.origin == context.name or context.transfer.wanted(record.key) is not None:
+            continue
+        if rules.takes(record) and _is_for_disk(rules.wanting(record)):
+            yield record
 
 
 def _is_for_disk(verdict: object) -> bool:

@@ -20,6 +20,7 @@ from ringgossip.problems import ERROR, NOTE, Problem, problem, urgency
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import LINK, NEVER, Out, Send
 from ringgossip.protocol.download.pull import Pull
+from ringgossip.protocol.lateness import refused_for_room
 from ringgossip.protocol.membership.membership import Member
 from ringgossip.protocol.membership.node_metadata import JOINED, LIFECYCLE, PROBLEMS, REPORTS
 from ringgossip.wire.messages import MAX_PROBLEMS, PROBLEM_BYTES, Arriving, Message, Report, ReportWanted
@@ -77,6 +78,7 @@ class Reports:
 
     def __init__(self, context: Context, traffic: Callable[[], tuple[int, int]]) -> None:
         """`traffic` returns the total chunk bytes received and sent since the start."""
+        self._context = context
         self._me = context.me
         self._catalog = context.catalog
         self._fallbacks = context.placement.fallbacks
@@ -329,9 +331,11 @@ class Reports:
         hours = self.last_day.hours()
         pulls = nlargest(_MAX_ARRIVING, self._transfer.pulls(), key=lambda pull: pull.record.size)
         arriving = tuple(self._arriving(pull) for pull in pulls)
+        lacked = list(self._transfer.progress.lacked())
+        lacked += [(record, record.size) for record in refused_for_room(self._context)]
         return Report(
             self._held.at(now),
-            _sums((record.kind, left) for record, left in self._transfer.progress.lacked()),
+            _sums((record.kind, left) for record, left in lacked),
             arriving,
             round(sum(rate for _, _, rate in self._serving.uploads(now))),
             sum(received for received, _ in hours),

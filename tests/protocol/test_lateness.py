@@ -57,6 +57,8 @@ def test_both_sides_count_a_new_file_that_a_full_disk_refuses() -> None:
     pair.world.nodes[1].give(3, 0, core(pair.world, 1).disk_changed, DiskUse(10**12, 10**6))
     pair.world.run(5.0)
     pair.play(1000, 12, "new.db")
+    nodes = core(pair.world, 1).query.overview(pair.world.nodes[1].clock()).nodes
+    assert [node.bytes_lacked for node in nodes if node.name == "other"] == [1000]
     assert pair.lags() == [115.0, 115.0]
 
 
