@@ -162,6 +162,7 @@ class Store:
         self.written_databases = self._holdings.damage.written_databases
         self.listing = self._holdings.copies.listing
         self.deleted_sources = self._sources.sweep
+        self.set_tight = self._holdings.files.set_tight
         self.may_adopt = self._strays.may_have
         self.stray_keys = self._strays.keys
 

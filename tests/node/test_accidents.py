@@ -213,6 +213,20 @@ async def test_checkpoint_in_transfer_stays_open_until_the_next_save_needs_the_r
         assert not held_open(run)
 
 
+@on_peers()
+async def test_on_a_tight_disk_a_deletion_frees_its_space_at_once(run: Run) -> None:
+    class Tight(disks.Disks):
+        def usage(self, path: Path) -> disks.Usage:
+            return disks.Usage(10**7, 9 * 10**6, 10**6) if path == run.folder else super().usage(path)
+
+    await run.save("step-1")
+    with disks.use(Tight()):
+        await run.save("step-2", "checkpoint_1/weights", size=2_000_000)
+        assert files(run) == {"step-1", "step-2", "checkpoint_1/weights"}
+        await run.save(delete="step-1 step-2 checkpoint_1", rest=0)
+        assert not held_open(run)
+
+
 @on(a=MIRROR, b={"deliver": [MODELS], "ephemeral": True})
 async def test_one_ephemeral_player_is_enough_for_rotation(start: Start, a, b) -> None:
     await save(a, "models/step-1")

@@ -1,6 +1,7 @@
 """Carry out what `ShareRecords` and `Mirror` decide: compare the first scan with the index, and end names."""
 
 import math
+import os
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from functools import partial
@@ -45,6 +46,7 @@ class SharedNames:
         self._engine = engine
         self._publisher = publisher
         self._survey_at = -math.inf
+        self._tight: list[Path] = []  # our folder, while the store keeps none of its files open
 
     def problems(self) -> list[Problem]:
         """Return the warnings about files that do not count, or may count twice."""
@@ -87,7 +89,7 @@ class SharedNames:
         engine = self._engine
         missing: list[str] = []
         free = math.inf
-        if absent or self.mirror.may_hold_space:
+        if absent or self.mirror.may_hold_space or settling.share.mirrors_models:
             missing, free = await workers.call(partial(_missing_and_free, settling.share.folder, absent))
         now = trio.current_time()
         decisions = self.mirror.scanned(settling, missing, now, free)
@@ -96,8 +98,17 @@ class SharedNames:
                 engine.perform(engine.core.expire(record, end, now))
             for record in decisions.releases:
                 engine.perform(engine.core.release_rotated(record, now))
+        if self.mirror.is_tight != bool(self._tight):
+            await workers.call(partial(self._set_tight, settling.share.folder, self.mirror.is_tight))
         if settling.share.mirror and not settling.share.as_ and now >= self._survey_at:
             await self._survey(settling, workers)
+
+    def _set_tight(self, folder: Path, is_tight: bool) -> None:
+        """Blocks, because closing a deleted file frees its space."""
+        paths = [folder.absolute(), Path(os.path.realpath(folder))] if is_tight else self._tight
+        for path in paths:
+            self._engine.store.set_tight(path, is_tight)
+        self._tight = paths if is_tight else []
 
     async def _survey(self, settling: Settling, workers: Workers) -> None:
         """Find the names that were left behind. Their records may arrive at any time."""

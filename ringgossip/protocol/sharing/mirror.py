@@ -12,7 +12,8 @@ space that the program meant to free, so that of a model is released as early as
 | has none, but the next score was deleted too | if no other node has or receives it | goes once idle |
 
 A copy is idle while no node or bucket receives it, or a delta against it. If the disk has no room for the
-next save, all these copies go at once.
+next save, all these copies go at once. A program that deletes and saves in one breath is faster than a
+scan, so on such a *tight* disk no model is kept open in the first place.
 
 Pinned and offloaded names stay, and so do the targets of pointers. So do names that were *left behind*: no
 mirror has seen them in this folder, so their absence says nothing. Each name gets a withdrawal of its own: a
@@ -90,6 +91,7 @@ class Mirror:
         self._ending: dict[Record, None] = {}  # Our copies outlast their names while they are being received.
         self._held: dict[str, list[str]] = {}  # reason -> the names to report
         self._due = -math.inf
+        self.is_tight = False
         self.last_good: list[Record] = []  # deleted for a save that was then interrupted
 
     # --- which names are gone ---------------------------------------------------------------------
@@ -203,6 +205,7 @@ class Mirror:
         self._due = now + (len(self._known) + len(self._deleted)) / _NAMES_PER_SECOND
         self._held = {}
         self.last_good = []
+        self.is_tight = self._share.mirrors_models and _lacks_room_for_a_save(settling, free)
         self._ending = dict.fromkeys(filter(self._query.holds, self._ending))
         deleted = self._deleted_records()
         return self._decide(settling, deleted, now, free) if self.may_hold_space else Decisions([], [])
@@ -384,6 +387,17 @@ class Mirror:
 
     def _remedy(self) -> str:
         return f"`ringgossip expire {shlex.quote(str(self._share.folder))}` deletes their last copies"
+
+
+def _lacks_room_for_a_save(settling: Settling, free: float) -> bool:
+    """Return whether the folder's largest save would not fit again."""
+    sizes = {name: seen.signature.size for name, seen in settling.seen.items()}
+    if free >= _GROWTH * sum(sizes.values()):
+        return False
+    steps: Counter[str] = Counter()
+    for name, size in sizes.items():
+        steps[step_of(name)] += size
+    return free < _GROWTH * max(steps.values(), default=0)
 
 
 def _before_interrupted_saves(settling: Settling, verdicts: list[Verdict]) -> list[Record]:

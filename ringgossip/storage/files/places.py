@@ -5,6 +5,7 @@ import os
 import resource
 import stat
 from collections import OrderedDict
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 from enum import StrEnum
 from itertools import takewhile
@@ -186,6 +187,39 @@ def descriptor_limit() -> int:
     return MAX_OPEN if allowed < 0 else min(MAX_OPEN, allowed // _SHARE)  # below 0: no limit
 
 
+class _OpenWhileUsed(Handle[AnyFile]):
+    """A handle on a user's file or folder that holds no descriptor between uses."""
+
+    def __init__(self, place: Place) -> None:
+        super().__init__(-1)
+        self._place = place
+        self._opened = ExitStack()
+
+    def __enter__(self) -> AnyFile:
+        place = self._place
+        with self._lock:
+            if not self._users:
+                # A folder is not surveyed for each chunk: the chunks of a user's files are always hashed.
+                handle = (
+                    place.open()
+                    if place.listing is None
+                    else Handle[AnyFile](FolderFiles(place.path, place.listing))
+                )
+                self._opened.callback(handle.close)
+                self._fd = self._opened.enter_context(handle)
+            self._users += 1
+            return self._fd
+
+    def __exit__(self, *_: object) -> None:
+        with self._lock:
+            self._users -= 1
+            if not self._users:
+                self._opened.close()
+
+    def close(self) -> None:
+        """Do nothing, because the last user closes it."""
+
+
 class OpenFiles:
     """An LRU cache of open places: 256 descriptors, or fewer under a low ulimit. Thread-safe."""
 
@@ -193,6 +227,18 @@ class OpenFiles:
         self._limit = descriptor_limit()
         self._handles: OrderedDict[Place, Handle[AnyFile]] = OrderedDict()
         self._lock = Lock()
+        self._tight: list[Path] = []  # once for each entry that shares it
+
+    def set_tight(self, folder: Path, is_tight: bool) -> None:
+        """Begin or end keeping none of the user's files below a folder open, so that deletions free space."""
+        with self._lock:
+            (self._tight.append if is_tight else self._tight.remove)(folder)
+            cached = list(filter(self._is_tight, self._handles))
+        for place in cached:
+            self.reopen(place)
+
+    def _is_tight(self, place: Place) -> bool:
+        return place.kind is PlaceKind.USER and any(map(place.path.is_relative_to, self._tight))
 
     def get(self, place: Place) -> Handle[AnyFile]:
         """Return a handle on the place, opened if need be. Raises what `Place.open` raises."""
@@ -202,6 +248,8 @@ class OpenFiles:
                 self._handles.move_to_end(place)
                 place.read_at = monotonic()
                 return handle
+            if self._is_tight(place):
+                return _OpenWhileUsed(place)
         return self.put(place, place.open())
 
     def put(self, place: Place, handle: Handle[AnyFile]) -> Handle[AnyFile]:
@@ -212,6 +260,9 @@ class OpenFiles:
             if place.forgotten:
                 # Dropped while being opened. An open handle would keep its disk space allocated.
                 evicted.append(handle)
+            elif self._is_tight(place):
+                evicted.append(handle)
+                known = _OpenWhileUsed(place)
             elif known is None:
                 place.read_at = monotonic()
                 evicted += map(self._handles.pop, self._idle_replicas(place.read_at))
