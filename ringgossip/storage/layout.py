@@ -404,6 +404,13 @@ class Space:
             return False
         return self.stays_plenty(size)
 
+    def is_above_floor(self) -> bool:
+        """Return whether more is free than the floor below which this node receives nothing."""
+        rules = self.rules()
+        use = disk_use(self.folder)
+        floor = self.min_free_bytes if rules is None else max(self.min_free_bytes, rules.floor_bytes)
+        return use is not None and use.free > floor
+
     def is_tight(self, size: int = 0) -> bool:
         """Return whether over 70 % of the usable space is taken after `size` more bytes."""
         use = disk_use(self.folder)

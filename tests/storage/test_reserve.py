@@ -1,5 +1,6 @@
 """Spares and delta bases take only the room that nothing else needs."""
 
+import os
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -9,6 +10,7 @@ from stores import MIB, manifest_of, record_of
 
 from ringgossip._base import disks
 from ringgossip._base.clock import monotonic
+from ringgossip._base.descriptors import open_fd
 from ringgossip.config.settings import DiskRules
 from ringgossip.storage.incoming import receiving, reserve, spares
 from ringgossip.storage.layout import allocated
@@ -35,6 +37,7 @@ def disk() -> Iterator[Disk]:
 
 @pytest.fixture
 def store(tmp_path: Path, disk: Disk, monkeypatch: pytest.MonkeyPatch) -> Iterator[Store]:
+    monkeypatch.setattr(spares, "_READER_SECONDS", 1e9)
     monkeypatch.setattr(spares, "clone", lambda *_: False)
     with Store.open(tmp_path, min_free_bytes=0) as opened:
         opened.limit_reserve(lambda: DiskRules(floor_bytes=0))
@@ -84,6 +87,35 @@ def test_spare_gives_way_to_the_users_files_and_is_not_built_again(store: Store,
     follow(store, 3)
     store.build_spares()
     assert ".part" not in reserved(store)
+
+
+def follow_beside_a_reader(store: Store, sequence: int) -> None:
+    with replica(store.data).open("rb"):
+        follow(store, sequence)
+        store.release_reserve_if_short()
+
+
+def test_readers_cost_one_copy_on_a_disk_without_surplus(store: Store, disk: Disk) -> None:
+    follow(store, 1)
+    disk.users = 68 * MIB
+    with open_fd(replica(store.data), os.O_PATH) as first:  # It keeps the inode's number from being reused.
+        follow_beside_a_reader(store, 2)
+        follow_beside_a_reader(store, 3)
+        assert os.path.samestat(os.fstat(first), replica(store.data).stat())
+
+
+@pytest.mark.parametrize("cause", ["no more readers", "the floor"])
+def test_spare_for_readers_gives_way(store: Store, disk: Disk, monkeypatch, cause: str) -> None:
+    follow(store, 1)
+    disk.users = 68 * MIB
+    follow_beside_a_reader(store, 2)
+    assert reserved(store) == [".part"]
+    if cause == "the floor":
+        store.limit_reserve(lambda: DiskRules(floor_bytes=30 * MIB))
+    else:
+        monkeypatch.setattr(spares, "_READER_SECONDS", 0.0)
+    store.release_reserve_if_short()
+    assert reserved(store) == []
 
 
 @pytest.mark.parametrize("needed_by", ["a model", "the user"])

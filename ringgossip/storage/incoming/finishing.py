@@ -44,7 +44,7 @@ from ringgossip.storage.files.places import Place, PlaceKind
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.incoming.displacing import make_way
 from ringgossip.storage.incoming.growing import extend
-from ringgossip.storage.incoming.in_place import NEEDED, NotInPlace
+from ringgossip.storage.incoming.in_place import NEEDED, KeptOpen, NotInPlace
 from ringgossip.storage.incoming.naming import ReplicaNames, is_newest, point_symlink
 from ringgossip.storage.incoming.partial import Partial
 from ringgossip.storage.incoming.receiving import Receiving
@@ -108,11 +108,13 @@ class Finishing:
             return self._rename_version(record, held, arrival.keep_predecessor)
         partial = self._receiving.complete(record)
         replica_stays = arrival.keep_predecessor or arrival.as_predecessor
+        met_reader = False
         if partial.lender is not None and partial.lender.replica is not None:
             partial.verify()
             try:
                 return self._update(partial, NEEDED if replica_stays else arrival.keep_file)
             except NotInPlace as problem:
+                met_reader = isinstance(problem, KeptOpen)
                 partial = self._receiving.begin_again(partial, str(problem))
         if self._receiving.in_place and not replica_stays:
             grown = extend(self._holdings, record, partial, self._space)
@@ -121,6 +123,8 @@ class Finishing:
                 self._spares.forget_older(record)
                 return grown.path
         yield from self._make_durable(record, partial, group)
+        if met_reader:
+            self._spares.note_reader(record.key)  # Only now, because the copy may have taken minutes.
         return (yield from self._replace(arrival, partial, folders))
 
     # --- a new content ----------------------------------------------------------------------------

@@ -66,6 +66,10 @@ class NotInPlace(StoreError):
     """The replica is untouched, and the version needs a file of its own. The message is "cause; remedy"."""
 
 
+class KeptOpen(NotInPlace):
+    """A reader has the replica open."""
+
+
 class InPlace:
     """The updates in place of one store."""
 
@@ -143,7 +147,7 @@ class InPlace:
             if got is None:
                 raise NotInPlace(_READERS_UNKNOWN)
             if not got:
-                raise NotInPlace("a program keeps it open; close it between reads, or free some space")
+                raise KeptOpen("a program keeps it open; close it between reads, or free some space")
             if self.replica(record) is not old:
                 raise NotInPlace(NEEDED)
             yield

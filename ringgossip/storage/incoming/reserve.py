@@ -32,8 +32,7 @@ class Reserve:
     def release_if_short(self) -> None:
         """Delete spares and then delta bases, until the disk has room for what is left of them."""
         self._release_names(at_once=False)
-        while self._spares.length and not self._space.allows_reserve():
-            self._spares.evict()
+        self._spares.evict_beyond_surplus()
         while not self._space.allows_reserve():
             is_released = self._release_base(threshold(SPARE_FROM))  # A small one saves more than it takes.
             if not is_released:

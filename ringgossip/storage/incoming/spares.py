@@ -19,10 +19,12 @@ The predecessor of a version that arrived as deltas is kept too, so that we can 
 A large database gets its first spare in the background, while `in_place.py` applies its versions.
 
 Spares use only surplus disk space (`reserve.py`). A backup copy has none, and neither has a database that has
-not changed for an hour.
+not changed for an hour. While readers keep versions open, a spare needs no surplus: each of them would
+otherwise cost a full copy, which takes the same room.
 """
 
 import contextlib
+import math
 import os
 import sqlite3
 import stat
@@ -35,6 +37,7 @@ from threading import Lock, RLock
 from typing import Final
 
 from ringgossip._base.bit_set import BitSet, full_set
+from ringgossip._base.bounded import put_newest
 from ringgossip._base.clock import monotonic
 from ringgossip._base.disks import threshold
 from ringgossip._base.log import log
@@ -68,6 +71,8 @@ SPARE_FROM: Final = 4 * 2**20
 _MIN_COMMON: Final = 0.5
 _PIECE: Final = 4 * 2**20  # A new spare is synced in such pieces, so that other syncs never wait long for it.
 _HELD_SECONDS: Final = 600.0  # How long a spare that a reader had open is kept beside another; an estimate.
+_READER_SECONDS: Final = 60.0  # How long a disk without surplus awaits the next reader; an estimate.
+_MAX_READ: Final = 1024  # artifacts whose readers are remembered
 IDLE_SECONDS: Final = 3600.0  # How long the spare of a database awaits the next version.
 
 
@@ -109,6 +114,7 @@ class Spares:
         self._clones = True  # Whether to try reflinks; cleared when one fails.
         self._lock = RLock()
         self._idle: dict[bytes, IdleFile] = {}
+        self._read_at: dict[ArtifactKey, float] = {}  # when a reader last prevented the reuse of a file
         self._building = Lock()
         self.wanted: dict[ArtifactKey, Record] = {}  # superseded versions, for `build`
         self.backups: set[ArtifactKey] = set()  # what we hold only for other nodes
@@ -175,6 +181,16 @@ class Spares:
         """Return whether this artifact may have a spare, for which `size` more bytes must be written."""
         return record.key not in self.backups and self._space.allows_reserve(size)
 
+    def note_reader(self, key: ArtifactKey) -> None:
+        """Note that a reader kept a file of this artifact from being updated."""
+        with self._lock:
+            put_newest(self._read_at, key, monotonic(), _MAX_READ)
+
+    def _serves_readers(self, key: ArtifactKey) -> bool:
+        """Return whether a spare stays although the disk has no surplus."""
+        is_read = monotonic() < self._read_at.get(key, -math.inf) + _READER_SECONDS
+        return is_read and key not in self.backups and self._space.is_above_floor()
+
     def keep(self, record: Record, place: Place) -> bool:
         """Turn the copy of a dropped version into a spare; return False if it should be deleted."""
         path = self._layout.part(record.root)
@@ -204,7 +220,7 @@ class Spares:
             return False
         if place.listing is not None:
             return False  # A reader may be about to open another file of this folder.
-        if not self.may_have(record):
+        if not self.may_have(record) and not self._serves_readers(record.key):
             return False
         found = os.lstat(place.path)
         if found.st_nlink > 1 + len(self._holdings.links.names_of(record.key, place.path)):
@@ -343,6 +359,7 @@ class Spares:
                 in_use = _is_whole(before) and is_in_use(fd)
             if in_use:
                 idle = replace(idle, held_at=monotonic())
+                self.note_reader(record.key)
             if not ours or found.st_nlink != 1 or in_use is not False:
                 raise StoreError(f"{path} is in use")
             trusted = idle.hashed if idle.is_unchanged(Signature.of(found)) else 0
@@ -394,21 +411,28 @@ class Spares:
 
     # --- eviction ---------------------------------------------------------------------------------
 
-    def evict(self, fetched: Record | None = None) -> bool:
+    def evict(self, fetched: Record) -> bool:
         """Delete one spare to make room for `fetched`, complete ones first; False if none is left."""
 
         def order(root: bytes) -> tuple[bool, bool]:
             row = self._idle[root].row
             # Spares of the same artifact go last, because the download may reuse them.
-            return (fetched is not None and row.record.key == fetched.key, not _is_whole(row))
+            return (row.record.key == fetched.key, not _is_whole(row))
 
         with self._lock:
-            roots = [root for root in self._idle if fetched is None or root != fetched.root]
+            roots = [root for root in self._idle if root != fetched.root]
             root = min(roots, key=order, default=None)
         if root is None:
             return False
         self.discard(root)
         return True
+
+    def evict_beyond_surplus(self) -> None:
+        """Delete complete spares until the disk has room for the rest."""
+        for idle in self.idle():
+            is_optional = _is_whole(idle.row) and not self._serves_readers(idle.row.record.key)
+            if is_optional and not self._space.allows_reserve():
+                self.discard(idle.row.record.root)
 
     def expire(self) -> None:
         """Delete the spares that were not needed in time."""
