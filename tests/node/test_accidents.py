@@ -99,6 +99,26 @@ def test_stump_replaces_nothing_until_the_user_publishes_it(tmp_path, stump):
 
 
 @on_peers()
+async def test_crash_loop_in_a_fixed_folder_leaves_a_matching_set(run: Run) -> None:
+    await run.save(*full("last"))
+    for size in (200, 300):
+        await run.save("last/weights", size=size, rest=1)
+        await write(run, "last/optimizer", bytes(size))
+    assert [version.sequence for version in await run.a.peer.versions("models", "last/weights")] == [2, 1]
+    await run.save(*full("last"), size=400)
+    assert {(run.b.inbox / "models" / name).stat().st_size for name in full("last")} == {407}
+
+
+@on_peers()
+async def test_emptied_log_holds_back_no_weights(run: Run) -> None:
+    await run.save("run/log")
+    for size in (1000, 2000, 3000):
+        await run.save("run/weights", size=size, rest=1)
+        await write(run, "run/log", b"")
+    assert (run.b.inbox / "models/run/weights").stat().st_size == 3007
+
+
+@on_peers()
 async def test_zeros_may_follow_zeros(run: Run) -> None:
     await write(run, "model", bytes(1 << 20))
     await write(run, "model", bytes(100))

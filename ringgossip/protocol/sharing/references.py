@@ -5,7 +5,8 @@
 
 Such a file is published again when what it refers to has changed. One that refers to nothing in the folder is
 an ordinary file. The shards of a save that is under way or was interrupted wait for their index: a crash loop
-would otherwise replace even the previous versions that holders keep.
+would otherwise replace even the previous versions that holders keep. For the same reason, the files of a
+subfolder that were saved before a stump wait for its next save.
 """
 
 from collections.abc import Mapping
@@ -35,6 +36,10 @@ _Obstacle = _Unknown | _Refusal
 def is_pointer_name(name: str) -> bool:
     """Return whether a file may be a pointer, such as DeepSpeed's `latest`."""
     return name.rpartition("/")[2].startswith("latest")
+
+
+def _folder_of(name: str) -> str:
+    return name.rpartition("/")[0]
 
 
 class References:
@@ -77,14 +82,41 @@ class References:
         return self._settling.modified(name) > record.life.published_at * 10**6
 
     def unfinished(self, found: Mapping[str, Signature]) -> dict[str, str]:
-        """Return name -> reason for the shards of which only some were saved after their index."""
+        """Return name -> reason for the changed files that are only one part of a save."""
+        stumps = self._stumps_by_folder(found)
         reasons = {}
         for name, signature in found.items():
             seen = self._settling.seen.get(name)
-            index = None if seen is not None and seen.done == signature else index_of(name)
+            if seen is not None and seen.done == signature:
+                continue
+            index = index_of(name)
+            stump = stumps.get(_folder_of(name))
             if index is not None and self._is_partly_saved(name, index, found):
                 reasons[name] = f"only some shards were saved again; if they belong together, touch {index}"
+            elif stump is not None and self._waits_for(name, stump, found):
+                reasons[name] = f"it was saved before {stump}, which is refused; to publish it, touch it"
         return reasons
+
+    def _stumps_by_folder(self, found: Mapping[str, Signature]) -> dict[str, str]:
+        """Return the latest refused file of each subfolder, of those that were whole in an earlier save."""
+        refused = (name for name in self._settling.refused if name in found and _folder_of(name))
+        # A reference waits for other files, so those must not wait for it.
+        plain = (
+            name
+            for name in refused
+            if not (name.endswith(INDEXES) or name in self._settling.scanner.pointers)
+        )
+        stumps = sorted(filter(self._records.counting, plain), key=lambda name: found[name].mtime)
+        return {_folder_of(name): name for name in stumps}
+
+    def _waits_for(self, name: str, stump: str, found: Mapping[str, Signature]) -> bool:
+        before = self._records.counting(name)
+        whole = self._records.counting(stump)
+        if before is None or whole is None or name in self._settling.refused:
+            return False
+        if 2 * whole.size < before.size or self._settling.never_settles(stump):
+            return False  # A marker or a log must not hold back the weights.
+        return found[name].mtime <= found[stump].mtime
 
     def _is_partly_saved(self, shard: str, index: str, found: Mapping[str, Signature]) -> bool:
         record = self._records.counting(index)

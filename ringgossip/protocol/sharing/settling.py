@@ -137,6 +137,10 @@ class Settling:
             return False
         return seen.done != signature and max(seen.tried_at, seen.done_at) < seen.since
 
+    def never_settles(self, name: str) -> bool:
+        """Return whether a file has kept changing for so long that `status` reports it."""
+        return name in self._unsettled
+
     def why_withheld(self, name: str) -> str:
         """Return why a file is not published as it is now; empty if it is, or may yet be."""
         seen = self.seen.get(name)
