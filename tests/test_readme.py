@@ -150,7 +150,6 @@ class Machines:
         """Substitute this machine's folders and ports."""
         for theirs, ours in self.addresses.items():
             text = text.replace(theirs, ours)
-        text = text.replace(SET_DATA, "").replace("$DATA", DATA)
         for start in ROOTS:
             text = text.replace(start, f"{self.folder / machine}{start}")
         return self.with_homes(text)
@@ -197,7 +196,7 @@ class Machines:
         return done.stdout
 
     def script(self, machine: str, text: str) -> list[str]:
-        return ["bash", "-euo", "pipefail", "-c", self.translate(machine, text)]
+        return ["bash", "-euo", "pipefail", "-c", f"{SET_DATA}\n{self.translate(machine, text)}"]
 
     def begin(self, machine: str, text: str, place: str) -> None:
         """Start a background command and wait until it reports that it is ready."""

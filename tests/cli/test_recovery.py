@@ -129,6 +129,11 @@ def test_backup_names_the_default_data_folder() -> None:
     )
 
 
+def test_backup_names_the_data_folder_of_the_environment() -> None:
+    script = f'RINGGOSSIP_DATA=/elsewhere; {SET_DATA}; echo "$DATA"'
+    assert subprocess.check_output(["sh", "-c", script], text=True) == "/elsewhere\n"
+
+
 def test_backup_is_private(tmp_path: Path) -> None:
     machine = Machine(tmp_path / "a")
     for name in ("authority", "credentials", "join.token"):

@@ -12,7 +12,8 @@ TEXTS = {
 }
 PLAYER = "node-k3v7oxq2mdya"  # what the manual calls the node on B
 SET_DATA = (
-    '[ "$(id -u)" = 0 ] && DATA=/var/lib/ringgossip || DATA=${XDG_DATA_HOME:-~/.local/share}/ringgossip'
+    'DATA=${RINGGOSSIP_DATA:-$([ "$(id -u)" = 0 ] && echo /var/lib '
+    '|| echo "${XDG_DATA_HOME:-$HOME/.local/share}")/ringgossip}'
 )
 
 
