@@ -16,7 +16,7 @@ class SnapshotPacer:
     kind the next one is, so it is tried with `may_pass`, and may be `refused`.
     """
 
-    __slots__ = ("_free_pass_at", "_pass_due", "_rested_at", "_was_long", "due")
+    __slots__ = ("_free_pass_at", "_is_early", "_may_go_early", "_pass_due", "_rested_at", "_was_long", "due")
 
     def __init__(self) -> None:
         self.due = -math.inf  # of the next attempt
@@ -24,6 +24,8 @@ class SnapshotPacer:
         self._rested_at = -math.inf  # when all cooldowns would have ended, had none been deferred
         self._free_pass_at = -math.inf
         self._was_long = False  # The last snapshot was a long pass.
+        self._may_go_early = False  # The last pass waited for its turn, and failed.
+        self._is_early = False  # The next pass skips its cooldown.
 
     def allowed(self, now: float) -> bool:
         """Return whether an attempt may start."""
@@ -36,6 +38,12 @@ class SnapshotPacer:
     def refused(self) -> None:
         """Note that the next version needs a pass."""
         self.due = self._pass_due
+
+    def came_to_rest(self, now: float) -> None:
+        """Let a failed pass be repeated at once, since no write can void it now. The next pays for both."""
+        if self._may_go_early and now < self._pass_due:
+            self._is_early = True
+            self.due = self._pass_due = now
 
     def followed(self, now: float, seconds: float) -> None:
         """Note that a snapshot of only the changes ended `now` and took `seconds`."""
@@ -52,6 +60,8 @@ class SnapshotPacer:
         else:
             self._rested_at = max(self._rested_at, now - seconds) + seconds + cooldown
         self._was_long = is_long
+        self._may_go_early = failed and not self._is_early
+        self._is_early = False
         # Spread the cooldown, or a brief stall of the disk would delay games for ten times its length.
         owed = self._rested_at - now
         self._pass_due = now + max(min(owed, _SHORT_COOLDOWN + owed / _INSTALMENTS), owed - MAX_DEFERRED)

@@ -27,6 +27,7 @@ from ringgossip.protocol.sharing.renames import Renames
 
 _UNSETTLED_SECONDS = 30.0  # A file that is still changing this long after its settle time is reported.
 _REWRITE_SECONDS = 60.0  # After this long, a rewritten file of the kind `files` is published unfinished.
+_PAUSE_SECONDS = 3.0  # The writer of a database that is unchanged for this long has paused; an estimate.
 _REST_SECONDS = 60.0  # Linux hides further writes to a mapped page until it is written back, within 35 s.
 _REHASH_RATE = 2e6  # bytes per second, on average, for a log that comes to rest after every line
 _DRAIN_REHASH_BYTES = 256 << 20  # A drain has no time to hash a larger log again.
@@ -292,6 +293,8 @@ class Settling:
             return self._is_last_chance(seen) or self._has_rested(name, seen, now)
         if self.is_database(name):
             pacer = self.pacers.setdefault(name, SnapshotPacer())
+            if now - seen.since >= _PAUSE_SECONDS:
+                pacer.came_to_rest(now)
             return self._is_urgent(seen) or pacer.allowed(now)
         if is_finished:
             return True
