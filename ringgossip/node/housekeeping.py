@@ -34,6 +34,7 @@ from ringgossip.node.membership_problems import TOKEN_WARNING
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.core import Effect, Tell
 from ringgossip.protocol.policy.eligibility import DiskUse
+from ringgossip.storage.holdings.table import is_database
 from ringgossip.storage.store import Store
 
 SCRUB_INTERVAL = 2.0
@@ -162,9 +163,26 @@ async def watch_sources(engine: Engine) -> None:
                     await workers.call(partial(engine.store.give_up_repair, record, keep))
 
 
-def written_replicas(store: Store) -> list[Problem]:
+def changed_last_copies(engine: Engine) -> list[str]:
+    """Return the paths of the received databases that were changed, and that no other node can repair."""
+    paths = (
+        engine.store.data / "replicas" / record.key.text
+        for record in engine.store.awaiting_repair()
+        if is_database(record) and not engine.core.query.is_held_elsewhere(record)
+    )
+    return sorted(str(path) for path in paths if path.is_file())
+
+
+def written_replicas(engine: Engine) -> list[Problem]:
     """Return a warning if programs write to received databases."""
-    names = [key.text for key in store.written_databases()]
+    if last_copies := changed_last_copies(engine):
+        text = f"{names_text(last_copies)}: changed here, and no other node has these games or can get them"
+        remedy = (
+            "start a node that has the database, or move the file out of the data folder and "
+            "`ringgossip publish` it; give a program that writes a collected database (`collect: true`)"
+        )
+        return [problem("replica_written", text, remedy)]
+    names = [key.text for key in engine.store.written_databases()]
     if not names:
         return []
     text = f"a program writes to {names_text(names)}; undoing that takes a pass over the file each time"

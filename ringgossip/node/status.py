@@ -241,7 +241,7 @@ class Monitor:
             *self.continued_games.problems(),
             *self.deliveries.problems(),
             *self.overlays.problems(),
-            *written_replicas(engine.store),
+            *written_replicas(engine),
             *self.forecast.problems(self.config.disk),
         ]
         if engine.closed:

@@ -34,6 +34,22 @@ async def test_database_that_a_reader_wrote_to_stays_delivered_during_its_repair
     assert games_after(path) == 2
 
 
+@on(a={"share": [GAMES]}, b={"deliver": [GAMES]})
+async def test_drain_fails_on_a_changed_last_copy_until_it_is_moved_out(start: Start, a, b) -> None:
+    games_after(a.work / "games/s.db", PLAY)
+    await trio.sleep(60)
+    await a.stop()
+    games_after(b.work / "games/a/s.db", "ALTER TABLE games ADD COLUMN excluded")
+    await trio.sleep(30)
+    await b.stop()
+    await start(b)
+    result = await b.peer.drain(1)
+    [path] = result.unpublished
+    assert not result.complete and path in str(b.peer.status()["problems"])
+    assert games_after(Path(path).rename(b.work / "saved.db")) == 1
+    assert (await b.peer.drain(1)).complete
+
+
 @on(a={"share": [GAMES]}, b={"deliver": [GAMES]}, c={})
 async def test_status_tells_a_backup_copy_from_a_wanted_one(start: Start, a, b, c) -> None:
     games_after(a.work / "games/s.db", PLAY)

@@ -18,6 +18,7 @@ from ringgossip.errors import OperationFailed, UsageError
 from ringgossip.events import OrphanGamesDetected, TerminationNoticed, signal
 from ringgossip.kinds import normalise_kind
 from ringgossip.node.engine import Engine
+from ringgossip.node.housekeeping import changed_last_copies
 from ringgossip.node.results import drain_result, sync_result
 from ringgossip.node.sharing.shares import Shares
 from ringgossip.node.sharing.watcher import flush_all
@@ -152,12 +153,15 @@ class SyncVerbs:
         dropped = [] if self._engine.closed else await self._shares.dropped.scan()
         if dropped:
             log.warning("%s: not published, because this run shares no folder", names_text(dropped))
+        changed = [] if self._engine.closed else changed_last_copies(self._engine)
+        if changed:
+            log.warning("%s: the last copy was changed; copy it yourself", names_text(changed))
         data, orphans = self._engine.store.data, self._games_of_former_cluster()
         report = replace(
             report, below=(*(Short(name, 0, 0, 1, None, 0.0) for name in orphans), *report.below)
         )
         not_covered = [*_unreplicated(data), *(str(data / "replicas" / name) for name in orphans)]
-        return drain_result(report, unpublished + dropped, not_covered)
+        return drain_result(report, unpublished + dropped + changed, not_covered)
 
     def _games_of_former_cluster(self) -> list[str]:
         """Return the replicas of games that `join --move` left, of which this cluster has no record."""

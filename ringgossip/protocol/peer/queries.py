@@ -224,6 +224,10 @@ class Queries(MemberQueries):
         """Return the version that counts for a name, which `wait` aims at."""
         return self._m.choice.counting(self._m.choice.listed(slot))
 
+    def is_held_elsewhere(self, record: Record) -> bool:
+        """Return whether a staying member or the bucket is known to have this version's data."""
+        return bool(self._m.guard.other_holders(record) or self._m.placement.in_bucket(record))
+
     def offload_plan(self, key: ArtifactKey, copies: int, force: bool) -> list[str]:
         """Return who could verify a copy for `offload`. Raises `OperationFailed` if the file must stay."""
         return offload.plan(self._m, key, copies, force)
