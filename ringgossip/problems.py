@@ -54,6 +54,7 @@ CODES: Final = {
     "not_published": WARNING,
     "lagging": WARNING,
     "games_continued": WARNING,
+    "new_cluster": WARNING,
     "leftover_file": WARNING,
     "thinner_checkpoint": WARNING,
     "delivery_incomplete": WARNING,

@@ -35,7 +35,10 @@ def check_data_disk(config: PeerConfig) -> Unsuitable | None:
     if not elsewhere:
         return None
     better = mount_of(elsewhere[0]) / ".ringgossip"
-    remedy = f"stop the peer, move that folder to the other disk, and add --data {better}"
+    remedy = (
+        f"stop the peer, move that folder to the other disk, and add --data {better} "
+        "to each command, or set RINGGOSSIP_DATA"
+    )
     if file_system_of(config.data) in LAYERS and file_system_of(elsewhere[0]) not in LAYERS:
         text = (
             f"{config.data} is deleted with this container, but {elsewhere[0]} is not: a new container "

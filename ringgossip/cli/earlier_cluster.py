@@ -40,7 +40,7 @@ def check_new_cluster(config: PeerConfig, file: Path | None, is_explicit: bool) 
             "not mounted. Its machines do not follow: see `ringgossip help recovery`"
         )
     text = f"these folders belong to the cluster in {existing}, and {config.data} has none"
-    remedy = f"to continue that cluster, stop the peer and replace {config.data} with {existing}"
+    remedy = f"to continue that cluster, start with --data {existing}, or move that folder to {config.data}"
     if is_explicit:
         return f"this is a second cluster, which the machines of the first do not follow: {remedy}"
     raise UsageError(f"{text}: {remedy}; to start a second one, add --data {config.data}")

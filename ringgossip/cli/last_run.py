@@ -56,9 +56,12 @@ def dropped_flags(config: "PeerConfig") -> list[str]:
 
 
 def keeping_folders(words: list[str], config: "PeerConfig") -> list[str]:
-    """Add to a command without any folders what gave the previous run its own, so that advice keeps them."""
-    if config.names_folders:
+    """Add to a command without folder flags what gave the previous run its folders, for later advice."""
+    if config.share or config.declares_shares or "--deliver" in words:
         return words
+    if config.deliver:
+        shares = (flag for flag in last_folder_flags(config.data) if flag.key == "share")
+        return words + [word for flag in shares for word in flag.words]
     file = last_flag(config.data, "--config")
     if "--config" not in words and os.path.isfile(file):  # noqa: PTH113 (never raises)
         words = [*words, "--config", file]

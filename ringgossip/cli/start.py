@@ -112,6 +112,8 @@ def start_command(
     def on_open(peer: "Peer") -> None:
         mark_folders(peer.config)
         invitation.write(peer)
+        if warning:
+            peer.monitor.first_contact.warn_while_alone(warning)
 
     return run(joining, journal, as_json, verbose, flags | {"cluster": ours.cluster}, on_open)
 
@@ -235,7 +237,8 @@ class _Invitation:
                 right = "reads" if flag == "--deliver" else "may"
                 if allows_kind(rights[right], kind):
                     words += [flag, value]
-                else:
+                elif flag == "--deliver" or value not in self.mirrored["--deliver"]:
+                    # A trainer that delivers into its own folder expects nothing from the players.
                     refused.setdefault(right, []).append(kind)
         self._say(
             f"To add a machine, copy the secret {self._file} to it, and run there:\n"

@@ -102,7 +102,8 @@ def with_folders(config: PeerConfig, flags: Mapping[str, Iterable[Any]]) -> Peer
     for key, entries in changes.items():
         before = getattr(config, key)
         if entries != before:
-            origins[key] = f"{config.origin(key)} and the command line" if before else "the command line"
+            is_set = before or origins.get(key, "default") != "default"
+            origins[key] = f"{config.origin(key)} and the command line" if is_set else "the command line"
     return replace(config, origins=origins, **changes)
 
 

@@ -700,7 +700,12 @@ class PeerConfig(Policy):
     @property
     def names_folders(self) -> bool:
         """Whether there is any folder, or `share: []` says that none is wanted."""
-        return bool(self.folders) or self.origins.get("share", "default") != "default"
+        return bool(self.folders) or self.declares_shares
+
+    @property
+    def declares_shares(self) -> bool:
+        """Whether node.yaml or a variable has `share:`. Unlike a flag, that is not forgotten by accident."""
+        return self.origins.get("share", "default") not in ("default", "the command line")
 
     def origin(self, key: str) -> str:
         """Return the source of `key`, which is dotted for blocks: `bandwidth.send_bytes_per_second`."""

@@ -25,6 +25,7 @@ from ringgossip.kinds import KINDS
 from ringgossip.node.engine import Engine
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.sharing.continuations import possible_continuations
+from ringgossip.storage.published.sources import is_missing
 from ringgossip.storage.snapshots.samples import Overlap, open_copy, overlap, take_sample
 
 CHECK_INTERVAL = 5.0
@@ -47,6 +48,7 @@ class ContinuedGames:
         self._query = engine.core.query
         self._compared: dict[Record, set[ArtifactKey]] = {}  # the files that do not continue it
         self._continued: dict[Record, _Continuation] = {}
+        self._delivered: dict[Record, Path] = {}  # of the continued files; `retire` leaves these in place
         data = engine.store.data
         self._authority = shlex.quote(str(data)) if (data / AUTHORITY).is_dir() else "AUTHORITY"
 
@@ -63,18 +65,26 @@ class ContinuedGames:
             yield problem("games_continued", text, self._remedy(old, new.key))
 
     def _remedy(self, old: Record, new: ArtifactKey) -> str:
+        path = self._delivered.get(old)
+        delete = "delete its delivered files" if path is None else f"`rm {shlex.quote(str(path))}`"
+        if not self._query.is_current_name(old.key):
+            return f"the old one has ended, but is still delivered: {delete}"
         if old.origin == new.origin:  # It went before it could end the old name. `retire` would end both.
             return f"start that node again if it renamed the file; else have your programs skip {old.name}"
         return (
             f"`ringgossip retire {self._authority} --node {old.origin}` unlists all files of that node, "
-            "so check with --dry-run first; then delete its delivered files"
+            f"so check with --dry-run first; then {delete}"
         )
 
     def _is_double(self, old: Record, new: ArtifactKey) -> bool:
         if self._query.visible(old.key) != old:
             return False  # It has a later version, which was not compared.
-        is_listed = self._query.is_current_name(old.key) and self._query.is_current_name(new)
-        return is_listed and not self._query.is_living(old.origin, trio.current_time())
+        is_read = self._query.is_current_name(old.key) or old in self._delivered
+        return (
+            is_read
+            and self._query.is_current_name(new)
+            and not self._query.is_living(old.origin, trio.current_time())
+        )
 
     async def run(self) -> None:
         """Compare until cancelled."""
@@ -83,7 +93,16 @@ class ContinuedGames:
             due = self._due()
             seconds = time.thread_time() - began
             await self._compare(due)
+            if self._continued:
+                find = partial(self._find_deliveries, list(self._continued))
+                self._delivered = await self._engine.pools.folders.call(find)
             await trio.sleep(max(CHECK_INTERVAL, seconds / _MAX_DUTY))
+
+    def _find_deliveries(self, records: list[Record]) -> dict[Record, Path]:
+        """Return where programs still find these files. Blocks."""
+        rules = [rule for rule in self._engine.config.deliver if rule.is_by_node]
+        paths = ((old, rule.folder / old.origin / old.name) for old in records for rule in rules)
+        return {old: path for old, path in paths if not is_missing(str(path))}
 
     def _due(self) -> list[tuple[Record, list[Record]]]:
         """Return the files of gone nodes, each with the later files that it has not been compared with."""

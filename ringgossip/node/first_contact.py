@@ -29,6 +29,7 @@ class FirstContact:
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         self._query = engine.core.query
+        self._while_alone = ""
         restored = engine.store.restored
         self._state = newcomer(restored.flags)
         if self._state is Newcomer.NO and not restored.records and self._has_others():
@@ -37,6 +38,10 @@ class FirstContact:
     def note_restore(self) -> None:
         """Note that the data folder came from a backup."""
         self._state = Newcomer.RESTORED
+
+    def warn_while_alone(self, text: str) -> None:
+        """Report that this cluster may have been founded by accident, until another machine joins it."""
+        self._while_alone = text
 
     def _has_others(self) -> bool:
         ours = self._query.certificate(self._engine.core.me)
@@ -63,6 +68,10 @@ class FirstContact:
 
     def problems(self) -> list[Problem]:
         """Return the problem, unless a first contact is under way."""
+        if len(self._query.members()) > 1:
+            self._while_alone = ""
+        if self._while_alone:
+            return [problem("new_cluster", self._while_alone, "if that is intended, let a machine join it")]
         is_under_way = len(self._query.alive()) > 1 or self._query.is_bucket_loading()
         if not self.is_awaited() or is_under_way or not self._query.join_failed():
             return []

@@ -102,7 +102,10 @@ def _alone(facts: Facts) -> Iterator[Problem]:
     if facts.seed_refused is not None:
         seed, why = facts.seed_refused
         text = f"alone: the seed {seed} and this peer refuse each other: {why}"
-        yield problem("seed_refused", text, "check our credentials, `seeds:` and this machine's clock")
+        remedy = "check our credentials, `seeds:` and this machine's clock"
+        yield problem(
+            "seed_refused", text, f"{remedy}; if the seed lost its data, see `ringgossip help recovery`"
+        )
         return
     if facts.seeds and facts.seeds_from_bucket:
         who, check = "no member that the bucket lists answers", "if one still runs, check that its"

@@ -87,15 +87,51 @@ def joined(folder) -> list[str]:
 
 @pytest.mark.parametrize(
     ("keys", "expected"),
-    [("{}", ["a.jsonl"]), ("share: []", []), ("deliver: [{kind: models, folder: m}]", [])],
+    [("{}", ["a.jsonl"]), ("share: []", []), ("deliver: [{kind: models, folder: m}]", ["a.jsonl"])],
 )
 @pytest.mark.trio
-async def test_run_that_names_its_folders_forgets_the_earlier_ones(joined, folder, keys, expected):
+async def test_only_the_key_share_forgets_the_earlier_folders(joined, folder, keys, expected):
     (folder / "a.jsonl").write_text("{}\n")
     Path("node.yaml").write_text(keys)
     for file in ("node.yaml", None):
         async with open_peer(load_config(file, data="b")) as peer:
             assert await unpublished(peer) == expected
+
+
+@pytest.mark.parametrize(("keys", "expected"), [("{}", ["a.jsonl"]), ("share: []", [])])
+@pytest.mark.trio
+async def test_folder_of_games_is_remembered_beside_a_new_one(joined, folder, keys, expected):
+    (folder / "a.jsonl").write_text("{}\n")
+    Path("node.yaml").write_text(keys)
+    flags = {"share": [ShareFolder(kind="games", folder=folder.with_name("elsewhere"))]}
+    for _ in range(2):
+        async with open_peer(load_config("node.yaml", data="b", flags=flags)) as peer:
+            assert [name for name in await unpublished(peer) if name != "elsewhere"] == expected
+
+
+def codes(peer) -> set[str]:
+    return {found["code"] for found in peer.status()["problems"]}
+
+
+@pytest.mark.trio
+async def test_dropped_delivery_is_reported_once_it_misses_a_file(config, folder):
+    trainer = config("alice")
+    trainer.data.mkdir(parents=True, exist_ok=True)
+    last_run.record(trainer.data, ["ringgossip", "start", "--deliver", "games=in"])
+    (folder / "a.jsonl").write_text("{}\n")
+    async with open_peer(trainer) as alice:
+        assert "delivery_incomplete" not in codes(alice)
+        async with open_peer(config("bob", alice.address, share=(ShareFolder(kind="games", folder=folder),))):
+            await until_async(lambda: "delivery_incomplete" in codes(alice))
+
+
+@pytest.mark.trio
+async def test_new_cluster_is_reported_until_a_machine_joins(config):
+    async with open_peer(config("alice")) as alice:
+        alice.monitor.first_contact.warn_while_alone("this is a new cluster")
+        assert "new_cluster" in codes(alice)
+        async with open_peer(config("bob", alice.address)):
+            await until_async(lambda: "new_cluster" not in codes(alice))
 
 
 def test_run_without_folders_keeps_them_in_the_recorded_command(joined):

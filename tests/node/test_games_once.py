@@ -9,6 +9,7 @@ from peer_configs import config as config
 from waiting import until_async
 
 from ringgossip.config import DeliverRule, ShareFolder
+from ringgossip.identity.authority import retire
 from ringgossip.node import continued_games
 from ringgossip.node.opening import open_runtime_peer
 from ringgossip.node.sharing import same_games, watcher
@@ -165,3 +166,23 @@ async def test_status_warns_only_of_a_file_that_continues_a_gone_nodes(
             warnings = " ".join(alice.status()["warnings"])
             facts = (f"games/bob/{file.name}", f"games/carol/{file.name}", "--node bob")
             assert [fact in warnings for fact in facts] == [continues] * 3
+
+
+@pytest.mark.parametrize("file", ["a.jsonl"], indirect=True)
+async def test_warning_outlasts_retire_until_the_old_delivery_is_deleted(
+    trainer, player, file, delivered, nodes, tmp_path
+):
+    old = tmp_path / "out/bob/a.jsonl"
+    async with trainer as alice:
+
+        def is_named() -> bool:
+            return any(str(old) in found["remedy"] for found in alice.status()["problems"])
+
+        async with player("bob", alice):
+            await until_async(delivered)
+        async with player("carol", alice):
+            await until_async(is_named)
+            alice.retire(retire(nodes.bob.parents[1], "bob")[0])
+            assert games_at(alice) == [20] and is_named()
+            old.unlink()
+            await until_async(lambda: not list(alice.monitor.continued_games.problems()))

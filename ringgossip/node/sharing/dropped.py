@@ -1,11 +1,12 @@
-"""Remember the shared folders across a restart that names no folder at all, and report their unsent files.
+"""Remember the folders that a restart has dropped, and report what is not sent or delivered because of that.
 
-Such a restart is usually a mistake, such as forgotten flags. The peer does not publish from a folder that it
-was not given, but `status` warns and `drain` fails while one has a file that no version covers. The folders
-are forgotten by a run that has any folder, or `share: []`.
+Such a restart is usually a mistake: forgotten flags, or relative ones in another working folder. The peer
+does not publish from a folder that it was not given, but `status` warns and `drain` fails while one has a
+file that no version covers. `_is_remembered` says for how long.
 """
 
 import json
+import os
 import shlex
 from collections.abc import Iterator
 from contextlib import suppress
@@ -16,7 +17,8 @@ from typing import Final
 
 import trio
 
-from ringgossip._base.locations import last_command, last_folder_flags
+from ringgossip._base.clock import wall_time
+from ringgossip._base.locations import FolderFlag, last_command, last_folder_flags
 from ringgossip._base.log import log
 from ringgossip._base.text import names_text
 from ringgossip.config import PeerConfig, ShareFolder
@@ -29,34 +31,40 @@ from ringgossip.node.engine import Engine
 from ringgossip.node.sharing.scanning import scan_folder
 from ringgossip.node.sharing.skipped import MAX_LISTED
 from ringgossip.problems import Problem, problem
+from ringgossip.storage.published.sources import is_missing
 
 SHARED_FOLDERS: Final = "shared_folders.json"  # in the data folder
 SCAN_INTERVAL = 5.0
-_MAX_SCAN_DUTY: Final = 0.01
+_MAX_SCAN_DUTY: Final = 0.05
+_MAX_FOLDERS: Final = 100
 
 
 class DroppedFolders:
-    """The folders that an earlier run shared, if this run names none."""
+    """The folders that an earlier run had, and this one lacks."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         self._shares: list[ShareFolder] = []
+        self._deliveries: list[FolderFlag] = []
+        self._started_at = int(1000 * wall_time())
         self._unsent: dict[ShareFolder, list[str]] = {}
         self._restart = "restart the peer with its earlier `share:`"
 
     def load(self) -> None:
-        """Store this run's folders, or read those of an earlier run. Blocks."""
+        """Compare this run's folders with those of earlier runs, and store both. Blocks."""
         config = self._engine.config
+        self._shares = [share for share in _stored(config.data) if _is_remembered(share, config)][
+            :_MAX_FOLDERS
+        ]
+        flags = last_folder_flags(config.data)
         if config.names_folders:
-            _store(config)
-            return
-        self._shares = _stored(config.data)
-        if last_folder_flags(config.data):
+            _store(config.data, [*config.share, *self._shares])
+            self._restart = "restart the peer with that folder in --share or --mirror"
+        elif flags:
             self._restart = f"restart the peer with `{shlex.join(last_command(config.data))}`"
+            self._deliveries = [flag for flag in flags if flag.key == "deliver"]
         for share in self._shares:
-            log.warning(
-                "%s is no longer shared, because this run names no folder: %s", share.folder, self._restart
-            )
+            log.warning("%s is no longer shared: %s", share.folder, self._restart)
 
     async def run(self) -> None:
         """Keep `problems` current."""
@@ -80,7 +88,7 @@ class DroppedFolders:
         return [str(share.folder / name) for share, names in self._unsent.items() for name in names]
 
     def problems(self) -> Iterator[Problem]:
-        """Yield a warning for each folder that had unsent files at the last scan."""
+        """Yield a warning for each folder that had unsent files at the last scan, or misses new ones."""
         for share, names in self._unsent.items():
             if names:
                 yield problem(
@@ -88,6 +96,16 @@ class DroppedFolders:
                     f"{share.folder} is no longer shared, and has unsent data in {names_text(names)}",
                     f"{self._restart}; or, to forget the folder, with `share: []` in node.yaml",
                 )
+        for flag in self._deliveries:
+            if any(map(self._is_news, self._engine.core.query.listed(flag.kind))):
+                yield problem(
+                    "delivery_incomplete",
+                    f"new {flag.kind} are no longer delivered to {flag.folder}: this run names no folder",
+                    f"{self._restart}; or, to forget the folder, with `share: []` in node.yaml",
+                )
+
+    def _is_news(self, record: Record) -> bool:
+        return record.origin != self._engine.core.name and record.life.published_at >= self._started_at
 
     def _is_published(self, share: ShareFolder, name: str, written_ns: int) -> bool:
         folders = [f"{parent}/" for parent in Path(name).parents[:-1]]
@@ -105,6 +123,19 @@ class DroppedFolders:
         return written_ns == record.life.modified_ns
 
 
+def _is_remembered(earlier: ShareFolder, config: PeerConfig) -> bool:
+    """Return whether a run with this configuration may have dropped an earlier folder by accident. Blocks."""
+    if config.declares_shares:
+        return False
+    if not config.share:
+        return True
+    if not KINDS[earlier.kind].has_games:
+        return False  # Each training run may have a new folder, but games exist nowhere else.
+    folder = Path(os.path.realpath(earlier.folder))
+    is_shared = any(folder.is_relative_to(os.path.realpath(share.folder)) for share in config.share)
+    return not is_shared and not is_missing(str(folder))
+
+
 def _write_times(share: ShareFolder) -> dict[str, int]:
     """Return when each file, or its WAL, was last written. Blocks."""
     times = {}
@@ -120,7 +151,7 @@ def _write_times(share: ShareFolder) -> dict[str, int]:
 # --- the file -------------------------------------------------------------------------------------
 
 
-def _store(config: PeerConfig) -> None:
+def _store(data: Path, shares: list[ShareFolder]) -> None:
     """Write which files each entry selects. Those of `fetch:` are copies, and sidecars have no records."""
     rows = [
         {
@@ -130,10 +161,10 @@ def _store(config: PeerConfig) -> None:
             "exclude": [*share.exclude, *(f"*{suffix}" for suffix in share.sidecars)],
             "as": share.as_.removesuffix("/"),
         }
-        for share in config.share
+        for share in shares
         if not share.fetch
     ]
-    file = config.data.absolute() / SHARED_FOLDERS
+    file = data.absolute() / SHARED_FOLDERS
     try:
         write_atomic(file, json.dumps(rows).encode(), PUBLIC)
     except OSError as error:  # A full disk must not prevent startup.
