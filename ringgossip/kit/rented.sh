@@ -6,7 +6,7 @@
 #   bash onstart.sh                       the same as the container's first process; otherwise it returns
 #
 # Run it in your program's folder, on a volume that only this machine uses. It delivers models to ./checkpoints,
-# shares the games in ./games, and keeps its own data in ./.ringgossip. For other folders, change `folders` below.
+# shares the games in ./games, and keeps its own data in ./.ringgossip. For other folders, change the flags below.
 #
 # Make one of these the container's start command (on Vast: the launch mode "Entrypoint"). `docker stop`
 # signals only that process, so a peer that an on-start script leaves in the background cannot drain.
@@ -19,7 +19,8 @@
 # RINGGOSSIP_PACKAGE is a ringgossip wheel, source path or git URL, as accepted by `pip install`.
 # The peer advertises the public address to which the provider maps port 7946.
 set -u
-folders=(--deliver models=./checkpoints --share games=./games)
+deliver=(--deliver models=./checkpoints)
+share=(--share games=./games)
 export RINGGOSSIP_EPHEMERAL="${RINGGOSSIP_EPHEMERAL:-1}"
 export RINGGOSSIP_DRAIN_SECONDS="${RINGGOSSIP_DRAIN_SECONDS:-@DRAIN@}"
 
@@ -60,11 +61,10 @@ install_ringgossip() {
 
 # --- folders ---
 
-# Return whether variables or a node.yaml name the folders.
-has_own_folders() {
+# Return whether a node.yaml has this key.
+has_key() {
     config="${RINGGOSSIP_CONFIG:-node.yaml}"
-    [ -n "${RINGGOSSIP_SHARE:-}${RINGGOSSIP_DELIVER:-}" ] ||
-        { [ -f "$config" ] && grep -qE '^[^#]*\b(share|deliver)"?:' "$config"; }
+    [ -f "$config" ] && grep -qE "^([^#]*[{,])? *\"?$1\"?:" "$config"
 }
 
 # Keep the data folder beside the games, so that a container that returns with its volume is the same node.
@@ -94,7 +94,7 @@ keep_running() {
     stop=0
     trap 'stop=1' TERM INT
     while [ "$stop" = 0 ]; do
-        ringgossip peer ${folders[@]+"${folders[@]}"} &
+        ringgossip peer ${deliver[@]+"${deliver[@]}"} ${share[@]+"${share[@]}"} &
         peer=$!
         [ "$stop" = 1 ] || wait "$peer"
         code=$?
@@ -117,11 +117,18 @@ keep_running() {
 run_beside() {
     keep_running &
     keeper=$!
-    trap 'kill -TERM "$keeper"' TERM INT
+    stop=0
+    trap 'stop=1; kill -TERM "$keeper"' TERM INT
     until ringgossip members > /dev/null 2>&1; do
         kill -0 "$keeper" 2> /dev/null || { wait_for "$keeper"; return; }
         sleep 1
     done
+    # A program may load its model only once. Exit code 2 means that no models are delivered here.
+    ringgossip wait models --all --delivered --timeout 120 > /dev/null 2>&1 &
+    wait $!
+    code=$?
+    [ "$stop" = 0 ] || { wait_for "$keeper"; return; }
+    [ "$code" = 0 ] || [ "$code" = 2 ] || echo "starting $1 without the newest models: see 'ringgossip status'" >&2
     "$@" <&0 &
     job=$!
     trap 'kill -TERM "$job" 2> /dev/null; ringgossip drain > /dev/null 2>&1 &' TERM INT
@@ -144,8 +151,13 @@ if ! command -v ringgossip > /dev/null; then
     wait $! || exit 1
 fi
 
-[ -n "${RINGGOSSIP_DATA:-}" ] || choose_data
-if has_own_folders; then folders=(); fi
+if has_key data; then
+    unset RINGGOSSIP_DATA # The peer would follow the file, and the other commands the variable.
+elif [ -z "${RINGGOSSIP_DATA:-}" ]; then
+    choose_data
+fi
+if [ -n "${RINGGOSSIP_DELIVER:-}" ] || has_key deliver; then deliver=(); fi
+if [ -n "${RINGGOSSIP_SHARE:-}" ] || has_key share; then share=(); fi
 
 if [ "$#" != 0 ] && [ "$1" != --stay ]; then
     run_beside "$@"
@@ -154,5 +166,6 @@ elif [ "$#" != 0 ] || is_main_process; then
 else
     keep_running >> "$log" 2>&1 < /dev/null &
     echo "ringgossip runs as process $!, and writes to $log"
-    echo "It will not notice 'docker stop': run 'ringgossip drain' first, or see the top of this script."
+    drain="ringgossip drain${RINGGOSSIP_DATA:+ --data $RINGGOSSIP_DATA}"
+    echo "It will not notice 'docker stop': run '$drain' first, or see the top of this script."
 fi

@@ -246,6 +246,7 @@ case "$(basename "$0") $1" in
     "micromamba create") mkdir -p "$4/bin" && cp "$0" "$4/bin/python" ;;
     "python -m") cp "$0" "$(dirname "$0")/ringgossip" ;;
     "ringgossip members") [ -e "$CALLS.up" ] ;;
+    "ringgossip wait") echo "models are here" >> "$CALLS" ;;
     "ringgossip drain") echo drain >> "$CALLS" ;;
     "ringgossip peer" | "job job")
         trap 'echo "$1 stops" >> "$CALLS"; exit 7' TERM
@@ -253,6 +254,26 @@ case "$(basename "$0") $1" in
         for _ in $(seq 1200); do sleep 0.1; done ;;
 esac
 """
+
+
+@pytest.mark.parametrize(
+    ("keys", "flags"),
+    [
+        ("deliver: []", "--share games=./games"),
+        ("share: []", "--deliver models=./checkpoints"),
+        ("# share: []", "--deliver models=./checkpoints --share games=./games"),
+    ],
+)
+def test_node_yaml_replaces_only_the_scripts_settings_that_it_names(
+    keys: str, flags: str, tmp_path: Path, capsys: Captured
+) -> None:
+    (tmp_path / "onstart.sh").write_text(exported(capsys, "vast"))
+    (tmp_path / "node.yaml").write_text(f"data: big\n{keys}\n")
+    (tmp_path / "ringgossip").write_text('#!/bin/bash\necho "$@" $RINGGOSSIP_DATA\n')
+    (tmp_path / "ringgossip").chmod(0o755)
+    around = {"PATH": f"{tmp_path}:{os.environ['PATH']}", "RINGGOSSIP_DATA": "small"}
+    printed = subprocess.check_output(["bash", "onstart.sh", "--stay"], cwd=tmp_path, env=around, text=True)
+    assert printed == f"peer {flags}\n"
 
 
 def test_start_script_fetches_python_and_stops_the_command_before_the_peer(
@@ -282,6 +303,7 @@ def test_start_script_fetches_python_and_stops_the_command_before_the_peer(
     lines = calls.read_text().splitlines()
     assert [line for line in lines if line != "drain"] == [
         "peer starts",
+        "models are here",
         "job starts",
         "job stops",
         "peer stops",
