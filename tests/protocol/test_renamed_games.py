@@ -5,11 +5,12 @@ from dataclasses import replace
 from artifacts import Origin, manifest_of
 from cores import core, publish_with, quiet, world_of
 
+from ringgossip._base.signature import Signature
 from ringgossip.content.catalog import Unlisted
 from ringgossip.content.record import EPOCH, Life
 from ringgossip.protocol.catalog.drafts import draft_of, following, with_epoch
 from ringgossip.protocol.sharing.continuations import possible_continuations
-from ringgossip.protocol.sharing.renames import has_earlier_files
+from ringgossip.protocol.sharing.renames import has_earlier_files, likely_file
 
 
 def test_record_of_json_lines_shows_that_its_name_had_an_earlier_file():
@@ -53,3 +54,10 @@ def test_other_names_are_compared_only_around_a_nodes_end():
     pairs = possible_continuations(files, lambda node: node == "living")
     found = {old.name: "".join(new.name for new in later) for old, later in pairs}
     assert found == {"e": "vwx", "d": "evwx", "c": "devwx", "a": "a"}
+
+
+def test_renamed_file_is_told_from_others_with_its_mtime():
+    record = Origin().record(manifest_of(1), "old.jsonl", metadata={EPOCH: "x"}, life=Life(modified_ns=5))
+    extra_bytes = {"a.db": 0, "b.jsonl": 9, "c.jsonl": 0, "d.jsonl": -1}
+    files = {name: Signature(record.size + extra, 5, 5, 1) for name, extra in extra_bytes.items()}
+    assert likely_file(record, files) == "c.jsonl"

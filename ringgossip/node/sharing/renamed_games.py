@@ -107,15 +107,17 @@ class RenamedGames:
         ours = [record for record in core.query.listed(self._share.kind) if record.origin == core.name]
         missing = [record for record in ours if record.name not in found and not record.life.renamed]
         missing.sort(key=lambda record: -record.life.published_at)
-        by_mtime = {found[name].mtime: inode for name, inode in inodes.items()}
+        by_mtime: dict[int, dict[str, Signature]] = {}  # Files of one clock tick share it.
+        for name, file in found.items():
+            by_mtime.setdefault(file.mtime, {})[name] = file
         for number, record in enumerate(missing):
-            inode = by_mtime.get(record.life.modified_ns)
-            if inode is None and number < _MAX_GROWN:
-                if record.is_jsonl:
-                    inode = inodes.get(likely_file(record, found) or "")
-                else:
-                    with suppress(StoreError):
-                        inode = (await workers.call(partial(self._engine.store.sample_of, record))).inode
+            is_recent = number < _MAX_GROWN
+            files = found if is_recent and record.is_jsonl else by_mtime.get(record.life.modified_ns, {})
+            inode = inodes.get(likely_file(record, files) or "")
+            if is_recent and not record.is_jsonl:
+                with suppress(StoreError):
+                    sample = await workers.call(partial(self._engine.store.sample_of, record))
+                    inode = sample.inode if sample.inode in inodes.values() else inode
             if inode is not None and await workers.call(partial(self._has_left_folder, record.name)):
                 self._renames.had_inode(record.name, inode)
 

@@ -96,14 +96,14 @@ class InodeRenames(Renames):
 
 
 def likely_file(record: Record, files: Mapping[str, Signature]) -> str | None:
-    """Guess which of these files is a version of JSON Lines, renamed and maybe longer."""
+    """Guess which of these files is the source of a version, renamed and maybe longer."""
     possible = (
-        (file.mtime, name)
+        (file.mtime, abs(file.size - record.size), name)
         for name, file in files.items()
-        if is_jsonl_name(record.kind, name) and file.size >= record.size
-        if file.mtime >= record.life.modified_ns
+        if is_jsonl_name(record.kind, name) == record.is_jsonl and file.mtime >= record.life.modified_ns
+        if file.size >= record.size or not record.is_jsonl  # A database may have pages in its WAL.
     )
-    return min(possible, default=(0, None))[1]  # Later files were begun after it.
+    return min(possible, default=(None,))[-1]  # Later files were begun after it.
 
 
 def has_earlier_files(record: Record, held: Iterable[Record]) -> bool:
