@@ -190,6 +190,9 @@ async def test_restored_log_is_a_leftover_although_the_catalog_roots_agree(start
     await rest()
     assert "is a leftover" in str(a.peer.status()["problems"])
     assert (b.work / "files/log").read_text() == "1\n2\n"
+    (a.work / "files/log").unlink()
+    await rest()
+    assert "is a leftover" not in str(a.peer.status()["problems"])
 
 
 @on(a={"share": [MODELS]}, b={"share": [MODELS | {"settle_seconds": 0}], "deliver": [MODELS]})

@@ -81,6 +81,7 @@ class SharedNames:
     def scanned(self, settling: Settling, nursery: trio.Nursery) -> None:
         """Withdraw the old names of renamed files, as far as that is safe."""
         self.records.accept_overrides(settling)
+        self.records.forget_changed_leftovers(settling)
         for key, new in self.records.renamed_away(settling.renames):
             nursery.start_soon(self._withdraw, key, new)
 

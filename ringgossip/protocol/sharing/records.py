@@ -95,6 +95,13 @@ class ShareRecords:
             if self.has_version_of(self._share.name_of(name), settling.modified(name)):
                 seen.done = None
 
+    def forget_changed_leftovers(self, settling: Settling) -> None:
+        """Stop reporting the leftovers that are deleted or replaced, perhaps by a delivery."""
+        for name, (file, _) in list(self._leftovers.items()):
+            seen = settling.seen.get(file)
+            if seen is None or not seen.preexisting:
+                del self._leftovers[name]
+
     def in_pieces(self) -> set[str]:
         """Return the folders that cannot become one version, because names inside them are listed."""
         records = self._query.listed(self._share.kind) if self._share.has_folders else ()
