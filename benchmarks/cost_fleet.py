@@ -186,17 +186,19 @@ class Fleet:
             (player.folder / "checkpoints" / f"step-{self._step}.pth").exists() for player in self.running
         )
 
+    def _replicas(self, player: Player) -> list[Path]:
+        others = (machine for machine in (self.trainer, *self.running) if machine is not player)
+        paths = (machine.data / "replicas" / "games" / player.name / "selfplay.db" for machine in others)
+        return [path for path in paths if path.exists()]
+
     def holders(self) -> list[int]:
         """Return the number of replicas of each database."""
-        machines = [self.trainer, *self.running]
-        return [
-            sum(
-                (machine.data / "replicas" / "games" / player.name / "selfplay.db").exists()
-                for machine in machines
-                if machine is not player
-            )
-            for player in self.players
-        ]
+        return [len(self._replicas(player)) for player in self.players]
+
+    def are_replicas_current(self) -> bool:
+        return all(
+            games_in(path) == player.games for player in self.players for path in self._replicas(player)
+        )
 
     def _totals(self) -> tuple[float, ...]:
         players_cpu = sum(player.cpu() for player in self.players)
@@ -277,6 +279,8 @@ def main() -> None:
         wait_until(fleet.has_all_games, TIMEOUT, "the first games", pause=0.5)
         copies = min(3, options.players)
         wait_until(lambda: min(fleet.holders()) >= copies, TIMEOUT, "the first copies", pause=0.5)
+        if not options.quick:  # A backup copy may still be of the empty database, and follow a minute later.
+            wait_until(fleet.are_replicas_current, TIMEOUT, "the backup copies", pause=2.0)
         rounds = [fleet.measure_round(options.replace if number else 0) for number in range(options.rounds)]
         print(table(list(rounds[0]), [list(row.values()) for row in rounds]), flush=True)
         wait_until(fleet.has_all_games, TIMEOUT, "the last games", pause=0.5)
