@@ -10,6 +10,7 @@ disk, a damaged file or a lost replica is reported in one line, and the store ke
 
 import contextlib
 import os
+import shutil
 import sqlite3
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
@@ -35,6 +36,7 @@ from ringgossip.storage.files.disk import (
     Signature,
     Steps,
     disk_use,
+    free_bytes,
     in_step,
     only,
     remove,
@@ -669,6 +671,20 @@ class Store:
             is_start = any(one.signature.inode == place.signature.inode for one in newest)
             return self._layout.replica_path(*record.key) if is_start else None
         return place.path if place is not None and place.own is None else None
+
+    def disposable_copy(self, record: Record, file: Path) -> Path:
+        """Return a copy of a version's file that programs may change. The next start deletes it."""
+        copy = self._layout.partial / f"{record.root.hex()}.disposable.db"
+        if not copy.exists():
+            if record.size > free_bytes(self.data) // 2:
+                raise NoRoom(f"{self.data} has too little free space")
+            temporary = self.temporary_path()
+            try:
+                shutil.copyfile(file, temporary)
+                temporary.rename(copy)
+            finally:
+                remove(temporary)
+        return copy
 
     def link_target(self, record: Record) -> Path | None:
         """Return the path that follows a received database from version to version; None for other files."""

@@ -51,6 +51,19 @@ def test_oldest_predecessor_goes_for_its_extract_and_the_next_version():
     assert not node.m.inventory.retained and not node.m.earlier.wants(node.first)
 
 
+def test_disk_that_the_second_copy_stopped_resumes_below_the_upper_limit():
+    node = Holder()
+
+    def receives_at(percent, now):
+        node.m.rules.disk_changed(DiskUse(percent * 10**8, (100 - percent) * 10**8), now)
+        return node.m.rules.fits("games", 0)
+
+    assert not receives_at(73, 0.0) and not receives_at(66, 0.0)
+    node.cores["here"].extracted(node.begin(), node.extract(), 0.0)
+    assert not receives_at(73, 1.0) and receives_at(66, 30.0)
+    assert not receives_at(73, 200.0) and not receives_at(66, 230.0)
+
+
 def test_disk_with_room_keeps_whole_versions():
     node = Holder()
     node.m.rules.disk = DiskUse(used=0, free=10**12)

@@ -58,6 +58,9 @@ def test_crash_after_a_step_loses_and_leaves_nothing(tmp_path: Path, step: str) 
         assert deleted <= labels_in(*predecessors(b)) and any(b.data.glob("published/*"))
         await start(b)
         await trio.sleep(20)
+        [name] = (artifact.name for artifact in b.peer.artifacts() if artifact.origin == "b")
+        with closing(sqlite3.connect((await b.peer.wait_for("games", name)).path)) as reader, reader:
+            assert reader.execute("DELETE FROM games").rowcount == len(deleted)
         [extract] = b.data.glob("published/*")
         assert labels_in(extract) == deleted and not predecessors(b)
 

@@ -1,9 +1,13 @@
 """`wait_for`, `versions` and `rollback`: check the arguments, make the request, and describe the answer."""
 
+from functools import partial
+from pathlib import Path
+
 import trio
 
 from ringgossip._base.log import log
 from ringgossip.content.checkpoints import Step
+from ringgossip.content.extracts import is_extract
 from ringgossip.content.metadata import require_artifact_name
 from ringgossip.content.parts import is_thinner
 from ringgossip.content.record import MAX_SEQUENCE, Record
@@ -104,6 +108,8 @@ class VersionVerbs:
         artifact, warning = artifact_of(view, path), self._warning(arrived)
         if version is not None and (shared is None or shared.record != record):
             artifact = artifact._replace(path=path, via="")
+        if file is not None and is_extract(record.key):
+            return await self._disposable(artifact, record, file)
         if artifact.path is not None:
             return artifact.noted(warning=warning)
         is_ours = record.origin == self._engine.core.name and record == self._query.visible(record.key)
@@ -117,6 +123,14 @@ class VersionVerbs:
         # The store has just replaced this version by the next.
         left = max(0.0, deadline - trio.current_time())
         return await self.wait_for(kind, name, origin=origin, newer_than=record.sequence, timeout=left)
+
+    async def _disposable(self, artifact: Artifact, extract: Record, file: Path) -> Artifact:
+        """Hand out a copy of an extract: many readers write, and no source could repair it."""
+        work = partial(self._engine.store.disposable_copy, extract, file)
+        try:
+            return artifact._replace(path=str(await self._engine.pools.copiers.call(work)))
+        except (OSError, OperationFailed) as error:
+            return artifact.noted(warning=f"open it read-only, because no copy could be made: {error}")
 
     async def wait_for_all(self, kind: str, *, timeout: float = 60.0) -> list[Artifact]:
         """Return all that `deliver:` gets of a kind, once it is there."""

@@ -70,6 +70,7 @@ from ringgossip.protocol.settings import ReplicaSettings, RuleSettings
 from ringgossip.strategies import Plan
 
 _DISK_STEP = 0.05  # smallest usage change to advertise, so that writes do not cause constant gossip
+_UNLATCHED = 90.0  # seconds; the disk is read every 30, and a large file takes a while to delete
 _POOL = 64  # gossip partners are drawn by weight from at most this many members
 _MAX_CANDIDATES = 64
 _MAX_ASKED = 100_000
@@ -125,6 +126,7 @@ class Rules:
         # Persisted: otherwise a restart between the stop and resume limits would resume receiving.
         self._disk_had_stopped = disk_had_stopped
         self._disk_stopped = disk_stops(disk_had_stopped, disk, settings.disk)
+        self._unlatched_until = -NEVER
         self._myself: tuple[object, Candidate] | None = None  # (inputs, cached result) of `myself`
         self._plans: dict[str, Plan] = {}  # cached replication plan per kind; cleared when `myself` changes
         self._asked: dict[ArtifactKey, tuple[int, str]] = {}
@@ -228,6 +230,8 @@ class Rules:
         """Apply a new disk usage reading; return events for kinds that were blocked or unblocked."""
         before = self.facts()
         self.disk = disk
+        if now < self._unlatched_until:
+            self._disk_stopped = False
         self._update_disk_stopped()
         share, advertised = None if disk is None else disk.share, self._facts.disk_used
         moved = (share is None) != (advertised is None)
@@ -236,6 +240,13 @@ class Rules:
         if moved or self.facts().refuses != before.refuses:
             self._facts = _with_disk(self._facts, disk)
         return self._report_changes(before)
+
+    def predecessor_removed(self, now: float) -> None:
+        """Let the next readings resume receiving below `stop_percent`, not only at `resume_percent`.
+
+        A clean-up's second copy may have stopped a disk that was between the two, and nothing frees more.
+        """
+        self._unlatched_until = now + _UNLATCHED
 
     def _update_disk_stopped(self) -> None:
         self._disk_stopped = disk_stops(self._disk_stopped, self.disk, self.settings.disk)
