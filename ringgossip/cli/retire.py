@@ -273,6 +273,17 @@ def _read_retirement(file: Path) -> "NodeCertificate":
 
 
 def _hidden(artifacts: "list[Artifact]") -> list[dict[str, Any]]:
+    """Describe what an order hides, and warn if that includes the games of other nodes."""
+    from ringgossip.content.extracts import SOURCE_ORIGIN
+
+    retired = {artifact.origin for artifact in artifacts}
+    for artifact in artifacts:
+        author = artifact.metadata.get(SOURCE_ORIGIN, artifact.origin)
+        if author not in retired:
+            note(
+                f"warning: {artifact.text} has the deleted games of {author!r}, and ends with this node: "
+                "to keep them, `ringgossip pin` it on a node that holds it, before any `gc`"
+            )
     ordered = sorted(artifacts, key=lambda one: (one.lost, one.text))
     return [{"artifact": one.text, "size": one.size, "lost": one.lost} for one in ordered]
 
