@@ -136,6 +136,16 @@ class _Fleet:
         self._step("retire_gone", at, "a", seconds=self._choice((20, 60)))
         self._step("gc", at + 2, "all", force=True)
 
+    def _shards_are_saved(self, at: float) -> None:
+        last = self._choice(("at once", "and died"))
+        for when, how in ((at - 10, "at once"), (at, self._choice(("at once", "and died"))), (at + 8, last)):
+            self._step("save_shards", when, "a", how=how, size=self._choice((100, 150_000)))
+
+    def _checkpoints_are_tagged(self, at: float) -> None:
+        for step in self._steps:
+            if "train" in step:
+                step["train"]["tag"] = True
+
     def story(self) -> Data:
         for name in self._choice(("b", "bc", "bc")):
             self._add_player(name, self._random.uniform(1, 3))
@@ -153,6 +163,8 @@ class _Fleet:
             (self._player_comes, 0.3),
             (self._database_is_set_aside, 0.15),
             (self._clean_up_fills_a_disk, 0.25),
+            (self._shards_are_saved, 0.35),
+            (self._checkpoints_are_tagged, 0.35),
         ):
             if self._chance(probability):
                 episode(self._random.uniform(12, _END - 5))

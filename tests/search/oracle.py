@@ -34,7 +34,7 @@ from tests.search.files import (
 )
 from tests.search.history import Finding, History
 from tests.search.machine import Machine
-from tests.search.programs import CHECKPOINT, SERIES, SIDECAR
+from tests.search.programs import CHECKPOINT, INDEX, SERIES, SHARDED, SHARDS, SIDECAR, TAG
 from tests.search.reserves import kept_for_undo
 
 _MAX_ROTATED = 10  # delivered checkpoints that their trainer has deleted, without a mirror
@@ -72,6 +72,11 @@ def _set_aside(machine: Machine, known: list[Artifact]) -> dict[tuple[str, str],
     return found
 
 
+def _saves_in(folder: Path) -> set[bytes]:
+    """Return the saves to which a folder's shards belong; none without their index."""
+    return {content(folder / name).partition(b"\n")[0] for name in SHARDS if (folder / INDEX).exists()}
+
+
 class Oracle:
     def __init__(self, machines: list[Machine], bucket: Path, history: History) -> None:
         self._machines, self._bucket, self._history = machines, bucket, history
@@ -107,6 +112,10 @@ class Oracle:
             model = path.suffix == SIDECAR and self._shares_with("sidecars") and content(path.with_suffix(""))
             if model and hashlib.sha256(model).hexdigest().encode() != data:
                 yield Finding("sidecar of another model", machine.name, path.stem)
+            if path.name == INDEX and len(_saves_in(path.parent)) > 1:
+                yield Finding("shards of two saves", machine.name, SHARDED)
+            if path.name == TAG and not path.with_name(data.decode()).exists():
+                yield Finding("pointer without its target", machine.name, data.decode())
             if path.name == POINTER and self._shares_with("after") == SERIES and not machine.taken:
                 for target in data.decode().split()[1:]:
                     if _rule(machine, "models", target) and not any(machine.inbox.rglob(target)):
@@ -129,6 +138,7 @@ class Oracle:
             for check in (
                 self._unlisted,
                 self._undelivered,
+                self._outdated_companions,
                 self._surplus,
                 self._repeated_games,
                 self._uncollected,
@@ -193,6 +203,18 @@ class Oracle:
                 missing = self._counting(path) - delivered - (machine.taken if stays_away else set())
                 if missing:
                     yield Finding("not delivered", machine.name, name.partition("/")[0], min(missing))
+
+    def _outdated_companions(self, machine: Machine) -> Iterator[Finding]:
+        """Check that a trainer's last shards and tag are delivered. They have no labels."""
+        inbox = machine.inbox / "models"
+        for author in self.living if machine.delivers("models") else ():
+            folder = author.work / "models"
+            saves = set() if folder / SHARDED in author.programs.unfinished else _saves_in(folder / SHARDED)
+            if saves and saves != _saves_in(inbox / SHARDED):
+                yield Finding("not delivered", machine.name, f"the shards of {SHARDED}")
+            tag = content(folder / TAG)
+            if tag and (folder / tag.decode()).exists() and tag != content(inbox / TAG):
+                yield Finding("not delivered", machine.name, TAG)
 
     def _surplus(self, machine: Machine) -> Iterator[Finding]:
         """Check that no checkpoint is delivered under two names, and that deleted ones do not pile up."""

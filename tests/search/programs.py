@@ -19,6 +19,10 @@ from tests.search.virtual_time import next_tick, touch
 
 SERIES = "checkpoint-*"
 CHECKPOINT = ("weights.pth", "optimizer.pth", "trainer_state.json")  # a folder's files, as they are written
+SHARDS = ("model-00001-of-00002.bin", "model-00002-of-00002.bin")
+SHARDED = "final"  # their folder
+INDEX = "model.bin.index.json"
+TAG = f"{POINTER}_tag"  # It holds only a checkpoint's name, so a mirror takes it for a pointer.
 RESULT = "eval.json"  # what a reader adds to a folder
 WAYS = ("at once", "slowly", "by rename")
 ACCIDENTS = ("and died", "until Ctrl-C")  # After Ctrl-C, `torch.save` still closes its archive properly.
@@ -89,6 +93,24 @@ class Programs:
         for label in labels_in(path):
             history.items[label].is_finished = True
             history.items[label].written_at = trio.current_time()
+
+    async def save_shards(self, folder: Path, keys: Data) -> None:
+        """Save over the last model as `save_pretrained` does. A shard begins with the time of its save."""
+        folder.mkdir(exist_ok=True)
+        self.unfinished.add(folder)
+        save = f"{self._machine} {trio.current_time()}\n"
+        for name, size in zip(SHARDS, (100, keys["size"]), strict=True):
+            await self._write(folder / name, save.encode() + Random(save).randbytes(size), "at once")
+            if keys.get("how") in ACCIDENTS:
+                return
+            await trio.sleep(_PAUSE)
+        await self._write(folder / INDEX, b"{}", "at once")
+        self.unfinished.remove(folder)
+
+    async def tag(self, checkpoint: Path) -> None:
+        """Name the newest checkpoint, as DeepSpeed does."""
+        await next_tick()
+        await self._write(checkpoint.with_name(TAG), checkpoint.name.encode(), "at once")
 
     def evaluate(self, checkpoint: Path) -> None:
         """Add a result to a checkpoint folder."""

@@ -64,4 +64,8 @@ def draw_run(seed: int, *, has_defaults: bool) -> Data:
             step("clear", trainer, choice((1, 12)))
         if episode == "begin again" or random.random() < 0.7:
             train(**{"first": 1} if episode == "begin again" else {})
+    if trainer == "b" and random.random() < 0.6:
+        step("crash", "a", 2, {"seconds": 70})
+        step("train", trainer, 55, habits | {"saves": 3, "every": 7})
+        step("expire", trainer, 0)
     return {"peers": _peers(random, has_defaults), "workload": workload, "faults": []}

@@ -22,7 +22,7 @@ from tests.search.disks import SmallDisks
 from tests.search.files import JOURNALS, files_in, labels_in, labels_in_bucket, number
 from tests.search.history import Finding, History
 from tests.search.machine import Machine
-from tests.search.programs import ACCIDENTS, RESULT, SERIES, SIDECAR, remove
+from tests.search.programs import ACCIDENTS, INDEX, RESULT, SERIES, SHARDED, SIDECAR, remove
 from tests.search.reserves import RELEASE_SECONDS, is_short, releasable
 from tests.search.virtual_time import next_tick, real_sleep, touch
 
@@ -134,8 +134,17 @@ class Steps:
         if "rotate" in keys and keys.get("delete_first"):  # as accelerate does
             self._rotate(machine, keys, keys["rotate"] - 1)
         await machine.programs.save(_path(machine, keys), keys)
+        if keys.get("tag") and keys.get("how") not in ACCIDENTS:
+            await machine.programs.tag(_path(machine, keys))
         if "rotate" in keys and keys.get("how") not in ACCIDENTS:
             self._rotate(machine, keys, keys["rotate"])
+
+    @_program
+    async def save_shards(self, machine: Machine, keys: Data) -> None:
+        is_known = any(any(replicas.rglob(INDEX)) for replicas in self._others(machine))
+        if keys.get("how") in ACCIDENTS and not is_known:
+            return  # Without a predecessor, a torn save looks like a folder that was copied in any order.
+        await machine.programs.save_shards(machine.work / "models" / SHARDED, keys)
 
     def _rotate(self, machine: Machine, keys: Data, keep: int) -> None:
         for old in machine.programs.checkpoints()[1 if keys.get("best") else 0 : -keep or None]:
@@ -355,6 +364,16 @@ class Steps:
                 self._reached["rolled back"] += 1
             finally:
                 self._history.overwrite(None, keys["name"])
+
+    @_command
+    async def expire(self, machine: Machine, keys: Data, peer: Peer) -> None:
+        """End what the mirrored folder lacks. No other checkpoint may be lost."""
+        folder = machine.work / "models"
+        for item in self._history.items.values():
+            is_absent = item.kind == "models" and not any((folder / name).exists() for _, name in item.names)
+            item.is_ended |= is_absent
+        for artifact in (await peer.expire(folder, timeout=_TIMEOUT))["expired"]:
+            self._reached["lost trainer's checkpoint ended"] += artifact.split("/")[1] != machine.node
 
     @_command
     async def wait(self, machine: Machine, keys: Data, peer: Peer) -> None:
