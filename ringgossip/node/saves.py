@@ -10,7 +10,7 @@ from ringgossip.content.chunks import hash_stream
 from ringgossip.content.kinds import open_steady
 from ringgossip.content.kinds.stumps import is_blank, why_stump
 from ringgossip.content.manifest import Manifest
-from ringgossip.content.parts import lacks_parts, parts_of, yields_to
+from ringgossip.content.parts import BULK, lacks_parts, parts_of, yields_to
 from ringgossip.content.record import Record
 from ringgossip.errors import ArtifactRefused
 from ringgossip.storage.files.folders import scan
@@ -27,6 +27,7 @@ class Expectation(NamedTuple):
     predecessor: Record | None  # for a file, by any author; for a folder, our own version of this name
     is_checkpoint: bool  # A folder's files are to be compared with those of other saves.
     is_next_run: bool = False  # The predecessor came from another folder.
+    last_file: str = ""  # what completes a folder
 
 
 class _Contents(NamedTuple):
@@ -64,9 +65,12 @@ def _check_folder(top: Path, expected: Expectation) -> bytes:
         return parts
     if expected.is_next_run and lacks_parts(before.life.parts, of=parts):
         return parts  # It saves other files, such as an adapter instead of the model.
+    size = sum(state.st_size for state in files.values())
+    if has_data.get(expected.last_file) and size >= BULK * before.size:
+        return parts  # It lacks at most what was added to the last save, such as an evaluator's results.
     # If some files are still those of the last version, the user has removed the others.
     is_saved_anew = all(state.st_mtime_ns > before.life.modified_ns for state in files.values())
-    if is_saved_anew and yields_to(parts, sum(state.st_size for state in files.values()), before):
+    if is_saved_anew and yields_to(parts, size, before):
         raise _stump(top, expected, f"lacks files that version {before.sequence} had")
     return parts
 

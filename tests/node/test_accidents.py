@@ -119,6 +119,14 @@ async def test_emptied_log_holds_back_no_weights(run: Run) -> None:
 
 
 @on_peers()
+async def test_complete_save_replaces_one_that_an_evaluator_added_to(run: Run) -> None:
+    await run.save("checkpoint-1/trainer_state.json", size=100_000, rest=1)
+    await run.save("checkpoint-1/eval.json")
+    await run.save("checkpoint-1/trainer_state.json", delete="checkpoint-1/eval.json", size=99_000)
+    assert files(run) == {"checkpoint-1/trainer_state.json"}
+
+
+@on_peers()
 async def test_zeros_may_follow_zeros(run: Run) -> None:
     await write(run, "model", bytes(1 << 20))
     await write(run, "model", bytes(100))

@@ -233,3 +233,10 @@ async def test_mirror_continues_after_its_folder_has_moved(run: Run) -> None:
 async def test_newest_counts_the_checkpoints_in_the_folder_of_a_run(run: Run) -> None:
     await run.save("run-1/step-1.pth", "run-1/step-2.pth", "run-1/step-3.pth")
     assert run.listed() == {"run-1/step-2.pth", "run-1/step-3.pth"}
+
+
+@on_peers()
+async def test_expire_covers_a_deletion_since_the_last_scan(run: Run) -> None:
+    await run.save("step-1")
+    (run.folder / "step-1").unlink()
+    assert await run.a.peer.expire(run.folder) == {"expired": ["models/a/step-1"]}

@@ -130,6 +130,7 @@ class Attempts:
             name=artifact,
             predecessor=self.records.predecessor(artifact),
             is_checkpoint=is_checkpoint,
+            last_file=share.complete or last_file(name) or "",
             is_next_run=self.records.is_from_elsewhere(artifact),
         )
 

@@ -57,6 +57,12 @@ class Shares:
         entries = self._names.items()
         return [names for one, names in entries if one.mirror and has_folder([one], one.kind, folder)]
 
+    async def scan(self, folder: Path) -> None:
+        """Bring the entries that share a folder up to date with it."""
+        for shared in self.folders():
+            if has_folder([shared.share], shared.share.kind, folder):
+                await shared.next_scan()
+
     def not_permitted(self) -> Iterator[Problem]:
         """Yield a problem for each entry of which our certificate lets us publish nothing."""
         core = self._engine.core

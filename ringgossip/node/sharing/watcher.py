@@ -178,14 +178,15 @@ class SharedFolder:
 
     async def judged(self) -> None:
         """Wait until each file that is at rest now is published or refused, and the mirror has seen that."""
-        await self._next_scan()
+        await self.next_scan()
         states = {name: self.settling.seen[name].signature for name, _ in self.settling.changes()}
         while any(self.settling.is_untried(name, signature) for name, signature in states.items()):
             await self._scanned.wait()
         if states:
-            await self._next_scan()
+            await self.next_scan()
 
-    async def _next_scan(self) -> None:
+    async def next_scan(self) -> None:
+        """Start a scan, and wait until it is processed."""
         began = trio.current_time()
         self._scan_now.set()
         await self._scanned.wait()

@@ -196,6 +196,7 @@ class PublishingVerbs:
         if not (mirrors := self._shares.mirrors(Path(path))):
             raise UsageError(f"{path} is not mirrored: name a folder of --mirror, or with `mirror: true`")
         with trio.move_on_after(timeout):
+            await self._shares.scan(Path(path))  # The user may have deleted the files a moment ago.
             return {"expired": sorted([key for names in mirrors for key in await names.expire_deleted()])}
         raise TimedOut(f"not all deleted names of {path} have expired yet: see `ringgossip status`")
 
