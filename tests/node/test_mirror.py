@@ -11,6 +11,7 @@ import pytest
 import trio
 
 from ringgossip.identity.authority import create_cluster
+from ringgossip.node.sharing.names import _missing_and_free
 from tests.search import virtual_time
 from tests.search.history import History
 from tests.search.machine import Machine
@@ -240,3 +241,8 @@ async def test_expire_covers_a_deletion_since_the_last_scan(run: Run) -> None:
     await run.save("step-1")
     (run.folder / "step-1").unlink()
     assert await run.a.peer.expire(run.folder) == {"expired": ["models/a/step-1"]}
+
+
+def test_folder_that_vanishes_after_its_scan_has_no_deleted_names(tmp_path: Path) -> None:
+    assert _missing_and_free(tmp_path, ["step-1"])[0] == ["step-1"]
+    assert _missing_and_free(tmp_path / "unmounted", ["step-1"])[0] == []

@@ -169,6 +169,8 @@ def _selected(share: ShareFolder, names: Iterable[str]) -> list[str]:
 def _missing_and_free(folder: Path, names: list[str]) -> tuple[list[str], float]:
     """Return which of the names do not exist, and the free bytes of the folder's disk. Blocks."""
     missing = [name for name in names if is_missing(f"{folder}/{name}")]
+    if missing and is_missing(str(folder)):
+        return [], math.inf  # The folder itself has gone since the scan, which says nothing about its files.
     try:
         usage = disks.usage(folder)
     except OSError:

@@ -190,7 +190,7 @@ class SharedFolder:
         began = trio.current_time()
         self._scan_now.set()
         await self._scanned.wait()
-        while self.settling.scanned_at < began:
+        while self.settling.scanned_at <= began:
             await self._scanned.wait()
 
     async def _first_scan(self, found: Mapping[str, Signature], now: float) -> None:
