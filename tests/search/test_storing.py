@@ -35,7 +35,7 @@ async def test_database_that_a_reader_wrote_to_stays_delivered_during_its_repair
 
 
 @on(a={"share": [GAMES]}, b={"deliver": [GAMES]})
-async def test_drain_fails_on_a_changed_last_copy_until_it_is_moved_out(start: Start, a, b) -> None:
+async def test_changed_last_copy_is_usable_but_fails_a_drain_until_moved(start: Start, a, b) -> None:
     games_after(a.work / "games/s.db", PLAY)
     await trio.sleep(60)
     await a.stop()
@@ -43,6 +43,8 @@ async def test_drain_fails_on_a_changed_last_copy_until_it_is_moved_out(start: S
     await trio.sleep(30)
     await b.stop()
     await start(b)
+    [found] = await b.peer.wait_for_all("games")
+    assert games_after(Path(found.path)) == 1 and "was changed" in found.warning
     result = await b.peer.drain(1)
     [path] = result.unpublished
     assert not result.complete and path in str(b.peer.status()["problems"])

@@ -16,6 +16,7 @@ from ringgossip.kinds import KINDS
 from ringgossip.node.delivery.destination import Destination
 from ringgossip.node.engine import Engine
 from ringgossip.node.first_contact import FirstContact
+from ringgossip.node.housekeeping import changed_last_copies
 from ringgossip.protocol.catalog.choice import Slot
 from ringgossip.protocol.requests.answers import VersionsRequest, WaitRequest
 
@@ -125,6 +126,13 @@ class WaitForAll:
     def _due(self, folder: Destination, slot: Slot) -> list[Record]:
         return self._query.candidates(slot, folder.planner.entry(slot), trio.current_time(), all_here=True)
 
+    def _is_changed_last_copy(self, link: Path) -> bool:
+        """Return whether a link leads to a database for whose repair it would be useless to wait."""
+        try:
+            return any(map(link.samefile, changed_last_copies(self._engine)))
+        except OSError:
+            return False
+
     async def _wait(self, folder: Destination, slot: Slot) -> None:
         planner, path, target = folder.planner, folder.folder / slot.path, None
         self._missing[path] = "it is still being copied"
@@ -147,6 +155,10 @@ class WaitForAll:
                     break
                 if there is not None and slot in planner.held:  # Its author may have died before the pointer.
                     self._found.append(Found(target, there, f"{path}: {_obstacle(folder, slot)}"))
+                    break
+                if self._is_changed_last_copy(path):
+                    warning = f"{path} was changed on this node, and no other node can repair it"
+                    self._found.append(Found(target, path, warning))
                     break
                 if counting is None:
                     self._lost[path] = best
