@@ -26,7 +26,7 @@ from ringgossip.node.engine import Engine
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.sharing.continuations import possible_continuations
 from ringgossip.storage.published.sources import is_missing
-from ringgossip.storage.snapshots.samples import Overlap, open_copy, overlap, take_sample
+from ringgossip.storage.snapshots.samples import Overlap, overlap_of_copies
 
 CHECK_INTERVAL = 5.0
 _MAX_DUTY: Final = 0.002  # of one core, for listing the pairs
@@ -142,9 +142,9 @@ class ContinuedGames:
         new_file = self._engine.store.path_of(new)
         if old_file is None or new_file is None:
             return Overlap.NONE
-        with suppress(OSError, sqlite3.Error):
+        with suppress(OSError, sqlite3.Error, UnicodeError):
             if not old.is_jsonl:
-                return _overlap_of_rows(old_file, new_file)
+                return overlap_of_copies(old_file, new_file)
             if _has_lines(old_file, new_file, old.size):
                 return Overlap.ALL
         return Overlap.NONE
@@ -157,10 +157,3 @@ def _has_lines(old: Path, new: Path, size: int) -> bool:
             os.pread(earlier.fileno(), length, offset) == os.pread(later.fileno(), length, offset)
             for offset in (0, size - length)
         )
-
-
-def _overlap_of_rows(old: Path, new: Path) -> Overlap:
-    with open_copy(old) as database:
-        sample = take_sample(database, "")
-    with open_copy(new) as database:
-        return overlap(database, sample)

@@ -13,7 +13,7 @@ from ringgossip.content.record import Record
 from ringgossip.errors import OperationFailed, StoreError
 from ringgossip.protocol.catalog.delivered import Content
 from ringgossip.storage.delivery.contents import begins_with
-from ringgossip.storage.snapshots.samples import Overlap, open_copy, overlap
+from ringgossip.storage.snapshots.samples import Overlap, open_copy, overlap, overlap_of_copies
 from ringgossip.storage.store import Store
 
 _UNREADABLE: Final = (sqlite3.Error, OSError, OperationFailed, UnicodeError)
@@ -57,14 +57,20 @@ def _compare_databases(before: Record, after: Record, store: Store, stop: Callab
             old = _whole_file(store, before, stop)
             if missing_game(old, [Version(new, is_newer=True)], stop=stop) is None:
                 return Verdict.HAS_ALL_GAMES
+    match _sampled_overlap(before, new, store):
+        case Overlap.NONE:
+            return Verdict.OTHER_FILE
+        case Overlap.NEWEST:
+            return Verdict.CLEANED_UP
+        case Overlap.ALL:
+            return Verdict.UNKNOWN  # Two databases may differ only in what no sample reads.
+
+
+def _sampled_overlap(before: Record, new: Path, store: Store) -> Overlap:
+    if (old := store.path_of(before)) is not None:
+        return overlap_of_copies(old, new)
     with open_copy(new) as database:
-        match overlap(database, store.sample_of(before)):
-            case Overlap.NONE:
-                return Verdict.OTHER_FILE
-            case Overlap.NEWEST:
-                return Verdict.CLEANED_UP
-            case Overlap.ALL:
-                return Verdict.UNKNOWN  # Two databases may differ only in what no sample reads.
+        return overlap(database, store.sample_of(before))
 
 
 def _whole_file(store: Store, record: Record, stop: Callable[[], bool]) -> Path:

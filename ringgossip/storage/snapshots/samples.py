@@ -170,6 +170,18 @@ def overlap(database: sqlite3.Connection, sample: Sample) -> Overlap:
     return Overlap.ALL if all(found) else Overlap.NEWEST
 
 
+def overlap_of_copies(old: Path, new: Path) -> Overlap:
+    """Like `overlap`, for two snapshots or replicas. Raises `sqlite3.Error`."""
+    with open_copy(old) as earlier, open_copy(new) as later:
+        sample = take_sample(earlier, "")
+        found = overlap(later, sample)
+        if found is not Overlap.NONE or (sample.table, sample.key) != ("game_moves", ["rowid"]):
+            return found
+        # After a clean-up, VACUUM renumbers moves that have no key. Equal rows of `games` alone prove little.
+        of_games = overlap(later, _filled(earlier, _describe(earlier, "", "games")))
+        return of_games if of_games is Overlap.NEWEST else Overlap.NONE
+
+
 def open_copy(path: Path) -> "contextlib.closing[sqlite3.Connection]":
     """Open a snapshot or a replica, without locks or journals."""
     return contextlib.closing(sqlite3.connect(f"{uri_of(path)}?mode=ro&immutable=1", uri=True))

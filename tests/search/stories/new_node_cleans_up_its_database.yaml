@@ -4,4 +4,4 @@ peers:
 workload:
   - save: {at: 1, by: b, kind: games, name: one.db, games: 6}
   - lose_data: {at: 12, by: b, seconds: 3}
-  - save: {at: 13, by: b, kind: games, name: one.db, games: 1, delete_games: 3}
+  - save: {at: 13, by: b, kind: games, name: one.db, games: 1, delete_games: 3, then: VACUUM}
