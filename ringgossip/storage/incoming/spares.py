@@ -42,6 +42,7 @@ from ringgossip._base.clock import monotonic
 from ringgossip._base.disks import threshold
 from ringgossip._base.log import log
 from ringgossip.content.chunks import chunk_count, hash_bytes
+from ringgossip.content.descent import Descent, descent
 from ringgossip.content.manifest import Manifest, changed_chunks
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import StoreError
@@ -428,10 +429,12 @@ class Spares:
         return True
 
     def evict_beyond_surplus(self) -> None:
-        """Delete complete spares until the disk has room for the rest."""
+        """Delete complete spares until the disk has room for the rest; below its floor, also updates."""
         for idle in self.idle():
             is_optional = _is_whole(idle.row) and not self._serves_readers(idle.row.record.key)
-            if is_optional and not self._space.allows_reserve():
+            if (is_optional and not self._space.allows_reserve()) or (
+                self._is_update(idle.row.record) and not self._space.is_above_floor()
+            ):
                 self.discard(idle.row.record.root)
 
     def expire(self) -> None:
@@ -447,9 +450,16 @@ class Spares:
             return True
         if not self._is_superseded(record):
             return False  # It is an unfinished download, and may have data that no other node has.
-        return record.key in self.backups or (
-            is_database(record) and monotonic() - idle.since >= IDLE_SECONDS
-        )
+        is_old = monotonic() - idle.since >= IDLE_SECONDS
+        return record.key in self.backups or (is_database(record) and is_old)
+
+    def _is_update(self, record: Record) -> bool:
+        """Return whether a download only continues a database that we have.
+
+        If its author is lost meanwhile, it is a second copy that can never be completed.
+        """
+        before = self._holdings.table.before(record)
+        return is_database(record) and before is not None and descent(before, record) is Descent.CONTINUES
 
     def _is_superseded(self, record: Record) -> bool:
         table = self._holdings.table
