@@ -98,7 +98,7 @@ FOUND = {
           - offload: {by: a, kind: games}
           - pin: {by: a, kind: games, at: 16}
         """,
-        {"a": [], "b": ["a/file@2"]},
+        {"a": [], "b": ["a/file@3"]},
     ),
     "lasting_author_keeps_games_that_only_spots_hold": (
         """
