@@ -163,12 +163,17 @@ async def watch_sources(engine: Engine) -> None:
                     await workers.call(partial(engine.store.give_up_repair, record, keep))
 
 
-def changed_last_copies(engine: Engine) -> list[str]:
-    """Return the paths of the received databases that were changed, and that no other node can repair."""
+def changed_last_copies(engine: Engine, *, is_leaving: bool = False) -> list[str]:
+    """Return the paths of the received databases that were changed, and that no other node can repair.
+
+    A node that `is_leaving` does not count a holder that may just have died, or is leaving too.
+    """
+    query = engine.core.query
+    is_elsewhere = query.can_be_left if is_leaving else query.is_held_elsewhere
     paths = (
         engine.store.data / "replicas" / record.key.text
         for record in engine.store.awaiting_repair()
-        if is_database(record) and not engine.core.query.is_held_elsewhere(record)
+        if is_database(record) and not is_elsewhere(record)
     )
     return sorted(str(path) for path in paths if path.is_file())
 

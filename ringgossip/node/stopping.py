@@ -16,6 +16,7 @@ from ringgossip.content.record import Record
 from ringgossip.errors import PeerGone
 from ringgossip.identity.member import MemberState
 from ringgossip.node.engine import Engine
+from ringgossip.node.housekeeping import changed_last_copies
 from ringgossip.node.status import Monitor
 from ringgossip.node.verbs.syncing import SyncVerbs
 from ringgossip.results import DrainResult
@@ -91,6 +92,12 @@ class Stopping:
             what = names_text(sorted(for_others))
             emit(
                 f"leaving, and no node that stays has confirmed a copy of {what}: keep {config.data}",
+                "warning",
+            )
+        changed = [] if self._engine.closed else changed_last_copies(self._engine, is_leaving=True)
+        if changed:
+            emit(
+                f"leaving with the changed last copy of {names_text(changed)}: copy it yourself",
                 "warning",
             )
         has_failures = any(

@@ -3,6 +3,7 @@
 import sqlite3
 from contextlib import closing
 from pathlib import Path
+from unittest.mock import patch
 
 import trio
 from stores import MIB, content, fill, manifest_of, record_of
@@ -32,6 +33,19 @@ async def test_database_that_a_reader_wrote_to_stays_delivered_during_its_repair
     await start(a)
     await trio.sleep(90)
     assert games_after(path) == 2
+
+
+@on(a={"share": [GAMES]}, b={"deliver": [GAMES]})
+async def test_stop_names_a_changed_copy_whose_other_holder_has_just_died(start: Start, a, b) -> None:
+    games_after(a.work / "games/s.db", PLAY)
+    await trio.sleep(60)
+    await a.stop()
+    games_after(b.work / "games/a/s.db", "ALTER TABLE games ADD COLUMN excluded")
+    said = []
+    with patch.object(b.peer._engine.core.query, "is_held_elsewhere", return_value=True):  # as if undetected
+        await trio.sleep(30)
+        await b.peer.hand_over(lambda text, level: said.append(text))
+    assert any("changed last copy" in text and "s.db" in text for text in said)
 
 
 @on(a={"share": [GAMES]}, b={"deliver": [GAMES]})

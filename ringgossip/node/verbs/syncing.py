@@ -153,8 +153,8 @@ class SyncVerbs:
         dropped = [] if self._engine.closed else await self._shares.dropped.scan()
         if dropped:
             log.warning("%s: not published, because this run shares no folder", names_text(dropped))
-        changed = [] if self._engine.closed else changed_last_copies(self._engine)
-        if changed:
+        changed = [] if self._engine.closed else changed_last_copies(self._engine, is_leaving=True)
+        if changed and not is_stop:  # A stop names them with the rest.
             log.warning("%s: the last copy was changed; copy it yourself", names_text(changed))
         data, orphans = self._engine.store.data, self._games_of_former_cluster()
         report = replace(

@@ -22,6 +22,7 @@ from ringgossip.protocol.peer.verbs import offload
 from ringgossip.protocol.policy.eligibility import DiskUse
 from ringgossip.protocol.policy.persisted_flags import PINNED
 from ringgossip.protocol.reachability import Heard
+from ringgossip.protocol.replicas.copies import Purpose, are_enough
 from ringgossip.protocol.reports import Overview, overview
 from ringgossip.protocol.requests.answers import Short, SyncProgress
 from ringgossip.protocol.settings import RuleSettings
@@ -223,6 +224,13 @@ class Queries(MemberQueries):
     def counting(self, slot: Slot) -> Record | None:
         """Return the version that counts for a name, which `wait` aims at."""
         return self._m.choice.counting(self._m.choice.listed(slot))
+
+    def can_be_left(self, record: Record) -> bool:
+        """Return whether the bucket has a version, or a staying member that is linked and not suspected."""
+        m = self._m
+        linked = filter(m.dialing.linked, m.guard.other_holders(record))
+        holders = m.placement.staying(peer for peer in linked if not m.membership.suspected(peer))
+        return are_enough(Purpose.STOP, m.placement.with_bucket(record, holders))
 
     def is_held_elsewhere(self, record: Record) -> bool:
         """Return whether a staying member or the bucket is known to have this version's data."""
