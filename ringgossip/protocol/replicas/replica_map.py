@@ -279,7 +279,7 @@ class ReplicaMap:
                 out = self._compare(message, sender, now) if message.xor else []
                 return out + self._overfull(sender), added
             case HoldingsDigest():
-                # An author's record may have told us of its copy before the link opened.
+                # An author's record may have announced its copy before the link opened.
                 return self._compare(message, sender, now) + self._overfull(sender), []
             case HoldingsWanted():
                 book = self._book(sender)
