@@ -3,6 +3,7 @@
 import pytest
 from cores import act, core, holders, publish_with, request, told, world_of
 
+from ringgossip.content.extracts import extract_name
 from ringgossip.events import ArtifactEvicted
 from ringgossip.filters import Filter
 from ringgossip.protocol.policy.eligibility import DiskUse
@@ -177,6 +178,19 @@ def test_copy_of_a_retired_node_goes_without_a_pledge_only_if_its_room_is_needed
     measure(world, 2, free)
     world.run(5.0)
     assert (2 in backups(world, record)) == is_kept
+
+
+def test_extract_of_a_retired_holder_stays_on_a_short_disk():
+    world = fleet(3)
+    source = publish_with(world, 3, "games", "g.db", 20)
+    extract = publish_with(world, AUTHOR, "games", extract_name(source), 5)
+    world.crash(AUTHOR)
+    world.retire("p1", TRAINER)
+    world.run(10.0)
+    world.crash(TRAINER)
+    measure(world, 2, FLOOR - 2 * SIZE)
+    world.run(5.0)
+    assert 2 in backups(world, extract)
 
 
 def test_copy_stays_until_the_local_collector_has_read_it():

@@ -34,6 +34,7 @@ from typing import Final
 
 from ringgossip.content.catalog import Unlisted
 from ringgossip.content.descent import descent, outlasts_expiry
+from ringgossip.content.extracts import is_extract
 from ringgossip.content.order import is_mirrored, position
 from ringgossip.content.parts import is_thinner
 from ringgossip.content.record import ArtifactKey, Record
@@ -232,6 +233,8 @@ class Guard:
 
     def _is_of_retired_node(self, record: Record) -> bool:
         """Return whether a version is retired, and its author had not asked to keep it."""
+        if is_extract(record.key):
+            return False  # Its games may be those of a node that is not retired.
         newest = self._catalog.get(record.key) or record
         is_to_keep = record.life.offloaded or newest.life.has_offloaded_games or newest.life.pinned
         return self.ended(record) is Unlisted.RETIRED and not is_to_keep
