@@ -22,7 +22,8 @@ from ringgossip.storage.files.disk import SIGNATURE_BYTES, AnyFile, ChunkChanged
 from ringgossip.storage.files.folders import FolderFiles, combine_signatures, folder_signature, survey
 
 MAX_OPEN: Final = 256  # descriptors cached for serving chunks
-IDLE_SECONDS: Final = 300.0  # after which a replica is closed; those of gone authors would pile up
+# After this, a replica is closed. Each new backup holder reads some databases of gone authors, once.
+IDLE_SECONDS: Final = 10.0
 _SHARE: Final = 4  # Use at most 1/4 of RLIMIT_NOFILE; connections and databases need the rest.
 
 
