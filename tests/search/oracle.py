@@ -246,7 +246,10 @@ class Oracle:
             )
             later = [number(new.name) for new in kept if generation(new) > generation(old)]
             finding = Finding("deleted checkpoint stays", machine.name, old.name)
-            if max(later, default=0) > number(old.name) and not (is_users or is_reported(author, finding)):
+            if is_users or max(later, default=0) <= number(old.name):
+                continue
+            # A node that has missed the successor with all files is the only one to know.
+            if not (is_reported(author, finding) or is_reported(machine, finding)):
                 yield finding
 
     def _repeated_games(self, machine: Machine) -> Iterator[Finding]:

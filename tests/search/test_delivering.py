@@ -316,3 +316,26 @@ async def test_model_gets_its_own_sidecars_if_those_of_a_lost_upload_are_newer(s
     await trio.sleep(150)
     assert (c.work / "models/best").stat().st_size == 100
     assert (c.work / "models/best.sha256").read_text() == "of 100"
+
+
+@on(a=TRAINER, b=TRAINER, c=TRAINER)
+async def test_node_that_missed_the_full_successor_reports_what_it_keeps(
+    start: Start, a: Machine, b: Machine, c: Machine
+) -> None:
+    await save(a, "models/step-1/model.bin", "models/step-1/eval.json", text="1")
+    await b.stop()
+    await save(a, "models/step-2/model.bin", "models/step-2/eval.json", text="2")
+    shutil.rmtree(a.work / "models/step-1")
+    await save(a, "models/step-3/model.bin", text="3" * 1000)
+    await a.peer.withdraw("models/a/step-2/")
+    await start(b)
+    await trio.sleep(120)
+
+    def notes() -> list[str]:
+        return [found["text"] for found in b.peer.status()["problems"] if found["code"] == "left_behind"]
+
+    assert (b.work / "models/step-1/eval.json").exists()
+    assert notes() == ["deleted checkpoints stay here, as the later ones lack some of their files: step-1/"]
+    await b.peer.gc(force=True)
+    await rest()
+    assert not (b.work / "models/step-1").exists() and notes() == []

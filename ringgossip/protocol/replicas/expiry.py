@@ -13,6 +13,7 @@ calls expired is downloaded only on request (`Rules.is_overdue`).
 from collections.abc import Callable
 from typing import Final
 
+from ringgossip._base.text import names_text
 from ringgossip.content.catalog import Unlisted
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.problems import Problem, problem
@@ -47,7 +48,7 @@ class Expiry:
         self._advance_at = NEVER
         self._sweep_at = NEVER
         self._sweep_after_exchange = True
-        self._kept_series: set[int] = set()  # those of which the last sweep left an expired checkpoint
+        self._kept_series: dict[int, list[Record]] = {}  # the expired checkpoints that the last sweep left
 
     def restore(self, flags: flag_rows.FlagRows) -> None:
         """Restore the persisted horizon. Call this after the catalog has loaded its records."""
@@ -130,7 +131,22 @@ class Expiry:
         return newest is not None and self._catalog.unlisted(newest) is Unlisted.EXPIRED
 
     def problems(self, now: float) -> list[Problem]:
-        """Return why artifacts that have passed their lifetime do not expire."""
+        """Return what stays although its lifetime has passed, and why."""
+        return self._blocked_by_clock(now) + self._fuller_checkpoints()
+
+    def _fuller_checkpoints(self) -> list[Problem]:
+        """Only this node can report them: for their author, a successor that we have missed ended them."""
+        kept = (record for records in self._kept_series.values() for record in records)
+        fuller = filter(self._guard.has_thinner_successor, filter(self._inventory.holds, kept))
+        if not (names := sorted({record.name for record in fuller})):
+            return []
+        text = (
+            f"deleted checkpoints stay here, as the later ones lack some of their files: {names_text(names)}"
+        )
+        remedy = "`ringgossip gc --force` deletes them, and all else that has ended; try it with --dry-run"
+        return [problem("left_behind", text, remedy)]
+
+    def _blocked_by_clock(self, now: float) -> list[Problem]:
         if self._clock.wall(now) < self._deadlines.next() + _OVERDUE or not (why := self._clock.doubt(now)):
             return []
         text = f"artifacts have passed their lifetime, but nothing can expire by age: {why}"
@@ -160,7 +176,7 @@ class Expiry:
             if not obstacle:
                 removals.append(removal)
             elif obstacle == LAST_OF_SERIES:
-                self._kept_series.add(record.series)
+                self._kept_series.setdefault(record.series, []).append(record)
         self._sweep_at = now + self._until_next_sweep(len(removals), obstacles)
         # Oldest first: removing the visible version first would make its predecessor the only one.
         removals.sort(key=lambda removal: removal.record.sequence)

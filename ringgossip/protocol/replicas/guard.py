@@ -331,6 +331,11 @@ class Guard:
             return not has_later_folder(self._inventory, folder, list(later))
         return not any(later)
 
+    def has_thinner_successor(self, record: Record) -> bool:
+        """Return whether we hold a later checkpoint of the series that lacks some files of this one."""
+        series = self._inventory.of_series(record.series) if is_mirrored(record) else ()
+        return any(is_thinner(other, record) and position(other) > position(record) for other in series)
+
     def _succeeds(self, other: Record, record: Record) -> bool:
         """Return whether `other` comes after `record` in their series."""
         if other.key == record.key:
