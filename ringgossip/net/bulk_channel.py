@@ -299,9 +299,10 @@ class BulkChannel:
             return self._ledger.begin(body.chunk, body.length, compressed)
 
     def _finished(self, body: Body, began: float) -> None:
+        ended = self._now()
         self._outbox.give_back(body)
         post = self._mailbox.post_later if body.problem is None else self._mailbox.post
-        post(partial(self._events.sent, body, began, self._now()))
+        post(partial(self._events.sent, body, began, ended))
 
     # Sending a chunk in one piece, without splitting it into segments.
 
@@ -313,6 +314,8 @@ class BulkChannel:
             if body is None:
                 return
             self._seal_whole(body, connection)
+            if connection.unsent:
+                connection.push(wait=False)  # This copy measures our CPU. Only the rest waits for the link.
             began = connection.used_at = connection.blocked_since = self._now()
             while connection.unsent:
                 if connection.push(wait=True):

@@ -25,7 +25,7 @@ from ringgossip.net.path import BlackHoles, RoundTripTime, is_black_hole, is_sta
 from ringgossip.net.routes import Route
 from ringgossip.net.segments import Head
 from ringgossip.net.streams import LinkStreams, StreamBudget
-from ringgossip.net.tcp import KEEPALIVE_IDLE, limit_unsent, set_keepalive, tcp_info
+from ringgossip.net.tcp import KEEPALIVE_IDLE, limit_unsent, set_keepalive, tcp_info, unread_for
 from ringgossip.net.tls import TlsStream
 from ringgossip.protocol.core import Dial, LinkId, SendChunk
 from ringgossip.wire.codec import FrameReader, UnknownMessage, decode, encode, pack_frame
@@ -243,11 +243,13 @@ class Link:
         if self._host.core.query.max_streams(self.peer) and self.rtt.begin_probe(now):
             self.say(RoundTrip(False))
 
-    def _round_trip(self, message: RoundTrip, now: float) -> None:
+    def _round_trip(self, message: RoundTrip) -> None:
+        unread = min(unread_for(self.socket), STALL_TIMEOUT)
+        now = trio.current_time()
         if not message.reply:
-            self.say(RoundTrip(True))
+            self.say(RoundTrip(True, int(1000 * unread)))
             return
-        self.rtt.answered(now)
+        self.rtt.answered(now, unread + message.unread_milliseconds / 1000)
         self._host.core.link_measured(self.peer, self.rtt.seconds, trio.current_time())
         if self.rtt.probes_at_once:
             self._probe(now)
@@ -481,7 +483,7 @@ class Link:
             elif isinstance(message, (SegmentsReceived, StreamsWanted, BodyLane)):
                 self.streams.hear(message, now)
             elif isinstance(message, RoundTrip):
-                self._round_trip(message, now)
+                self._round_trip(message)
             elif isinstance(message, (BridgeWanted, BridgeOffered)):
                 if self.on_relay_message is not None:
                     self.on_relay_message(self, message)

@@ -29,7 +29,7 @@ class RoundTripTime:
     """A link's round-trip time, excluding queueing delay.
 
     The kernel's figure is exact, but ends at the first proxy or user-space tunnel. Probes on the link go from
-    end to end, but include both peers' CPU scheduling delay.
+    end to end, but wait for both peers' CPUs. Each side's kernel knows for how long, and that is deducted.
     """
 
     def __init__(self, sock: socket.socket) -> None:
@@ -62,11 +62,11 @@ class RoundTripTime:
         self._sent_at = now
         return True
 
-    def answered(self, now: float) -> None:
-        """Record the reply to a probe."""
+    def answered(self, now: float, unread: float = 0.0) -> None:
+        """Record the reply to a probe; the two messages waited `unread` seconds in the peers' sockets."""
         if self._sent_at is None:
             return
-        self._probed, self._sent_at = min(self._probed, now - self._sent_at), None
+        self._probed, self._sent_at = min(self._probed, max(0.0, now - self._sent_at - unread)), None
         self._probes += 1
         if not self.warming_up:
             proxied = not self._kernel or self._probed > self._kernel + _PROXIED

@@ -5,12 +5,14 @@ import os
 import socket
 import struct
 import sys
+import time
 from typing import NamedTuple
 
 KEEPALIVE_IDLE = 10
 KEEPALIVE_INTERVAL = 5
 KEEPALIVE_PROBES = 4
 USER_TIMEOUT = 30.0
+_CLOCK_MONOTONIC_COARSE = 6  # from linux/time.h; its resolution is the kernel's tick
 
 
 def tune(sock: socket.socket) -> None:
@@ -86,6 +88,7 @@ class TcpInfo(NamedTuple):
 
     timeouts: int  # retransmission timeouts in a row
     mss: int
+    quiet_milliseconds: int  # since data last arrived
     retransmitted: int  # number of packets retransmitted
     bytes_acked: int
     packets_in: int
@@ -102,7 +105,7 @@ class TcpInfo(NamedTuple):
         return 0.0 if self.min_rtt_microseconds == 2**32 - 1 else self.min_rtt_microseconds / 1e6
 
 
-_TCP_INFO = struct.Struct("=2xB13xI80xI16xQ12xI4xI4xIQ56xI")
+_TCP_INFO = struct.Struct("=2xB13xI32xI44xI16xQ12xI4xI4xIQ56xI")
 
 
 def tcp_info(sock: socket.socket) -> TcpInfo:
@@ -112,3 +115,11 @@ def tcp_info(sock: socket.socket) -> TcpInfo:
         with contextlib.suppress(OSError, AttributeError):
             data = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
     return TcpInfo(*_TCP_INFO.unpack(data.ljust(_TCP_INFO.size, b"\0")))
+
+
+def unread_for(sock: socket.socket) -> float:
+    """Return a lower bound on the seconds for which the data just read had waited for this process."""
+    if quiet := tcp_info(sock).quiet_milliseconds:
+        with contextlib.suppress(OSError):
+            return max(0.0, quiet / 1000 - time.clock_getres(_CLOCK_MONOTONIC_COARSE))
+    return 0.0

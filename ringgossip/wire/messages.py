@@ -193,6 +193,7 @@ class RoundTrip(Message):
     """Link-level: a probe or its reply; measures the end-to-end round-trip time, even through proxies."""
 
     reply: bool
+    unread_milliseconds: Count = 0  # in a reply: how long the probe waited for the replier's CPU
 
 
 # --- rumors -------------------------------------------------------------------------

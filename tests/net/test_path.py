@@ -30,7 +30,7 @@ async def test_black_hole_is_distinguished_from_an_outage(
     def info(sock: object) -> TcpInfo:
         now = trio.current_time()
         timeouts = sum(at <= now for at in RETRANSMISSIONS) if now < min(30.0, moves_at) else 0
-        return TcpInfo(timeouts, 1448, timeouts, int(now >= moves_at), int(now >= heard_at), 100, 0, 0, 0)
+        return TcpInfo(timeouts, 1448, 0, timeouts, int(now >= moves_at), int(now >= heard_at), 100, 0, 0, 0)
 
     monkeypatch.setattr(path, "tcp_info", info)
     await trio.sleep(2.0)

@@ -2,6 +2,7 @@
 
 import os
 import socket
+import sys
 import threading
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -17,7 +18,7 @@ from ringgossip.net import streams as streams_module
 from ringgossip.net.bulk_connection import BulkConnection
 from ringgossip.net.path import RoundTripTime
 from ringgossip.net.streams import StreamBudget
-from ringgossip.net.tcp import congestion_control, tcp_info, use_bbr
+from ringgossip.net.tcp import congestion_control, tcp_info, unread_for, use_bbr
 from ringgossip.protocol.upload.stream_count import FIRST
 
 pytestmark = pytest.mark.trio
@@ -177,6 +178,34 @@ async def test_probes_find_the_round_trip_time_behind_a_proxy(nodes):
             assert rtt.begin_probe(sent)
             rtt.answered(sent + (0.1 if sent < 29 else 0.001))
         assert rtt.seconds < 0.01
+
+
+@pytest.mark.parametrize(("unread", "is_proxied"), [(0.0, True), (0.05, False)])
+async def test_time_that_probes_wait_for_either_cpu_is_no_proxy(nodes, monkeypatch, unread, is_proxied):
+    answered = RoundTripTime.answered
+    monkeypatch.setattr(
+        "ringgossip.net.path.tcp_info", lambda sock: tcp_info(sock)._replace(min_rtt_microseconds=50)
+    )
+    monkeypatch.setattr("ringgossip.net.link.unread_for", lambda sock: unread)
+    monkeypatch.setattr(
+        RoundTripTime, "answered", lambda rtt, _, held: answered(rtt, rtt._sent_at + 0.1, held)
+    )
+    async with open_node(nodes.alice) as alice, open_node(nodes.bob) as bob:
+        await alice.link(bob)
+        [link] = alice.links.all()
+        await until_async(lambda: not link.rtt.warming_up)
+        assert link.rtt.local is not is_proxied
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs TCP_INFO")
+async def test_kernel_reports_how_long_data_has_been_unread():
+    with (
+        socket.create_server(("127.0.0.1", 0)) as server,
+        socket.create_connection(server.getsockname()) as near,
+        server.accept()[0] as far,
+    ):
+        near.send(b"probe")
+        await until_async(lambda: unread_for(far) > 0.02)
 
 
 @pytest.mark.parametrize(("setting", "local"), [("bbr", False), ("bbr", True), ("system", False)])

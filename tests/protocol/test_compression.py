@@ -13,7 +13,7 @@ from ringgossip.protocol.core import AcceptBody, BeginPartial, DiscardBody, Link
 from ringgossip.protocol.rate_limits import TokenBucket
 from ringgossip.protocol.replicas.inventory import Inventory
 from ringgossip.protocol.settings import UploadSettings
-from ringgossip.protocol.upload.compression import FASTER_THAN_US, SLOW_LINE, Compression
+from ringgossip.protocol.upload.compression import SLOW_LINE, Compression
 from ringgossip.protocol.upload.serving import Out, Serving
 from ringgossip.wire.messages import GetChunks, GetPages, Page
 
@@ -82,12 +82,12 @@ def test_page_reply_uses_the_requesters_delta_bases() -> None:
     assert effect == SendPages(A, 7, RECORD.root, ((0, 0), (0, 1)), (b"", OLD.root))
 
 
-def tries(machine: Compression, share: float, count: int, rate: float = 0.0, has_base: bool = False) -> int:
+def tries(machine: Compression, share: float, count: int, has_base: bool = False) -> int:
     """Send `count` chunks in sequence and return how many were compressed."""
     done = 0
     for index in range(count):
         key = (A, 1, index)
-        compress, _ = machine.grant(key, b"root", CHUNK, True, has_base, rate)
+        compress, _ = machine.grant(key, b"root", CHUNK, True, has_base)
         machine.left(key, int(share * CHUNK) if compress else CHUNK)
         done += compress
     return done
@@ -104,28 +104,9 @@ def test_incompressible_data_is_retried_rarely() -> None:
 def test_one_incompressible_chunk_does_not_stop_compression() -> None:
     compression = Compression()
     for index, sent in enumerate((CHUNK // 50, CHUNK, CHUNK // 50)):
-        compress, _ = compression.grant((A, 1, index), RECORD.root, CHUNK, True, True, 0.0)
+        compress, _ = compression.grant((A, 1, index), RECORD.root, CHUNK, True, True)
         assert compress
         compression.left((A, 1, index), sent)
-
-
-def test_link_faster_than_the_compressor_gets_raw_chunks() -> None:
-    assert tries(Compression(), 0.1, 100, rate=0.9 * FASTER_THAN_US) == 100
-    assert tries(Compression(), 0.1, 100, rate=1.1 * FASTER_THAN_US) == 0
-
-
-def test_link_speed_is_measured_from_send_time() -> None:
-    machine = serving()
-    chunks = granted(ask(machine, 1, tuple(range(64)), False)) + granted(
-        ask(machine, 2, tuple(range(64)), False)
-    )
-    for step in range(260):
-        if not step % 64:
-            chunks += granted(ask(machine, 3 + step, tuple(range(64)), False))
-        chunk = chunks.pop(0)
-        chunks += granted(machine.chunk_sent(A, chunk.request, chunk.index, CHUNK, 0.01 * step, 2.0**-15))
-    machine.link_broken(B, 3.0)
-    assert not any(sent.compress for sent in granted(ask(machine, 3, (0, 1), True))), "2 GiB a second"
 
 
 def least_gain_of(machine: Serving) -> float:
@@ -153,9 +134,9 @@ def test_planes_are_tried_only_for_an_able_peer_on_a_slow_link() -> None:
 
 def test_short_last_chunk_starts_no_cooldown() -> None:
     machine = Compression()
-    machine.grant((B, 1, 9), RECORD.root, 2000, True, False, 0.0)
+    machine.grant((B, 1, 9), RECORD.root, 2000, True, False)
     machine.left((B, 1, 9), 2000)
-    assert machine.grant((B, 1, 0), RECORD.root, CHUNK, True, False, 0.0) == (True, CHUNK)
+    assert machine.grant((B, 1, 0), RECORD.root, CHUNK, True, False) == (True, CHUNK)
 
 
 def test_slow_link_is_detected_within_a_second() -> None:
@@ -169,7 +150,7 @@ def test_slow_link_is_detected_within_a_second() -> None:
 def test_deltas_resume_soon_after_a_fully_changed_layer() -> None:
     machine, together = Compression(), [(B, 1, index) for index in range(8)]
     for key in together:
-        machine.grant(key, b"root", CHUNK, True, True, 0.0)
+        machine.grant(key, b"root", CHUNK, True, True)
     for key in together:
         machine.left(key, CHUNK)
     assert tries(machine, 0.02, 50, has_base=True) == 49
@@ -178,7 +159,7 @@ def test_deltas_resume_soon_after_a_fully_changed_layer() -> None:
 
 def test_gain_too_small_for_fast_link_is_still_used_on_slow_link() -> None:
     machine = Compression()
-    machine.grant((B, 1, 0), b"root", CHUNK, True, False, 0.0, 1 / 3)
+    machine.grant((B, 1, 0), b"root", CHUNK, True, False, 1 / 3)
     machine.left((B, 1, 0), CHUNK)
     assert tries(machine, 0.8, 10) == 10
 
@@ -290,7 +271,7 @@ def test_only_one_chunk_at_a_time_is_tried_after_a_failure() -> None:
     compression, receiver = Compression(), bytes(16)
 
     def tried(index: int) -> bool:
-        return compression.grant((receiver, 1, index), bytes(32), CHUNK, True, True, 0.0)[0]
+        return compression.grant((receiver, 1, index), bytes(32), CHUNK, True, True)[0]
 
     assert tried(0)
     compression.left((receiver, 1, 0), CHUNK)

@@ -1,9 +1,9 @@
 """Decide which chunks to compress for which peer, and estimate their size on the wire.
 
-Compression pays off when the link is slower than the CPU. It is used for every peer that supports it, until
-the link is measured to be faster, and for each content only while its chunks shrink. Otherwise a single chunk
-is tried again after a cooldown. Deltas against the receiver's older chunks are tracked separately: model
-weights barely compress, but two versions of them have much in common.
+Compression pays off when the link is slower than the CPU (`link_speed.py`), or when bytes have a price. It is
+used for each content only while its chunks shrink. Otherwise a single chunk is tried again after a cooldown.
+Deltas against the receiver's older chunks are tracked separately: model weights barely compress, but two
+versions of them have much in common.
 
 Weights shrink by 7 % in fp32 and by a fifth in bf16, but compressing them doubles the CPU cost of sending a
 model. Small gains are therefore taken only on a slow link, or under a byte budget.
@@ -29,8 +29,9 @@ _Key = tuple[PeerId, int, int]  # identifies a granted chunk: (peer, request num
 # Key of the compression statistics: (content root, whether sent as deltas, required saving, byte planes).
 _Content = tuple[bytes, bool, float, bool]
 
-# Link speed in bytes per second above which one core cannot compress fast enough to help.
-FASTER_THAN_US = 750e6
+_MAX_RATE = 1e9  # bytes per second; bounds a sample in which the socket was never full
+_SMALL_TRANSFER = 4 * 2**20  # bytes; compressing them takes 20 ms
+_SMALL_CHUNK = 64 * 1024  # the chunk size of databases and growing files
 # Bytes per second, an estimate: below it, a fifth fewer bytes saves more time than compressing takes.
 # It is also below the speed at which one core encodes byte planes.
 SLOW_LINE = 50e6
@@ -76,10 +77,21 @@ class Line:
             self._busy = 0.0
             meter.restart(0.0)
         self._last = now
-        self._busy += seconds
+        self._busy += max(seconds, length / _MAX_RATE)
         before, amount = meter.rate, meter.amount + length
         if meter.add(length, self._busy) and lagging and amount <= max(before, SLOW_LINE) * self._busy:
             meter.rate = before
+
+
+def pays_off(*, is_fast: bool, is_priced: bool, has_base: bool, chunk_size: int, sent: int) -> bool:
+    """Return whether to try compressing a chunk, after `sent` bytes of its content went to this peer."""
+    if is_priced:
+        return True  # The bytes are limited or budgeted, or cross zones.
+    if has_base and chunk_size <= _SMALL_CHUNK:
+        return True  # A few changed pages: the delta is tiny, and quick to make.
+    if sent < _SMALL_TRANSFER:
+        return True  # Most versions of a growing file end here, and a fleet sends many.
+    return not is_fast
 
 
 def least_gain(rate: float, metered: bool) -> float:
@@ -129,13 +141,12 @@ class Compression:
         length: int,
         wanted: bool,
         has_base: bool,
-        rate: float,
         least: float = 0.0,
         planes: bool = False,
     ) -> tuple[bool, int]:
         """Return whether to compress a chunk, and its expected size on the wire.
 
-        `least` is the result of `least_gain` for this `rate`. `planes`: byte planes would be tried too.
+        `least` is the result of `least_gain`. `planes`: byte planes would be tried too.
         """
         if not wanted:
             return False, length
@@ -146,7 +157,7 @@ class Compression:
             gain = self._gains[content] = _Gain(Backoff(first, _MAX_COOLDOWN))
             if len(self._gains) > _MAX_CONTENTS:
                 self._gains.popitem(last=False)
-        tried = gain.resting == 0 and gain.trial not in self._granted and rate < FASTER_THAN_US
+        tried = gain.resting == 0 and gain.trial not in self._granted
         if tried and gain.cooldown.failures:
             gain.trial = key
         gain.resting = max(0, gain.resting - 1)

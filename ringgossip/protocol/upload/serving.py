@@ -41,7 +41,7 @@ from ringgossip.protocol.rate_limits import TokenBucket
 from ringgossip.protocol.replicas.inventory import Inventory
 from ringgossip.protocol.settings import UploadSettings
 from ringgossip.protocol.upload.budget import Account
-from ringgossip.protocol.upload.compression import Compression, is_slow, least_gain
+from ringgossip.protocol.upload.compression import Compression, is_slow, least_gain, pays_off
 from ringgossip.protocol.upload.referrals import Referrals
 from ringgossip.protocol.upload.stream_count import LOCAL_RTT
 from ringgossip.protocol.upload.upload_queue import CRITICAL, Requester, UploadQueue, Wanted, order_of
@@ -336,8 +336,8 @@ class Serving:
         if not requester.queue:
             self._queue.join(requester)
             self._waiting[requester.peer] = requester
-            if not requester.granted and now > requester.left_at + _PAUSE:
-                requester.throughput = RateMeter(requester.throughput.sample_seconds, now)
+            if not requester.granted:
+                self._resume(requester, message.root, now)
         absent = []
         bases = _bases(message.indices, self._base_hashes(requester.peer, record, message.bases))
         for index in indices:
@@ -358,6 +358,17 @@ class Serving:
         return [
             Send(requester.peer, NoChunks(message.request, message.root, tuple(absent), "not here"), LINK)
         ]
+
+    def _resume(self, requester: Requester, root: bytes, now: float) -> None:
+        """Account for the time in which a peer requested nothing."""
+        if now > requester.left_at + _PAUSE:
+            requester.throughput = RateMeter(requester.throughput.sample_seconds, now)
+        if root in requester.sent:
+            # The peer has a rate limit, or its whole request window fits into the socket.
+            requester.speed.add(0, now - requester.measured_at, self._lag.slack > 0)
+        else:
+            requester.speed.restart()
+        requester.measured_at = now
 
     def _heard_cancel(self, requester: Requester, message: CancelChunks) -> Out:
         gone = set(message.indices)
@@ -437,9 +448,8 @@ class Serving:
             (requester.peer, *slot),
             wanted.root,
             wanted.length,
-            wanted.compressed,
+            self._should_compress(requester, wanted, record),
             bool(wanted.base),
-            rate,
             least,
             try_planes,
         )
@@ -455,6 +465,16 @@ class Serving:
         else:
             send = SendChunk(*chunk)
         return [send, *self._charge(requester, length, now)]
+
+    def _should_compress(self, requester: Requester, wanted: Wanted, record: Record) -> bool:
+        limits = self._bucket.rate, requester.bucket.rate, self.account.left()
+        return wanted.compressed and pays_off(
+            is_fast=requester.speed.is_fast,
+            is_priced=any(limit is not None for limit in limits) or self._is_outside(requester.peer),
+            has_base=bool(wanted.base),
+            chunk_size=record.chunk_size,
+            sent=requester.sent.get(wanted.root, 0),
+        )
 
     def _charge(self, requester: Requester, length: int, now: float) -> Out:
         """Charge `length` bytes to the limits and the budget; a negative value is a refund."""
@@ -514,14 +534,15 @@ class Serving:
     def chunk_sent(
         self, peer: PeerId, request: int, index: int, length: int, now: float, seconds: float = 0.0
     ) -> Out:
-        """Handle a fully sent chunk of `length` bytes on the wire, which took the link `seconds`."""
+        """Handle a fully sent chunk of `length` bytes on the wire; it waited `seconds` (0: unknown)."""
         requester = self._requesters.get(peer)
         if requester is None:
             return self._grant(now)
         more, saved = self._compression.left((peer, request, index), length)
         self.chunk_bytes_not_sent += saved
         out = self._charge(requester, more, now) if more else []
-        requester.line.moved(length, seconds, now, self._lag.slack > 0)
+        if seconds:
+            self._measure(requester, length, seconds, now)
         _, root = requester.granted.get((request, index), (0, b""))
         put_newest(requester.sent, root, requester.sent.pop(root, 0) + length + saved, _LAST_SENT)
         self._settle(requester, request, index)
@@ -531,6 +552,14 @@ class Serving:
         requester.throughput.add(length + saved, now)
         requester.meter.add(length + saved, now)
         return out + self._grant(now)
+
+    def _measure(self, requester: Requester, length: int, seconds: float, now: float) -> None:
+        lagging = self._lag.slack > 0
+        requester.line.moved(length, seconds, now, lagging)
+        # A long link has buffers for many samples, so it is fast only if it has really carried that much.
+        waited = seconds if requester.rtt < LOCAL_RTT else now - requester.measured_at
+        requester.speed.add(length, waited, lagging)
+        requester.measured_at = now
 
     def chunk_unreadable(self, peer: PeerId, request: int, root: bytes, index: int, now: float) -> Out:
         """Refuse a chunk that we could not read, or that no longer matches what was published.

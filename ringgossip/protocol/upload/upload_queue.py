@@ -28,6 +28,7 @@ from ringgossip.protocol.policy.weights import share_of
 from ringgossip.protocol.rate_limits import TokenBucket
 from ringgossip.protocol.upload.compression import Line
 from ringgossip.protocol.upload.concurrency import ConcurrencyLimit
+from ringgossip.protocol.upload.link_speed import LinkSpeed
 
 NORMAL = PRIORITIES.index("normal")
 CRITICAL = PRIORITIES.index("critical")
@@ -97,6 +98,8 @@ class Requester:
     left_at: float = -NEVER  # when its last chunk was sent
     interests: dict[bytes, None] = field(default_factory=dict)
     line: Line = field(default_factory=Line)
+    speed: LinkSpeed = field(default_factory=LinkSpeed)
+    measured_at: float = 0.0  # up to when `speed` has been told of waiting
     # Its rate including pauses, for status displays.
     throughput: RateMeter = field(default_factory=lambda: RateMeter(0.5))
     sent: dict[bytes, int] = field(default_factory=dict)  # root -> bytes sent, for the latest roots

@@ -1,0 +1,90 @@
+"""Which links get raw chunks: a sender with a compressor of 200 MB/s, in virtual time."""
+
+from random import Random
+
+import pytest
+from artifacts import Origin, manifest_of, peer
+
+from ringgossip.config.settings import Budget
+from ringgossip.protocol.core import LinkId, SendChunk
+from ringgossip.protocol.replicas.inventory import Inventory
+from ringgossip.protocol.settings import UploadSettings
+from ringgossip.protocol.upload.link_speed import LinkSpeed
+from ringgossip.protocol.upload.serving import Serving
+from ringgossip.wire.messages import GetChunks
+
+PEER, MIB = peer(1), 2**20
+GAMES = Origin().record(manifest_of(1024))
+UPDATE = Origin().record(manifest_of(32, "update"), "other.db")
+
+
+class Sender:
+    def __init__(self, link_rate: float = 2e9, rtt: float = 0.0, pause: float = 0.0, **more) -> None:
+        """`pause` is the time that the receiver takes between two requests."""
+        inventory = Inventory()
+        inventory.add(GAMES)
+        inventory.add(UPDATE)
+        self.serving = Serving(settings=UploadSettings(), inventory=inventory, rng=Random(1), now=0.0, **more)
+        self.serving.link_opened(PEER, 0.0)
+        self.serving.link_measured(PEER, rtt)
+        self.link_rate, self.pause, self.now = link_rate, pause, 1.0
+
+    def compressed_share(self, record=GAMES, base: bytes = b"") -> float:
+        compressed = 0
+        for first in range(0, record.size // record.chunk_size, 32):
+            self.now += self.pause
+            request = GetChunks(first, record.root, tuple(range(first, first + 32)), 2, True, 32 * base)
+            effects = self.serving.receive(request, PEER, LinkId(1), self.now)
+            while effects:
+                if isinstance(chunk := effects.pop(0), SendChunk):
+                    compressed += chunk.compress * chunk.length
+                    length = chunk.length // 4 if chunk.compress else chunk.length
+                    working = chunk.compress * chunk.length / 200e6
+                    waited = max(1e-6, length / self.link_rate - working)
+                    self.now += working + waited
+                    effects += self.serving.chunk_sent(PEER, first, chunk.index, length, self.now, waited)
+        return compressed / record.size
+
+
+def test_fast_link_gets_raw_chunks_although_the_compressor_kept_it_idle() -> None:
+    assert Sender().compressed_share() == pytest.approx(0.25, abs=0.04)
+
+
+@pytest.mark.parametrize(
+    "conditions",
+    [
+        {"link_rate": 20e6},
+        {"rtt": 0.05},
+        {"pause": 0.02},
+        {"rate": 5e9},
+        {"limit_of": lambda peer: 5e9},
+        {"budget": Budget(send_bytes_per_day=10**12)},
+        {"is_outside": lambda peer: True},
+    ],
+    ids=lambda conditions: next(iter(conditions)),
+)
+def test_slow_or_priced_bytes_stay_compressed(conditions: dict) -> None:
+    assert Sender(**conditions).compressed_share() == 1
+
+
+def test_page_deltas_and_small_updates_stay_compressed_on_a_fast_link() -> None:
+    sender = Sender()
+    sender.compressed_share()
+    assert sender.compressed_share(UPDATE) == 1
+    assert sender.compressed_share(base=b"b" * 32) == 1
+    assert sender.compressed_share() == 0
+
+
+def test_link_that_keeps_up_only_with_compressed_chunks_is_rarely_tried_raw() -> None:
+    speed, raw = LinkSpeed(), 0
+    for _ in range(10_000):
+        raw += speed.is_fast
+        speed.add(*((MIB, MIB / 117e6) if speed.is_fast else (MIB // 4, 0.0)))
+    assert 0 < raw < 300
+
+
+@pytest.mark.parametrize("lagging", [False, True])
+def test_busy_machine_expects_less_of_its_compressor(lagging: bool) -> None:
+    speed = LinkSpeed()
+    speed.add(4 * MIB, 4 * MIB / 117e6, lagging)
+    assert speed.is_fast is lagging
