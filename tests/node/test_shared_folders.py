@@ -38,6 +38,7 @@ from ringgossip.protocol.sharing.reading import PassNotDue
 from ringgossip.protocol.sharing.settling import PublishedFile
 from ringgossip.simulation.signer import Authority
 from ringgossip.storage.files.openers import has_leases
+from ringgossip.storage.snapshots.helper import PassVoided
 from ringgossip.storage.store import Store
 
 
@@ -135,7 +136,7 @@ def test_a_commit_to_a_database_behind_a_link_is_seen(tmp_path: Path) -> None:
 @pytest.mark.trio
 async def test_waiting_for_a_database_does_not_count_as_snapshot_time(autojump_clock) -> None:
     results = [
-        (None, SimpleNamespace(warnings=(), evidence=None, snapshot_seconds=0.25, full_pass=True, root=b"")),
+        (None, SimpleNamespace(warnings=(), evidence=None, snapshot_cost=0.25, full_pass=True, root=b"")),
         SnapshotPostponed("locked"),
         StoreError("slow"),
     ]
@@ -157,6 +158,23 @@ async def test_waiting_for_a_database_does_not_count_as_snapshot_time(autojump_c
             await folder.attempts.publish(again)
         assert len(results) == 2 - number
         assert folder.settling.finished(again, now - 0.1) == []
+
+
+@pytest.mark.trio
+async def test_cooldown_of_a_voided_pass_follows_its_cost(autojump_clock) -> None:
+    voided = PassVoided("missed")
+    voided.cost = 0.25
+
+    async def publish(batch):
+        await trio.sleep(30.0)
+        return [voided]
+
+    folder = SharedFolder(ShareFolder(kind="games", folder=Path("/shared")), publish, None, lambda _: None)
+    scan = {"games.db": Signature(1, 0, 0, 0)}
+    folder.settling.finished(scan, trio.current_time())
+    await folder.attempts.publish(scan)
+    pacer = folder.settling.pacers["games.db"]
+    assert [pacer.may_pass(trio.current_time() + later) for later in (2.2, 2.3)] == [False, True]
 
 
 @pytest.mark.trio

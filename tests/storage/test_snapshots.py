@@ -25,6 +25,7 @@ from ringgossip.protocol.sharing.pacing import SnapshotPacer
 from ringgossip.protocol.sharing.settling import Marks, Settling
 from ringgossip.storage.files.disk import copy_range
 from ringgossip.storage.snapshots import source as snapshot_source
+from ringgossip.storage.snapshots.cost import Usage, cost_of
 from ringgossip.storage.snapshots.helper import SnapshotHelper, SnapshotTaken
 
 CHUNK = 65536
@@ -374,6 +375,25 @@ def test_snapshots_take_a_tenth_of_the_time_with_a_minute_of_slack(lengths) -> N
     rests = rests_after(lengths)
     for count in range(1, len(lengths) + 1):
         assert -1e-6 <= 9 * sum(lengths[:count]) - sum(rests[:count]) <= 60 + 1e-6
+
+
+@pytest.mark.parametrize(
+    ("used", "writer_stall", "is_local", "cost"),
+    [
+        pytest.param(Usage(0.3, 0.5, 10**8), 0, True, 0.3, id="idle machine"),
+        pytest.param(Usage(4, 0.5, 0), 0, True, 0.5, id="busy cores"),
+        pytest.param(Usage(20, 1, 10**9), 0, True, 5, id="busy disk"),
+        pytest.param(Usage(4, 0.5, 0), 2, True, 2, id="blocked writer"),
+        pytest.param(Usage(4, 0.5, 0), 0, False, 4, id="file server"),
+    ],
+)
+def test_pass_costs_what_it_takes_from_other_programs(used, writer_stall, is_local, cost) -> None:
+    assert cost_of(used, writer_stall=writer_stall, is_local=is_local) == cost
+
+
+def test_passes_that_seem_to_cost_nothing_take_half_of_the_time() -> None:
+    cost = cost_of(Usage(20, 0, 0), writer_stall=0, is_local=True)
+    assert rests_after([cost] * 10)[-1] == pytest.approx(20)
 
 
 def test_only_the_first_of_several_long_passes_has_no_cooldown() -> None:

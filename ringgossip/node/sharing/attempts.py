@@ -234,14 +234,18 @@ def _pace(pacer: SnapshotPacer, outcome: Outcome, started: float) -> None:
     now = trio.current_time()
     if isinstance(outcome, PassNotDue):
         pacer.refused()
-    elif isinstance(outcome, SnapshotPostponed) and not isinstance(outcome, PassVoided):
+    elif isinstance(outcome, PassVoided):
+        pacer.passed(now, outcome.cost, failed=True)
+    elif isinstance(outcome, SnapshotPostponed):
         pass  # It mostly waited for a lock.
     elif isinstance(outcome, Exception):
         pacer.passed(now, now - started, failed=True)
     else:
         _, prepared = outcome
-        charge = pacer.passed if prepared.full_pass else pacer.followed
-        charge(now, prepared.snapshot_seconds)
+        if prepared.full_pass:
+            pacer.passed(now, prepared.snapshot_cost)
+        else:
+            pacer.followed(now, prepared.snapshot_seconds)
 
 
 def _resolve(top: Path, names: Iterable[str]) -> dict[str, Path]:

@@ -2,7 +2,7 @@
 
 import math
 
-SHARE_OF_TIME = 0.1  # Passes over one source take at most 10 % of the time.
+SHARE_OF_TIME = 0.1  # Passes over one source occupy a core or the disk for at most 10 % of the time.
 # A cooldown of up to this many seconds is taken at once; the excess is spread over later passes.
 _SHORT_COOLDOWN = 2.5
 _INSTALMENTS = 50  # Each cooldown is extended by 1/50 of the total cooldown that is still outstanding.
@@ -51,7 +51,7 @@ class SnapshotPacer:
         self.due = now + min(seconds, _SHORT_COOLDOWN)  # One helper serves all databases.
 
     def passed(self, now: float, seconds: float, *, failed: bool = False) -> None:
-        """Note that a pass, or a `failed` attempt at one, ended `now` and took `seconds`."""
+        """Note that a pass, or a `failed` attempt at one, ended `now` and cost `seconds`."""
         cooldown = seconds / SHARE_OF_TIME - seconds
         is_long = cooldown > MAX_DEFERRED
         if is_long and not failed and not self._was_long and now >= self._free_pass_at:

@@ -88,6 +88,7 @@ class Prepared:
     read: bool = True  # False if the source was known to be unchanged and was not read.
     writer_stall: float = 0.0  # Seconds during which the database's writer was blocked from committing.
     snapshot_seconds: float = 0.0
+    snapshot_cost: float = 0.0  # see `SnapshotTaken.cost`
     full_pass: bool = False  # Its snapshot took more than the followed pages of a database.
     modified_ns: int = 0  # mtime of the source; 0: unknown
     # An SQLite database that does not continue the one that this data folder last published under this name.
@@ -107,6 +108,7 @@ class _Read(NamedTuple):
     overwritten: bool = False  # It was saved in place.
     writer_stall: float = 0.0
     seconds: float = 0.0
+    cost: float = 0.0
     full_pass: bool = False
     sample: bytes = b""
     begun_again: bool = False
@@ -190,6 +192,7 @@ class Publishing:
             read=not taken.known,
             writer_stall=taken.writer_stall,
             snapshot_seconds=taken.seconds,
+            snapshot_cost=taken.cost,
             full_pass=taken.full_pass,
             modified_ns=min(max([0, *(time for time, _ in files)]), 2**63 - 1),
             begun_again=taken.begun_again,
@@ -643,6 +646,7 @@ class Publishing:
             Evidence.SNAPSHOT,
             writer_stall=taken.writer_stall,
             seconds=taken.seconds,
+            cost=taken.cost,
             full_pass=taken.full_pass,
         )
         return read._replace(sample=taken.sample, begun_again=begun_again) if rules.has_games else read
@@ -713,7 +717,8 @@ class Publishing:
             os.close(fd)
         place = self._keep_snapshot(snapshot, path, root, progress)
         row = self._remember(rules, path, state, place, Inspection(source.facts(place.root)))
-        return _Read(place, row, evidence, seconds=snapshot.taken.seconds, full_pass=True)
+        taken = snapshot.taken
+        return _Read(place, row, evidence, seconds=taken.seconds, cost=taken.cost, full_pass=True)
 
     def _keep_snapshot(
         self, snapshot: Snapshot, path: Path, before: bytes | None, progress: Progress | None

@@ -48,6 +48,8 @@ _REPORT_SECONDS = 3600.0  # A database without a snapshot for this long counts a
 class PassVoided(SnapshotPostponed):
     """Misses have voided the passes over a database, so the attempt was spent reading and not waiting."""
 
+    cost = 0.0  # as in `SnapshotTaken`
+
 
 class FullPass(StrEnum):
     """Why the snapshots of a database read all of it."""
@@ -106,6 +108,7 @@ class SnapshotTaken:
     size: int
     hashes: bytes  # The concatenated 32-byte BLAKE3 hashes of the chunks.
     seconds: float
+    cost: float  # The part of `seconds` that was not spent waiting for a busy machine (`cost.py`).
     source_signature: bytes  # The source's fingerprint just before the snapshot.
     only_changes: bool  # The file is a sparse delta with only the chunks that differ from `base`.
     full_pass: bool = True  # More than the followed pages had to be read.
@@ -350,7 +353,10 @@ class SnapshotHelper:
         if "following" in facts:
             self._note_following(request["source"], facts)
         if "error" in facts:
-            raise _ERRORS.get(facts["error"], StoreError)(facts["text"])
+            error = _ERRORS.get(facts["error"], StoreError)(facts["text"])
+            if isinstance(error, PassVoided):
+                error.cost = facts["cost"]
+            raise error
         return facts, self._lists.decode(blob)["hashes"] if has_hashes else blob
 
     def _wait_for_reply(self, process: subprocess.Popen[bytes], answers: IO[bytes]) -> bool:

@@ -155,10 +155,12 @@ class GrowingSource:
         for index in {0, count - 1} if count else ():
             if not hashes.startswith(hash_bytes(self._chunk(index)), index * HASH_BYTES):
                 raise SnapshotPostponed(f"{self._path} was rewritten while it was read")
+        seconds = time.monotonic() - self._started
         return SnapshotTaken(
             size=self.size,
             hashes=hashes,
-            seconds=time.monotonic() - self._started,
+            seconds=seconds,
+            cost=seconds,
             source_signature=self._signature.pack(),
             only_changes=bool(base),
             overlay=() if overlay else None,

@@ -37,6 +37,7 @@ from ringgossip.content.kinds.games import (
 from ringgossip.errors import ArtifactRefused, RinggossipError, StoreError
 from ringgossip.storage.files.disk import NoRoom, free_bytes, store_error, sync_data
 from ringgossip.storage.snapshots.changes import Gathering
+from ringgossip.storage.snapshots.cost import Usage, cost_of
 from ringgossip.storage.snapshots.counting import GameCounter, ReadPage
 from ringgossip.storage.snapshots.following import Followed, follow, followed, start_follower
 from ringgossip.storage.snapshots.hash_lists import HashLists
@@ -344,13 +345,19 @@ def answer(request: dict[str, Any]) -> Answer:
 
 
 def _answer_snapshot(request: dict[str, Any], blob: bytes, lists: HashLists) -> Answer:
-    """Run a request for a snapshot. Also if it fails, the reply says how its source is followed."""
+    """Run a request for a snapshot. Also if it fails, the reply has its cost and how it was followed."""
     start_follower()
+    start = Usage.so_far()
     facts, hashes = answer(request | lists.decode(blob))
+    used = Usage.so_far().since(start)
+    used = used._replace(seconds=facts.get("seconds", used.seconds))  # without its sleeps
+    is_local = False
     with suppress(KeyError, OSError, RuntimeError, RinggossipError):
         known = followed[Path(request["source"]).resolve()]
+        is_local = known.tracker.unwatched is None
         is_large = known.path.stat().st_size > request["check_up_to"]
         facts["following"] = (is_large, *known.report())
+    facts["cost"] = cost_of(used, writer_stall=facts.get("writer_stall", 0.0), is_local=is_local)
     return facts, b"" if "error" in facts else lists.encode(hashes=hashes)
 
 
