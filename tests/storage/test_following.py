@@ -274,7 +274,7 @@ def test_pages_of_a_wal_that_the_user_deletes_revert(live):
 
 
 def test_passes_that_misses_void_are_given_up(live, monkeypatch):
-    monkeypatch.setattr(source, "_COMPARED_PER_SECOND", 1)
+    monkeypatch.setattr("ringgossip.storage.snapshots.methods._COMPARED_PER_SECOND", 1)
     live.during = [lambda: live.run(update(100), CLOSE, notice=lambda: False)] * 20
     with pytest.raises(PassVoided):
         live.snapshot()

@@ -1,5 +1,7 @@
 """The tables that choose how a version of a database is read, stored and applied."""
 
+from dataclasses import replace
+
 import pytest
 
 from ringgossip.storage.incoming.methods import choose_destinations
@@ -7,19 +9,28 @@ from ringgossip.storage.snapshots.methods import (
     Locking,
     LockOut,
     Method,
+    Situation,
     Tracking,
+    choose_attempt,
     choose_forms,
-    choose_locking,
-    choose_method,
 )
 
-USUAL = {
-    "wants_changes": True,
-    "wal_mode": True,
-    "blocks_writers": False,
-    "copy_fits": True,
-    "can_query": True,
-}
+USUAL = Situation(
+    size=10**9,
+    wal_mode=True,
+    wants_changes=True,
+    copy_fits=True,
+    can_query=True,
+    max_stall=2.0,
+    tracking=Tracking.NONE,
+    misses=0,
+    failures=0,
+    elapsed=0.0,
+)
+
+
+def attempt_with(**unusual):
+    return choose_attempt(replace(USUAL, **unusual))
 
 
 @pytest.mark.parametrize(
@@ -29,16 +40,39 @@ USUAL = {
         ({"wants_changes": False}, Method.FULL_COPY),
         ({"wal_mode": False}, Method.ALL_CHUNKS),
         ({"can_query": False}, Method.FULL_COPY),
-        ({"blocks_writers": True}, Method.LOCKED_COMPARISON),
-        ({"blocks_writers": True, "wal_mode": False}, Method.LOCKED_COMPARISON),
+        ({"failures": 10}, Method.LOCKED_COMPARISON),
+        ({"failures": 10, "wal_mode": False}, Method.LOCKED_COMPARISON),
         ({"copy_fits": False}, Method.CHANGED_PAGES),
         ({"copy_fits": False, "wal_mode": False}, Method.ALL_CHUNKS),
-        ({"copy_fits": False, "blocks_writers": True}, Method.ALL_CHUNKS),
+        ({"copy_fits": False, "failures": 10}, Method.ALL_CHUNKS),
         ({"copy_fits": False, "can_query": False}, Method.NO_ROOM),
     ],
 )
 def test_method(unusual, method):
-    assert choose_method(**USUAL | unusual) is method
+    assert attempt_with(**unusual).method is method
+
+
+def test_database_that_cannot_be_locked_is_read_as_without_a_lock():
+    assert attempt_with(failures=10).unlocked_method is Method.CHANGED_PAGES
+
+
+@pytest.mark.parametrize(
+    ("offered", "unusual", "used"),
+    [
+        (Tracking.COMPLETE, {"wal_mode": False}, Tracking.NONE),
+        (Tracking.COMPLETE, {"can_query": False}, Tracking.NONE),
+        (Tracking.COMPLETE, {"misses": 2}, Tracking.COMPLETE),
+        (Tracking.COMPLETE, {"misses": 3}, Tracking.NONE),
+        (Tracking.FROM_NOW, {"misses": 1}, Tracking.FROM_NOW),
+        (Tracking.FROM_NOW, {"misses": 2}, Tracking.NONE),
+    ],
+)
+def test_tracking(offered, unusual, used):
+    assert attempt_with(tracking=offered, **unusual).tracking is used
+
+
+def test_misses_end_the_attempts_at_a_database_too_large_to_lock():
+    assert attempt_with(tracking=Tracking.FROM_NOW, misses=2, size=3 * 10**9) is None
 
 
 @pytest.mark.parametrize(
@@ -59,7 +93,7 @@ def test_method(unusual, method):
     ],
 )
 def test_locking(tracking, failures, elapsed, locking):
-    assert choose_locking(tracking, failures=failures, elapsed=elapsed, max_stall=2.0) == locking
+    assert attempt_with(tracking=tracking, failures=failures, elapsed=elapsed).locking == locking
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,7 @@
 """Choose how a version of a live database is read and stored. No I/O.
 
-`source.py` takes the locks and reads; `keeping.py` stores. A receiver chooses in `incoming/methods.py`.
+The peer calls `choose_forms` once for a version, by the state of its disk (`keeping.py`). The helper process
+calls `choose_attempt` before each attempt, by what the writer has done so far (`source.py`).
 """
 
 from dataclasses import dataclass
@@ -13,6 +14,7 @@ FREE_SECONDS: Final = 10.0
 # A tracked database is locked against writers only if it was not still for a moment in this many seconds.
 _QUIET_WITHIN: Final = 1.0
 _YIELD_SECONDS: Final = 0.5
+_COMPARED_PER_SECOND: Final = 10**9  # bytes; an estimate, for two files in the page cache
 
 
 class Tracking(Enum):
@@ -21,6 +23,10 @@ class Tracking(Enum):
     NONE = auto()  # Any write voids an attempt.
     FROM_NOW = auto()  # One pass is needed, and stays of use if a write disturbs it.
     COMPLETE = auto()  # All changes since the last snapshot or pass are known.
+
+
+# After this many misses during one snapshot, the tracker is of no use for it.
+_MAX_MISSES: Final = {Tracking.FROM_NOW: 2, Tracking.COMPLETE: 3}
 
 
 class LockOut(Enum):
@@ -45,26 +51,6 @@ class Locking:
         return self.lock_out is LockOut.WRITERS and self.yield_after is None
 
 
-def choose_locking(tracking: Tracking, *, failures: int, elapsed: float, max_stall: float) -> Locking:
-    """Return the weakest locks that may succeed, after `failures` attempts in `elapsed` seconds."""
-    is_out_of_attempts = failures >= FREE_ATTEMPTS
-    is_out_of_time = elapsed > FREE_SECONDS
-    if tracking is Tracking.NONE:
-        if is_out_of_attempts or is_out_of_time:
-            return Locking(LockOut.WRITERS, is_last_resort=True)
-        return Locking(LockOut.CHECKPOINTS)
-
-    if not failures:
-        lock_out = LockOut.NOTHING  # A write costs only its own pages.
-    elif tracking is Tracking.COMPLETE and is_out_of_attempts and elapsed > _QUIET_WITHIN:
-        lock_out = LockOut.WRITERS  # The writer never pauses, and little is left to read.
-    else:
-        lock_out = LockOut.CHECKPOINTS
-    if is_out_of_attempts and is_out_of_time:
-        return Locking(lock_out, max_stall, is_last_resort=True)
-    return Locking(lock_out, min(max_stall, _YIELD_SECONDS))
-
-
 class Method(Enum):
     """How an attempt fills its destination."""
 
@@ -75,17 +61,70 @@ class Method(Enum):
     NO_ROOM = auto()
 
 
-def choose_method(
-    *, wants_changes: bool, wal_mode: bool, blocks_writers: bool, copy_fits: bool, can_query: bool
-) -> Method:
-    """Return the cheapest method that works.
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Situation:
+    """What is known before an attempt."""
 
-    `wants_changes`: the caller can use less than a full copy. `can_query`: games can be counted without one.
-    """
-    if wants_changes and can_query and not blocks_writers:
-        return Method.CHANGED_PAGES if wal_mode else Method.ALL_CHUNKS
-    if not copy_fits:
-        return Method.ALL_CHUNKS if can_query else Method.NO_ROOM
+    size: int
+    wal_mode: bool
+    wants_changes: bool  # The caller can use less than a full copy.
+    copy_fits: bool
+    can_query: bool  # Games can be counted without a full copy.
+    max_stall: float
+    tracking: Tracking  # what the tracker offers
+    # Of the earlier attempts at this snapshot:
+    misses: int
+    failures: int
+    elapsed: float
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Attempt:
+    """How to try for one committed state."""
+
+    tracking: Tracking
+    locking: Locking
+    method: Method
+    unlocked_method: Method  # A WAL database that stays open cannot be locked against writers.
+
+
+def choose_attempt(situation: Situation) -> Attempt | None:
+    """Return the cheapest attempt that may succeed; None if misses would void any."""
+    unlocked_method = _cheapest_method(situation, blocks_writers=False)
+    tracking = situation.tracking if unlocked_method is Method.CHANGED_PAGES else Tracking.NONE
+    if tracking is not Tracking.NONE and situation.misses >= _MAX_MISSES[tracking]:
+        if situation.size > situation.max_stall * _COMPARED_PER_SECOND:
+            return None
+        tracking = Tracking.NONE  # It is small enough for a locked comparison.
+    locking = _weakest_locks(situation, tracking)
+    method = _cheapest_method(situation, blocks_writers=locking.blocks_writers)
+    return Attempt(tracking=tracking, locking=locking, method=method, unlocked_method=unlocked_method)
+
+
+def _weakest_locks(situation: Situation, tracking: Tracking) -> Locking:
+    is_out_of_attempts = situation.failures >= FREE_ATTEMPTS
+    is_out_of_time = situation.elapsed > FREE_SECONDS
+    if tracking is Tracking.NONE:
+        if is_out_of_attempts or is_out_of_time:
+            return Locking(LockOut.WRITERS, is_last_resort=True)
+        return Locking(LockOut.CHECKPOINTS)
+
+    if not situation.failures:
+        lock_out = LockOut.NOTHING  # A write costs only its own pages.
+    elif tracking is Tracking.COMPLETE and is_out_of_attempts and situation.elapsed > _QUIET_WITHIN:
+        lock_out = LockOut.WRITERS  # The writer never pauses, and little is left to read.
+    else:
+        lock_out = LockOut.CHECKPOINTS
+    if is_out_of_attempts and is_out_of_time:
+        return Locking(lock_out, situation.max_stall, is_last_resort=True)
+    return Locking(lock_out, min(situation.max_stall, _YIELD_SECONDS))
+
+
+def _cheapest_method(situation: Situation, *, blocks_writers: bool) -> Method:
+    if situation.wants_changes and situation.can_query and not blocks_writers:
+        return Method.CHANGED_PAGES if situation.wal_mode else Method.ALL_CHUNKS
+    if not situation.copy_fits:
+        return Method.ALL_CHUNKS if situation.can_query else Method.NO_ROOM
     if blocks_writers:
         return Method.LOCKED_COMPARISON  # Comparing is faster than hashing, so the stall is shorter.
     return Method.FULL_COPY

@@ -60,12 +60,13 @@ from ringgossip.storage.snapshots.locks import (
 )
 from ringgossip.storage.snapshots.methods import (
     FREE_ATTEMPTS,
+    Attempt,
     Locking,
     LockOut,
     Method,
+    Situation,
     Tracking,
-    choose_locking,
-    choose_method,
+    choose_attempt,
 )
 from ringgossip.storage.snapshots.reader import can_read
 from ringgossip.storage.snapshots.standalone import recover
@@ -76,10 +77,6 @@ from ringgossip.storage.snapshots.tracking import WalTracker
 STILL_SECONDS: Final = 0.02
 BETWEEN_TWO_SECONDS: Final = 0.2  # how long to wait for a moment when no program has a WAL database open
 STEP_BYTES: Final = 1 << 20
-
-_COMPARED_PER_SECOND: Final = 10**9  # bytes; an estimate, for two files in the page cache
-# After this many misses during one snapshot, the tracker is of no use for it.
-_MAX_MISSES: Final = {Tracking.FROM_NOW: 2, Tracking.COMPLETE: 3}
 
 
 class Again(Exception):
@@ -243,6 +240,7 @@ class _Copying:
         open_index: Callable[[], int],
     ) -> None:
         self._source = source
+        self._size = source.stat().st_size
         self._destination = destination
         self._max_stall = max_stall
         self._lock_timeout = lock_timeout
@@ -256,62 +254,59 @@ class _Copying:
         started = time.monotonic()
         failures = 0
         while True:
-            wal_mode = is_in_wal_mode(self._source)
-            tracking = self._tracking(wal_mode)
-            elapsed = time.monotonic() - started
-            locking = choose_locking(tracking, failures=failures, elapsed=elapsed, max_stall=self._max_stall)
+            situation = self._situation(failures, time.monotonic() - started)
+            attempt = choose_attempt(situation)
+            if attempt is None:
+                raise PassVoided(f"{self._source} loses its WAL faster than it can be read")
             began = self._working_time()
             try:
-                return self._attempt(wal_mode, tracking, locking)
+                return self._attempt(situation.wal_mode, attempt)
             except OSError as problem:
                 what = f"{self._source} cannot be copied to {self._destination.parent}"
                 raise store_error(problem, what) from None
             except Again as again:
                 failures += 1
-                if tracking is Tracking.FROM_NOW and self._gathering and self._gathering.resumable:
+                if attempt.tracking is Tracking.FROM_NOW and self._gathering and self._gathering.resumable:
                     started += self._working_time() - began  # A pass may take minutes, and was not in vain.
-                if locking.is_last_resort and time.monotonic() - started > self._lock_timeout:
+                if attempt.locking.is_last_resort and time.monotonic() - started > self._lock_timeout:
                     raise SnapshotPostponed(f"{self._source} {again}") from None
 
-    def _tracking(self, wal_mode: bool) -> Tracking:
-        """Return what the next attempt can expect of the tracker. Raises `PassVoided` if none can succeed."""
+    def _situation(self, failures: int, elapsed: float) -> Situation:
+        return Situation(
+            size=self._size,
+            wal_mode=is_in_wal_mode(self._source),
+            wants_changes=self._gathering is not None,
+            copy_fits=self._gathering is None or self._gathering.room is None,
+            can_query=can_read(),
+            max_stall=self._max_stall,
+            tracking=self._tracking(),
+            misses=0 if self._tracker is None else self._tracker.misses - self._earlier_misses,
+            failures=failures,
+            elapsed=elapsed,
+        )
+
+    def _tracking(self) -> Tracking:
         gathering = self._gathering
         tracker = self._tracker
         if gathering is None or tracker is None or not tracker.is_watching:
             return Tracking.NONE
-        if self._method(wal_mode, blocks_writers=False) is not Method.CHANGED_PAGES:
-            return Tracking.NONE
         has_hashes = gathering.resumable or bool(gathering.before)
         is_complete = has_hashes and tracker.knows_changes(gathering.resumable)
-        tracking = Tracking.COMPLETE if is_complete else Tracking.FROM_NOW
-        if tracker.misses - self._earlier_misses < _MAX_MISSES[tracking]:
-            return tracking
-        if self._source.stat().st_size > self._max_stall * _COMPARED_PER_SECOND:
-            raise PassVoided(f"{self._source} loses its WAL faster than it can be read")
-        return Tracking.NONE  # It is small enough for a locked comparison.
+        return Tracking.COMPLETE if is_complete else Tracking.FROM_NOW
 
-    def _method(self, wal_mode: bool, blocks_writers: bool) -> Method:
-        return choose_method(
-            wants_changes=self._gathering is not None,
-            wal_mode=wal_mode,
-            blocks_writers=blocks_writers,
-            copy_fits=self._gathering is None or self._gathering.room is None,
-            can_query=can_read(),
-        )
-
-    def _attempt(self, wal_mode: bool, tracking: Tracking, locking: Locking) -> Copied:
+    def _attempt(self, wal_mode: bool, attempt: Attempt) -> Copied:
         """Try once; raise `Again` if a writer interferes."""
+        locking = attempt.locking
         suffix = "-wal" if wal_mode else "-journal"
         journal = Path(f"{self._destination}{suffix}")
         try:
             with ExitStack() as held:
                 index = self._index(held, locking.lock_out) if wal_mode else None
-                self._prepare(self._method(wal_mode, locking.blocks_writers))
+                self._prepare(attempt.method)
                 database = self._open(held, index, wal_mode, locking)
-                self._begin(database, tracking)
+                self._begin(database, attempt.tracking)
                 needs_recovery = False
-                # Choose again, because a WAL database that stays open cannot be locked.
-                method = self._method(wal_mode, database.blocks_writers)
+                method = attempt.method if database.blocks_writers else attempt.unlocked_method
                 match method:
                     case Method.CHANGED_PAGES:
                         self._gather(held, database, self._tracker)
