@@ -5,9 +5,11 @@ from contextlib import closing
 from pathlib import Path
 from unittest.mock import patch
 
+import pytest
 import trio
 from stores import MIB, content, fill, manifest_of, record_of
 
+from ringgossip.errors import TimedOut
 from tests.search.test_delivering import Start, on
 
 GAMES = {"kind": "games"}
@@ -64,6 +66,27 @@ async def test_changed_last_copy_is_usable_but_fails_a_drain_until_moved(start: 
     assert not result.complete and path in str(b.peer.status()["problems"])
     assert games_after(Path(path).rename(b.work / "saved.db")) == 1
     assert (await b.peer.drain(1)).complete
+
+
+@on(a={"share": [GAMES]}, b={"deliver": [GAMES]})
+async def test_wait_for_a_delivered_name_takes_a_changed_copy_only_as_the_last(start: Start, a, b) -> None:
+    games_after(a.work / "games/s.db", PLAY)
+    await trio.sleep(60)
+    path = b.work / "games/a/s.db"
+    games_after(path, PLAY)
+    repaired = await b.peer.wait_for("games", "s.db", delivered=True)
+    assert not repaired.warning and games_after(path) == 1
+    await a.stop()
+    games_after(path, PLAY)
+    for timeout in 3600, 0:
+        with trio.fail_after(120):
+            found = await b.peer.wait_for("games", "s.db", delivered=True, timeout=timeout)
+        assert found.path == str(path) and "was changed" in found.warning
+    for stricter in {"newer_than": found.sequence}, {"version": found.sequence}, {"origin": "c"}:
+        with pytest.raises(TimedOut):
+            await b.peer.wait_for("games", "s.db", delivered=True, timeout=3, **stricter)
+    with pytest.raises(TimedOut, match="was changed on this node"):
+        await b.peer.wait_for("games", "s.db", timeout=3)
 
 
 @on(a={"share": [GAMES]}, b={"deliver": [GAMES]}, c={})

@@ -1,6 +1,7 @@
 """`wait --delivered`, for one name or for all. Only a check of the path that began after the call counts."""
 
 import contextlib
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -10,7 +11,7 @@ from ringgossip.content.checkpoints import Step, step_of
 from ringgossip.content.extracts import is_extract
 from ringgossip.content.order import is_older, position
 from ringgossip.content.parts import is_thinner
-from ringgossip.content.record import Record
+from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import OperationFailed, RinggossipError, TimedOut
 from ringgossip.kinds import KINDS
 from ringgossip.node.delivery.destination import Destination
@@ -18,10 +19,12 @@ from ringgossip.node.engine import Engine
 from ringgossip.node.first_contact import FirstContact
 from ringgossip.node.housekeeping import changed_last_copies
 from ringgossip.protocol.catalog.choice import Slot
-from ringgossip.protocol.requests.answers import VersionsRequest, WaitRequest
+from ringgossip.protocol.requests.answers import Arrived, VersionsRequest, WaitRequest
 
 _MIN_SECONDS: Final = 1.0  # Even with no time left, a caller learns that the file is already there.
 _BUCKET_POLL: Final = 0.2
+_LAST_COPY_POLL: Final = 1.0
+_CHANGED: Final = "was changed on this node, and no other node can repair it"
 
 
 class Found(NamedTuple):
@@ -37,12 +40,104 @@ def _obstacle(folder: Destination, slot: Slot) -> str | None:
     return folder.problems.get(slot.path) or (note and f"it {note}")
 
 
+def _leads_to_changed_last_copy(engine: Engine, link: Path) -> bool:
+    """Return whether a link leads to a database for whose repair it would be useless to wait."""
+    try:
+        return any(map(link.samefile, changed_last_copies(engine)))
+    except OSError:
+        return False
+
+
+class WaitForArrival:
+    """One wait for a verified copy. With `folders`, a changed last copy that is delivered there will do."""
+
+    def __init__(self, engine: Engine, folders: list[Destination], request: WaitRequest) -> None:
+        self._engine = engine
+        self._query = engine.core.query
+        self._folders = folders
+        self._request = request
+
+    async def run(self) -> Arrived | Found:
+        """Return the verified copy as `Arrived`, or the changed one as `Found`. Raises `TimedOut`."""
+        outcomes: list[Arrived | Found | Exception] = []
+
+        async def compete(wait: Callable[[], Awaitable[Arrived | Found]]) -> None:
+            try:
+                outcomes.append(await wait())
+            except Exception as error:  # The nursery would wrap it in a group.
+                outcomes.append(error)
+            nursery.cancel_scope.cancel()
+
+        if not self._folders or not KINDS[self._request.kind].live:
+            return await self._until_verified()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(compete, self._until_verified)
+            nursery.start_soon(compete, self._until_beyond_repair)
+        if isinstance(outcomes[0], Exception):
+            raise outcomes[0]
+        return outcomes[0]
+
+    async def _until_verified(self) -> Arrived | Found:
+        try:
+            arrived: Arrived = await self._engine.request(self._request)
+        except TimedOut as error:
+            if found := self._delivered_last_copy():
+                return found
+            if self._changed():
+                raise TimedOut(f"{error} (its copy {_CHANGED}: see `ringgossip status`)") from None
+            raise
+        return arrived
+
+    async def _until_beyond_repair(self) -> Found:
+        # After a start, this waits for the first comparison of catalogs.
+        await self._engine.request(VersionsRequest(self._request.kind, "*", None))
+        while True:
+            await trio.sleep(_LAST_COPY_POLL)
+            if found := self._delivered_last_copy():
+                return found
+
+    def _changed(self) -> list[Record]:
+        """Return the requested versions that await a repair, unless an intact copy could answer."""
+        request = self._request
+        changed = [
+            record
+            for record in self._engine.store.awaiting_repair()
+            if self._is_requested(record)
+            and record.sequence > (request.newer_than or 0)
+            and request.version in (None, record.sequence)
+            and not self._query.is_unlisted(record.key)
+        ]
+        if not changed:
+            return []
+        for record in (*changed, *filter(self._is_requested, self._query.listed(request.kind))):
+            if self._query.visible(record.key) is not None or self._query.is_held_elsewhere(record):
+                return []
+        return changed
+
+    def _is_requested(self, record: Record) -> bool:
+        request = self._request
+        return record.key == ArtifactKey(request.kind, request.origin or record.origin, request.name)
+
+    def _delivered_last_copy(self) -> Found | None:
+        if self._request.version is not None:
+            return None  # It no longer is exactly that version.
+        for record in self._changed():
+            paths = [folder.folder / _slot_in(folder, record).path for folder in self._folders]
+            if paths and all(_leads_to_changed_last_copy(self._engine, path) for path in paths):
+                return Found(record, paths[0], f"{paths[0]} {_CHANGED}")
+        return None
+
+
+def _slot_in(folder: Destination, record: Record) -> Slot:
+    return folder.planner.slot_of(record.key) or Slot.of(record.key)
+
+
 async def wait_for_one(
     engine: Engine, folder: Destination, record: Record, exactly: bool, deadline: float
 ) -> Found:
     """Wait until a version that is on this node or, unless `exactly`, a later one is in a folder."""
     planner, deadline = folder.planner, max(deadline, trio.current_time() + _MIN_SECONDS)
-    slot = planner.slot_of(record.key) or Slot.of(record.key)
+    slot = _slot_in(folder, record)
     path = folder.folder / slot.path
     with trio.move_on_at(deadline), folder.watch(slot, recalls=True) as checks:
         async for there in checks:
@@ -126,13 +221,6 @@ class WaitForAll:
     def _due(self, folder: Destination, slot: Slot) -> list[Record]:
         return self._query.candidates(slot, folder.planner.entry(slot), trio.current_time(), all_here=True)
 
-    def _is_changed_last_copy(self, link: Path) -> bool:
-        """Return whether a link leads to a database for whose repair it would be useless to wait."""
-        try:
-            return any(map(link.samefile, changed_last_copies(self._engine)))
-        except OSError:
-            return False
-
     async def _wait(self, folder: Destination, slot: Slot) -> None:
         planner, path, target = folder.planner, folder.folder / slot.path, None
         self._missing[path] = "it is still being copied"
@@ -156,9 +244,8 @@ class WaitForAll:
                 if there is not None and slot in planner.held:  # Its author may have died before the pointer.
                     self._found.append(Found(target, there, f"{path}: {_obstacle(folder, slot)}"))
                     break
-                if self._is_changed_last_copy(path):
-                    warning = f"{path} was changed on this node, and no other node can repair it"
-                    self._found.append(Found(target, path, warning))
+                if _leads_to_changed_last_copy(self._engine, path):
+                    self._found.append(Found(target, path, f"{path} {_CHANGED}"))
                     break
                 if counting is None:
                     self._lost[path] = best

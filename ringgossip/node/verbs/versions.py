@@ -15,7 +15,7 @@ from ringgossip.errors import OperationFailed, UsageError
 from ringgossip.identity import PeerId
 from ringgossip.kinds import normalise_kind
 from ringgossip.node.delivery.deliveries import Deliveries
-from ringgossip.node.delivery.waiting import Found, WaitForAll, wait_for_one
+from ringgossip.node.delivery.waiting import Found, WaitForAll, WaitForArrival, wait_for_one
 from ringgossip.node.engine import Engine
 from ringgossip.node.first_contact import FirstContact
 from ringgossip.node.publisher import Publisher
@@ -93,7 +93,9 @@ class VersionVerbs:
                 )
         folders = self._deliveries.getting(kind, name) if delivered else []
         deadline = trio.current_time() + request.timeout
-        arrived: Arrived = await self._engine.request(request)
+        arrived = await WaitForArrival(self._engine, folders, request).run()
+        if isinstance(arrived, Found):
+            return self._delivered(arrived, "")
         if delivered:
             wanted = arrived.record, version is not None, deadline
             found = [await wait_for_one(self._engine, folder, *wanted) for folder in folders]
