@@ -66,6 +66,7 @@ CODES: Final = {
     "mirror_holds_back": WARNING,
     "expiry_blocked": WARNING,
     "replica_written": WARNING,
+    "journals_shared": WARNING,
     "disk_filling": WARNING,
     "names_running_out": WARNING,
     "https_port_closed": WARNING,

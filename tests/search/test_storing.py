@@ -89,6 +89,18 @@ async def test_wait_for_a_delivered_name_takes_a_changed_copy_only_as_the_last(s
         await b.peer.wait_for("games", "s.db", timeout=3)
 
 
+@on(a={"share": [GAMES]}, b={"deliver": [GAMES | {"link": False}]})
+async def test_status_warns_of_a_replaced_copy_only_if_readers_use_a_wal(start: Start, a, b) -> None:
+    games_after(a.work / "games/s.db", PLAY)
+    await trio.sleep(60)
+    for script, warns in ("", False), ("PRAGMA journal_mode=WAL", True):
+        games_after(b.work / "games/a/s.db", script)
+        games = games_after(a.work / "games/s.db", PLAY)
+        await trio.sleep(60)
+        assert games_after(b.work / "games/a/s.db") == games
+        assert ("journals_shared" in [problem["code"] for problem in b.peer.status()["problems"]]) == warns
+
+
 @on(a={"share": [GAMES]}, b={"deliver": [GAMES]}, c={})
 async def test_status_tells_a_backup_copy_from_a_wanted_one(start: Start, a, b, c) -> None:
     games_after(a.work / "games/s.db", PLAY)

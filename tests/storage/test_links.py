@@ -119,6 +119,14 @@ def test_only_the_first_switch_to_wal_mode_changes_the_file(store: Store, link: 
     assert not store.scrub_next(100 * MIB).damaged and not store.written_databases()
 
 
+def test_write_that_leaves_the_header_of_a_mere_switch_is_found(store: Store, link: Path, tmp_path: Path):
+    switched = shutil.copy(link, tmp_path / "switched.db")
+    ask(switched, "PRAGMA journal_mode=WAL")
+    ask(link, "PRAGMA journal_mode=WAL", WRITE)
+    assert link.read_bytes()[:MIB] == switched.read_bytes()[:MIB] and link.stat().st_size == len(DATA[1])
+    assert not store.verify(version(1), 100 * MIB)
+
+
 def ask_as_another_account(store: Store, path: Path) -> int:
     """Like `ask`; returns 0 if that fails."""
     if os.geteuid():

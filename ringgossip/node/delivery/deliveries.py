@@ -9,6 +9,7 @@ from typing import Any, Final
 import trio
 
 from ringgossip._base.log import log
+from ringgossip._base.text import names_text
 from ringgossip.content.pointers import Target
 from ringgossip.content.record import ArtifactKey
 from ringgossip.content.sidecars import subject_of
@@ -186,6 +187,10 @@ class Deliveries:
             found.append(problem("not_delivered", text, remedy))
         remedy = "correct `run:` or its program; it runs again with the next delivery"
         found += [problem("command_failed", text, remedy) for text in state["commands_failed"]]
+        if shared := [str(path) for folder in self._all() for path in folder.sharing_journals()]:
+            text = f"{names_text(shared)}: a copy in WAL mode, so readers of two versions share journals"
+            remedy = "deliver it with `link: true`, or let all programs open it read-only"
+            found.append(problem("journals_shared", text, remedy))
         notes = (
             f"{one.folder / path} {note}" for one in self._all() for path, note in one.planner.notes.items()
         )

@@ -115,6 +115,10 @@ class Destination:
         entries = list(self.planner.entries.values())
         return sum(1 for entry in entries if (entry.contents or entry.signature) and not entry.is_away)
 
+    def sharing_journals(self) -> list[Path]:
+        """Return the copies of databases that are replaced although their readers use a WAL."""
+        return [] if self._files is None else [self.folder / path for path in self._files.sharing_journals()]
+
     def _relative(self, path: Path) -> str:
         return str(path).removeprefix(f"{self._orders.real}/").removeprefix(f"{self.folder}/")
 

@@ -96,6 +96,8 @@ class Batch:
             back_up(target, journals, keep_name=True, is_superseded=found.is_superseded)
         if found.ours and is_database and has_commits(target):
             raise Unsettled(RACED)  # A commit in WAL mode leaves the signature unchanged.
+        if found.ours and found.ours.header and new.header:  # Links have no header.
+            self._ownership.note_journal_mode(path)
         # SQLite would apply the journal of the old file to the new one.
         sqlite_files.remove_journals(Path(f"{target}{suffix}") for suffix in journals)
         is_swapped = swap_in(lane, target, found.signature, staged, found.files)

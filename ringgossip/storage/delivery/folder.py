@@ -52,6 +52,7 @@ class DeliveryFolder:
         self.is_whole = self._ownership.is_whole
         self.changed = self._ownership.changed
         self.in_the_way = self._ownership.in_the_way
+        self.sharing_journals = self._ownership.sharing_journals
         self.remove = self._remover.remove
         self.ousted = self._remover.ousted
         self.note_taken = self._takings.note_taken

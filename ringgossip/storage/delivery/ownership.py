@@ -21,8 +21,11 @@ from ringgossip.storage.delivery.contents import has_content, is_partly_deleted,
 from ringgossip.storage.delivery.ledger import Ledger
 from ringgossip.storage.delivery.order import RACED, Blocked, Order, Unsettled
 from ringgossip.storage.files.disk import Signature
+from ringgossip.storage.files.sqlite_files import is_in_wal_mode, read_header
 
 _MAX_VERDICTS: Final = 9  # remembered comparisons for each path
+_WAL_REPORT_SECONDS: Final = 600.0
+_MAX_IN_WAL_MODE: Final = 100
 
 
 class Found(NamedTuple):
@@ -65,6 +68,7 @@ class Ownership:
         self._foreign: dict[str, _Foreign] = {}
         self.may_lack_labels = False  # The ledger of a release that set no labels was lost.
         self.witnessed: dict[str, int] = {}  # mirrored paths seen since the start, with the folder's inode
+        self._in_wal_mode: dict[str, float] = {}  # copies of databases, and when such a one was replaced
 
     def inspect(self, path: str) -> Found:
         """Return what is at `path`. It is hashed only if its signature has changed."""
@@ -131,6 +135,16 @@ class Ownership:
     def witness(self, path: str) -> None:
         """Note that a mirrored path is there, so that its absence will count as a program's deletion."""
         self.witnessed[path] = self._folder.stat().st_ino
+
+    def note_journal_mode(self, path: str) -> None:
+        """Note whether readers use a WAL on the copy of a database that is about to be replaced."""
+        if is_in_wal_mode(read_header(self._folder / path)):
+            put_newest(self._in_wal_mode, path, monotonic(), _MAX_IN_WAL_MODE)
+
+    def sharing_journals(self) -> list[str]:
+        """Return the paths at which a reader may lately have met a later version's WAL. Does not block."""
+        since = monotonic() - _WAL_REPORT_SECONDS
+        return [path for path, replaced_at in self._in_wal_mode.copy().items() if replaced_at > since]
 
     def owns(self, path: str) -> bool:
         """Return whether `path` is a delivered file or folder that is unmodified."""
