@@ -87,6 +87,19 @@ def chunk_length(index: int, size: int, chunk_size: int) -> int:
     return min(chunk_size, size - index * chunk_size)
 
 
+def hash_chunks(data: memoryview, chunk_size: int) -> bytes:
+    """Return the concatenated hashes of the chunks in `data`."""
+    return b"".join([hash_bytes(data[at : at + chunk_size]) for at in range(0, len(data), chunk_size)])
+
+
+def truncated(missing: int) -> ArtifactRefused:
+    """Return the error for a file that ends `missing` bytes before its expected size."""
+    return ArtifactRefused(
+        f"the file ended {missing} bytes early: it was truncated during the read; "
+        "publish it when its writer has finished"
+    )
+
+
 def hash_stream(source: Readable | Callable[[memoryview], int | None], size: int, chunk_size: int) -> bytes:
     """Read `size` bytes and return the concatenated 32-byte hashes of their chunks.
 
@@ -107,13 +120,9 @@ def hash_stream(source: Readable | Callable[[memoryview], int | None], size: int
             while filled < wanted:
                 got = read_into(buffer[filled:wanted])
                 if not got:
-                    raise ArtifactRefused(
-                        f"the file ended {remaining - filled} bytes early: it was truncated during the read; "
-                        "publish it when its writer has finished"
-                    )
+                    raise truncated(remaining - filled)
                 filled += got
-            for start in range(0, wanted, chunk_size):
-                hashes += hash_bytes(buffer[start : min(start + chunk_size, wanted)])
+            hashes += hash_chunks(buffer[:wanted], chunk_size)
             remaining -= wanted
     assert len(hashes) == HASH_BYTES * chunk_count(size, chunk_size)
     return bytes(hashes)

@@ -8,7 +8,6 @@ A peer has one pool for each class of blocking work, so that classes do not bloc
 that takes seconds delays neither chunks nor records. Threads start on first use.
 """
 
-import os
 import queue
 import threading
 from collections import deque
@@ -18,6 +17,7 @@ from typing import Any, Generic, TypeVar
 
 import trio
 
+from ringgossip._base.cores import usable_cores
 from ringgossip.errors import OperationFailed, PeerGone
 
 T = TypeVar("T")
@@ -268,12 +268,12 @@ class ThreadPools:
         self.post = mailbox.post
         self._mailbox = mailbox
         self._all: list[Workers] = []
-        cores = os.cpu_count() or 2
-        # Read and verify chunks. Hashing releases the GIL, so use one thread per core, from 2 to 4.
-        self.readers = self._add("read", max(2, min(4, cores)), patient=True)
+        hashers = max(2, min(8, usable_cores()))
+        # Read and verify chunks. Hashing releases the GIL, so use one thread per core, from 2 to 8.
+        self.readers = self._add("read", hashers, patient=True)
         # Read chunks for HTTP clients, ahead of the ones being sent.
         self.downloads = self._add("give", 2)
-        self.writers = self._add("write", max(2, min(4, cores)), patient=True)
+        self.writers = self._add("write", hashers, patient=True)
         self.index = self._add("index", 1)
         self.signatures = self._add("verify", 1)
         self.copiers = self._add("copy", 2)

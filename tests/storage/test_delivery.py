@@ -728,7 +728,7 @@ def test_paths_that_may_collide_share_no_batch(other: str) -> None:
 def test_large_file_is_read_once_and_a_flipped_bit_stops_it(site: Site, monkeypatch) -> None:
     data, read, real = os.urandom(9 << 20), [], contents.read_at
     monkeypatch.setattr(contents, "clone", lambda *_: False)
-    monkeypatch.setattr(contents, "read_at", lambda *args: (read.append(real(*args)), read[-1])[1])
+    monkeypatch.setattr(contents, "read_at", lambda *args: (read.append(count := real(*args)), count)[1])
     assert site.deliver(data) and sum(read) == len(data)
     order = site.order(data[::-1])
     order.source.path.write_bytes(data[:0:-1] + bytes([data[0] ^ 1]))

@@ -8,9 +8,9 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from itertools import filterfalse
 from pathlib import Path
+from threading import Lock
 from typing import Final
 
-from ringgossip.content.chunks import hash_stream
 from ringgossip.content.folders import Entry, Listing
 from ringgossip.content.manifest import Manifest
 from ringgossip.errors import ArtifactRefused
@@ -28,6 +28,7 @@ from ringgossip.storage.files.disk import (
     set_room_aside,
     write_at,
 )
+from ringgossip.storage.files.hashing import hash_file
 
 _CHUNK_BYTES: Final = 1 << 20  # for listings that are not hashed
 _WRITE_BEHIND_BYTES: Final = 8 << 20  # A copy starts its writeback after each piece of this size.
@@ -132,21 +133,20 @@ def _has_files(top: Path, listing: Listing, content: Content) -> bool:
 
 def _hashes_to(file: AnyFile, content: Content, copy: int | None = None) -> bool:
     """Return whether `file` begins with this content, and write what is hashed to `copy`."""
-    offset = 0
+    writing = Lock()  # Concurrent writes to one file spin in the kernel. Other threads hash meanwhile.
 
-    def read(view: memoryview) -> int:
-        nonlocal offset
+    def read(view: memoryview, offset: int) -> int:
         count = read_at(file, view, offset)
         if copy is not None:
-            write_at(copy, view[:count], offset)
+            with writing:
+                write_at(copy, view[:count], offset)
             if (offset + count) // _WRITE_BEHIND_BYTES > offset // _WRITE_BEHIND_BYTES:
                 begin_to_write(copy)
         if content.header and not offset and sqlite_files.is_database(view):
             sqlite_files.undo_mode_switch(view, bytes.fromhex(content.header))
-        offset += count
         return count
 
-    hashes = hash_stream(read, content.size, content.chunk_size)
+    hashes = hash_file(read, content.size, content.chunk_size)
     return Manifest(content.size, content.chunk_size, hashes).root.hex() == content.root
 
 
