@@ -15,17 +15,23 @@ the mode. Only the standard library is used: integers do the XOR, and slices the
 
 from typing import Final
 
-from ringgossip.content.chunks import decompress, zstd
+from ringgossip.content.chunks import compress, decompress, zstd
 from ringgossip.errors import PeerMisbehaved
 
 _MAGIC: Final = b"RGP"
 _HEADER_BYTES: Final = len(_MAGIC) + 1
 _WIDTHS: Final = (2, 4)
 _XOR: Final = 128
+_XOR_BYTES: Final = 2**15  # Integers of this size stay in the cache, and hold the GIL only briefly.
 # The sample is a 32nd of the chunk, in 16 pieces; a piece's length and offset are multiples of every width.
 _PIECES, _SAMPLE_DIVISOR, _MIN_PIECE = 16, 32, 256
 # Below this fraction of the chunk, a size limit leaves too little to save: the sample would cost more time.
 _MIN_LIMIT: Final = 1 / 64
+_MIN_DENSE_BYTES: Final = 2**18  # A smaller chunk gives too small a sample, and its zstd delta is cheap.
+# Fraction of equal bytes from which a piece counts as changed in place. A training step keeps about a quarter
+# of fp32; unrelated bf16 weights agree in under a tenth.
+_MIN_EQUAL: Final = 1 / 8
+_CLEAR_WIN: Final = 0.9  # size of the sample's planes, relative to its zstd delta
 
 
 def is_planes(body: bytes | memoryview) -> bool:
@@ -36,6 +42,22 @@ def is_planes(body: bytes | memoryview) -> bool:
 def is_xor(body: bytes | memoryview) -> bool:
     """Return whether `body` is an encoded chunk that needs its delta base."""
     return is_planes(body) and body[len(_MAGIC)] >= _XOR
+
+
+def is_dense(chunk: memoryview, base: memoryview) -> bool:
+    """Return whether a sample shows a dense update, for which a zstd delta need not be tried."""
+    length = len(chunk)
+    if zstd is None or not _MIN_DENSE_BYTES <= length <= len(base):
+        return False
+    new, old = _sample(chunk, length), _sample(base, length)
+    changes = _xor(new, old)
+    piece = len(changes) // _PIECES
+    if any(changes.count(0, at, at + piece) < _MIN_EQUAL * piece for at in range(0, len(changes), piece)):
+        return False  # This piece may have moved, which only zstd finds.
+    delta = compress(memoryview(new), memoryview(old)) or new
+    if len(delta) <= _MIN_LIMIT * len(new):
+        return False  # The sample has too few changes to judge by.
+    return any(len(_frame(changes, width)) < _CLEAR_WIN * len(delta) for width in _WIDTHS)
 
 
 def encode(chunk: memoryview, base: memoryview | None, limit: float) -> bytes | None:
@@ -51,7 +73,7 @@ def encode(chunk: memoryview, base: memoryview | None, limit: float) -> bytes | 
     )
     if size * length >= limit * len(samples[0]):
         return None
-    data = _xor(chunk, base) if flag and base else bytes(chunk)
+    data = _xor(chunk, base) if flag and base else bytearray(chunk)  # Slicing `bytes` is slower.
     body = _MAGIC + bytes([flag + width]) + _frame(data, width)
     return body if len(body) < limit else None
 
@@ -74,19 +96,23 @@ def decode(body: memoryview, length: int, base: memoryview | None = None) -> byt
     return _xor(data, base) if is_xor(body) and base else data
 
 
-def _sample(data: memoryview, length: int) -> bytes:
+def _sample(data: memoryview, length: int) -> bytearray:
     """Return the sample of a chunk of `length` bytes, or the same ranges of its base."""
     piece = max(_MIN_PIECE, length // _SAMPLE_DIVISOR // _PIECES) & -4
     step = length // _PIECES & -4
-    return b"".join(data[at : at + piece] for at in range(0, _PIECES * step, step))
+    return bytearray().join(data[at : at + piece] for at in range(0, _PIECES * step, step))
 
 
-def _xor(data: bytes | bytearray | memoryview, base: bytes | memoryview) -> bytes:
-    result = int.from_bytes(data, "little") ^ int.from_bytes(base[: len(data)], "little")
-    return result.to_bytes(len(data), "little")
+def _xor(data: bytes | bytearray | memoryview, base: bytes | bytearray | memoryview) -> bytearray:
+    result = bytearray(data)
+    for at in range(0, len(result), _XOR_BYTES):
+        block = slice(at, min(at + _XOR_BYTES, len(result)))
+        number = int.from_bytes(data[block], "little") ^ int.from_bytes(base[block], "little")
+        result[block] = number.to_bytes(block.stop - at, "little")
+    return result
 
 
-def _frame(data: bytes, width: int) -> bytes:
+def _frame(data: bytearray, width: int) -> bytes:
     """Compress the planes of `data`. Each ends a zstd block, so that no two share a Huffman table."""
     # Chance matches in a plane cost more than its literals, so use the smallest match table. Runs remain.
     parameter = zstd.CompressionParameter
