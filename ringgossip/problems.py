@@ -61,6 +61,7 @@ CODES: Final = {
     "keep_withholds": WARNING,
     "keep_blocked": WARNING,
     "predecessors_kept": WARNING,
+    "deleted_games_not_kept": WARNING,
     "backups_blocked": WARNING,
     "newest_blocked": WARNING,
     "mirror_holds_back": WARNING,

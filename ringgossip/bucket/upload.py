@@ -20,7 +20,7 @@ from ringgossip.bucket.download import Content, Download, local_manifest, requir
 from ringgossip.bucket.index import Damaged, Index
 from ringgossip.bucket.layout import Description, Form, Stored, short
 from ringgossip.bucket.patches import DigestCache, PatchWriter, page_digests
-from ringgossip.content.descent import Descent, descent
+from ringgossip.content.descent import Descent, deleted_between, descent, has_deleted_games_of
 from ringgossip.content.folders import TRAILER_BYTES, Listing, listing_start, read_listing
 from ringgossip.content.manifest import Manifest, changed_chunks
 from ringgossip.content.record import EPOCH, Record
@@ -135,9 +135,11 @@ class Uploader:
         """Show a version to the ledger. Return the latest sequence that has games of its own, or 0."""
         stored, lost = 0 if tip is None else tip.record.sequence, 0
         if self._ledger is not None and not _is_not_sqlite(job.record):
-            if tip is None or (shrank and not _is_same_file(tip.record, job.record)):
+            if tip is None or (shrank and not descent(tip.record, job.record).is_same_file):
                 self._ledger.forget(job.record)
             lost = self._ledger.add(job.record, stored, job.is_urgent)
+        if not lost and tip is not None and _hides_clean_up(tip, job.record):
+            return stored  # The ledger does not see a version that is held as a delta.
         return stored if shrank else lost
 
     def _put_earlier(self, description: Description) -> Uploaded:
@@ -328,9 +330,10 @@ def _is_begun_again(before: Record, record: Record) -> bool:
     return before.store != record.store or before.metadata.get(EPOCH) != record.metadata.get(EPOCH)
 
 
-def _is_same_file(before: Record, record: Record) -> bool:
-    """Return whether a version continues the file of another, even if games were deleted from it."""
-    return descent(before, record) in (Descent.CONTINUES, Descent.FEWER_GAMES)
+def _hides_clean_up(tip: _Tip, record: Record) -> bool:
+    """Return whether the author has deleted games of the stored version that no kept one has."""
+    is_covered = any(has_deleted_games_of(sequence, tip.record, record) for sequence in tip.kept)
+    return deleted_between(tip.record, record) > 0 and not is_covered
 
 
 def _may_build_on(job: Upload, tip: _Tip) -> bool:
@@ -339,7 +342,7 @@ def _may_build_on(job: Upload, tip: _Tip) -> bool:
         return False
     if job.is_urgent or not may_lack_games(job, tip.record):
         return True
-    return _is_same_file(tip.record, job.record) and not job.rebase_if_shrunk
+    return descent(tip.record, job.record).is_same_file and not job.rebase_if_shrunk
 
 
 def may_lack_games(job: Upload, tip: Record) -> bool:

@@ -281,8 +281,9 @@ def _hidden(artifacts: "list[Artifact]") -> list[dict[str, Any]]:
         author = artifact.metadata.get(SOURCE_ORIGIN, artifact.origin)
         if author not in retired:
             note(
-                f"warning: {artifact.text} has the deleted games of {author!r}, and ends with this node: "
-                "to keep them, `ringgossip pin` it on a node that holds it, before any `gc`"
+                f"warning: {artifact.text} has the deleted games of {author!r}, and is unlisted too. "
+                f"Its holders keep it, as replicas/{artifact.text} in their data folders: "
+                "`ringgossip publish` a copy of that file to have it replicated and collected again"
             )
     ordered = sorted(artifacts, key=lambda one: (one.lost, one.text))
     return [{"artifact": one.text, "size": one.size, "lost": one.lost} for one in ordered]

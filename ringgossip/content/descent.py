@@ -9,10 +9,12 @@ rules that delete: how many copies must exist elsewhere before a node gives up i
 - A log (the kind `files`) may be truncated by its own machine, but not by a restored or replaced one.
 - Games must never be lost. An *epoch* is the run of versions that continue one file; a file that is begun
   again under its old name starts a new one.
+- A version that has gained as many games as it lost continues the earlier one. `deleted_between` shows such a
+  clean-up, and `has_deleted_games_of` whether a version that is kept already makes up for it.
 """
 
 from enum import Enum, auto
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from ringgossip.content.record import EPOCH, Record
 from ringgossip.kinds import KINDS
@@ -40,6 +42,11 @@ class Descent(Enum):
     def is_separate(self) -> bool:
         """Whether the versions are separate files of one name, so that each needs its own copies."""
         return self in (Descent.OFFLOADED, Descent.NEW_EPOCH, Descent.FORKED, Descent.RESTORED)
+
+    @property
+    def is_same_file(self) -> bool:
+        """Whether the later version is known to be a later state of the file, perhaps with games deleted."""
+        return self in (Descent.CONTINUES, Descent.FEWER_GAMES)
 
 
 def descent(earlier: Record, later: Record) -> Descent:
@@ -122,6 +129,37 @@ def _lost_games(earlier: Record, later: Record) -> _LostGames | None:
             return _LostGames(label, had, None)
         return _LostGames(label, had, has) if has < had else None
     return None
+
+
+# --- deleted games, whatever the count ------------------------------------------------------------
+
+
+class Deletion(NamedTuple):
+    """The finished games that a snapshot lacks of its author's last version."""
+
+    games: int
+    since: int  # Every version from this sequence to that last one has them all.
+
+
+NO_DELETION: Final = Deletion(0, 0)
+
+
+def deleted_between(earlier: Record, later: Record) -> int:
+    """Return how many finished games the author saw deleted. Authors before 0.6.0 report none."""
+    if earlier.root == later.root or earlier.sequence >= later.sequence:
+        return 0
+    return max(0, later.life.deleted_games - earlier.life.deleted_games)
+
+
+def deleted_share(earlier: Record, later: Record) -> float:
+    """Return `deleted_between` as a multiple of the games of `earlier`."""
+    games = earlier.metadata.get("games_completed", earlier.metadata.get("games_total"))
+    return deleted_between(earlier, later) / games if isinstance(games, int) and games > 0 else 0.0
+
+
+def has_deleted_games_of(sequence: int, earlier: Record, later: Record) -> bool:
+    """Return whether version `sequence` of the same file has each game of `earlier` that `later` lacks."""
+    return later.life.deleted_since <= sequence <= earlier.sequence
 
 
 # --- what follows from the answer -----------------------------------------------------------------

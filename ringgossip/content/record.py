@@ -149,6 +149,9 @@ class Life(NamedTuple):
     # In a mirror's withdrawal: this many characters of the name are a folder whose files end together.
     folder_length: int = 0
     has_offloaded_games: bool = False  # in this epoch or an earlier one; `retire --gone-for` spares them
+    # All `Deletion`s from a database so far (`content/descent.py`): their sum, and their highest `since`.
+    deleted_games: int = 0
+    deleted_since: int = 0
 
     @property
     def runs(self) -> list[tuple[int, ...]]:
@@ -365,6 +368,7 @@ def make_record(
         if _length(msgpack.packb(extended)) > MAX_RECORD_BYTES:
             # Drop these rather than refuse what fitted in 0.5.0.
             life = life._replace(parts=b"", folder_length=0, has_offloaded_games=False)
+            life = life._replace(deleted_games=0, deleted_since=0)
             extended = (*fields, withdrawn, _encoded(life))
         if life.anchor and _length(msgpack.packb(extended)) > MAX_RECORD_BYTES:
             life = life._replace(anchor=0)  # It only saves messages.

@@ -287,7 +287,7 @@ class Publisher:
             life = life._replace(series=mirror_series(one.kind, one.name))
         draft = Draft(ticket, one.kind, one.name, *content, revive=what.revive, life=life)
         draft = replace(draft, begun_again=one.begun_again, restores=what.restores, files=one.files)
-        draft = replace(draft, scanned=what.inside is not None and not what.revive)
+        draft = replace(draft, scanned=what.inside is not None and not what.revive, deletion=one.deletion)
         return self._engine.core.publish(draft, now)
 
     async def _ask(

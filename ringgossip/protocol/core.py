@@ -65,6 +65,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, NewType, Protocol, get_args
 
 from ringgossip._base.frozen import frozen
 from ringgossip.content.archive import ArchiveStore, Entry
+from ringgossip.content.descent import NO_DELETION, Deletion
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import NO_LIFE, ArtifactKey, Life, Record
 from ringgossip.events import Event
@@ -818,6 +819,7 @@ class Draft:
     stamp: int | None = None  # None: above every stamp of the name
     files: tuple[tuple[int, int], ...] = ()  # (mtime in nanoseconds, size) of each file of a folder
     scanned: bool = False  # A scan of a shared folder found it, so no caller waits for it.
+    deletion: Deletion = NO_DELETION
 
 
 @frozen

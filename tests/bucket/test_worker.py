@@ -414,6 +414,16 @@ def test_kept_version_is_named_although_the_database_has_grown_again(
     assert [one.sequence for one in reader.newest(record, history=True).records] == [3, 1]
 
 
+def test_reported_deletions_keep_one_version_per_turnover_without_fingerprints(
+    folder: Path, tmp_path: Path
+) -> None:
+    writer, reader = pair(folder, tmp_path)
+    writer.publish(data := content(32 * CHUNK))
+    for step, since in enumerate((1, 1, 1, 2, 3, 4, 5), 1):
+        writer.publish(data := changed(data, step), life=Life(deleted_games=step, deleted_since=since))
+    assert (writer.bases(), kept(reader, writer.last)) == ([1], [1, 4, 7])
+
+
 def test_clean_up_costs_a_patch_and_the_deleted_games_come_back(folder: Path, tmp_path: Path) -> None:
     writer, reader = pair(folder, tmp_path)
     before = writer.publish(data := content(8 * CHUNK), metadata={"games_total": 100})

@@ -67,6 +67,7 @@ SITUATIONS = (
     "writer stayed connected",
     "writer died in a transaction",
     "games deleted",
+    "replica lost deleted games",
     "machine replaced",
     "disk restored",
     "games collected",

@@ -99,8 +99,12 @@ class _Fleet:
         then = self._choice(({}, {"then": "VACUUM"}, {"then": "PRAGMA wal_checkpoint(PASSIVE)"}))
         self._step("save", at, name, **self._writers[name], delete_games=3, **then)
 
+    def _window_rolls(self, at: float) -> None:
+        for step in range(self._choice((1, 5))):
+            self._step("save", at + 2 * step, "b", **self._writers["b"] | {"games": 2, "delete_games": 2})
+
     def _clean_up_fills_a_disk(self, at: float) -> None:
-        """Its successor must have fewer games, so this comes after the last game."""
+        """This comes after the last game, so that the count falls."""
         then = self._choice(({}, {"then": "VACUUM"}))
         self._step("save", _END + 10, "b", **self._writers["b"], delete_games=5, **then)
         name = self._choice(("a", "a", self._player()))
@@ -170,6 +174,8 @@ class _Fleet:
                 episode(self._random.uniform(12, _END - 5))
         if self._chance(0.3):
             self._choice((self._last_holder_stops, self._gone_players_are_retired))()
+        if self._chance(0.3):
+            self._window_rolls(self._random.uniform(12, _END - 5))
         peers = [{"name": "a"} | TRAINER, *({"name": name} | PLAYER for name in self._writers)]
         self._steps.sort(key=lambda step: [keys["at"] for keys in step.values()])
         return {"peers": peers, "workload": self._steps, "faults": []}

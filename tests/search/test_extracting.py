@@ -97,3 +97,20 @@ async def test_drain_hands_deleted_games_to_a_collector_that_does_not_deliver_th
     with closing(sqlite3.connect(c.data / "collected/hex8_2p.db")) as collected:
         assert deleted < {label for (label,) in collected.execute("SELECT label FROM games")}
     assert len(labels_in(c.work)) == 6 and not deleted & labels_in(c.work)
+
+
+@on(a=PAIR["a"], c=PAIR["b"])
+async def test_games_that_new_ones_replace_stay_also_across_restarts(start: Start, a, c) -> None:
+    path = a.work / "games/s.db"
+    await a.programs.save(path, {"games": 6, "size": 1_100_000, "wal": True})
+    recorded = labels_in(path)
+    for step in range(4):
+        await trio.sleep(15)
+        if step == 3:
+            await a.stop()
+        await a.programs.save(path, {"games": 2, "delete_games": 2, "wal": True})
+        recorded |= labels_in(path)
+    await start(a)
+    await trio.sleep(20)
+    assert labels_in(c.work) == labels_in(path)
+    assert len(predecessors(c)) == 2 and labels_in(c.work, *predecessors(c)) == recorded

@@ -18,6 +18,7 @@ from ringgossip.content.record import Record
 from ringgossip.node.gone_nodes import GoneNodes
 from ringgossip.node.verbs.syncing import SyncVerbs
 from ringgossip.protocol.delivering import Planner
+from ringgossip.protocol.replicas import cleanups
 from ringgossip.protocol.replicas.drain import Drain
 from ringgossip.results import DrainResult
 from ringgossip.simulation.explore.drawing import Data
@@ -90,6 +91,11 @@ def test_update_in_place_that_skips_a_chunk_is_found(monkeypatch: pytest.MonkeyP
 def test_spare_that_stays_on_a_short_disk_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Space, "stays_plenty", lambda *_: True)
     assert "short disk keeps a spare" in faults_of("disk_with_a_spare_runs_short")
+
+
+def test_clean_up_that_new_games_hide_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(cleanups, "has_deleted_games_of", lambda *_: True)
+    assert "deleted games dropped" in faults_of("window_of_games_rolls")
 
 
 def test_extract_that_lacks_rows_is_found(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -9,6 +9,7 @@ import pytest
 
 from ringgossip.content.kinds.games import count_games
 from ringgossip.storage.snapshots.counting import GameCounter
+from ringgossip.storage.snapshots.roster import read_runs
 
 PAGE = 512  # Small pages give the b-tree three levels.
 TABLE = "CREATE TABLE games(id INTEGER PRIMARY KEY, game_status, board_type, num_players, body)"
@@ -31,9 +32,10 @@ class Games:
         self.counter.invalidate({number for number in pages if pages[number] != self.pages.get(number)})
         self.pages = pages
         self.database.set_progress_handler(lambda: steps.append(1), 10)
-        counts = self.counter.count(self.database, lambda number, length: pages[number][:length])
+        counts, runs = self.counter.count(self.database, lambda number, length: pages[number][:length])
         self.database.set_progress_handler(None, 0)
         assert astuple(counts) == astuple(count_games(self.database))
+        assert b"".join(runs) == b"".join(read_runs(self.database))
         return len(steps)
 
 

@@ -3,10 +3,12 @@
 import pytest
 from cores import act, core, holders, publish_with, request, told, world_of
 
-from ringgossip.content.extracts import extract_name
+from ringgossip.content.extracts import SOURCE_ORIGIN, extract_name
 from ringgossip.events import ArtifactEvicted
 from ringgossip.filters import Filter
+from ringgossip.protocol.core import Cause, RemoveCopy
 from ringgossip.protocol.policy.eligibility import DiskUse
+from ringgossip.protocol.replicas.guard import OTHERS_GAMES
 from ringgossip.protocol.requests.answers import WaitRequest
 from ringgossip.protocol.settings import RuleSettings
 from ringgossip.simulation.specs import PeerSpec
@@ -191,6 +193,17 @@ def test_extract_of_a_retired_holder_stays_on_a_short_disk():
     measure(world, 2, FLOOR - 2 * SIZE)
     world.run(5.0)
     assert 2 in backups(world, extract)
+
+
+def test_forced_gc_takes_a_retired_holders_extract_only_once_its_source_has_ended():
+    world = fleet(3)
+    source = publish_with(world, 3, "games", "g.db", 20)
+    extract = publish_with(world, AUTHOR, "games", extract_name(source), 5, metadata={SOURCE_ORIGIN: "p3"})
+    for retired, obstacle in (("p1", OTHERS_GAMES), ("p3", "")):
+        world.retire(retired, TRAINER)
+        world.run(10.0)
+        guard = core(world, TRAINER).machines.guard
+        assert guard.obstacle(RemoveCopy(extract, Cause.FORCED_GC, ""), world.now) == obstacle
 
 
 def test_copy_stays_until_the_local_collector_has_read_it():

@@ -34,7 +34,10 @@ def following(known: Record, draft: Draft, unlisted: Unlisted) -> Draft:
     # A renamed file's old name is withdrawn, but keeps its history.
     is_old_name = known.withdrawn and known.life.renamed
     has_ended = unlisted in (Unlisted.WITHDRAWN, Unlisted.EXPIRED) and not is_old_name
-    life = _with_history(known, draft.life, has_ended)
+    life = _with_history(known, draft.life, has_ended)._replace(
+        deleted_games=known.life.deleted_games + draft.deletion.games,
+        deleted_since=max(known.life.deleted_since, draft.deletion.since),
+    )
     if not (draft.withdrawn or has_ended):
         life = life._replace(offloaded=_is_offloaded(known, draft))
     if draft.amends:

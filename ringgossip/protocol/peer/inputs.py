@@ -551,6 +551,7 @@ class PeerCore:
     def rejected(self, record: Record, reason: str, final: bool, now: float) -> list[Effect]:
         """Handle a download that could not be finalised."""
         m = self.machines
+        m.clean_ups.rejected(record)
         return finish(m, m.transfer.phases.rejected(record, reason, final, now), now)
 
     def copy_lost(self, record: Record, reason: str, now: float, deleted: bool = False) -> list[Effect]:

@@ -62,6 +62,7 @@ from ringgossip.protocol.policy.quotas import Quotas
 from ringgossip.protocol.policy.rules import Rules
 from ringgossip.protocol.reachability import Reachability
 from ringgossip.protocol.replicas.backups import Backups
+from ringgossip.protocol.replicas.cleanups import CleanUps
 from ringgossip.protocol.replicas.delivery_needs import DeliveryNeeds
 from ringgossip.protocol.replicas.drain import Drain
 from ringgossip.protocol.replicas.earlier import EarlierVersions
@@ -257,7 +258,7 @@ class Machines:
             breakers=breakers,
             rng=rng,
             holders=placement.sources,
-            finalising=versions.finalising,
+            finalising=lambda record: self.clean_ups.finalising(record),
             name_of=membership.name_of,
             suspected=membership.suspected,
             now=now,
@@ -359,6 +360,9 @@ class Machines:
             may_publish=self.authorship.may_publish,
             end=self.retention_rules.expire,
             caught_up=self._has_compared,
+        )
+        self.clean_ups: CleanUps = CleanUps(
+            context, extraction=self.extraction, is_quota_short=self.quotas.is_short
         )
         self.retention = Retention(context, keep=self.keep, guard=self.guard, needs=lambda: self.needs)
         self.backups: Backups = Backups(context, retention=self.retention)

@@ -68,7 +68,7 @@ def became_visible(m: Machines, record: Record, now: float) -> Out:
         out += no_longer_held(m, replaced, now)
     if keeps_before and before is not None:
         kept_as = f"{record.name}@{before.sequence}"
-        reason = descent_text(before, record) or "a version between the two had fewer games"
+        reason = descent_text(before, record) or "games were deleted between the two"
         out.append(Tell(ArtifactShrank(record.key.text, record.sequence, kept_as, reason)))
     m.offers.here(record.key)
     m.bucket.uploads.changed(record, now)

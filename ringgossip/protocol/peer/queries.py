@@ -261,6 +261,7 @@ class Queries(MemberQueries):
             *m.retention.problems(),
             *m.backups.problems(),
             *m.extraction.problems(),
+            *m.clean_ups.problems(),
             *m.needs.problems(),
             *m.retention_rules.problems(now),
             *m.expiry.problems(now),

@@ -4,18 +4,23 @@
 2. The driver copies the rows that this successor lacks, verifies and syncs them, and publishes them.
 3. `succeeded` proposes the removal. The guard requires that the successor and the extract are still here.
 
+A disk with room extracts only from a database whose predecessors pile up. Unless a download waits for the
+room, a database with hidden clean-ups (`cleanups.py`) gets one attempt in `_COOLDOWN`: in a rolling window,
+the next version would replace each extracted predecessor by another.
+
 Nothing else is stored. After a crash at any step the predecessor is still there, and the work begins again
 under the same name. Each holder makes its own extract, because holders have different successors.
 An extract ends when its predecessor would have: with that version's expiry, withdrawal or retired author.
 """
 
 from collections.abc import Callable
+from itertools import pairwise
 from typing import Final, NamedTuple
 
 from ringgossip._base.text import bytes_text, count_text
 from ringgossip.content.catalog import Unlisted
-from ringgossip.content.descent import Descent, descent
-from ringgossip.content.extracts import extract_name, extracted_from, is_extract
+from ringgossip.content.descent import Descent, deleted_between, deleted_share, descent
+from ringgossip.content.extracts import extract_name, is_extract
 from ringgossip.content.record import ArtifactKey, Life, Record
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.context import Context
@@ -29,6 +34,10 @@ MIN_BYTES: Final = 2**20  # A smaller predecessor is not worth another artifact.
 _MIN_GAIN: Final = 3
 _RETRY: Final = 60.0  # seconds after a first failure; it doubles, because each attempt reads two whole files
 _MAX_RETRY: Final = 6 * 3600.0
+_COOLDOWN: Final = 300.0
+_BURST: Final = 4  # attempts before the first cooldown: a few clean-ups in a row are no rolling window
+_QUIET: Final = 3600.0  # seconds without an attempt until the next burst
+_PILE: Final = 4  # see `Extraction.excess`
 _REMEDY: Final = "free some space; or run `withdraw --up-to` on its author, and then `gc --force` here"
 
 
@@ -44,6 +53,11 @@ class _Failure(NamedTuple):
     reason: str
     retry_at: float
     delay: float
+
+
+class _Attempts(NamedTuple):
+    in_a_row: int = 0
+    last_at: float = 0.0
 
 
 class Extraction:
@@ -68,6 +82,9 @@ class Extraction:
         self._caught_up = caught_up
         self._failures: dict[Record, _Failure] = {}
         self._stuck: dict[Record, str] = {}  # The disk needs their room, but they stay for this reason.
+        self._attempts: dict[ArtifactKey, _Attempts] = {}
+        self._cooling: set[ArtifactKey] = set()
+        self._overtaken: set[Record] = set()  # More of their games were deleted during the last attempt.
 
     # --- choosing ---------------------------------------------------------------------------------
 
@@ -100,6 +117,26 @@ class Extraction:
         predecessors = self._versions.predecessors_of(key)
         return any(record not in self._stuck and self._is_candidate(record) for record in predecessors)
 
+    def could_extract(self, record: Record) -> bool:
+        """Return whether nothing is known that would keep a version whole once it is a predecessor."""
+        return self._is_candidate(record) and not self._rules.is_leaving and not self._obstacle(record, 0.0)
+
+    def excess(self, later: Record) -> float:
+        """Return how many more predecessors a database has than its deleted games would fill twice."""
+        predecessors = self._versions.predecessors_of(later.key)
+        kept = [
+            held
+            for held in predecessors
+            if deleted_between(held, later) and descent(held, later).is_same_file
+        ]
+        kept.sort(key=lambda held: held.sequence)
+        return sum(max(0.0, 1 - 2 * deleted_share(*pair)) for pair in pairwise([*kept, later]))
+
+    def _piled_up(self, candidates: list[Record]) -> list[Record]:
+        newest = filter(None, map(self._versions.visible, {record.key for record in candidates}))
+        keys = {record.key for record in newest if self.excess(record) > _PILE}
+        return [record for record in candidates if record.key in keys and record.key not in self._cooling]
+
     def begin(self, has_file: Callable[[Record], bool], reserved: int, now: float) -> ExtractJob | None:
         """Return the next job; report its end to `succeeded` or `failed`.
 
@@ -107,13 +144,51 @@ class Extraction:
         """
         candidates = self.candidates()
         self._failures = {record: self._failures[record] for record in candidates if record in self._failures}
+        self._overtaken.intersection_update(candidates)
         self._stuck = {}
         if not candidates or self._rules.is_leaving:
             return None  # A finished drain would not cover the extract.
         # The next clean-up needs room for another whole copy.
         refused = [record for _, record, _ in self._context.transfer.progress.refused()]
+        self._update_cooldowns(now)
         if self._rules.fits("games", reserved + max(record.size for record in candidates + refused)):
-            return None
+            job = self._choose(self._piled_up(candidates), has_file, now)
+            self._stuck = {}  # The disk does not need their room.
+        elif not self._rules.fits("games", 0):
+            job = self._choose(candidates, has_file, now)
+        else:
+            due = [record for record in candidates if not self._can_wait(record, refused)]
+            job = self._choose(due, has_file, now)
+        if job is not None:
+            self._versions.retain(job.successor)
+        return job
+
+    def _update_cooldowns(self, now: float) -> None:
+        self._attempts = {key: made for key, made in self._attempts.items() if now < made.last_at + _QUIET}
+        self._cooling = {
+            key
+            for key, made in self._attempts.items()
+            if made.in_a_row >= _BURST and now < made.last_at + _COOLDOWN
+        }
+
+    def _can_wait(self, record: Record, refused: list[Record]) -> bool:
+        """Return whether a predecessor may yet serve the next versions of a rolling window."""
+        if record.key not in self._cooling or record in self._failures:
+            return False
+        if refused:
+            # While its own versions keep arriving, another attempt would be overtaken too.
+            return record in self._overtaken and all(waiting.key != record.key for waiting in refused)
+        visible = self._versions.visible(record.key)
+        newest = self._catalog.get(record.key)
+        if visible is None or newest is None or descent(record, visible).may_lack_data:
+            return False
+        if descent(visible, newest).may_lack_data:
+            return False  # That version needs another copy, and may be waiting for its quota.
+        return deleted_between(record, visible) > 0
+
+    def _choose(
+        self, candidates: list[Record], has_file: Callable[[Record], bool], now: float
+    ) -> ExtractJob | None:
         job = None
         for record in filter(has_file, candidates):
             successor = next(filter(has_file, self._later(record)), None)
@@ -123,8 +198,6 @@ class Extraction:
                 self._stuck[record] = obstacle
             elif job is None and not self._guard.obstacle(_removal(record, successor, None), now):
                 job = ExtractJob(record, successor, record.size // _MIN_GAIN)
-        if job is not None:
-            self._versions.retain(job.successor)
         return job
 
     def _obstacle(self, record: Record, now: float) -> str:
@@ -143,6 +216,14 @@ class Extraction:
 
     def succeeded(self, job: ExtractJob, extract: Record | None, now: float) -> Out:
         """Handle a published extract; None if the successor lacks no row."""
+        key = job.predecessor.key
+        self._attempts[key] = _Attempts(self._attempts.get(key, _Attempts()).in_a_row + 1, now)
+        if self._versions.is_comparison_stale(job.predecessor, job.successor):
+            self._versions.release(job.successor)
+            self._failures.pop(job.predecessor, None)
+            self._attempts[key] = _Attempts(_BURST, now)
+            self._overtaken.add(job.predecessor)
+            return []
         removal = _removal(job.predecessor, job.successor, extract)
         if obstacle := self._guard.obstacle(removal, now):
             self.failed(job, obstacle, now, is_final=False)
@@ -179,20 +260,9 @@ class Extraction:
             return []  # The source may have been published again while this peer was down.
         out: Out = []
         for record in self._versions.all_visible():
-            if record.origin == self._context.name and (ended := self._source_ended(record)):
+            if record.origin == self._context.name and (ended := self._guard.source_ended(record)):
                 out += self._end(record, Life(expired=ended is Unlisted.EXPIRED), now)
         return out
-
-    def _source_ended(self, extract: Record) -> Unlisted:
-        source = extracted_from(extract)
-        newest = None if source is None else self._catalog.get(source.key)
-        if source is None or newest is None:
-            return Unlisted.NO
-        if any(map(self._context.flags.is_pinned, (extract.key, source.key))):
-            return Unlisted.NO
-        if source.sequence <= newest.life.since:
-            return Unlisted.WITHDRAWN
-        return Unlisted.NO if self._catalog.is_renamed(newest) else self._catalog.unlisted(newest)
 
 
 def _removal(predecessor: Record, successor: Record, extract: Record | None) -> RemoveCopy:

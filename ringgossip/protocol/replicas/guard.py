@@ -20,6 +20,7 @@ that it is carried out, so whatever happened since the proposal counts. A propos
 
 - `copies.py` says how many pledges are enough, and from whom.
 - An offloaded version stays when a later file of its name expires or is renamed.
+- The extract of a retired holder stays, even by force, until its source has ended too.
 - An eviction leaves the last lasting copy outside the author's zone.
 - After an expiry by count, the newest checkpoint of a series that we hold stays, and so does one that a peer
   is downloading. Sidecars stay with their file.
@@ -34,7 +35,7 @@ from typing import Final
 
 from ringgossip.content.catalog import Unlisted
 from ringgossip.content.descent import descent, outlasts_expiry
-from ringgossip.content.extracts import is_extract
+from ringgossip.content.extracts import extracted_from, is_extract
 from ringgossip.content.order import is_mirrored, position
 from ringgossip.content.parts import is_thinner
 from ringgossip.content.record import ArtifactKey, Record
@@ -64,6 +65,7 @@ RENAMED: Final = "its file was renamed, and `versions` keeps the history"
 OFFLOADED: Final = "it was offloaded, and only a later file of its name has ended"
 LEASED: Final = "a program requested this very version in the last minutes"
 UNCOMPARED: Final = "its predecessor has yet to be compared with it"
+OTHERS_GAMES: Final = "it has the deleted games of another node's database, which is still listed"
 UNREAD: Final = "the collector has yet to read it"
 
 _SUPERSEDED: Final = "superseded"  # how a kept model has ended, beside the words of `Unlisted`
@@ -130,6 +132,8 @@ class Guard:
             return LISTED
         if self._flags.is_pinned(record.key) and cause is not Cause.SOURCE_DELETED:
             return PINNED
+        if cause in (Cause.GC, Cause.FORCED_GC) and self._has_games_of_listed(record):
+            return OTHERS_GAMES
         match cause:
             case Cause.FORCED_GC:
                 return ""
@@ -201,6 +205,8 @@ class Guard:
 
     def _predecessor_obstacle(self, removal: RemoveCopy) -> str:
         newest, *others = removal.within
+        if self._versions.is_comparison_stale(removal.record, newest):
+            return NOT_CONTAINED
         if not all(map(self._inventory.holds, others)):
             return NOT_CONTAINED
         if self._inventory.holds(newest):
@@ -214,6 +220,8 @@ class Guard:
             return LEASED
         if removal.record in self._inventory.retained:
             return RELIED_ON
+        if self._versions.is_comparison_stale(removal.record, removal.within[0]):
+            return NOT_CONTAINED
         are_here = all(self._inventory.holds(held) and not self.ended(held) for held in removal.within)
         return "" if are_here else NOT_CONTAINED
 
@@ -233,8 +241,8 @@ class Guard:
 
     def _is_of_retired_node(self, record: Record) -> bool:
         """Return whether a version is retired, and its author had not asked to keep it."""
-        if is_extract(record.key):
-            return False  # Its games may be those of a node that is not retired.
+        if self._has_games_of_listed(record):
+            return False
         newest = self._catalog.get(record.key) or record
         is_to_keep = record.life.offloaded or newest.life.has_offloaded_games or newest.life.pinned
         return self.ended(record) is Unlisted.RETIRED and not is_to_keep
@@ -316,6 +324,24 @@ class Guard:
         if not KINDS[record.kind].live and not record.life.offloaded:
             return _SUPERSEDED
         return Unlisted.WITHDRAWN if record.sequence <= newest.life.since else ""
+
+    def source_ended(self, extract: Record) -> Unlisted:
+        """Return how the version has ended whose rows an extract has. An unknown one has not."""
+        source = extracted_from(extract)
+        newest = None if source is None else self._catalog.get(source.key)
+        if source is None or newest is None:
+            return Unlisted.NO
+        if any(map(self._flags.is_pinned, (extract.key, source.key))):
+            return Unlisted.NO
+        if source.sequence <= newest.life.since:
+            return Unlisted.WITHDRAWN
+        return Unlisted.NO if self._catalog.is_renamed(newest) else self._catalog.unlisted(newest)
+
+    def _has_games_of_listed(self, record: Record) -> bool:
+        """Return whether a copy is an extract that has ended only because its holder was retired."""
+        if not is_extract(record.key) or self.ended(record) is not Unlisted.RETIRED:
+            return False
+        return not self._is_given_up(record) and not self.source_ended(record)
 
     def is_last_of_series(self, record: Record) -> bool:
         """Return whether a checkpoint that expired by count is the newest that we have of its series."""

@@ -138,6 +138,7 @@ class Versions:
         self._unsettled: dict[ArtifactKey, None] = {}  # artifacts with a superseded version to check
         self._leases: dict[Record, float] = {}  # record -> expiry time, earliest first
         self._to_keep: dict[ArtifactKey, Record] = {}  # see `keep_when_superseded`
+        self._relied_on: dict[Record, int] = {}  # predecessor -> the last sequence given to `rely_on`
         self._check_at = NEVER
 
     def restore(self, holdings: tuple[Record, ...], history: Container[Record] = ()) -> None:
@@ -199,8 +200,28 @@ class Versions:
         return [held for held, reason in self._older.get(key, {}).items() if reason is not Reason.PREDECESSOR]
 
     def keep_when_superseded(self, record: Record) -> None:
-        """Keep a version whatever its successor is, because a version between the two lacked some games."""
+        """Keep a version whatever its successor is, because some of its games were deleted since."""
         self._to_keep[record.key] = record
+
+    def cancel_keeping(self, record: Record) -> None:
+        """Undo `keep_when_superseded`."""
+        if self.is_to_keep(record):
+            del self._to_keep[record.key]
+
+    def rely_on(self, predecessor: Record, visible: Record) -> None:
+        """Note that the visible version is being replaced, and that a predecessor has its deleted games."""
+        self._relied_on[predecessor] = visible.sequence
+
+    def cancel_reliance(self, visible: Record) -> None:
+        """Undo `rely_on`, because the visible version was not replaced. Earlier ones may have been."""
+        for predecessor in self.predecessors_of(visible.key):
+            if self._relied_on.get(predecessor) == visible.sequence:
+                self._relied_on[predecessor] -= 1
+
+    def is_comparison_stale(self, predecessor: Record, later: Record) -> bool:
+        """Return whether games that were found in `later` may by now be only in the predecessor."""
+        is_relied_on = self._relied_on.get(predecessor, 0) >= later.sequence
+        return is_relied_on and self.reason(later) is not Reason.PREDECESSOR
 
     def is_to_keep(self, record: Record) -> bool:
         """Return whether `keep_when_superseded` applies to a version."""
@@ -372,6 +393,7 @@ class Versions:
         """Handle a damaged or missing copy. With `let_go` it was evicted, so drop superseded versions too."""
         key = record.key
         self._inventory.remove(record)
+        self._relied_on.pop(record, None)
         self._remove_older(record)
         if self._visible.get(key) == record:
             del self._visible[key]

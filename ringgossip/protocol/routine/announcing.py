@@ -40,6 +40,7 @@ def only_content_changed(previous: Record, record: Record) -> bool:
 
 
 def _terms(life: Life) -> Life:
+    life = life._replace(deleted_games=0, deleted_since=0)  # Only holders act on these.
     return life._replace(published_at=0, modified_ns=0, preexisting=False, position=0, anchor=0)
 
 

@@ -25,8 +25,9 @@ from typing import Final
 
 from ringgossip._base.bit_set import BitSet, bits_of, full_set, without
 from ringgossip._base.durable import sync_data, sync_file
+from ringgossip._base.text import bytes_text
 from ringgossip.content.chunks import chunk_count, hash_bytes
-from ringgossip.content.descent import descent
+from ringgossip.content.descent import Descent, descent
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record
 from ringgossip.errors import StoreError
@@ -87,6 +88,12 @@ class InPlace:
             raise NotInPlace("other machines read it on shared storage; free some space")
         if before is None or place is None or place.kind is not PlaceKind.REPLICA or place.predecessors:
             raise NotInPlace(NEEDED)
+        if descent(before, record) is Descent.FEWER_GAMES:
+            raise NotInPlace(
+                "it has games that its author has deleted; "
+                f"make room for a second copy ({bytes_text(record.size)}), "
+                "or new games wait until the author has as many as before, and the deleted ones are dropped"
+            )
         if descent(before, record).may_lack_data or place.chunk_size != record.chunk_size:
             raise NotInPlace("the new version does not continue it; free some space")
         if record.life.versions > 1 or table.deltas_of(place.root):

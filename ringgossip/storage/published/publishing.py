@@ -23,7 +23,7 @@ from weakref import WeakValueDictionary
 
 from ringgossip._base.durable import sync_file
 from ringgossip.content.chunks import HASH_BYTES, hash_stream
-from ringgossip.content.descent import descent
+from ringgossip.content.descent import NO_DELETION, Deletion, descent
 from ringgossip.content.folders import Listing, read_listing
 from ringgossip.content.kinds import Inspection, inspect_source
 from ringgossip.content.kinds.folders import inspect_folder
@@ -96,6 +96,7 @@ class Prepared:
     files: tuple[tuple[int, int], ...] = ()  # see `Draft.files`
     parts: bytes = b""  # see `Life.parts`; the publisher adds them
     evidence: Evidence = Evidence.HASHES
+    deletion: Deletion = NO_DELETION
 
 
 class _Read(NamedTuple):
@@ -112,6 +113,7 @@ class _Read(NamedTuple):
     full_pass: bool = False
     sample: bytes = b""
     begun_again: bool = False
+    deletion: Deletion = NO_DELETION
 
 
 @dataclass(slots=True)
@@ -196,6 +198,7 @@ class Publishing:
             full_pass=taken.full_pass,
             modified_ns=min(max([0, *(time for time, _ in files)]), 2**63 - 1),
             begun_again=taken.begun_again,
+            deletion=taken.deletion,
             files=() if place.listing is None else files,
             evidence=taken.evidence,
         )
@@ -632,6 +635,7 @@ class Publishing:
         before = self._source(rules, path) if rules.live else None
         root = None if before is None else before.root
         write = partial(self.live.helper.snapshot, path, earlier=earlier, may_pass=reading.may_pass)
+        write = partial(write, version=(name, 0 if last is None else last.sequence))
         snapshot = self.live.take(
             (rules.name, name), path, write, _whole_size(path), rules.chunk_size, root, still, recycle
         )
@@ -648,6 +652,7 @@ class Publishing:
             seconds=taken.seconds,
             cost=taken.cost,
             full_pass=taken.full_pass,
+            deletion=taken.deletion,
         )
         return read._replace(sample=taken.sample, begun_again=begun_again) if rules.has_games else read
 

@@ -15,6 +15,7 @@ from ringgossip.storage.snapshots.file_events import file_events
 from ringgossip.storage.snapshots.helper import FOLLOWER_THREAD, FullPass
 from ringgossip.storage.snapshots.holding import HEARTBEAT_SECONDS, Hold
 from ringgossip.storage.snapshots.reader import can_read
+from ringgossip.storage.snapshots.roster import Roster
 from ringgossip.storage.snapshots.samples import Continuity
 from ringgossip.storage.snapshots.tracking import WalTracker
 from ringgossip.storage.snapshots.wal import CommitReader
@@ -42,6 +43,7 @@ class Followed:
         self.path = path
         self.tracker = WalTracker(path)
         self.counter = GameCounter()
+        self.roster = Roster()
         self.commits = CommitReader()
         self.hashes = b""
         self.chunk_size = 0

@@ -23,6 +23,7 @@ from ringgossip._base.clock import monotonic
 from ringgossip._base.disks import threshold
 from ringgossip._base.log import log
 from ringgossip._base.processes import command
+from ringgossip.content.descent import NO_DELETION, Deletion
 from ringgossip.content.kinds import Inspection
 from ringgossip.content.kinds.games import GameCounts, inspection_of
 from ringgossip.errors import ArtifactRefused, OperationFailed, PeerGone, SnapshotPostponed, StoreError
@@ -122,6 +123,7 @@ class SnapshotTaken:
     sample: bytes = b""  # A few of its games (`samples.py`).
     begun_again: bool = False  # It does not continue the version that the sample `earlier` is from.
     overlay: Sequence[int] | None = None  # If the file is an overlay, the chunks that it stores.
+    deletion: Deletion = NO_DELETION  # since the version that the sample `earlier` is from
 
     def inspection(self) -> Inspection:
         """Return the values for the record's metadata, and warnings for the user."""
@@ -170,6 +172,7 @@ class SnapshotHelper:
         there: bytes = b"",
         often: bool = False,
         earlier: bytes = b"",
+        version: tuple[str, int] = ("", 0),
         room: int | None = None,
         overlay: bool = False,
         may_pass: bool = True,
@@ -180,6 +183,7 @@ class SnapshotHelper:
         that snapshot's chunk hashes, if they can be trusted. `often` means that the new snapshot will be
         recycled too. With `base`, the chunk hashes of another snapshot, the result may be a delta
         (`changes.py`). `earlier` is the `sample` of an earlier version, to compare the snapshot with.
+        `version` is the name and sequence of that version.
         With `overlay`, the result may omit any chunk that the source's main file has. With `room`, a full
         copy is never made, and `NoRoom` is raised rather than writing more than that many bytes. Without
         `may_pass`, `PassNotDue` is raised rather than reading all of a large database.
@@ -203,9 +207,11 @@ class SnapshotHelper:
             "may_pass": may_pass,
             "hold": self._holds(source),
             "earlier": earlier.hex(),
+            "version": version,
         }
         facts, hashes = self._ask(request, destination, base, there)
         signature, sample = (bytes.fromhex(facts.pop(key)) for key in ("source_signature", "sample"))
+        facts["deletion"] = Deletion(*facts["deletion"])
         return SnapshotTaken(hashes=hashes, source_signature=signature, sample=sample, **facts)
 
     def sample(self, copy: Path) -> bytes:

@@ -26,10 +26,10 @@ from typing import Any, BinaryIO, NamedTuple
 
 from ringgossip._base.durable import sync_file
 from ringgossip.content.chunks import HASH_BYTES, hash_stream
+from ringgossip.content.descent import NO_DELETION, Deletion
 from ringgossip.content.kinds.games import (
     GameCounts,
     Queryable,
-    count_games,
     schema_too_new,
     size_with_wal,
     uri_of,
@@ -38,9 +38,10 @@ from ringgossip.errors import ArtifactRefused, RinggossipError, StoreError
 from ringgossip.storage.files.disk import NoRoom, free_bytes, store_error, sync_data
 from ringgossip.storage.snapshots.changes import Gathering
 from ringgossip.storage.snapshots.cost import Usage, cost_of
-from ringgossip.storage.snapshots.counting import GameCounter, ReadPage
+from ringgossip.storage.snapshots.counting import Counted, GameCounter, ReadPage, count_whole
 from ringgossip.storage.snapshots.following import Followed, follow, followed, start_follower
 from ringgossip.storage.snapshots.hash_lists import HashLists
+from ringgossip.storage.snapshots.roster import Run, Summary, summarise
 from ringgossip.storage.snapshots.samples import Sample, file_identity, is_begun_again, take_sample
 from ringgossip.storage.snapshots.source import copy_database, fingerprint, is_in_wal_mode, real_path
 from ringgossip.storage.snapshots.standalone import make_standalone
@@ -79,6 +80,7 @@ class _Examiner:
     counts: GameCounts
     sample: bytes
     begun_again: bool
+    _finished: tuple[list[Run], Summary] | None
 
     def __init__(self, known: Followed, earlier: bytes) -> None:
         self._known = known
@@ -86,12 +88,25 @@ class _Examiner:
         self._file = file_identity(known.path)
 
     def examine(self, database: Queryable, read: ReadPage | None = None) -> None:
-        self.counts = _count(self._known.path, database, self._known.counter, read)
-        self.sample = take_sample(database, self._file).pack()
+        self.counts, runs = _count(self._known.path, database, self._known.counter, read)
+        sample = take_sample(database, self._file)
+        self._finished = None
+        if runs is not None:
+            sample.finished = summarise(runs)
+            self._finished = runs, sample.finished
+        self.sample = sample.pack()
         self.begun_again = False
         if self._earlier:
             continuity = self._known.continuity(self._earlier)
             self.begun_again = is_begun_again(database, self._file, Sample.unpack(self._earlier), continuity)
+
+    def deletion(self, name: str, sequence: int) -> Deletion:
+        """Return what the finished snapshot lacks of the version with this name and sequence."""
+        if self._finished is None:
+            return NO_DELETION
+        roster = self._known.roster
+        roster.published(name, sequence, None if self.begun_again else Sample.unpack(self._earlier).finished)
+        return roster.compare(*self._finished, sequence)
 
 
 def take_snapshot(
@@ -110,6 +125,7 @@ def take_snapshot(
     room: int | None = None,
     overlay: bool = False,
     may_pass: bool = True,
+    version: tuple[str, int] = ("", 0),
 ) -> Answer:
     """Write one committed state of `source` to `destination`, sync it, and return its description.
 
@@ -182,6 +198,7 @@ def take_snapshot(
         "overlay": written.overlay,
         "sample": examiner.sample.hex(),
         "begun_again": examiner.begun_again,
+        "deletion": examiner.deletion(*version),
     }
     return facts, written.hashes
 
@@ -275,15 +292,15 @@ def _check(source: Path, target: Path) -> str:
     return "ok" if findings == ["ok"] else f"some rows violate a table constraint: {findings[0]}"
 
 
-def _count(source: Path, database: Queryable, counter: GameCounter, read: ReadPage | None) -> GameCounts:
+def _count(source: Path, database: Queryable, counter: GameCounter, read: ReadPage | None) -> Counted:
     try:
         if read is not None:
             return counter.count(database, read)
         counter.invalidate(None)
-        return count_games(database)
+        return count_whole(database)
     except sqlite3.Error as problem:
         _refuse_damaged(source, problem)
-        return GameCounts(None, None, f"its games are not counted: {problem}")
+        return Counted(GameCounts(None, None, f"its games are not counted: {problem}"), None)
 
 
 def _refuse_damaged(source: Path, problem: sqlite3.Error) -> None:

@@ -29,6 +29,7 @@ import msgspec
 
 from ringgossip.content.chunks import hash_bytes
 from ringgossip.content.kinds.games import Queryable, uri_of
+from ringgossip.storage.snapshots.roster import Summary
 
 _SPREAD: Final = 12  # games at even distances
 _NEWEST: Final = 4  # The newest games outlive the pruning of old ones.
@@ -92,6 +93,7 @@ class Sample(msgspec.Struct, array_like=True):
     link: str = ""  # the column of `game_moves` with a game's key
     is_ordered: bool = False  # `games` begins with the newest
     tables: "list[Sample] | None" = None  # without a table `games`: a sample of each table
+    finished: Summary | None = None  # of all finished games
 
     @property
     def inode(self) -> int | None:

@@ -38,7 +38,7 @@ def _remove(m: Machines, batch: list[Record], request: GcRequest) -> Task[dict[R
     def obstacle(record: Record) -> str:
         removal = RemoveCopy(record, cause, _REASON, tuple(m.guard.other_holders(record)))
         why = m.guard.obstacle(removal, m.tasks.now)
-        return why if why in ("", guard.PINNED, guard.LISTED) else f"{why}; {FORCE}"
+        return why if why in ("", guard.PINNED, guard.LISTED, guard.OTHERS_GAMES) else f"{why}; {FORCE}"
 
     batch = list(filter(m.inventory.holds, batch))
     staying = {record: why for record in batch if (why := obstacle(record))}

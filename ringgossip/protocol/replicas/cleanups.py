@@ -1,0 +1,159 @@
+"""Keep the games of a clean-up that new games hide: the count has not fallen, but some were deleted.
+
+A rolling window does that in every version, so such a version still *continues* the one before it
+(`content/descent.py`), and travels and is applied as cheaply as any other. Just before it becomes visible,
+a holder decides about the version that it replaces:
+
+| situation | the replaced version |
+|---|---|
+| a predecessor here has the deleted games | goes, so a rolling window costs one copy for each full turn |
+| there is room, or an extract will make room | stays as a predecessor |
+| a copy would stop new games, or copies pile up faster than they are extracted | goes, with a warning |
+
+The author keeps nothing: its user deletes games to bound that very disk.
+"""
+
+from collections.abc import Callable
+from typing import Final, NamedTuple
+
+from ringgossip._base.bounded import put_newest
+from ringgossip._base.text import bytes_text
+from ringgossip.content.descent import deleted_between, deleted_share, descent, has_deleted_games_of
+from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.problems import Problem, problem
+from ringgossip.protocol.context import Context
+from ringgossip.protocol.core import Finalise
+from ringgossip.protocol.replicas.extraction import MIN_BYTES, Extraction
+
+_MAX_EXCESS: Final = 8  # see `Extraction.excess`
+_MAX_SMALL_EXCESS: Final = 64  # for databases that are too small to be extracted
+_MAX_EXTRACTED_SHARE: Final = 0.25
+_HEADROOM: Final = 0.1  # of the disk. Filled to its limit, it would stop all games at the next checkpoint.
+_MAX_OVERDRAFTS: Final = 4  # an hour; each pauses new games until its extract is made
+_NEARLY_FULL: Final = 2**29  # With more free bytes than this beside a copy, a failure was not for room.
+_HOUR: Final = 3_600_000  # in the milliseconds of `Life.published_at`
+_WARNING_TIME: Final = 24 * _HOUR
+_MAX_DATABASES: Final = 10_000
+
+
+class _Obstacle(NamedTuple):
+    cause: str
+    remedy: str
+
+
+class _Database:
+    """What has recently happened to one database. Times are its author's."""
+
+    def __init__(self) -> None:
+        self.keeping: Record | None = None  # the version that the last decision kept
+        self.failed_at: int | None = None  # when the store last failed to keep one
+        self.overdrafts: list[int] = []  # when copies went beyond the disk's limits
+        self.not_kept: tuple[Record, _Obstacle] | None = None  # the last version that cost games
+
+
+class CleanUps:
+    """The state machine that decides which versions stay for the games of hidden clean-ups."""
+
+    def __init__(
+        self, context: Context, *, extraction: Extraction, is_quota_short: Callable[[Record], bool]
+    ) -> None:
+        self._rules = context.rules
+        self._versions = context.versions
+        self._extraction = extraction
+        self._is_quota_short = is_quota_short
+        self._databases: dict[ArtifactKey, _Database] = {}
+
+    def finalising(self, record: Record) -> Finalise:
+        """Decide about the visible version, and return the effect that replaces it by a complete download."""
+        visible = self._versions.visible(record.key)
+        if (
+            visible is not None
+            and deleted_between(visible, record)
+            and not self._versions.keeps_visible(record)
+        ):
+            self._decide(visible, record)
+        return self._versions.finalising(record)
+
+    def _decide(self, visible: Record, record: Record) -> None:
+        for kept in sorted(self._versions.predecessors_of(record.key), key=lambda held: held.sequence):
+            if has_deleted_games_of(kept.sequence, visible, record) and descent(kept, visible).is_same_file:
+                self._versions.rely_on(kept, visible)
+                return
+        database = self._databases.get(record.key) or _Database()
+        put_newest(self._databases, record.key, database, _MAX_DATABASES)
+        database.overdrafts = [time for time in database.overdrafts if _is_within(_HOUR, time, record)]
+        if obstacle := self._obstacle(database, visible, record):
+            database.not_kept = record, obstacle
+            return
+        if not self._rules.fits(record.kind, record.size):
+            database.overdrafts.append(record.life.published_at)
+        database.keeping = visible
+        self._versions.keep_when_superseded(visible)
+
+    def _obstacle(self, database: _Database, visible: Record, record: Record) -> _Obstacle | None:
+        if self._extraction.excess(record) >= (
+            _MAX_EXCESS if record.size >= MIN_BYTES else _MAX_SMALL_EXCESS
+        ):
+            return _Obstacle(
+                "recent games are deleted too often to keep a copy each time",
+                "delete the oldest games first, or in larger batches",
+            )
+        if self._is_quota_short(visible):
+            return _Obstacle("another copy would exceed its quota", "raise `quota:`")
+        if not self._has_room(database, visible, record):
+            return _Obstacle(
+                "the disk has no room for another copy",
+                f"make room for {bytes_text(record.size + self._headroom(record))} more within `disk:`",
+            )
+        return None
+
+    def _has_room(self, database: _Database, visible: Record, record: Record) -> bool:
+        disk = self._rules.disk
+        has_failed = database.failed_at is not None and _is_within(_HOUR, database.failed_at, record)
+        if has_failed and disk is not None and disk.free < record.size + _NEARLY_FULL:
+            return False  # Only the store knows what its reserve and its spares leave.
+        if headroom := self._headroom(record):
+            return self._rules.fits(record.kind, record.size + headroom)
+        if self._rules.fits(record.kind, record.size):
+            return True
+        if len(database.overdrafts) >= _MAX_OVERDRAFTS:
+            return False
+        return deleted_share(visible, record) <= _MAX_EXTRACTED_SHARE and self._extraction.could_extract(
+            visible
+        )
+
+    def _headroom(self, record: Record) -> int:
+        """Return the bytes to stay below the disk's limits, if a database's predecessors stay whole."""
+        disk = self._rules.disk
+        shares = (deleted_share(kept, record) for kept in self._versions.predecessors_of(record.key))
+        if disk is None or max(shares, default=0.0) <= _MAX_EXTRACTED_SHARE:
+            return 0
+        return int(_HEADROOM * (disk.used + disk.free))
+
+    def rejected(self, record: Record) -> None:
+        """Take a decision back, because the store could not make the download visible."""
+        visible = self._versions.visible(record.key)
+        if visible is None:
+            return
+        self._versions.cancel_reliance(visible)
+        database = self._databases.get(record.key)
+        if database is not None and database.keeping == visible:
+            database.keeping = None
+            database.failed_at = record.life.published_at
+            self._versions.cancel_keeping(visible)
+
+    def problems(self) -> list[Problem]:
+        """Return a warning about the last database whose deleted games were not kept."""
+        for key, database in reversed(self._databases.items()):
+            visible = self._versions.visible(key)
+            if visible is None or database.not_kept is None:
+                continue
+            record, obstacle = database.not_kept
+            if _is_within(_WARNING_TIME, record.life.published_at, visible):
+                text = f"games that were deleted from {key.text} were not kept here: {obstacle.cause}"
+                return [problem("deleted_games_not_kept", text, f"if you need such games, {obstacle.remedy}")]
+        return []
+
+
+def _is_within(span: int, time: int, record: Record) -> bool:
+    return abs(record.life.published_at - time) < span

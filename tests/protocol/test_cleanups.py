@@ -1,0 +1,132 @@
+"""Which versions a holder keeps when games are deleted and their number does not fall."""
+
+import pytest
+
+from ringgossip.protocol.core import Cause
+from ringgossip.protocol.policy.eligibility import DiskUse
+from ringgossip.protocol.replicas import cleanups, extraction, guard
+from ringgossip.protocol.routine.announcing import only_content_changed
+from tests.protocol.test_guard import Node
+
+ROOMY = DiskUse(used=0, free=10**12)
+FULL = DiskUse(used=10**12, free=10**6)
+
+
+@pytest.fixture(autouse=True)
+def any_size(monkeypatch):
+    monkeypatch.setattr(extraction, "MIN_BYTES", 1)
+    monkeypatch.setattr(cleanups, "MIN_BYTES", 1)
+
+
+class Holder(Node):
+    """A node that follows a database in which each new game replaces another."""
+
+    def __init__(self, games=1000, disk=ROOMY):
+        super().__init__()
+        self.m.rules.disk = disk
+        self.window = [1] * games  # for each game, the version that added it
+        self.first = self.last = self.hold("a.db", "games", metadata={"games_total": games})
+
+    def roll(self, position=0):
+        before = self.last
+        since = max(before.life.deleted_since, self.window.pop(position))
+        self.window.append(before.sequence + 1)
+        self.last = self.know(
+            "a.db", "games", metadata=before.metadata, deleted_games=before.sequence, deleted_since=since
+        )
+        return self.last
+
+    def receive(self, record):
+        keeps = self.m.clean_ups.finalising(record).keep_predecessor
+        assert keeps == self.m.versions.keeps_visible(record)
+        self.m.versions.became_visible(record, keeps, 0.0)
+        return keeps
+
+    def begin(self, now=0.0, reserved=10**12):
+        return self.m.extraction.begin(lambda _: True, reserved, now)
+
+    def kept(self):
+        return [record.sequence for record in self.m.versions.predecessors()]
+
+    def warns(self):
+        return "deleted_games_not_kept" in [found.code for found in self.cores["here"].query.problems(0.0)]
+
+
+@pytest.mark.parametrize(("step", "turn"), [(1, 10), (3, 9)])
+def test_rolling_window_keeps_one_version_per_turn_also_if_versions_are_skipped(step, turn):
+    node = Holder(games=10)
+    for _ in range(180 // step):
+        node.receive([node.roll() for _ in range(step)][-1])
+    assert node.kept() == list(range(1, 181, turn))
+    assert not node.warns() and node.begin(reserved=0) is None
+
+
+def test_rolling_window_does_not_fill_a_disk_to_its_limit():
+    node = Holder(games=10, disk=DiskUse(used=65 * 10**8, free=35 * 10**8))
+    for _ in range(30):
+        node.receive(node.roll())
+    assert node.kept() == [1] and node.warns()
+
+
+def test_rolling_window_is_not_gossiped():
+    node = Holder()
+    assert only_content_changed(node.roll(), node.roll())
+
+
+def test_frequent_deletions_of_recent_games_keep_a_bounded_number_of_copies():
+    node = Holder()
+    for _ in range(30):
+        node.receive(node.roll(-1))
+    assert len(node.kept()) == 9 and node.warns()
+    for _ in range(4):
+        node.cores["here"].extracted(node.begin(reserved=0), None, 0.0)
+    assert node.begin(1.0, reserved=0) is None and node.begin(400.0, reserved=0)
+
+
+def test_version_arrives_with_a_warning_if_the_store_has_no_room_for_both():
+    node = Holder(disk=FULL)
+    assert node.m.clean_ups.finalising(node.roll()).keep_predecessor
+    node.cores["here"].rejected(node.last, "no room", False, 0.0)
+    assert not node.receive(node.last) and node.warns()
+    node.m.rules.disk = ROOMY
+    assert node.receive(node.roll())
+
+
+def test_copy_that_no_extract_would_replace_stays_within_the_limits():
+    node = Holder(games=2, disk=FULL)
+    assert not node.receive(node.roll()) and node.warns()
+
+
+def test_copies_exceed_the_limits_only_a_few_times():
+    node = Holder(disk=FULL)
+    assert [node.receive(node.roll(-1)) for _ in range(5)] == [True] * 4 + [False]
+
+
+def test_predecessor_stays_if_more_of_its_games_are_deleted_during_a_comparison():
+    node = Holder()
+    node.receive(node.roll())
+    job = node.begin()
+    node.m.clean_ups.finalising(node.roll())
+    node.cores["here"].extracted(job, None, 0.0)
+    assert node.kept() == [1] and node.begin(1.0) is None
+    for cause in (Cause.CONTAINED, Cause.EXTRACTED):
+        assert node.obstacle(node.first, cause, within=(job.successor,)) == guard.NOT_CONTAINED
+    node.cores["here"].rejected(node.last, "no room", False, 0.0)
+    assert not node.obstacle(node.first, Cause.EXTRACTED, within=(job.successor,))
+
+
+@pytest.mark.parametrize(
+    "need_room",
+    [
+        lambda node: setattr(node.m.rules, "disk", FULL),
+        lambda node: node.know("a.db", "games", metadata={"games_total": 5}),
+    ],
+)
+def test_extracts_of_a_rolling_window_are_paced_until_their_room_is_needed(need_room):
+    node = Holder()
+    for _ in range(4):
+        node.receive(node.roll())
+        node.cores["here"].extracted(node.begin(), None, 0.0)
+    assert node.receive(node.roll()) and node.begin(10.0) is None
+    need_room(node)
+    assert node.begin(11.0)
