@@ -38,8 +38,6 @@ Ending = str | PeerMisbehaved | OSError
 _MAX_UNSENT_WHOLE = 1 << 20
 # Number of unsent segments that the kernel may buffer per connection. It wakes the sender at half of that.
 _UNSENT_SEGMENTS = 2
-# Limit for plaintext buffers; small, so that they stay in the CPU cache.
-PLAIN_BYTES = 4 * 2**20
 _TICK = 0.02  # seconds between checks for late segments and new connections
 # Unsegmented bodies are acknowledged in batches of this many, unless that would make the sender wait.
 _LAZY_ACKS = 16

@@ -21,8 +21,10 @@ from typing import Protocol
 
 import trio
 
+from ringgossip._base.cores import usable_cores
 from ringgossip.content import planes
 from ringgossip.content.chunks import MIN_GAIN, compress, looks_compressed
+from ringgossip.content.runs import RunDamaged
 from ringgossip.identity import PeerId
 from ringgossip.net.core_host import CoreHost
 from ringgossip.net.reverse_deltas import ReverseDeltas
@@ -40,6 +42,7 @@ from ringgossip.wire.messages import GetChunks
 _SMALLEST = 64 * 1024
 # Room for the authentication tag, so that an encrypted power-of-two chunk fits the same buffer.
 SPARE_BYTES = 16
+_MIN_CORES, _MAX_CORES = 2, 16  # An estimate: more threads would only wait for the GIL.
 _POLL_SECONDS = 0.5  # seconds between a waiting thread's checks of `closed`
 
 
@@ -54,6 +57,12 @@ class BufferPool:
         self._idle: dict[int, list[memoryview]] = {}
         self._idle_bytes = 0
         self._line: deque[tuple[int, Callable[[memoryview], bool]]] = deque()
+
+    @staticmethod
+    def per_core(bodies: int) -> "BufferPool":
+        """Return a pool with this many bodies of a MiB for each core: few, so that they stay in its cache."""
+        cores = min(max(usable_cores(), _MIN_CORES), _MAX_CORES)
+        return BufferPool(bodies * cores * (2**20 + SPARE_BYTES))
 
     def try_take(self, size: int) -> memoryview | None:
         """Return a buffer, or None if the budget is used up or other callers are waiting."""
@@ -228,7 +237,8 @@ class CompressedChunks:
             if found is not None:
                 self._known.move_to_end(key)
                 self._used = True
-        return found
+        # A received run is cached too if it only looks encoded, like the start of a .zst file.
+        return found if found is not None and len(found) <= chunk.length else None
 
     def make(self, chunk: SendChunk, content: memoryview, older: OlderChunks) -> bytes | None:
         """Compress a chunk, as a delta if we have its base; return None if that saves too little."""
@@ -284,7 +294,7 @@ class ChunkWriter(Protocol):
         Data shorter than the chunk is compressed or a delta. Returns True if the chunk was written, False if
         it is wrong, and None if its delta base can no longer be read.
 
-        Raises `StoreError` on a disk error.
+        Longer data is a run. Raises `RunDamaged` if chunks of it are wrong, and `StoreError` on a disk error.
         """
 
 
@@ -296,13 +306,21 @@ _ASKED_AT_REST = 64
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """The result of verifying and writing a body in a bulk connection's thread.
+    """The result of verifying and writing a body.
 
     `good` is what `ChunkWriter.verify_and_write` returned. `problem` describes a local error, if any.
     """
 
     good: bool | None
     problem: str | None = None
+    wrong: tuple[int, ...] = ()  # The wrong chunks of a run, whose others were written.
+
+    @staticmethod
+    def of(error: Exception) -> "Verdict":
+        """Return the verdict on a body whose writer raised `error`."""
+        if isinstance(error, RunDamaged):
+            return Verdict(False, wrong=error.wrong)
+        return Verdict(False, _describe(error))
 
 
 @dataclass(frozen=True, slots=True)
@@ -388,14 +406,14 @@ class Inbox:
         try:
             return Verdict(self._write(question.request, question.root, head.chunk, body, None))
         except Exception as error:
-            return Verdict(False, _describe(error))
+            return Verdict.of(error)
 
     def arrived(self, peer: PeerId, head: Head, began: float, came: memoryview | Verdict) -> None:
         """Report a received body to the core; `came` is its verdict, or a borrowed buffer."""
         accepted = self._ask(peer, head.request, head.chunk, head.total, began)
         if isinstance(came, Verdict):
             if accepted is not None:
-                self._tell(accepted, came.good, came.problem)
+                self._report(accepted, came)
         elif accepted is None:
             self._fast.give(came)
         else:
@@ -425,14 +443,14 @@ class Inbox:
         """Have a worker verify and write a complete body."""
         body, view = arriving.accepted, arriving.data
 
-        def settled(good: bool | None, problem: str | None) -> None:
+        def settled(verdict: Verdict) -> None:
             arriving.pool.give(arriving.buffer)
-            self._tell(body, good, problem)
+            self._report(body, verdict)
 
         self._workers.submit(
             lambda: self._write(body.request, body.root, body.index, view, body.hash),
-            lambda good: settled(good, None),
-            lambda error: settled(False, _describe(error)),
+            lambda good: settled(Verdict(good)),
+            lambda error: settled(Verdict.of(error)),
         )
 
     def _write(
@@ -444,6 +462,12 @@ class Inbox:
         if good and question is not None and (looks_compressed(data) or planes.is_planes(data)):
             self.compressed.keep(root, index, question.base_of(index), bytes(data))
         return good
+
+    def _report(self, body: AcceptBody, verdict: Verdict) -> None:
+        """Report a stored body as a whole, and any other chunk by chunk."""
+        for part in [body] if verdict.good else body.split():
+            good = part.index not in verdict.wrong if verdict.wrong else verdict.good
+            self._tell(part, good, verdict.problem)
 
     def _tell(self, body: AcceptBody, good: bool | None, problem: str | None) -> None:
         core, now = self._host.core, trio.current_time()
@@ -472,6 +496,9 @@ class ChunkReader(OlderChunks, Protocol):
 
     def read_chunk(self, root: bytes, index: int, into: memoryview) -> memoryview:
         """Fill `into` and return the part that was filled; raises `StoreError`."""
+
+    def read_run(self, root: bytes, first: int, into: memoryview) -> None:
+        """Fill all of `into` with adjacent chunks; raises `StoreError`."""
 
 
 @dataclass(slots=True)
@@ -564,6 +591,9 @@ class Outbox:
     def _load(self, body: Body, into: memoryview) -> memoryview:
         """Read a chunk, and compress it if that is wanted; in a thread."""
         chunk = body.chunk
+        if chunk.count > 1:
+            self._reader.read_run(chunk.root, chunk.index, into)
+            return into
         compressed = self._compressed.get(chunk) if chunk.compress else None
         if compressed is None:
             content = self._reader.read_chunk(chunk.root, chunk.index, into)

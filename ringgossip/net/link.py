@@ -388,7 +388,9 @@ class Link:
             return
         chunk, now = body.chunk, trio.current_time()
         self._host.perform(
-            self._host.core.chunk_unreadable(self.peer, chunk.request, chunk.root, chunk.index, now)
+            self._host.core.chunk_unreadable(
+                self.peer, chunk.request, chunk.root, chunk.index, now, chunk.count
+            )
         )
 
     def body_left(self, body: Body, began: float, ended: float) -> None:

@@ -21,7 +21,7 @@ from ringgossip.config.settings import MAX_STREAMS_PER_PEER, Streams
 from ringgossip.errors import PeerMisbehaved
 from ringgossip.identity import PeerId
 from ringgossip.net.body_cipher import CIPHERS, KEY_BYTES, quickest_cipher
-from ringgossip.net.bulk_channel import PLAIN_BYTES, BulkChannel, Ending
+from ringgossip.net.bulk_channel import BulkChannel, Ending
 from ringgossip.net.bulk_connection import MAGIC, BulkConnection, new_token_and_keys
 from ringgossip.net.chunk_bodies import Body, BufferPool, Inbox, Outbox, Verdict
 from ringgossip.net.core_host import CoreHost
@@ -60,7 +60,7 @@ class StreamBudget:
     def __init__(self, settings: Streams, *, has_threads: bool = True) -> None:
         self.has_threads = has_threads  # Bulk connections need threads; without them, chunks use the link.
         self.settings = settings
-        self.plaintext = BufferPool(PLAIN_BYTES)  # shared by the channels of all links
+        self.plaintext = BufferPool.per_core(2)  # shared by the channels of all links
         files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
         self.total = settings.total if files < 0 else min(settings.total, files // 4)
         self.open = 0  # Number of bulk connections on all links, including those being opened.

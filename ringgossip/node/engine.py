@@ -76,9 +76,6 @@ from ringgossip.wire.seal import Opener, Sealer
 _SENDING_BYTES = 32 * 2**20
 _MANY_OPEN_FILES = 1024
 _MIN_TIMER_SHIFT = 0.2  # The wakeup timer is postponed only by more than this many seconds.
-# Buffer space for chunks that were received on bulk connections and are not yet written to disk. A larger
-# buffer would not fit in the CPU cache.
-_ARRIVING_BYTES = 8 * 2**20
 
 
 class Engine:
@@ -147,7 +144,7 @@ class Engine:
             self,
         )
         self.receiving = BufferPool(config.memory.in_flight_bytes)
-        self.arriving = BufferPool(_ARRIVING_BYTES)
+        self.arriving = BufferPool.per_core(4)  # for bodies on bulk connections, until they are written
         self.sending = BufferPool(_SENDING_BYTES)
         self._disk = DiskEffects(self, store, pools, cluster, SharedDisk(config.shared_folder, store.data))
         self.copies = CopyChecks(self, store, pools)

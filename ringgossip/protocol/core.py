@@ -15,7 +15,7 @@ results of slow effects come back as inputs of `PeerCore`:
     Send(to, message, lane)      at the other side: receive(message, sender, source, now)
     SendPages(...)               (the driver sends the Page messages itself)
     SendChunk(...)               chunk_sent(peer, request, index, length, now, seconds spent sending)
-                                 | chunk_unreadable(peer, request, root, index, now)
+                                 | chunk_unreadable(peer, request, root, index, now, count)
     (first piece of a body)      body_arrives(peer, request, index, length, now) -> AcceptBody or DiscardBody
     AcceptBody(...)              chunk_stored(peer, request, root, index, length, now)
                                  | chunk_bad(peer, request, root, index, reason, now): the sender's fault
@@ -65,6 +65,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, NewType, Protocol, get_args
 
 from ringgossip._base.frozen import frozen
 from ringgossip.content.archive import ArchiveStore, Entry
+from ringgossip.content.chunks import HASH_BYTES
 from ringgossip.content.descent import NO_DELETION, Deletion
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import NO_LIFE, ArtifactKey, Life, Record
@@ -165,6 +166,8 @@ class SendChunk:
 
     With `accepts_planes`, byte planes that are already encoded may be sent instead. With `try_planes`, the
     link is also slow enough to encode them.
+
+    With a `count` above 1 the body is a run (`content/runs.py`) of `length` bytes, and never compressed.
     """
 
     peer: PeerId
@@ -179,11 +182,15 @@ class SendChunk:
     accepts_planes: bool = False
     try_planes: bool = False
     keep_base: bool = False  # Backup holders will name this base after the store has dropped it.
+    count: int = 1
 
 
 @frozen
 class AcceptBody:
-    """Receive the announced body, verify it against `hash`, and write it into the partial file."""
+    """Receive the announced body, verify it against `hash`, and write it into the partial file.
+
+    For a run, `hash` joins the hashes of its chunks. Unless all were stored, report each of `split`.
+    """
 
     peer: PeerId
     request: int
@@ -191,6 +198,15 @@ class AcceptBody:
     index: int
     length: int
     hash: bytes
+    run: tuple[int, ...] = ()  # the length of each chunk, if there are several
+
+    def split(self) -> "list[AcceptBody]":
+        """Return one body for each chunk."""
+        hashes = (self.hash[at : at + HASH_BYTES] for at in range(0, len(self.hash), HASH_BYTES))
+        return [
+            AcceptBody(self.peer, self.request, self.root, index, length, next(hashes))
+            for index, length in enumerate(self.run, self.index)
+        ] or [self]
 
 
 @frozen

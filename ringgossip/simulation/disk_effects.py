@@ -5,7 +5,7 @@ and no result arrives.
 """
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from ringgossip.identity import PeerId
@@ -356,19 +356,31 @@ class Bodies:
         accepted, _ = self._accepted.pop((peer, body.request, body.index), (None, None))
         if accepted is None or end not in self._ends.get(peer, ()):
             return []
-        if body.hash != accepted.hash:
-            reason = "it has another hash"
-            return self._core().chunk_bad(peer, body.request, accepted.root, body.index, reason, now)
+        out: list[Effect] = []
+        intact = []
+        for part, came in zip(accepted.split(), replace(accepted, hash=body.hash).split(), strict=True):
+            if came.hash == part.hash:
+                intact.append(part)
+            else:
+                out += self._core().chunk_bad(
+                    peer, part.request, part.root, part.index, "it has another hash", now
+                )
         times = self._store.disk.times
-        self._store.later(times.write + times.transfer(body.length), self._written, peer, accepted)
-        return []
+        for part in [accepted] if body.hash == accepted.hash else intact:
+            self._store.later(times.write + times.transfer(part.length), self._written, peer, part)
+        return out
 
     def _written(self, peer: PeerId, body: AcceptBody, now: float) -> list[Effect]:
-        write_error = self._store.disk.write(body.root, body.index)
-        if write_error is not None:
-            return self._core().chunk_unstored(peer, body.request, body.root, body.index, write_error, now)
+        core, indices = self._core(), [part.index for part in body.split()]
+        error = next(filter(None, (self._store.disk.write(body.root, index) for index in indices)), None)
+        if error is not None:
+            return [
+                effect
+                for index in indices
+                for effect in core.chunk_unstored(peer, body.request, body.root, index, error, now)
+            ]
         self._store.sync_soon()
-        return self._core().chunk_stored(peer, body.request, body.root, body.index, body.length, now)
+        return core.chunk_stored(peer, body.request, body.root, body.index, body.length, now)
 
     # --- sending ----------------------------------------------------------------------------------
 
@@ -383,23 +395,29 @@ class Bodies:
         disk, key = self._store.disk, (effect.peer, effect.request, effect.index)
         if end is None or key not in self._granted or end not in self._ends.get(effect.peer, ()):
             return []
-        hash_ = disk.read(effect.root, effect.index)
-        damaged = (effect.root, effect.index) in disk.damaged
-        if hash_ is None or (damaged and disk.belongs_to_user(effect.root)):
-            del self._granted[key]
-            missing = "it cannot be read" if disk.unreadable else "it is not there"
-            reason = missing if hash_ is None else "the file was changed after it was published"
-            effects = self._core().chunk_unreadable(
-                effect.peer, effect.request, effect.root, effect.index, now
-            )
-            for record in disk.lose_root(effect.root) if damaged else ():
-                effects += self._core().copy_lost(record, reason, now)
-            return effects
-        if disk.false_chunks and effect.index % 2 < 2 * disk.false_chunks:
-            hash_ = bytes(32)
-        body = Body(effect.request, effect.root, effect.index, self.length_of(effect), hash_)
+        hashes = b""
+        for index in range(effect.index, effect.index + effect.count):
+            hash_ = disk.read(effect.root, index)
+            damaged = (effect.root, index) in disk.damaged
+            if hash_ is None:
+                reason = "it cannot be read" if disk.unreadable else "it is not there"
+                return self._unreadable(effect, reason, damaged, now)
+            if damaged and disk.belongs_to_user(effect.root):
+                return self._unreadable(effect, "the file was changed after it was published", damaged, now)
+            hashes += bytes(32) if disk.false_chunks and index % 2 < 2 * disk.false_chunks else hash_
+        body = Body(effect.request, effect.root, effect.index, self.length_of(effect), hashes)
         self._links.send_body(end, body)
         return []
+
+    def _unreadable(self, effect: SendChunk, reason: str, damaged: bool, now: float) -> list[Effect]:
+        del self._granted[effect.peer, effect.request, effect.index]
+        core = self._core()
+        effects = core.chunk_unreadable(
+            effect.peer, effect.request, effect.root, effect.index, now, effect.count
+        )
+        for record in self._store.disk.lose_root(effect.root) if damaged else ():
+            effects += core.copy_lost(record, reason, now)
+        return effects
 
     def length_of(self, effect: SendChunk) -> int:
         """Return a chunk's size on the wire: a small delta if both sides have its base, else full size.

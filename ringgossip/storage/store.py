@@ -382,6 +382,15 @@ class Store:
             self._receiving.read(root, index, view)
         return view
 
+    def read_run(self, root: bytes, first: int, into: memoryview) -> None:
+        """Fill all of `into` with verified adjacent chunks; raises like `read_chunk`."""
+        if self._holdings.reader.read_run(root, first, into):
+            return
+        index, filled = first, 0
+        while filled < len(into):
+            filled += len(self.read_chunk(root, index, into[filled:]))
+            index += 1
+
     def find_chunk(
         self, hash_: bytes, root: bytes = b"", index: int = 0, related_only: bool = False
     ) -> memoryview | None:
@@ -464,6 +473,8 @@ class Store:
 
         Data shorter than the chunk is compressed or a delta. Returns True if the chunk was written, False if
         the sender sent wrong data, and None if the delta base can no longer be read.
+
+        Longer data is a run, and raises `RunDamaged` if some of its chunks are wrong.
 
         Raises `ChunkMissing` if the download has ended, and `StoreError` on a disk error.
         """

@@ -703,7 +703,8 @@ class GetChunks(Message):
     `priority` is an index into `config.settings.PRIORITIES`. With `compressed`, a body may be a zstd frame;
     it is one exactly if it is shorter than its chunk. The frame may be a delta against the requester's older
     chunk at the same index: `bases` has the hash of each such chunk (zeros for none). If the requester has
-    the ability `planes`, a shorter body may also be in the encoding of `content/planes.py`.
+    the ability `planes`, a shorter body may also be in the encoding of `content/planes.py`. If it has `runs`,
+    a longer body holds several chunks (`content/runs.py`).
 
     `referred` counts how often this holder has referred the requester to other peers that then delivered too
     little of this content.

@@ -136,7 +136,7 @@ class RecordingCore:
         return self._note("chunk_sent", request, index, length)
 
     def chunk_unreadable(
-        self, peer: PeerId, request: int, root: bytes, index: int, now: float
+        self, peer: PeerId, request: int, root: bytes, index: int, now: float, count: int = 1
     ) -> list[Effect]:
         return self._note("chunk_unreadable", request, index)
 

@@ -73,6 +73,12 @@ def test_cached_chunk_that_only_looks_encoded_is_sent_intact(start: bytes) -> No
     assert bytes(outbox.take().data) == content
 
 
+def test_run_that_only_looks_encoded_is_not_taken_for_its_first_chunk() -> None:
+    cache = CompressedChunks()
+    cache.keep(FAST_LINK.root, 0, FAST_LINK.base, bytes.fromhex("28b52ffd") + bytes(FAST_LINK.length))
+    assert cache.get(FAST_LINK) is None
+
+
 @pytest.fixture(scope="module")
 def checkpoints() -> list[dict]:
     """Return a network's weights after 100 AdamW steps, and after 100, 20 and 1 more at falling rates."""

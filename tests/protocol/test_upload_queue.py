@@ -33,7 +33,7 @@ def serve(queue: UploadQueue, requesters: list[Requester], count: int) -> list[t
         found = queue.take([each for each in requesters if each.queue], 0.0)
         assert found is not None
         one, wanted = found
-        queue.granted(one, wanted, 64, 0.0)
+        queue.granted(one, [wanted], 64, 0.0)
         queue.settled(one.peer, wanted.request, wanted.index)
         done.append((one.peer, wanted.index))
     return done
@@ -84,10 +84,10 @@ def test_checkpoint_upload_is_exclusive_and_never_waits() -> None:
     queue = a_queue()
     games, model = requester(A, 0, 1), requester(B, 0, rank=0)
     one, wanted = queue.take([games], 0.0) or pytest.fail("nobody is served")
-    queue.granted(one, wanted, None, 0.0)
+    queue.granted(one, [wanted], None, 0.0)
     one, wanted = queue.take([games, model], 0.1) or pytest.fail("it waits for games")
     assert one is model
-    queue.granted(one, wanted, None, 0.1)
+    queue.granted(one, [wanted], None, 0.1)
     queue.settled(A, 1, 0)
     assert queue.take([games], 0.2) is None
     assert queue.again_at > 0.2
@@ -107,7 +107,7 @@ def test_starved_requesters_get_at_most_a_ninth_after_five_seconds(
     while now < 300.0:
         one, wanted = queue.take([model, *games], now) or pytest.fail("the uplink is idle")
         one.queue.append(wanted)  # the requester never runs out of requests
-        queue.granted(one, wanted, None, now)
+        queue.granted(one, [wanted], None, now)
         began = began or (now if wanted.rank else 0.0)
         now += wanted.length / 1e6
         sent[wanted.rank] += wanted.length

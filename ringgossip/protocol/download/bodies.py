@@ -1,14 +1,16 @@
 """Incoming chunks: whether to accept each, and what follows once it is stored, or is not.
 
-A chunk is accepted even after its request has been reassigned, as long as we still lack it.
+A chunk is accepted even after its request has been reassigned, as long as we still lack it. A run
+(`content/runs.py`) is accepted if any of its chunks is.
 """
 
+from ringgossip.content.runs import chunks_in_body
 from ringgossip.events import BadChunk
 from ringgossip.identity import PeerId
 from ringgossip.protocol.core import AcceptBody, DiscardBody, Out, Tell
 from ringgossip.protocol.download.lifecycle import Lifecycle
 from ringgossip.protocol.download.phases import Phases
-from ringgossip.protocol.download.pull import Phase
+from ringgossip.protocol.download.pull import Phase, Pull
 from ringgossip.protocol.download.request_scheduler import RequestScheduler
 from ringgossip.protocol.download.slots import Slots
 from ringgossip.protocol.download.sources import Ask, ChunkSource
@@ -42,19 +44,48 @@ class Bodies:
         self.chunk_bytes_wasted = 0
         self.chunk_bytes_not_received = 0  # download bytes saved by compression and deltas
 
+    def chunks_in(self, root: bytes, first: int, length: int) -> dict[int, int]:
+        """Return the chunks of a body, each with its length on the wire."""
+        pull = self._slots.by_root.get(root)
+        if pull is None:
+            return {first: length}
+        size = pull.record.chunk_size
+        *whole, last = chunks_in_body(first, length, pull.record.size, size)
+        return {**dict.fromkeys(whole, size), last: length - size * len(whole)}
+
     def body_arrives(self, peer: PeerId, request: int, index: int, length: int, now: float) -> Out:
-        """Return `AcceptBody` or `DiscardBody` for a chunk whose first bytes have arrived."""
+        """Return `AcceptBody` or `DiscardBody` for a chunk or a run whose first bytes have arrived."""
+        source = self._scheduler.sources.get(peer)
+        root = b"" if source is None else source.root_of(request, index)
+        chunks = self.chunks_in(root, index, length)
+        is_wanted = False
+        out: Out = []
+        for chunk, chunk_length in chunks.items():
+            is_accepted, effects = self._chunk_arrives(peer, request, chunk, chunk_length, now)
+            is_wanted |= is_accepted
+            out += effects
+        if not is_wanted:
+            return [DiscardBody(peer, request, index, length), *out]
+        manifest = self._slots.by_root[root].manifest
+        assert manifest is not None
+        hashes = b"".join(map(manifest.chunk_hash, chunks))
+        run = tuple(chunks.values()) if len(chunks) > 1 else ()
+        return [AcceptBody(peer, request, root, index, length, hashes, run), *out]
+
+    def _chunk_arrives(
+        self, peer: PeerId, request: int, index: int, length: int, now: float
+    ) -> tuple[bool, Out]:
+        """Return whether to accept one chunk of a body, and the effects of its arrival."""
         source = self._scheduler.sources.get(peer)
         ask = source.asks.get(request) if source is not None else None
-        discard = DiscardBody(peer, request, index, length)
         expected = None if ask is None else _expected_length(ask, index)
         if source is None or ask is None or expected is None:
-            self._count_waste(source, ask, discard, now)
-            return [discard]
+            self._count_waste(source, ask, DiscardBody(peer, request, index, length), now)
+            return False, []
         if length > expected or (length < expected and not ask.compressed):
             # A wrong length counts the same as a wrong hash.
             self.chunk_bytes_wasted += length
-            return [discard, *self.chunk_bad(peer, request, ask.root, index, "wrong length", now)]
+            return False, self.chunk_bad(peer, request, ask.root, index, "wrong length", now)
 
         source.progressed(ask, now)
         if (request, index) in source.cancelled:  # It was refunded, but has come all the same.
@@ -64,10 +95,9 @@ class Bodies:
         pull = self._slots.by_root.get(ask.root)
         if pull is None or not pull.verified or pull.manifest is None or index in pull.have:
             source.answered(ask, index)
-            self._count_waste(source, ask, discard, now)
-            return [discard]
-        accept = AcceptBody(peer, request, ask.root, index, length, pull.manifest.chunk_hash(index))
-        return [accept, *self._scheduler.begins(source, ask, index, pull, now)]
+            self._count_waste(source, ask, DiscardBody(peer, request, index, length), now)
+            return False, []
+        return True, self._scheduler.begins(source, ask, index, pull, now)
 
     def _count_waste(
         self, source: ChunkSource | None, ask: Ask | None, body: DiscardBody, now: float
@@ -86,24 +116,43 @@ class Bodies:
     def chunk_stored(
         self, peer: PeerId, request: int, root: bytes, index: int, length: int, now: float
     ) -> Out:
-        """Handle a verified and written chunk; `length` is its size on the wire."""
+        """Handle a verified and written chunk or run; `length` is its size on the wire."""
         pull = self._slots.by_root.get(root)
-        whole = length if pull is None or index >= pull.count else pull.length(index)
-        self.chunk_bytes_not_received += whole - length
         source = self._scheduler.sources.get(peer)
         ask = source.asks.get(request) if source is not None else None
+        out = self._scheduler.answered(source) if source is not None and ask is not None else []
+        chunks = self.chunks_in(root, index, length)
+        for chunk, chunk_length in chunks.items():
+            was_accepted = len(chunks) == 1 or (ask is not None and chunk in ask.begun)
+            # A duplicate inside a run was counted as waste when it arrived.
+            if was_accepted or (pull is not None and pull.verified and chunk not in pull.have):
+                out += self._note_stored(source, ask, pull, chunk, chunk_length, now)
+        if pull is not None and pull.complete:
+            return out + self._phases.proceed(pull, now)
+        return out + self._scheduler.refill(source, now)
+
+    def _note_stored(
+        self,
+        source: ChunkSource | None,
+        ask: Ask | None,
+        pull: Pull | None,
+        index: int,
+        length: int,
+        now: float,
+    ) -> Out:
+        """Account for one stored chunk, and cancel the other requests for it."""
+        whole = length if pull is None or index >= pull.count else pull.length(index)
+        self.chunk_bytes_not_received += whole - length
         begun: float | None = None
         late = True  # also if its request was dropped and the chunk was reassigned
-        out: Out = []
         if source is not None and ask is not None:
             begun = ask.begun.get(index)
             late = not source.answered(ask, index)
             source.received(whole, now)
             if source.withheld and pull is not None:
                 source.withheld.pop(pull.record.kind, None)
-            out += self._scheduler.answered(source)
         if pull is None:
-            return out + self._scheduler.refill(source, now)
+            return []
         if begun is not None:
             pull.took(now - begun)
         twice = late or pull.asked.get(index, 0) > 1
@@ -114,11 +163,7 @@ class Bodies:
         if not stored:
             self.chunk_bytes_wasted += length
             pull.bytes_twice += length
-        elif twice:
-            out += self._scheduler.cancel_others(root, index)
-        if pull.complete:
-            return out + self._phases.proceed(pull, now)
-        return out + self._scheduler.refill(source, now)
+        return self._scheduler.cancel_others(pull.root, index) if stored and twice else []
 
     def chunk_bad(self, peer: PeerId, request: int, root: bytes, index: int, reason: str, now: float) -> Out:
         """Handle a chunk that failed verification: it is not stored, and its sender is tried last."""

@@ -178,6 +178,11 @@ class ChunkSource:
         """Remember a refunded chunk that may already be in flight."""
         put_newest(self.cancelled, (ask.request, item), ask.root, _MAX_CANCELLED)
 
+    def root_of(self, request: int, index: int) -> bytes:
+        """Return the content of a requested or cancelled chunk; empty if we know of no such request."""
+        ask = self.asks.get(request)
+        return self.cancelled.get((request, index), b"") if ask is None else ask.root
+
     def is_idle(self) -> bool:
         """Return whether this source has no open request and no busy pause."""
         return not self.asks and self.busy_until == self.spent_until == -NEVER

@@ -52,6 +52,7 @@ from ringgossip.protocol.core import Signer
 # knocks           Dials back on request, to test whether we are reachable, and echoes datagrams.
 # compression      Serves deltas against an older version: chunks as zstd frames, and manifest page changes.
 # planes           Decodes chunks that are sent as byte planes (see `content/planes.py`).
+# runs             Accepts adjacent chunks as one body (see `content/runs.py`).
 # bridges          Relays between two members that cannot reach each other, and uses relays itself.
 # leaf             Uses relays, but does not act as one.
 # reports          Answers requests for a status report.
@@ -75,6 +76,7 @@ SHOWS_ITSELF = "sni"
 KNOCKS = "knocks"
 COMPRESSION = "compression"
 PLANES = "planes"
+RUNS = "runs"
 REFERRALS = "referred"  # follows referrals to other holders of a chunk, and reports if they failed
 REPORTS = "reports"
 PROBLEMS = "problems"
@@ -112,6 +114,7 @@ def our_abilities(
         OFFLOADS,
         BATCHES,
         BACKUPS,
+        RUNS,
         f"{_STREAMS}{streams}",
     )
     words = (TOKENS, SHOWS_ITSELF, REPORTS, KNOCKS, BRIDGES, FOLDERS, JSONL, LIFECYCLE, EPOCHS, *others)

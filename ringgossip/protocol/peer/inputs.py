@@ -620,13 +620,15 @@ class PeerCore:
     def chunk_stored(
         self, peer: PeerId, request: int, root: bytes, index: int, length: int, now: float
     ) -> list[Effect]:
-        """Handle a chunk that was verified and written."""
+        """Handle a chunk or a run that was verified and written."""
         m = self.machines
         m.count("chunk_bytes_received", length)
         before = m.transfer.bodies.chunk_bytes_not_received
+        chunks = m.transfer.bodies.chunks_in(root, index, length)
         out = m.transfer.bodies.chunk_stored(peer, request, root, index, length, now)
         m.count("chunk_bytes_not_received", m.transfer.bodies.chunk_bytes_not_received - before)
-        m.serving.chunk_held(root, index, now)
+        for chunk in chunks:
+            m.serving.chunk_held(root, chunk, now)
         return finish(m, out, now, TRANSFERS)
 
     def chunk_bad(
@@ -663,9 +665,9 @@ class PeerCore:
         return finish(m, out, now, TRANSFERS)
 
     def chunk_unreadable(
-        self, peer: PeerId, request: int, root: bytes, index: int, now: float
+        self, peer: PeerId, request: int, root: bytes, index: int, now: float, count: int = 1
     ) -> list[Effect]:
-        """Handle a requested chunk that could not be read from our disk."""
+        """Handle a requested chunk, or a run of `count`, that could not be read from our disk."""
         m = self.machines
-        out = m.serving.chunk_unreadable(peer, request, root, index, now)
+        out = m.serving.chunk_unreadable(peer, request, root, index, now, count)
         return finish(m, out, now)

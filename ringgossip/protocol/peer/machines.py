@@ -223,6 +223,7 @@ class Machines:
             refers=rules.refers,
             reader_of=self._reader_on_link,
             accepts_planes=rules.accepts_planes,
+            accepts_runs=rules.accepts_runs,
             is_inside=rules.is_inside,
             is_outside=rules.is_outside,
             has_late_holders=lambda record: self.announcing.has_late_holders(record),

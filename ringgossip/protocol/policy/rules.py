@@ -35,6 +35,7 @@ from ringgossip.protocol.membership.node_metadata import (
     NDJSON,
     PLANES,
     REFERRALS,
+    RUNS,
     TOKENS,
     MemberFacts,
     kinds_of,
@@ -425,6 +426,11 @@ class Rules:
         """Return whether this member decodes chunks that are sent as byte planes."""
         member = self._member(peer)
         return member is not None and PLANES in member.facts.abilities
+
+    def accepts_runs(self, peer: PeerId) -> bool:
+        """Return whether this member accepts adjacent chunks as one body."""
+        member = self._member(peer)
+        return member is not None and RUNS in member.facts.abilities
 
     def refers(self, peer: PeerId) -> bool:
         """Return whether this member follows referrals to other holders of a chunk."""

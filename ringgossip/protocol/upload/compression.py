@@ -12,6 +12,7 @@ Byte planes (`content/planes.py`) shrink weights much further, but are slower to
 on a link that is known to be slower than their encoder.
 """
 
+import math
 from collections import OrderedDict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -164,6 +165,16 @@ class Compression:
         expected = max(1, int(length * gain.share)) if tried else length
         self._granted[key] = _Granted(content, length, expected, tried)
         return tried, expected
+
+    def raw_followers(self, key: _Key) -> float:
+        """Return how many chunks may follow this uncompressed one before compression is tried again."""
+        granted = self._granted.get(key)
+        return math.inf if granted is None else self._gains[granted.content].resting
+
+    def joined(self, key: _Key, followers: int) -> None:
+        """Record that the chunk just granted became a run. Its size on the wire is then known."""
+        if (granted := self._granted.pop(key, None)) is not None:
+            self._gains[granted.content].resting -= followers
 
     def left(self, key: _Key, length: int) -> tuple[int, int]:
         """Record a chunk's size on the wire; return (bytes more than expected, bytes saved)."""

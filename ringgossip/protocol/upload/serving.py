@@ -7,7 +7,8 @@ Requests name content by its root. A peer with read restrictions is served only 
 artifact that it may read; `download/lifecycle.py` ensures that it cannot simply publish one with that root.
 
 Little is granted ahead: two chunks per link, or 20 ms of its throughput. That keeps scheduling decisions
-late, and control messages never wait behind a queue of chunks.
+late, and control messages never wait behind a queue of chunks. For the same reason a run of uncompressed
+chunks (`content/runs.py`) holds at most 10 ms of throughput.
 """
 
 from bisect import insort
@@ -21,6 +22,7 @@ from ringgossip.config.settings import Budget
 from ringgossip.content.chunks import HASH_BYTES, chunk_count, chunk_length
 from ringgossip.content.manifest import PAGE_BYTES
 from ringgossip.content.record import Record
+from ringgossip.content.runs import MAX_RUN_BYTES
 from ringgossip.identity import Address, PeerId
 from ringgossip.identity.readers import Reader
 from ringgossip.protocol.core import (
@@ -134,6 +136,9 @@ class Progress:
 
 _Place = TypeVar("_Place")  # a chunk, or a page of the manifest
 _BURST_SECONDS = 0.015
+_RUN_SECONDS = 0.010
+_MAX_RUN_CHUNKS = 64  # as many as one refusal can name
+_MAX_CHUNK_IN_RUN = 2**17  # bytes; larger chunks gain little, and `referrals.py` decides on each of them
 _PAUSE = 1.0  # seconds of idleness after which the throughput measurement restarts
 _LAST_SENT = 64  # contents per peer for which sent bytes are remembered
 _BITMAP = 900_000  # maximum bitmap bytes per `Have`
@@ -159,6 +164,7 @@ class Serving:
         refers: Callable[[PeerId], bool] = lambda peer: False,
         reader_of: Callable[[PeerId], Reader | None] = lambda peer: None,
         accepts_planes: Callable[[PeerId], bool] = lambda peer: False,
+        accepts_runs: Callable[[PeerId], bool] = lambda peer: False,
         is_inside: Callable[[PeerId], bool] = lambda peer: False,
         is_outside: Callable[[PeerId], bool] = lambda peer: False,
         has_late_holders: Callable[[Record], bool] = lambda record: False,
@@ -168,7 +174,7 @@ class Serving:
 
         `refers(peer)` returns whether a peer supports being redirected to other holders.
         `reader_of(peer)` returns what a peer may read; None means everything.
-        `accepts_planes(peer)` returns whether a peer decodes byte planes.
+        `accepts_planes(peer)` and `accepts_runs(peer)` return whether a peer has that ability.
         `is_inside(peer)` and `is_outside(peer)` return whether a peer is in our zone, or in another.
         """
         self._settings = settings
@@ -177,6 +183,7 @@ class Serving:
         self._reader_of = reader_of
         self._has_late_holders = has_late_holders
         self._accepts_planes = accepts_planes
+        self._accepts_runs = accepts_runs
         self._lag = lag or Lag()
         self._compression = Compression()
         self.account = Account(budget or Budget(), spent or Spent())
@@ -436,15 +443,12 @@ class Serving:
         if not requester.granted and now > requester.left_at:
             requester.meter.restart(now)
         slot = wanted.request, wanted.index
-        before, _ = requester.granted.get(slot, (0, b""))
-        requester.granted[slot] = before + wanted.length, wanted.root
-        requester.granted_bytes += wanted.length
         if self._is_outside(requester.peer):
             self._abroad[requester.peer] = requester
         rate = self._rate_to(requester)
         least = least_gain(rate, metered=self.account.left() is not None)
         try_planes = wanted.compressed and is_slow(rate) and self._accepts_planes(requester.peer)
-        compress, length = self._compression.grant(
+        compress, expected = self._compression.grant(
             (requester.peer, *slot),
             wanted.root,
             wanted.length,
@@ -453,9 +457,15 @@ class Serving:
             least,
             try_planes,
         )
+        run = [wanted] if compress else self._take_run(requester, wanted, record.chunk_size)
+        length = sum(member.length for member in run)
+        on_wire = expected if compress else length
+        before, _ = requester.granted.get(slot, (0, b""))
+        requester.granted[slot] = before + length, wanted.root
+        requester.granted_bytes += length
         swarm = wanted.root in self._progress
-        self._queue.granted(requester, wanted, chunks if swarm else None, now, length / wanted.length)
-        chunk = requester.peer, wanted.request, wanted.root, wanted.index, wanted.length
+        self._queue.granted(requester, run, chunks if swarm else None, now, on_wire / length)
+        chunk = requester.peer, wanted.request, wanted.root, wanted.index, length
         if compress:
             related_only = bool(wanted.base) and self._reader_of(requester.peer) is not None
             planes = self._accepts_planes(requester.peer), try_planes
@@ -463,8 +473,32 @@ class Serving:
                 *chunk, True, wanted.base, least, related_only, *planes, self._has_late_holders(record)
             )
         else:
-            send = SendChunk(*chunk)
-        return [send, *self._charge(requester, length, now)]
+            send = SendChunk(*chunk, count=len(run))
+        return [send, *self._charge(requester, on_wire, now)]
+
+    def _take_run(self, requester: Requester, first: Wanted, chunk_size: int) -> list[Wanted]:
+        """Return an uncompressed chunk, and the queued chunks that go with it."""
+        if chunk_size > _MAX_CHUNK_IN_RUN or not first.may_join_run or not self._accepts_runs(requester.peer):
+            return [first]
+        key = requester.peer, first.request, first.index
+        fitting = min(self._run_bytes(requester) // chunk_size, _MAX_RUN_CHUNKS)
+        limit = int(min(fitting - 1, self._compression.raw_followers(key)))
+        run = [first, *self._queue.take_followers(requester, first, limit)] if limit > 0 else [first]
+        if len(run) > 1:
+            self._compression.joined(key, len(run) - 1)
+            requester.runs[first.request, first.index] = run
+        return run
+
+    def _run_bytes(self, requester: Requester) -> float:
+        """Return how long a run to this peer may be, given its throughput, the limits and the budget."""
+        limits = self._bucket.rate, requester.bucket.rate
+        left = self.account.left()
+        return min(
+            MAX_RUN_BYTES,
+            requester.meter.rate * (_RUN_SECONDS + self._lag.pause),
+            *(limit * _RUN_SECONDS for limit in limits if limit is not None),
+            NEVER if left is None else left,
+        )
 
     def _should_compress(self, requester: Requester, wanted: Wanted, record: Record) -> bool:
         limits = self._bucket.rate, requester.bucket.rate, self.account.left()
@@ -561,20 +595,34 @@ class Serving:
         requester.speed.add(length, waited, lagging)
         requester.measured_at = now
 
-    def chunk_unreadable(self, peer: PeerId, request: int, root: bytes, index: int, now: float) -> Out:
+    def chunk_unreadable(
+        self, peer: PeerId, request: int, root: bytes, index: int, now: float, count: int = 1
+    ) -> Out:
         """Refuse a chunk that we could not read, or that no longer matches what was published.
 
-        The cause goes only to our own log, because it contains local paths.
+        The cause goes only to our own log, because it contains local paths. The chunks of a run are first
+        tried one by one, since most of them may be intact.
         """
         requester = self._requesters.get(peer)
         if requester is not None:
+            run = requester.runs.get((request, index))
             self._settle(requester, request, index)
-        refusal = Send(peer, NoChunks(request, root, (index,), "it cannot be read here"), LINK)
-        return [refusal, *self._grant(now)]
+            if run is not None:
+                self._queue_singly(requester, run)
+                return self._grant(now)
+        refusal = NoChunks(request, root, tuple(range(index, index + count)), "it cannot be read here")
+        return [Send(peer, refusal, LINK), *self._grant(now)]
+
+    def _queue_singly(self, requester: Requester, run: list[Wanted]) -> None:
+        for wanted in run:
+            wanted.alone, wanted.drained = True, self._place_in_drain(wanted)
+        requester.queue = sorted(run + requester.queue, key=order_of)
+        self._waiting[requester.peer] = requester
 
     def _settle(self, requester: Requester, request: int, index: int) -> None:
         length, _ = requester.granted.pop((request, index), (0, b""))
         requester.granted_bytes -= length
+        requester.runs.pop((request, index), None)
         if not requester.granted:
             self._abroad.pop(requester.peer, None)
         self._queue.settled(requester.peer, request, index)

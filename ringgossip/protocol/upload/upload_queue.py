@@ -54,6 +54,12 @@ class Wanted:
     compressed: bool = False  # The requester accepts compression.
     base: bytes = b""  # hash of the requester's delta base for this chunk
     referred: int = 0  # how often the requester was redirected without success
+    alone: bool = False  # It was part of a run that could not be read.
+
+    @property
+    def may_join_run(self) -> bool:
+        """Whether it may be part of a run. Each chunk with a base gets its own chance to be a delta."""
+        return not self.alone and not self.base
 
     @property
     def order(self) -> int:
@@ -89,6 +95,7 @@ class Requester:
     queue: list[Wanted] = field(default_factory=list)
     # Chunks being sent to this peer: (request number, chunk index) -> (length in bytes, content root).
     granted: dict[tuple[int, int], tuple[int, bytes]] = field(default_factory=dict)
+    runs: dict[tuple[int, int], list[Wanted]] = field(default_factory=dict)  # the runs among `granted`
     granted_bytes: int = 0
     given: float = 0.0  # virtual time: bytes sent divided by share; the lowest goes next
     served_at: float = 0.0  # when it last got a non-urgent chunk in its regular turn
@@ -150,6 +157,31 @@ class UploadQueue:
             return None
         return requester, requester.queue.pop(place)
 
+    def take_followers(self, requester: Requester, first: Wanted, limit: int) -> list[Wanted]:
+        """Remove and return up to `limit` queued chunks that form a run with the chunk just taken."""
+        if self._urgent_bytes and first.level == _LAST:
+            return []  # A starved request has earned only one chunk.
+        queue, sent = requester.queue, self._sent.get(first.root)
+
+        def follows(wanted: Wanted, distance: int) -> bool:
+            if (wanted.index, wanted.request, wanted.root) != (
+                first.index + distance,
+                first.request,
+                first.root,
+            ):
+                return False
+            is_as_rare = sent is None or sent[wanted.index] <= sent[first.index]
+            return is_as_rare and wanted.may_join_run
+
+        start = next((at for at, wanted in enumerate(queue[:_LOOKAHEAD]) if follows(wanted, 1)), len(queue))
+        followers: list[Wanted] = []
+        for wanted in queue[start : start + limit]:
+            if not follows(wanted, len(followers) + 1):
+                break
+            followers.append(wanted)
+        del queue[start : start + len(followers)]
+        return followers
+
     def _overtaken(self, ready: Sequence[Requester], now: float) -> tuple[Requester, int] | None:
         """Return a requester starved by urgent traffic, and the queue position of its next chunk."""
         if not self._urgent_bytes:
@@ -207,22 +239,24 @@ class UploadQueue:
         return fewest, best
 
     def granted(
-        self, requester: Requester, wanted: Wanted, chunks: int | None, now: float, share: float = 1.0
+        self, requester: Requester, run: Sequence[Wanted], chunks: int | None, now: float, share: float = 1.0
     ) -> None:
-        """Account for a granted chunk.
+        """Account for a granted body of one or more chunks.
 
         `share` is its expected compression ratio. `chunks` is its content's chunk count if peers have
         registered interest in it, otherwise None.
         """
-        self._limit.granted((requester.peer, wanted.request, wanted.index), wanted.length, wanted.level, now)
-        self._urgent_bytes = self._urgent_bytes + wanted.length if wanted.level < _LAST else 0
+        first, length = run[0], sum(wanted.length for wanted in run)
+        self._limit.granted((requester.peer, first.request, first.index), length, first.level, now)
+        self._urgent_bytes = self._urgent_bytes + length if first.level < _LAST else 0
         self._reached = max(self._reached, requester.given)
-        requester.given += share * self._cost(requester, wanted)
+        requester.given += share * self._cost(requester, first) * (length / first.length)
         if chunks is not None:
-            sent = self._sent.get(wanted.root)
+            sent = self._sent.get(first.root)
             if sent is None:
-                sent = self._sent[wanted.root] = bytearray(chunks)
-            sent[wanted.index] = min(255, sent[wanted.index] + 1)
+                sent = self._sent[first.root] = bytearray(chunks)
+            for wanted in run:
+                sent[wanted.index] = min(255, sent[wanted.index] + 1)
 
     def settled(self, peer: PeerId, request: int, index: int) -> None:
         """Remove a chunk from those in flight, because it was sent or abandoned."""

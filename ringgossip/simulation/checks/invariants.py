@@ -53,7 +53,8 @@ class Checks:
     def __init__(self, nodes: Sequence[Node]) -> None:
         self._nodes = nodes
         self._by_name: dict[str, Node] = {}
-        self._asked: dict[tuple[PeerId, PeerId, int], tuple[bytes, dict[int, None]]] = {}
+        # Each request's root, and for each chunk that may still be sent, whether it was part of a run.
+        self._asked: dict[tuple[PeerId, PeerId, int], tuple[bytes, dict[int, bool]]] = {}
         self._bodies: dict[tuple[ArtifactKey, int], bytes] = {}
         self._announced: dict[tuple[int, int, str], int] = {}
         self._evicted: dict[tuple[int, ArtifactKey], int] = {}  # the highest sequence that each peer evicted
@@ -128,7 +129,7 @@ class Checks:
         assert isinstance(effect.message, GetChunks)
         if not isinstance(effect.to, Address):
             key = (node.certificate.peer_id, effect.to, effect.message.request)
-            self._asked[key] = (effect.message.root, dict.fromkeys(effect.message.indices))
+            self._asked[key] = (effect.message.root, dict.fromkeys(effect.message.indices, False))
 
     def _persists(self, node: Node, effect: Persist) -> None:
         # A peer's own record counts as admitted only once it is on disk, which `Published` signals.
@@ -138,9 +139,14 @@ class Checks:
     def _chunk_given(self, node: Node, effect: SendChunk) -> None:
         """Check S4: a peer is sent only chunks that it requested."""
         root, indices = self._asked.get((effect.peer, node.certificate.peer_id, effect.request), (b"", {}))
-        if root != effect.root or effect.index not in indices:
-            self.fail("S4", node, f"gives chunk {effect.index} that request {effect.request} did not ask for")
-        del indices[effect.index]
+        is_run = effect.count > 1
+        for index in range(effect.index, effect.index + effect.count):
+            if root != effect.root or index not in indices or (is_run and indices[index]):
+                self.fail("S4", node, f"gives chunk {index} that request {effect.request} did not ask for")
+            if is_run:
+                indices[index] = True  # It is granted once more, alone, if the run cannot be read.
+            else:
+                del indices[index]
 
     def _receives(self, node: Node, record: Record) -> None:
         """Check S4: a peer receives only what its settings make it eligible for."""

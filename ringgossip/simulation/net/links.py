@@ -133,7 +133,7 @@ class Presence(Enum):
 
 @frozen
 class Body:
-    """A chunk body in transit: the request that it answers, and the actual hash of its bytes."""
+    """A chunk body in transit: the request that it answers, and the actual hash of each of its chunks."""
 
     request: int
     root: bytes

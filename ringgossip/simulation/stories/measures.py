@@ -98,11 +98,12 @@ class Recorder:
             return
         flows, flow = self.history.flows, (source, node.index)
         flows[flow] = flows.get(flow, 0) + effect.length
-        part, bit = (node.index, effect.root), 1 << effect.index
-        came = self._received.get(part, 0)
-        if not came & bit:
-            self._received[part] = came | bit
-            self.history.parts[part] = self.history.parts.get(part, 0) + effect.length
+        for chunk in effect.split():
+            part, bit = (node.index, chunk.root), 1 << chunk.index
+            came = self._received.get(part, 0)
+            if not came & bit:
+                self._received[part] = came | bit
+                self.history.parts[part] = self.history.parts.get(part, 0) + chunk.length
         core = node.core
         pulled = core.query.available(effect.root) if core is not None else None
         if pulled is not None and pulled[0].origin != self._world.nodes[source].name:

@@ -14,10 +14,12 @@ from collections.abc import Iterator, Sequence
 from functools import partial
 from pathlib import Path
 
+from ringgossip._base.bit_set import BitSet
 from ringgossip._base.clock import monotonic
 from ringgossip._base.text import bytes_text
 from ringgossip.content.chunks import chunk_length, hash_bytes
 from ringgossip.content.record import Record
+from ringgossip.content.runs import split_run
 from ringgossip.errors import StoreError
 from ringgossip.storage.files import sqlite_files
 from ringgossip.storage.files.disk import PASSING, ChunkChanged, ChunkMissing, prefetch, read_at, store_error
@@ -70,6 +72,19 @@ class Reader:
                 break
         raise problem
 
+    def read_run(self, root: bytes, first: int, view: memoryview) -> bool:
+        """Fill `view` with verified adjacent chunks in one read; False if each needs its own `read`."""
+        for place in self._table.places(root):
+            if place.own is None and place.listing is None:  # One file holds all chunks.
+                with contextlib.suppress(StoreError):
+                    verified = place.verified
+                    self.read_file(place, first, view)
+                    self.inspect(place)
+                    for index, chunk in split_run(first, view, place.chunk_size):
+                        self._verify(place, verified, index, chunk)
+                    return True
+        return False
+
     def length(self, root: bytes, index: int) -> int | None:
         """Return the length of a chunk, or None if the root is not stored here."""
         places = self._table.places(root)
@@ -96,6 +111,10 @@ class Reader:
             self.read_file(place, index, view)
             # Check for modification after the read, so that a write during the read is noticed.
             self.inspect(place, index)
+        return self._verify(place, verified, index, view)
+
+    def _verify(self, place: Place, verified: BitSet | None, index: int, view: memoryview) -> None:
+        """Hash a chunk unless it is trusted; `verified` is the place's set from before the read."""
         if place.verified is not verified or not place.is_verified(index):
             if not self.matches(place.root, index, view):
                 return self._damage.lose(

@@ -282,6 +282,20 @@ class Partial:
         except OSError as problem:
             raise store_error(problem, f"{self.record.key.text} cannot be written") from None
 
+    def write_run(self, indices: list[int], view: memoryview) -> bool:
+        """Write verified adjacent chunks at once; return False if each needs a `write` of its own."""
+        if self.is_update or self.folder is not None:
+            return False
+        try:
+            with self._handle as fd, self._writing:
+                if any(index in self.written for index in indices):
+                    return False
+                write_at(fd, view, indices[0] * self.record.chunk_size)
+                self.note_written(indices, len(view))
+        except OSError as problem:
+            raise store_error(problem, f"{self.record.key.text} cannot be written") from None
+        return True
+
     def fill(self, first: int, count: int, write: Callable[[AnyFile, int, int], None]) -> bool:
         """Call `write(fd, offset, length)` to store unverified chunks; False if one is already written.
 

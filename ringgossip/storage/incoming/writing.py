@@ -1,7 +1,8 @@
-"""Decode a chunk that has arrived, verify it, and write it to its partial file."""
+"""Decode a chunk or a run that has arrived, verify it, and write it to its partial file."""
 
 from ringgossip.content import planes
 from ringgossip.content.chunks import chunk_length, decompress, hash_bytes
+from ringgossip.content.runs import RunDamaged, chunks_in_body, split_run
 from ringgossip.errors import PeerMisbehaved, StoreError
 from ringgossip.storage.files.disk import ChunkMissing
 from ringgossip.storage.holdings import Holdings
@@ -14,6 +15,8 @@ def write_chunk(
     holdings: Holdings, partial: Partial, index: int, data: memoryview, hash_: bytes | None
 ) -> bool | None:
     """Return True if the chunk was written, False if it is wrong, and None if its delta base is gone."""
+    if len(chunks_in_body(index, len(data), partial.record.size, partial.record.chunk_size)) > 1:
+        return _write_run(partial, index, data, hash_)
     if index >= partial.manifest.chunk_count or len(data) > partial.length(index):
         return False
     if hash_ not in (None, partial.manifest.chunk_hash(index)):
@@ -32,6 +35,23 @@ def write_chunk(
     except StoreError:
         return None
     return _write_valid(partial, index, _unpack(partial, index, data, older))
+
+
+def _write_run(partial: Partial, first: int, run: memoryview, hashes: bytes | None) -> bool:
+    """Write the correct chunks of a run; raise `RunDamaged` if there are others."""
+    manifest = partial.manifest
+    chunks = dict(split_run(first, run, manifest.chunk_size))
+    if hashes is not None and hashes != b"".join(map(manifest.chunk_hash, chunks)):
+        return False
+    wrong = tuple(index for index, chunk in chunks.items() if hash_bytes(chunk) != manifest.chunk_hash(index))
+    if not wrong and partial.write_run(list(chunks), run):
+        return True
+    for index, chunk in chunks.items():
+        if index not in wrong:
+            partial.write(index, chunk)
+    if wrong:
+        raise RunDamaged(wrong)
+    return True
 
 
 def _older_chunk(holdings: Holdings, base: bytes, index: int) -> memoryview | None:

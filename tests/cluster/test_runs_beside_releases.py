@@ -1,0 +1,20 @@
+"""A release that knows no runs gets single chunks."""
+
+from pathlib import Path
+from random import Random
+
+from cluster import Cluster
+from releases import python_of
+from waiting import until
+
+
+def test_older_peer_exchanges_small_chunks_in_both_directions(cluster: Cluster, tmp_path: Path) -> None:
+    python, wanted = python_of("0.5.0"), {"want": ["files"]}
+    nodes = [cluster.node("new", **wanted).start(), cluster.node("old", **wanted).start(python=python)]
+    until(lambda: all(node.sees(["new", "old"]) for node in nodes), "both to meet")
+    for author, receiver in (nodes, nodes[::-1]):
+        path, content = tmp_path / f"{author.name}.bin", Random(author.name).randbytes(32 * 2**20)
+        path.write_bytes(content)
+        assert author.client.publish("files", path, copies=1, timeout=60).fulfilled
+        assert (receiver.data / "replicas/files" / author.name / path.name).read_bytes() == content
+        assert not receiver.counter("bad_chunks")
