@@ -5,13 +5,15 @@ for room in the socket or for the receiver's next request. A link is fast if it 
 less waiting than compressing them would have cost.
 
 A link that keeps up with compressed chunks may not keep up with raw ones. That wrong guess ends after a
-quarter of a second of waiting, and is repeated ever more rarely.
+quarter of a second of waiting, and is repeated ever more rarely. Where a guess is needless or costly,
+all time counts, so that the link must really have carried that rate (`guesses`).
 """
 
 from ringgossip._base.backoff import Backoff
 
 CODEC_RATE = 250e6  # bytes per second; one core compresses games at 200 MB/s, and makes deltas at 330
 _BUSY_CODEC_RATE = 50e6  # An estimate for a machine whose event loop lags.
+_MAX_GUESSED_RATIO = 8  # Games shrink to a quarter, and sparse deltas to far less.
 _SAMPLE = 4 * 2**20  # bytes on the wire; several times what a socket accepts at once
 _SAMPLE_WHILE_FAST = 64 * 2**20  # A short stall of the receiver's disk must not change the verdict.
 _FIRST_COOLDOWN, _MAX_COOLDOWN = 4, 1024  # good samples that are ignored after a wrong guess
@@ -27,8 +29,22 @@ class LinkSpeed:
         self._cooldown = Backoff(_FIRST_COOLDOWN, _MAX_COOLDOWN)
         self._samples_to_ignore = 0
 
-    def restart(self) -> None:
-        """Begin a new sample. Small transfers must not add up to one, since each fits into the socket."""
+    def guesses(self, *, is_local: bool, length: int, saved: int) -> bool:
+        """Return whether only waiting counts for a body of `length` bytes, on which `saved` were saved."""
+        if not is_local:
+            return False  # A long link has buffers for many samples.
+        if self.is_fast:
+            return True
+        if not saved:
+            return False  # The compressor did not hold it up.
+        return length + saved < _MAX_GUESSED_RATIO * length
+
+    def begin_transfer(self) -> None:
+        """Keep small transfers from adding up to a fast link, since each fits into the socket."""
+        if not self.is_fast:
+            self._restart()
+
+    def _restart(self) -> None:
         self._bytes, self._waited = 0, 0.0
 
     def add(self, length: int, waited: float, lagging: bool = False) -> None:
@@ -36,7 +52,8 @@ class LinkSpeed:
         self._bytes += length
         self._waited += waited
         sample = _SAMPLE_WHILE_FAST if self.is_fast else _SAMPLE
-        if self._waited > max(sample, self._bytes) / (_BUSY_CODEC_RATE if lagging else CODEC_RATE):
+        rate = _BUSY_CODEC_RATE if lagging and self.is_fast else CODEC_RATE
+        if self._waited > max(sample, self._bytes) / rate:
             self._fell_behind()
         elif self._bytes >= sample:
             self._kept_up()
@@ -45,7 +62,7 @@ class LinkSpeed:
         if self.is_fast:
             self._samples_to_ignore = int(self._cooldown.failed())
         self.is_fast = False
-        self.restart()
+        self._restart()
 
     def _kept_up(self) -> None:
         if self.is_fast:
@@ -54,4 +71,4 @@ class LinkSpeed:
             self._samples_to_ignore -= 1
         else:
             self.is_fast = True
-        self.restart()
+        self._restart()

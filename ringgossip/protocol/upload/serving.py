@@ -374,7 +374,7 @@ class Serving:
             # The peer has a rate limit, or its whole request window fits into the socket.
             requester.speed.add(0, now - requester.measured_at, self._lag.slack > 0)
         else:
-            requester.speed.restart()
+            requester.speed.begin_transfer()
         requester.measured_at = now
 
     def _heard_cancel(self, requester: Requester, message: CancelChunks) -> Out:
@@ -576,7 +576,7 @@ class Serving:
         self.chunk_bytes_not_sent += saved
         out = self._charge(requester, more, now) if more else []
         if seconds:
-            self._measure(requester, length, seconds, now)
+            self._measure(requester, length, saved, seconds, now)
         _, root = requester.granted.get((request, index), (0, b""))
         put_newest(requester.sent, root, requester.sent.pop(root, 0) + length + saved, _LAST_SENT)
         self._settle(requester, request, index)
@@ -587,11 +587,11 @@ class Serving:
         requester.meter.add(length + saved, now)
         return out + self._grant(now)
 
-    def _measure(self, requester: Requester, length: int, seconds: float, now: float) -> None:
+    def _measure(self, requester: Requester, length: int, saved: int, seconds: float, now: float) -> None:
         lagging = self._lag.slack > 0
         requester.line.moved(length, seconds, now, lagging)
-        # A long link has buffers for many samples, so it is fast only if it has really carried that much.
-        waited = seconds if requester.rtt < LOCAL_RTT else now - requester.measured_at
+        guesses = requester.speed.guesses(is_local=requester.rtt < LOCAL_RTT, length=length, saved=saved)
+        waited = seconds if guesses else max(seconds, now - requester.measured_at)
         requester.speed.add(length, waited, lagging)
         requester.measured_at = now
 
