@@ -79,21 +79,21 @@ def test_link_that_keeps_up_only_with_compressed_chunks_is_rarely_tried_raw() ->
     speed, raw = LinkSpeed(), 0
     for _ in range(10_000):
         raw += speed.is_fast
-        speed.add(*((MIB, MIB / 117e6) if speed.is_fast else (MIB // 4, 0.0)))
+        speed.add(*((MIB, MIB / 117e6) if speed.is_fast else (MIB // 4, 0.0)), is_guess=True)
     assert 0 < raw < 300
 
 
 @pytest.mark.parametrize("lagging", [False, True])
 def test_busy_machine_expects_less_of_its_compressor(lagging: bool) -> None:
     speed = LinkSpeed()
-    speed.add(4 * MIB, 0.0)
+    speed.add(64 * MIB, 0.0)
     speed.add(64 * MIB, 64 * MIB / 117e6, lagging)
     assert speed.is_fast is lagging
 
 
 def test_wrong_guess_ends_although_each_transfer_is_short() -> None:
     speed = LinkSpeed()
-    speed.add(4 * MIB, 0.0)
+    speed.add(64 * MIB, 0.0)
     for _ in range(2):
         speed.begin_transfer()
         speed.add(20 * MIB, 20 * MIB / 117e6)
@@ -103,3 +103,9 @@ def test_wrong_guess_ends_although_each_transfer_is_short() -> None:
 @pytest.mark.parametrize(("length", "guesses"), [(MIB, False), (MIB // 4, True), (MIB // 60, False)])
 def test_raw_chunks_and_sparse_deltas_start_no_guess(length: int, guesses: bool) -> None:
     assert LinkSpeed().guesses(is_local=True, length=length, saved=MIB - length) is guesses
+
+
+def test_burst_that_buffers_absorb_does_not_make_a_link_fast() -> None:
+    speed = LinkSpeed()
+    speed.add(16 * MIB, 0.001)
+    assert not speed.is_fast

@@ -14,8 +14,8 @@ from ringgossip._base.backoff import Backoff
 CODEC_RATE = 250e6  # bytes per second; one core compresses games at 200 MB/s, and makes deltas at 330
 _BUSY_CODEC_RATE = 50e6  # An estimate for a machine whose event loop lags.
 _MAX_GUESSED_RATIO = 8  # Games shrink to a quarter, and sparse deltas to far less.
-_SAMPLE = 4 * 2**20  # bytes on the wire; several times what a socket accepts at once
-_SAMPLE_WHILE_FAST = 64 * 2**20  # A short stall of the receiver's disk must not change the verdict.
+_SAMPLE = 64 * 2**20  # bytes on the wire; far more than buffers absorb, or a stalling disk holds up
+_GUESS_SAMPLE = 4 * 2**20  # Short, since all of it has to be compressed.
 _FIRST_COOLDOWN, _MAX_COOLDOWN = 4, 1024  # good samples that are ignored after a wrong guess
 
 
@@ -47,11 +47,11 @@ class LinkSpeed:
     def _restart(self) -> None:
         self._bytes, self._waited = 0, 0.0
 
-    def add(self, length: int, waited: float, lagging: bool = False) -> None:
-        """Count `length` bytes on the wire, and `waited` seconds."""
+    def add(self, length: int, waited: float, lagging: bool = False, is_guess: bool = False) -> None:
+        """Count `length` bytes on the wire, and `waited` seconds; `is_guess` comes from `guesses`."""
         self._bytes += length
         self._waited += waited
-        sample = _SAMPLE_WHILE_FAST if self.is_fast else _SAMPLE
+        sample = _GUESS_SAMPLE if is_guess and not self.is_fast else _SAMPLE
         rate = _BUSY_CODEC_RATE if lagging and self.is_fast else CODEC_RATE
         if self._waited > max(sample, self._bytes) / rate:
             self._fell_behind()

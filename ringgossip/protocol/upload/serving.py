@@ -592,7 +592,7 @@ class Serving:
         requester.line.moved(length, seconds, now, lagging)
         guesses = requester.speed.guesses(is_local=requester.rtt < LOCAL_RTT, length=length, saved=saved)
         waited = seconds if guesses else max(seconds, now - requester.measured_at)
-        requester.speed.add(length, waited, lagging)
+        requester.speed.add(length, waited, lagging, guesses)
         requester.measured_at = now
 
     def chunk_unreadable(
