@@ -3,12 +3,12 @@
 from dataclasses import replace
 
 from artifacts import Origin, manifest_of
-from cores import KB, core, holders, sync, told, world_of
+from cores import KB, core, holders, publish_with, sync, told, world_of
 from facts import says
 from pytest import MonkeyPatch
 
 from ringgossip.config.settings import Keep
-from ringgossip.content.record import ArtifactKey
+from ringgossip.content.record import ArtifactKey, Life
 from ringgossip.events import ArtifactEvicted
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.core import Send, SendPledges
@@ -154,6 +154,20 @@ def test_pledging_and_evicting_are_mutually_exclusive() -> None:
     peer.machines.retention._scan_at = now
     peer.machines.retention.wake(now)
     assert answer() == [False]
+
+
+def test_author_does_not_pledge_a_file_that_it_is_offloading() -> None:
+    world = keepers(None, None)
+
+    def is_pledged(name: str, offloaded: bool) -> bool:
+        request = PledgeWanted(
+            entry_of(publish_with(world, 0, "models", name, life=Life(offloaded=offloaded)))
+        )
+        out = core(world, 0).machines.retention.receive(request, core(world, 1).me, world.nodes[0].clock())
+        return any(isinstance(effect, SendPledges) for effect in out)
+
+    assert is_pledged("kept.pth", offloaded=False)
+    assert not is_pledged("moved.pth", offloaded=True)
 
 
 def test_when_copies_fall_short_an_evicted_one_comes_back() -> None:
