@@ -35,10 +35,10 @@ def fleet(*more: PeerSpec, joined: bool = False, **trainer) -> World:
     return world
 
 
-def play(world: World, *players: int, seconds: float = 1.0) -> None:
+def play(world: World, *players: int, seconds: float = 1.0, size: int = 200 * KB) -> None:
     """Have the players' shared folders find a longer database."""
     for index in players:
-        manifest = world.next_content(index, "games", KEY.name, 200 * KB, changed=1.0)
+        manifest = world.next_content(index, "games", KEY.name, size, changed=1.0)
         content = (manifest.size, manifest.chunk_size, manifest.root, {})
         draft = Draft(world.new_number(), "games", KEY.name, *content, revive=False, scanned=True)
         world.submit(index, draft, manifest)
@@ -118,6 +118,12 @@ def test_trainer_gets_a_version_at_once_and_the_others_within_a_minute(world) ->
     world.run(62.0)
     assert informed(world, sequence) == {TRAINER, *PLAYERS}
     assert copies(world, sequence) == 3
+
+
+def test_backups_do_not_wait_for_a_version_of_which_they_lack_most(world) -> None:
+    sequence = get_ahead(world)
+    play(world, AUTHOR, size=2000 * KB, seconds=3.0)
+    assert copies(world, sequence + 1) == 3
 
 
 @pytest.mark.parametrize("joined", [False, True])

@@ -22,6 +22,7 @@ from ringgossip.wire.messages import News
 
 # Seconds that a version must have left to live. A node that lacks the next record would let it expire.
 _EXPIRY_MARGIN: Final = 3600
+_SMALL_GROWTH: Final = 2**20  # bytes; a new database doubles with its first games
 _TRAIL_STEP: Final = 1.0  # Of the versions within this many seconds, a trail keeps the last.
 
 
@@ -32,6 +33,8 @@ def only_content_changed(previous: Record, record: Record) -> bool:
         return False
     if record.signer != previous.signer or descent(previous, record) is not Descent.CONTINUES:
         return False
+    if record.size > 2 * previous.size + _SMALL_GROWTH:
+        return False  # Its backups would lack most of it, and were chosen by the room for a far smaller file.
     if life.newest or life.cutoff:
         return False  # Its position decides which names of other authors expire.
     if previous.expires_at and previous.expires_at < life.published_at // 1000 + _EXPIRY_MARGIN:
