@@ -20,6 +20,7 @@ from ringgossip.node.first_contact import FirstContact
 from ringgossip.node.housekeeping import changed_last_copies
 from ringgossip.protocol.catalog.choice import Slot
 from ringgossip.protocol.requests.answers import Arrived, VersionsRequest, WaitRequest
+from ringgossip.storage.holdings.table import is_database
 
 _MIN_SECONDS: Final = 1.0  # Even with no time left, a caller learns that the file is already there.
 _BUCKET_POLL: Final = 0.2
@@ -97,12 +98,13 @@ class WaitForArrival:
                 return found
 
     def _changed(self) -> list[Record]:
-        """Return the requested versions that await a repair, unless an intact copy could answer."""
+        """Return the requested databases that await a repair, unless an intact copy could answer."""
         request = self._request
         changed = [
             record
             for record in self._engine.store.awaiting_repair()
-            if self._is_requested(record)
+            if is_database(record)
+            and self._is_requested(record)
             and record.sequence > (request.newer_than or 0)
             and request.version in (None, record.sequence)
             and not self._query.is_unlisted(record.key)
