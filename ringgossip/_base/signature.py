@@ -6,6 +6,8 @@ from typing import Final, NamedTuple
 
 _PACKED: Final = struct.Struct("<qqqq")
 SIGNATURE_BYTES: Final = _PACKED.size
+_COARSE_TICK: Final = 2 * 10**9  # nanoseconds; that of vfat
+FINE_TICK: Final = 20 * 10**6  # nanoseconds; twice the longest kernel tick
 
 
 class Signature(NamedTuple):
@@ -41,6 +43,11 @@ class Signature(NamedTuple):
     def same_file(self, other: "Signature") -> bool:
         """Return whether the file is unchanged. Ignores ctime, which link, chmod and rename also update."""
         return self.identity() == other.identity()
+
+    def is_settled(self, now_ns: int) -> bool:
+        """Return whether the file system's clock has ticked since the ctime, so a write must change it."""
+        tick = FINE_TICK if self.ctime % 10**7 else _COARSE_TICK  # exFAT counts in steps of 10 ms.
+        return now_ns - self.ctime >= tick
 
     def has_grown_from(self, earlier: "Signature") -> bool:
         """Return whether this is the same inode with more bytes. Ignores both times."""

@@ -213,6 +213,20 @@ class OlderChunks(Protocol):
         """
 
 
+def _encode(
+    chunk: SendChunk, content: memoryview, base: memoryview | None, frame: bytes | None
+) -> bytes | None:
+    """Return the smallest encoding that saves enough; `frame` is the cached zstd frame, if any."""
+    if not chunk.try_planes:
+        return frame or compress(content, base, chunk.least_gain)
+    limit = len(content) * (1 - max(chunk.least_gain, MIN_GAIN))
+    if frame is None and base is not None and planes.is_dense(content, base):
+        return planes.encode(content, base, limit) or compress(content, base, chunk.least_gain)
+    # A zstd frame finds sparse changes and moved data.
+    frame = frame or compress(content, base, chunk.least_gain)
+    return planes.encode(content, base, limit if frame is None else len(frame)) or frame
+
+
 class CompressedChunks:
     """An LRU cache of 16 MiB of compressed chunks. Thread-safe."""
 
@@ -253,11 +267,7 @@ class CompressedChunks:
 
             base = self._overwritten.rebuild(chunk.base, content, find) or find(chunk.base)
             unrelated = base is not None
-        # The plain frame is always made: it finds sparse changes and moved data, which a sample can miss.
-        made = self._find(chunk, as_planes=False) or compress(content, base, chunk.least_gain)
-        if chunk.try_planes:
-            limit = len(content) * (1 - max(chunk.least_gain, MIN_GAIN)) if made is None else len(made)
-            made = planes.encode(content, base, limit) or made
+        made = _encode(chunk, content, base, self._find(chunk, as_planes=False))
         if made is not None and not unrelated:  # The next requester may have no right to an unrelated base.
             self.keep(chunk.root, chunk.index, chunk.base, made)
         return made
@@ -497,6 +507,9 @@ class ChunkReader(OlderChunks, Protocol):
     def read_chunk(self, root: bytes, index: int, into: memoryview) -> memoryview:
         """Fill `into` and return the part that was filled; raises `StoreError`."""
 
+    def read_fresh(self, root: bytes, first: int, into: memoryview) -> bool:
+        """Fill `into` without hashing, for a peer; return False unless the file was just published."""
+
     def read_run(self, root: bytes, first: int, into: memoryview) -> None:
         """Fill all of `into` with adjacent chunks; raises `StoreError`."""
 
@@ -591,6 +604,9 @@ class Outbox:
     def _load(self, body: Body, into: memoryview) -> memoryview:
         """Read a chunk, and compress it if that is wanted; in a thread."""
         chunk = body.chunk
+        # A compressed chunk is cached, so it must be verified.
+        if not chunk.compress and self._reader.read_fresh(chunk.root, chunk.index, into):
+            return into
         if chunk.count > 1:
             self._reader.read_run(chunk.root, chunk.index, into)
             return into

@@ -45,6 +45,7 @@ from ringgossip.storage.files.disk import (
 from ringgossip.storage.files.places import PlaceKind
 from ringgossip.storage.files.sqlite_files import discard_abandoned_writes, journals_of
 from ringgossip.storage.holdings import Holdings
+from ringgossip.storage.holdings.fresh import read_fresh
 from ringgossip.storage.holdings.table import is_database
 from ringgossip.storage.incoming.finishing import Arrival, Finishing
 from ringgossip.storage.incoming.hashed import restore_hashed, save_hashed
@@ -381,6 +382,10 @@ class Store:
         else:
             self._receiving.read(root, index, view)
         return view
+
+    def read_fresh(self, root: bytes, first: int, into: memoryview) -> bool:
+        """Fill `into` without hashing, for a peer; return False unless the file was just published."""
+        return read_fresh(self._holdings, root, first, into)
 
     def read_run(self, root: bytes, first: int, into: memoryview) -> None:
         """Fill all of `into` with verified adjacent chunks; raises like `read_chunk`."""

@@ -178,6 +178,9 @@ class MemoryChunks:
         self.hashes: dict[int, bytes] = {}  # stands in for the manifest
         self.full = False
 
+    def read_fresh(self, root: bytes, first: int, into: memoryview) -> bool:
+        return False
+
     def read_chunk(self, root: bytes, index: int, into: memoryview) -> memoryview:
         if index not in self.chunks:
             raise OSError(f"chunk {index} is not here")

@@ -63,6 +63,20 @@ def test_sparse_update_is_never_larger_with_planes(changes: int, moved: int) -> 
     assert len(sent(SLOW_LINK, bytes(new), Older(None), cache)) <= len(frame), "a relay without the base"
 
 
+@pytest.mark.parametrize("width", [2, 4])
+def test_dense_update_is_not_first_made_as_a_frame(width: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    old, new = versions(MIB, width, step=1e-4)
+    monkeypatch.setattr("ringgossip.net.chunk_bodies.compress", None)
+    assert planes.is_xor(sent(SLOW_LINK, new, Older(old)))
+
+
+@pytest.mark.parametrize("width", [2, 4])
+def test_moved_weights_beside_dense_ones_are_still_found(width: int) -> None:
+    old, new = versions(MIB, width, step=1e-4)
+    mixed = new[: MIB // 3] + old[MIB // 3 - 64 : -64]
+    assert len(sent(SLOW_LINK, mixed, Older(old))) < MIB / 3
+
+
 @pytest.mark.parametrize("start", [b"RGP\x04", bytes.fromhex("28b52ffd")])
 def test_cached_chunk_that_only_looks_encoded_is_sent_intact(start: bytes) -> None:
     content, cache = start + random.Random(0).randbytes(MIB - 4), CompressedChunks()

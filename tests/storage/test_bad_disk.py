@@ -119,7 +119,9 @@ def test_transient_read_error_of_a_source_is_retryable(
     path = tmp_path / "net.bin"
     path.write_bytes(content(MIB))
     with Store.open(tmp_path / "data") as store:
-        monkeypatch.setattr("os.readv", failing_once(os.readv, errno.ESTALE))
+        monkeypatch.setattr(
+            "ringgossip.storage.published.publishing.read_at", failing_once(read_at, errno.ESTALE)
+        )
         with pytest.raises(StoreError, match="cannot be read now"):
             store.prepare("models", path, "net.bin")
         assert store.prepare("models", path, "net.bin").size == MIB

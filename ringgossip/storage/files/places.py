@@ -46,9 +46,9 @@ class Place:
     """A file that stores the content `root`, and the versions (`records`) that it is the copy of.
 
     `verified` holds the chunks that are served without hashing; None means all, because this process
-    wrote or hashed them. A user's file and a prefix are hashed at every read. A place with `base` is a delta
-    file: it stores only its `own` chunks, and the others come from the content `base`. With `source` instead,
-    it is an overlay, and they come from the user's file (`snapshots/overlays.py`).
+    wrote or hashed them. A user's file and a prefix are hashed at every verified read. A place with `base`
+    is a delta file: it stores only its `own` chunks, and the others come from the content `base`. With
+    `source` instead, it is an overlay, and they come from the user's file (`snapshots/overlays.py`).
 
     `unsure`: the file has the right size, but its mtime or inode changed since it was last verified. Another
     program wrote to it, or the data folder was moved or restored. The scrubber hashes it soon.
@@ -76,6 +76,7 @@ class Place:
     descriptors: int = 1  # file descriptors held by its open handle
     used_as_base: float = -math.inf  # when we last made a delta from it, on the monotonic clock
     read_at: float = -math.inf  # when its cached handle was last used, likewise
+    fresh_until: float = -math.inf  # see `holdings/fresh.py`; on the monotonic clock
     patched: bool = False  # It was downloaded as deltas of the previous version.
     own_ctime: int = 0  # The ctime that our own last change left; any other means a foreign change.
     rewriting: RLock = field(default_factory=RLock)  # held during an update in place; take `renaming` first

@@ -3,7 +3,7 @@
 `inspect` compares a file's size, modification time and inode with what we recorded. If they differ, the place
 becomes `unsure`: every chunk is hashed again before it is used, and `verify` hashes the rest. Otherwise a
 chunk that this process wrote or hashed, or that `incoming/hashed.py` restored, is trusted. A user's own file
-is hashed at every read.
+is hashed at every read; `fresh.py` has the one way around that.
 """
 
 import contextlib
@@ -42,7 +42,7 @@ def _is_lost(place: Place, problem: OSError) -> bool:
 
 
 class Reader:
-    """All reads of stored copies go through this class. Thread-safe."""
+    """All verified reads of stored copies go through this class. Thread-safe."""
 
     def __init__(self, *, table: PlaceTable, copies: Copies, damage: Damage) -> None:
         self._table = table

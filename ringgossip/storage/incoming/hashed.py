@@ -11,10 +11,10 @@ import contextlib
 import time
 from functools import partial
 from pathlib import Path
-from typing import Final
 
 from ringgossip._base.bit_set import BitSet, full_set
 from ringgossip._base.disks import threshold
+from ringgossip._base.signature import FINE_TICK
 from ringgossip.content.chunks import chunk_count
 from ringgossip.errors import StoreError
 from ringgossip.storage.files.disk import Signature
@@ -22,9 +22,6 @@ from ringgossip.storage.files.places import Place, PlaceKind
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.incoming.spares import SPARE_FROM, Spares
 from ringgossip.storage.index import tables
-
-_COARSE_TICK: Final = 2 * 10**9  # nanoseconds; that of vfat
-_FINE_TICK: Final = 20 * 10**6  # nanoseconds; twice the longest kernel tick
 
 
 def save_hashed(holdings: Holdings, spares: Spares) -> None:
@@ -40,7 +37,7 @@ def save_hashed(holdings: Holdings, spares: Spares) -> None:
     ]
     if not files:
         return
-    time.sleep(_FINE_TICK / 1e9)  # A download may have been written to a moment ago.
+    time.sleep(FINE_TICK / 1e9)  # A download may have been written to a moment ago.
     hashed = {
         (root, signature): _shortest(chunks)
         for root, path, signature, chunks in files
@@ -84,5 +81,4 @@ def _settled_signature(path: Path) -> Signature | None:
         found = Signature.of(path.lstat())
     except OSError:
         return None
-    tick = _FINE_TICK if found.ctime % 10**7 else _COARSE_TICK  # exFAT counts in steps of 10 ms.
-    return found if now - found.ctime >= tick else None
+    return found if found.is_settled(now) else None

@@ -12,6 +12,7 @@ import errno
 import os
 import sqlite3
 import stat
+import time
 from collections import OrderedDict, deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -22,7 +23,7 @@ from typing import Final, NamedTuple
 from weakref import WeakValueDictionary
 
 from ringgossip._base.durable import sync_file
-from ringgossip.content.chunks import HASH_BYTES, hash_stream
+from ringgossip.content.chunks import HASH_BYTES
 from ringgossip.content.descent import NO_DELETION, Deletion, descent
 from ringgossip.content.folders import Listing, read_listing
 from ringgossip.content.kinds import Inspection, inspect_source
@@ -44,6 +45,7 @@ from ringgossip.storage.files.disk import (
     copy_range,
     open_inside,
     place_inside,
+    read_at,
     remove,
     store_error,
     sync_folder,
@@ -56,10 +58,12 @@ from ringgossip.storage.files.folders import (
     list_folder,
     remove_all,
 )
+from ringgossip.storage.files.hashing import Hashing, hash_file
 from ringgossip.storage.files.openers import has_writer
 from ringgossip.storage.files.places import Place, PlaceKind
 from ringgossip.storage.files.sqlite_files import is_database_file
 from ringgossip.storage.holdings import Holdings
+from ringgossip.storage.holdings.fresh import mark_fresh
 from ringgossip.storage.index import tables
 from ringgossip.storage.index.connection import Pending
 from ringgossip.storage.index.tables import SourceRow
@@ -196,7 +200,7 @@ class Publishing:
             snapshot_seconds=taken.seconds,
             snapshot_cost=taken.cost,
             full_pass=taken.full_pass,
-            modified_ns=min(max([0, *(time for time, _ in files)]), 2**63 - 1),
+            modified_ns=min(max([0, *(mtime for mtime, _ in files)]), 2**63 - 1),
             begun_again=taken.begun_again,
             deletion=taken.deletion,
             files=() if place.listing is None else files,
@@ -217,7 +221,9 @@ class Publishing:
             facts = dict(inspection_of(count_games(database)).facts)
         with path.open("r+b", buffering=0) as file:
             size = os.fstat(file.fileno()).st_size
-            manifest = Manifest(size, chunk_size, hash_stream(file, size, chunk_size))
+            manifest = Manifest(
+                size, chunk_size, hash_file(partial(read_at, file.fileno()), size, chunk_size)
+            )
             self.holdings.manifests.store(manifest)
             place = self._keep_clone((path, os.dup(file.fileno())), manifest)
         for waiting in self._await_record(
@@ -390,8 +396,12 @@ class Publishing:
                 if place is not None:
                     handle.close()
                     return _Read(place, last, known=True)
-            evidence = Evidence.TIMES if has_writer(path) else Evidence.HASHES
+            is_settled = before.is_settled(time.time_ns())
+            is_being_written = has_writer(path)
+            evidence = Evidence.TIMES if is_being_written else Evidence.HASHES
             place, inspection = self._read(rules, path, fd, handle, before, progress)
+            if is_settled and is_being_written is False:
+                mark_fresh(place)
             row = self._remember(rules, path, _to_store(before, evidence), place, inspection)
             # Detect an overwrite from the index row. The holdings may lack the old version already: it is
             # dropped when a peer's download notices the overwrite.
@@ -440,21 +450,12 @@ class Publishing:
     ) -> tuple[Place, Inspection]:
         cloned = self._clone(fd, before.size)
         try:
-            inspection = inspect_source(rules.name, path)
             readable = fd if cloned is None else cloned[1]
             if before.size >= _SMALL and hasattr(os, "posix_fadvise"):  # not on macOS
                 os.posix_fadvise(readable, 0, 0, os.POSIX_FADV_SEQUENTIAL)
-            done = 0
-
-            def read(view: memoryview) -> int:
-                nonlocal done
-                count = os.readv(readable, [view])
-                done += count
-                if progress is not None:
-                    progress("hash", done, before.size)
-                return count
-
-            hashes = hash_stream(read, before.size, rules.chunk_size)
+            with Hashing(partial(read_at, readable), before.size, rules.chunk_size) as hashing:
+                inspection = inspect_source(rules.name, path)  # A zip's CRCs take longer than its hashes.
+                hashes = hashing.result(partial(_report_hashed, progress, before.size))
             try:
                 at_path = Signature.of(path.stat())
             except OSError:
@@ -827,24 +828,25 @@ def _hash(files: FolderFiles, known: Mapping[str, bytes], progress: Progress | N
     listing = files.listing
     done = 0
 
-    def read(view: memoryview) -> int:
-        nonlocal done
-        count = files.read_at(view, done)
-        done += count
-        if progress is not None:
-            progress("hash", done, listing.size)
-        return count
+    def hash_range(start: int, length: int) -> bytes:
+        with Hashing(files.read_at, length, listing.chunk_size, start) as hashing:
+            return hashing.result(partial(_report_hashed, progress, listing.size))
 
     hashes = []
     for file, _, count in listing.whole_chunks():
         length = count * listing.chunk_size
         if (there := known.get(listing.entries[file].path)) is not None and len(there) == count * HASH_BYTES:
             hashes.append(there)
-            done += length
         else:
-            hashes.append(hash_stream(read, length, listing.chunk_size))
-    hashes.append(hash_stream(read, listing.size - done, listing.chunk_size))
+            hashes.append(hash_range(done, length))
+        done += length
+    hashes.append(hash_range(done, listing.size - done))
     return b"".join(hashes)
+
+
+def _report_hashed(progress: Progress | None, total: int, done: int) -> None:
+    if progress is not None:
+        progress("hash", done, total)
 
 
 def _temporary(folder: Path) -> Path:

@@ -18,14 +18,14 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from queue import SimpleQueue
 from typing import Any, BinaryIO, NamedTuple
 
 from ringgossip._base.durable import sync_file
-from ringgossip.content.chunks import HASH_BYTES, hash_stream
+from ringgossip.content.chunks import HASH_BYTES
 from ringgossip.content.descent import NO_DELETION, Deletion
 from ringgossip.content.kinds.games import (
     GameCounts,
@@ -35,7 +35,8 @@ from ringgossip.content.kinds.games import (
     uri_of,
 )
 from ringgossip.errors import ArtifactRefused, RinggossipError, StoreError
-from ringgossip.storage.files.disk import NoRoom, free_bytes, store_error, sync_data
+from ringgossip.storage.files.disk import NoRoom, free_bytes, read_at, store_error, sync_data
+from ringgossip.storage.files.hashing import Hashing
 from ringgossip.storage.snapshots.changes import Gathering
 from ringgossip.storage.snapshots.cost import Usage, cost_of
 from ringgossip.storage.snapshots.counting import Counted, GameCounter, ReadPage, count_whole
@@ -49,7 +50,6 @@ from ringgossip.storage.snapshots.standalone import make_standalone
 # A forked child of the peer can keep our stdin open after the peer dies, so also poll the parent pid.
 PARENT_CHECK_SECONDS = 5.0
 MAX_REQUEST_BYTES = 1 << 20
-HASHERS = 2
 SYNC_SECONDS = 0.05  # interval between syncs during a copy
 
 TOO_LARGE = "integrity not checked: it is large"
@@ -222,12 +222,14 @@ def _finish_copy(
 ) -> _Written:
     """Hash a full copy while SQLite checks and examines it."""
     size = make_standalone(target)
-    with ThreadPoolExecutor(HASHERS) as hashers:
-        hashing = [hashers.submit(_hash, target, *part, chunk_size) for part in _parts(size, chunk_size)]
+    with (
+        target.open("rb", buffering=0) as file,
+        Hashing(partial(read_at, file.fileno()), size, chunk_size) as hashing,
+    ):
         note = _check(source, target) if size <= check_up_to else TOO_LARGE
         with _open(target) as database:
             examiner.examine(database)
-        return _Written(size, b"".join(part.result() for part in hashing), note)
+        return _Written(size, hashing.result(), note)
 
 
 def take_fingerprint(source: str) -> Answer:
@@ -308,18 +310,6 @@ def _refuse_damaged(source: Path, problem: sqlite3.Error) -> None:
         raise ArtifactRefused(f"{source}: {reason}") from None
     if getattr(problem, "sqlite_errorname", "").startswith(("SQLITE_CORRUPT", "SQLITE_NOTADB")):
         raise ArtifactRefused(f"{source} is damaged: {problem}") from None
-
-
-def _parts(size: int, chunk_size: int) -> list[tuple[int, int]]:
-    """Split the file into one chunk-aligned (offset, length) range per hasher thread."""
-    step = max(1, -(-size // (HASHERS * chunk_size))) * chunk_size
-    return [(start, min(step, size - start)) for start in range(0, size, step)]
-
-
-def _hash(target: Path, offset: int, length: int, chunk_size: int) -> bytes:
-    with target.open("rb", buffering=0) as file:
-        file.seek(offset)
-        return hash_stream(file, length, chunk_size)
 
 
 @contextmanager

@@ -1,0 +1,41 @@
+"""Send a user's file that was hashed a moment ago without hashing it again for each receiver.
+
+A file is *fresh* for a minute after its publication, if every write must show in its times: no process had it
+open for writing, and its ctime was settled. After each read, its whole signature must be unchanged.
+
+Only peers get these bytes, because they verify every chunk. If the file is damaged without a trace in its
+times, they reject the chunk and request it again; after that minute, `Reader` hashes it and reports the loss.
+"""
+
+import contextlib
+import os
+from typing import Final
+
+from ringgossip._base.clock import monotonic
+from ringgossip.errors import StoreError
+from ringgossip.storage.files.disk import Signature, read_at
+from ringgossip.storage.files.places import Place, PlaceKind
+from ringgossip.storage.holdings import Holdings
+
+FRESH_SECONDS: Final = 60.0  # An estimate. A transfer that takes longer is rarely limited by hashing.
+
+
+def mark_fresh(place: Place) -> None:
+    """Note that a file was hashed just now, and that any write since then changes its signature."""
+    if place.kind is PlaceKind.USER:
+        place.fresh_until = monotonic() + FRESH_SECONDS
+
+
+def read_fresh(holdings: Holdings, root: bytes, first: int, view: memoryview) -> bool:
+    """Fill `view` from chunk `first` on, without hashing; return False if no fresh file has the content."""
+    for place in holdings.table.places(root):
+        if monotonic() >= place.fresh_until:
+            continue
+        # The verified read that follows a failure reports the error.
+        with contextlib.suppress(OSError, StoreError), holdings.files.get(place) as fd:
+            assert isinstance(fd, int)
+            count = read_at(fd, view, first * place.chunk_size)
+            if count == len(view) and Signature.of(os.fstat(fd)) == place.signature:
+                return True
+        place.fresh_until = monotonic()
+    return False

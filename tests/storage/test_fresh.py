@@ -1,0 +1,86 @@
+"""A file that was just published is sent without hashing, unless it may have changed."""
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from stores import MIB, content, flip, publish
+
+from ringgossip.net.chunk_bodies import Body, BufferPool, CompressedChunks, Outbox
+from ringgossip.protocol.core import SendChunk
+from ringgossip.storage.files.disk import ChunkChanged, Signature
+from ringgossip.storage.holdings import fresh, reader
+from ringgossip.storage.published import publishing
+from ringgossip.storage.store import Store
+
+DATA = content(2 * MIB)
+
+
+@pytest.fixture
+def store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Store]:
+    monkeypatch.setattr(publishing, "clone", lambda *_: False)
+    monkeypatch.setattr(publishing, "has_writer", lambda _: False)
+    monkeypatch.setattr(Signature, "is_settled", lambda *_: True)
+    monkeypatch.setattr(fresh, "monotonic", lambda: 0.0)
+    with Store.open(tmp_path / "data") as opened:
+        yield opened
+
+
+@pytest.fixture
+def model(tmp_path: Path) -> Path:
+    (tmp_path / "net.bin").write_bytes(DATA)
+    return tmp_path / "net.bin"
+
+
+@pytest.fixture
+def rotten(store: Store, model: Path, monkeypatch: pytest.MonkeyPatch) -> bytes:
+    """Return the root of a fresh file whose damage does not show in its signature."""
+    of = Signature.of
+    monkeypatch.setattr(Signature, "of", lambda found: of(found).without_ctime())
+    root = publish(store, model).root
+    flip(model, MIB)
+    return root
+
+
+def sent(store: Store, root: bytes, compress: bool = False) -> bytes | None:
+    """Return the second chunk as a peer would get it; None if it is refused."""
+    body = Body(SendChunk(bytes(16), 1, root, 1, MIB, compress=compress), MIB)
+    outbox = Outbox(store, None, BufferPool(MIB), lambda: None, CompressedChunks())
+    data = outbox.read(body, memoryview(bytearray(MIB)))
+    return None if body.problem else bytes(data)
+
+
+def test_fresh_file_is_sent_without_hashing(store: Store, model: Path, monkeypatch) -> None:
+    root = publish(store, model).root
+    monkeypatch.setattr(reader, "hash_bytes", None)
+    assert sent(store, root) == DATA[MIB:]
+
+
+def test_write_that_restores_the_mtime_is_found_at_once(store: Store, model: Path) -> None:
+    root = publish(store, model).root
+    flip(model, MIB)
+    assert sent(store, root) is None
+
+
+def test_silent_damage_is_found_after_a_minute(store: Store, rotten: bytes, monkeypatch) -> None:
+    assert sent(store, rotten) is not None
+    monkeypatch.setattr(fresh, "monotonic", lambda: fresh.FRESH_SECONDS)
+    assert sent(store, rotten) is None
+
+
+def test_silent_damage_is_not_compressed_into_the_cache(store: Store, rotten: bytes) -> None:
+    assert sent(store, rotten, compress=True) is None
+
+
+def test_silent_damage_reaches_no_other_reader(store: Store, rotten: bytes) -> None:
+    with pytest.raises(ChunkChanged):
+        store.read_chunk(rotten, 1)
+
+
+@pytest.mark.parametrize(("has_writer", "is_settled"), [(True, True), (None, True), (False, False)])
+def test_file_that_can_change_unseen_is_not_fresh(
+    store: Store, model: Path, monkeypatch, has_writer: bool | None, is_settled: bool
+) -> None:
+    monkeypatch.setattr(publishing, "has_writer", lambda _: has_writer)
+    monkeypatch.setattr(Signature, "is_settled", lambda *_: is_settled)
+    assert not store.read_fresh(publish(store, model).root, 0, memoryview(bytearray(MIB)))
