@@ -2,8 +2,7 @@
 
 The two threads do all the work on a body, however many connections there are: read, verify, encrypt and send;
 or receive, decrypt, verify and write. Trio's thread is notified afterwards. This keeps the bytes in the cache
-of one core: a GiB takes 4.0 to 6.1 CPU seconds, against 5.7 to 7.9 when it is handed from thread to thread
-(`benchmarks/transfer_one_file.py`).
+of one core: a GiB takes 4.0 to 6.1 CPU seconds, against 5.7 to 7.9 when it is handed from thread to thread.
 
 Bodies are striped over the connections in segments (`segments.py`). On a local link, and to an older release,
 there is one connection and a segment is the whole body, for which the threads block in the kernel.
@@ -31,6 +30,7 @@ from ringgossip.net.body_cipher import TAG_BYTES
 from ringgossip.net.bulk_connection import BulkConnection
 from ringgossip.net.chunk_bodies import Body, BufferPool, Inbox, Outbox, Verdict
 from ringgossip.net.segments import MAX_OPEN_BYTES, Head, OpenBody, Reassembly, Segment, SendLedger
+from ringgossip.net.thread_pools import PAUSE
 from ringgossip.protocol.core import SendChunk
 
 Ending = str | PeerMisbehaved | OSError
@@ -38,6 +38,7 @@ Ending = str | PeerMisbehaved | OSError
 _MAX_UNSENT_WHOLE = 1 << 20
 # Number of unsent segments that the kernel may buffer per connection. It wakes the sender at half of that.
 _UNSENT_SEGMENTS = 2
+_SMALL_BODY = 2**19  # bytes
 _TICK = 0.02  # seconds between checks for late segments and new connections
 # Unsegmented bodies are acknowledged in batches of this many, unless that would make the sender wait.
 _LAZY_ACKS = 16
@@ -299,8 +300,19 @@ class BulkChannel:
     def _finished(self, body: Body, began: float) -> None:
         ended = self._now()
         self._outbox.give_back(body)
-        post = self._mailbox.post_later if body.problem is None else self._mailbox.post
+        is_urgent = body.problem is not None or self._is_starved(body)
+        post = self._mailbox.post if is_urgent else self._mailbox.post_later
         post(partial(self._events.sent, body, began, ended))
+
+    def _is_starved(self, body: Body) -> bool:
+        """Return whether a local link would idle until this small body is reported.
+
+        Grants follow the measured throughput, which would then be that of the mailbox's pauses.
+        """
+        is_lagging = self._mailbox.pause > PAUSE
+        return (
+            body.chunk.length < _SMALL_BODY and self._chunks.empty() and not self.stripes and not is_lagging
+        )
 
     # Sending a chunk in one piece, without splitting it into segments.
 
