@@ -107,6 +107,16 @@ def _sidecar_suffix(text: str) -> str:
     return text
 
 
+class _DefaultSettle(float):
+    """The type of a singleton, by which the default differs from an explicit `settle_seconds: 5`."""
+
+    def __reduce__(self) -> str:
+        return "_DEFAULT_SETTLE"  # Configurations are pickled for other processes.
+
+
+_DEFAULT_SETTLE = _DefaultSettle(5)
+
+
 @section
 class ShareFolder:
     """A folder whose finished files are published."""
@@ -116,7 +126,7 @@ class ShareFolder:
     match: Globs = key(GLOBS, "globs, one of which a file's path below the folder must match", default="*")
     # The default is an estimate: longer than a writer pauses on a slow disk, yet barely noticeable.
     settle_seconds: float = key(
-        seconds(0, DAY), "a file not renamed into place must stay still this long", default=5.0
+        seconds(0, DAY), "a file not renamed into place must stay still this long", default=_DEFAULT_SETTLE
     )
     metadata: Mapping[str, str | int | float | bool] = key(
         METADATA, "published with every file: board_type, num_players, quality, ...", default={}, hash=False
@@ -153,6 +163,15 @@ class ShareFolder:
     def mirrors_models(self) -> bool:
         """Whether checkpoints, checksum files, pointers and shards are recognised without any setting."""
         return self.mirror and self.kind == "models" and not (self.as_ or self.after)
+
+    @property
+    def finishes_early(self) -> bool:
+        """Whether a whole zip or safetensors file may skip the settle time."""
+        if self.settle_seconds is not _DEFAULT_SETTLE:
+            return False  # The user knows how long the writer pauses.
+        if self.sidecars or self.after or self.folders is True:
+            return False  # Other files say when a save is finished.
+        return self.kind in ("models", "npz")  # Only these kinds verify such files.
 
     def name_of(self, path: str) -> str:
         """Return the artifact name for a matching file or folder. `path` is relative to the shared folder."""

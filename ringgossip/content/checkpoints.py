@@ -65,6 +65,11 @@ def step_of(name: str) -> str:
     return _SHARD_NUMBER.sub("*", name)
 
 
+def is_shard(file: str) -> bool:
+    """Return whether a file's name says that it is one of several parts, like `model-rank-1.pth`."""
+    return _SHARD_NUMBER.search(file) is not None
+
+
 def is_of_one_rank(path: str) -> bool:
     """Return whether a file of a checkpoint may be one rank's own, like `rng_state_1.pth`. In doubt it is."""
     return bool(numbers(path))

@@ -44,6 +44,7 @@ SITUATIONS = (
     "read latest_tag",
     "lost trainer's checkpoint ended",
     "checkpoint rotated",
+    "model finished early",
     "file added to an old checkpoint",
     "file added to a delivery",
     "rotation outran the link",

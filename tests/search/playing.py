@@ -3,8 +3,10 @@
 import logging
 import tempfile
 import traceback
+from contextlib import AbstractContextManager
 from pathlib import Path
 from random import Random
+from unittest.mock import patch
 
 import trio
 
@@ -12,6 +14,7 @@ from ringgossip._base import disks
 from ringgossip._base.clock import monotonic
 from ringgossip._base.log import log
 from ringgossip.identity.authority import create_cluster
+from ringgossip.protocol.sharing.early import EarlyFinish
 from ringgossip.simulation.explore.drawing import Data
 from tests.search import virtual_time
 from tests.search.commands import MACHINES
@@ -31,6 +34,18 @@ _JUDGE_INTERVAL = 15
 _MAX_SILENCE = 90  # seconds in which `status` must show that a delivery is missing
 _DEADLINE = 240
 _COLLECTOR_POLLS = 60  # The collector is a process, so it needs real time: half a second for each poll.
+
+
+def _counting_early_finishes(history: History) -> AbstractContextManager[object]:
+    """No file or command shows whether a model has skipped its settle time."""
+    finished = EarlyFinish.finished
+
+    def counted(*arguments: object) -> set[str]:
+        names = finished(*arguments)
+        history.reached["model finished early"] += len(names)
+        return names
+
+    return patch.object(EarlyFinish, "finished", counted)
 
 
 class Play(logging.Handler):
@@ -67,7 +82,7 @@ class Play(logging.Handler):
             self._extractions = Extractions(self.history)
             self._disks = SmallDisks(top)
             try:
-                with disks.use(self._disks):
+                with disks.use(self._disks), _counting_early_finishes(self.history):
                     virtual_time.run(self._play, self._clock_offset())
             except Exception:
                 self._findings.append(Finding("exception", "", "", traceback.format_exc()))

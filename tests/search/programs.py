@@ -50,15 +50,15 @@ class _TensorPickler(pickle.Pickler):
         return ("storage", float, "0", "cpu", len(value)) if isinstance(value, bytes) else None
 
 
-def _archive(label: str, size: int, how: str) -> bytes:
+def archive(label: str, size: int, how: str) -> bytes:
     """Return a zip archive, as `torch.save` writes."""
     buffer, tensor = io.BytesIO(), Random(label).randbytes(size)
-    with zipfile.ZipFile(buffer, "w") as archive:
-        with archive.open("model/data.pkl", "w") as index:
+    with zipfile.ZipFile(buffer, "w") as members:
+        with members.open("model/data.pkl", "w") as index:
             _TensorPickler(index, protocol=2).dump({label.rjust(4096): tensor})
         if how != "until Ctrl-C":
-            archive.writestr("model/data/0", tensor)
-        archive.writestr("model/version", "3\n")
+            members.writestr("model/data/0", tensor)
+        members.writestr("model/version", "3\n")
     return buffer.getvalue()
 
 
@@ -131,7 +131,7 @@ class Programs:
             target.mkdir()
             for name in CHECKPOINT[: 1 if how in ACCIDENTS else None]:
                 data = (
-                    _archive(label + name, size, how) if name.endswith(".pth") else json.dumps(label).encode()
+                    archive(label + name, size, how) if name.endswith(".pth") else json.dumps(label).encode()
                 )
                 await self._write(target / name, data, how if how == "until Ctrl-C" else "at once")
                 await trio.sleep(0 if how == "at once" else keys.get("pause", _PAUSE))
@@ -140,7 +140,7 @@ class Programs:
                 newest = [one.name for one in sorted(self.checkpoints(), key=_modified)[-1:]]
                 data = " ".join([self._label(path), *newest]).encode()
             else:
-                data = _archive(self._label(path), size, how)
+                data = archive(self._label(path), size, how)
             if target.is_dir():
                 remove(target)
             await self._write(target, data, how)

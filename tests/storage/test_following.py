@@ -20,6 +20,7 @@ import pytest
 from ringgossip.content.chunks import hash_stream
 from ringgossip.content.manifest import changed_chunks
 from ringgossip.protocol.sharing.reading import PassNotDue
+from ringgossip.storage.files import inotify
 from ringgossip.storage.files.disk import Signature
 from ringgossip.storage.snapshots import changes, following, methods, process, source
 from ringgossip.storage.snapshots.file_events import file_events
@@ -193,7 +194,7 @@ def test_limit_of_inotify_is_named_and_following_begins_once_it_has_passed(
     live, monkeypatch, call, code, limit
 ):
     with monkeypatch.context() as limited:
-        limited.setattr(file_events()._libc, call, lambda *_: (ctypes.set_errno(code), -1)[1])
+        limited.setattr(inotify._libc, call, lambda *_: (ctypes.set_errno(code), -1)[1])
         if call == "inotify_init1":
             limited.setattr(file_events(), "fd", -1)
         live.snapshot()

@@ -2,26 +2,35 @@
 
 A file is marked as finished when it was renamed into place after its last write, or when its writer has gone
 on to its sidecars. File times cannot show a rename within the clock tick of that write, so a file without a
-writer also counts as renamed if inotify says so, or if it has replaced another.
+writer also counts as renamed if inotify says so, or if it has replaced another. A file that may be finished
+early is read once two scans have found it the same, and it has no writer.
 """
 
 import os
 from collections.abc import Mapping
 from contextlib import suppress
+from itertools import islice
+from posixpath import dirname
+from typing import Final
 
 from ringgossip.config import ShareFolder
 from ringgossip.errors import ArtifactRefused
 from ringgossip.kinds import KINDS
 from ringgossip.node.delivery.deliveries import Deliveries
+from ringgossip.node.sharing.forms import read_form
 from ringgossip.node.sharing.scanning import scan_folder
 from ringgossip.node.sharing.sidecars import Sidecars
 from ringgossip.node.sharing.whole_folders import FoundFolders
+from ringgossip.protocol.sharing.early import Form, is_candidate
 from ringgossip.protocol.sharing.references import MAX_POINTER_BYTES, is_pointer_name
 from ringgossip.protocol.sharing.settling import Marks, Seen
 from ringgossip.storage.files.disk import Signature, open_inside
 from ringgossip.storage.files.openers import has_writer
 from ringgossip.storage.files.sqlite_files import is_database_file
 from ringgossip.storage.snapshots.file_events import file_events
+
+_MAX_CANDIDATES: Final = 64  # Thousands of new files settle, so that reading them delays no scan.
+_MAX_ACTIVE_FOLDERS: Final = 16  # Each takes an inotify watch.
 
 
 class Scanner(Marks):
@@ -37,6 +46,7 @@ class Scanner(Marks):
         self._live = KINDS[share.kind].has_games
         self.folders = FoundFolders(share, self._is_delivered)
         self.left_out: dict[str, str] = {}  # empty folders and symlinks to folders, each with the reason
+        self.active_folders: list[str] = []  # where models were last saved, the latest first
         self._renamed: dict[str, int] = {}  # inodes of the files that were renamed into place, by name
         self._replaced: dict[str, Signature] = {}  # renamed files whose times do not show it
         self._described: set[str] = set()  # unpublished files whose writer has gone on to their sidecars
@@ -52,12 +62,26 @@ class Scanner(Marks):
             self._note_renames(found, known)
         at_rest = (name for name, seen in known.items() if seen.is_in_doubt and seen.done == found.get(name))
         self.closed = {name for name in at_rest if has_writer(self.top / name) is False}
+        if self._share.finishes_early:
+            self._note_candidates(found, known)
         if self._share.mirrors_models:
             self.pointers = self._read_pointers(found)
         if self._sidecars is not None:
             waiting = (name for name in found if name in known and known[name].done != found[name])
             self._described = {name for name in waiting if self._sidecars.follow(name, found[name])}
         return found | self.folders.finish(self.top, skipped, self.left_out), skipped
+
+    def _note_candidates(self, found: Mapping[str, Signature], known: Mapping[str, Seen]) -> None:
+        unpublished = (name for name in found if name in known and known[name].done != found[name])
+        at_rest = (name for name in unpublished if known[name].signature == found[name])
+        candidates = list(islice(filter(is_candidate, at_rest), _MAX_CANDIDATES))
+        forms: dict[str, Form] = {}
+        for name in candidates:
+            if has_writer(self.top / name) is False:
+                forms[name] = self.forms.get(name) or read_form(self.top / name, found[name])
+        self.forms = forms
+        folders = dict.fromkeys([*map(dirname, candidates), *self.active_folders])
+        self.active_folders = list(filter(None, folders))[:_MAX_ACTIVE_FOLDERS]
 
     def _read_pointers(self, found: Mapping[str, Signature]) -> dict[str, str]:
         texts = {}

@@ -1,10 +1,11 @@
 """Publish the finished files in a shared folder, once per distinct content.
 
-A thread scans the folder twice a second, without reading files (`scanner.py`). Each scan shows which files
-are finished (`protocol/sharing/`). They queue up (`backlog.py`) and go to the publisher (`attempts.py`).
-Matching files that cannot be published are logged (`skipped.py`).
+A thread scans the folder twice a second (`scanner.py`), and when a model is saved (`save_events.py`). Each
+scan shows which files are finished (`protocol/sharing/`). They queue up (`backlog.py`) and go to the
+publisher (`attempts.py`). Matching files that cannot be published are logged (`skipped.py`).
 """
 
+import math
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from itertools import islice
@@ -21,10 +22,12 @@ from ringgossip.node.delivery.deliveries import Deliveries
 from ringgossip.node.sharing.attempts import Attempts, Publish
 from ringgossip.node.sharing.backlog import Backlog
 from ringgossip.node.sharing.names import SharedNames
+from ringgossip.node.sharing.save_events import SaveEvents
 from ringgossip.node.sharing.scanner import Scanner
 from ringgossip.node.sharing.scanning import reason, selected_among
 from ringgossip.node.sharing.sidecars import Sidecars
 from ringgossip.node.sharing.skipped import MAX_LISTED, MAX_SKIPPED, Skipped
+from ringgossip.protocol.sharing.early import QUIET_SECONDS
 from ringgossip.protocol.sharing.folders import Completion
 from ringgossip.protocol.sharing.references import References
 from ringgossip.protocol.sharing.settling import Settling
@@ -97,16 +100,27 @@ class SharedFolder:
         self._unreadable: list[str] = []  # what the last scan found, but had to skip
         self._scan_now = trio.Event()
         self._scanned = trio.Event()
+        self._events = SaveEvents(share)
+        self._has_new_save = False  # since the last scan began
+        self._pause = trio.CancelScope()
+        self._rested_at = -math.inf  # Until then, a save starts no scan.
 
     async def run(self) -> None:
         """Scan and publish until cancelled."""
         ended, first, settling, folder = self._ended(), True, self.settling, self.share.folder
         async with trio.open_nursery() as nursery:
             backlog = Backlog(settling, nursery, self.attempts.publish)
+            if self.share.finishes_early:
+                await nursery.start(self._events.run, self._on_save)
+            poll_at = -math.inf
             while True:
-                started, self._scan_now = trio.current_time(), trio.Event()
+                started = trio.current_time()
+                is_extra = started < poll_at and not self._scan_now.is_set()
+                follows_save = self._has_new_save
+                self._has_new_save = False
+                self._scan_now = trio.Event()
                 try:
-                    found, skipped = await self._workers.call(partial(self.scanner.scan, settling.seen))
+                    found, skipped = await self._workers.call(self._scan)
                 except (OSError, RuntimeError) as error:  # a symlink loop raises RuntimeError
                     if not self._complained:
                         self._emit(StorageTrouble(f"shared folder {folder} cannot be read: {reason(error)}"))
@@ -126,7 +140,7 @@ class SharedFolder:
                     await self._names.renamed_games.scanned(found, self._workers, nursery)
                 absent = [] if self._names is None else self._names.mirror.absent(settling, found)
                 settling.unfinished = self._unfinished(found)
-                backlog.add(settling.finished(found, now))
+                backlog.add(settling.finished(found, now, is_extra=is_extra))
                 settling.scanned_at = started
                 if self._references is not None:
                     self._references.scanned()
@@ -140,10 +154,33 @@ class SharedFolder:
                     await self._names.follow_deletions(settling, absent, self._workers)
                 self._scanned.set()
                 self._scanned = trio.Event()
-                # Rescan as soon as a database's next snapshot is allowed.
-                due = [pacer.due - now for pacer in settling.pacers.values() if pacer.due > now]
-                with trio.move_on_after(max(min([POLL_INTERVAL, *due]), (now - started) / _MAX_SCAN_DUTY)):
-                    await self._scan_now.wait()
+                cooldown = (now - started) / _MAX_SCAN_DUTY
+                if not is_extra:
+                    poll_at = trio.current_time() + max(self._poll_interval(now), cooldown)
+                await self._await_next_scan(poll_at, now, cooldown, follows_save=follows_save)
+
+    def _scan(self) -> tuple[dict[str, Signature], dict[str, str]]:
+        """Blocks."""
+        self._events.watch(self.share.folder, self.scanner.active_folders)
+        return self.scanner.scan(self.settling.seen)
+
+    def _poll_interval(self, now: float) -> float:
+        """Rescan as soon as a database's next snapshot is allowed."""
+        due = [pacer.due - now for pacer in self.settling.pacers.values() if pacer.due > now]
+        return min([POLL_INTERVAL, *due])
+
+    async def _await_next_scan(
+        self, poll_at: float, scanned_at: float, cooldown: float, *, follows_save: bool
+    ) -> None:
+        """A save gets two scans: the second shows that its writer has left it alone."""
+        self._rested_at = scanned_at + max(cooldown, QUIET_SECONDS if follows_save else 0.0)
+        is_due = follows_save or self._has_new_save
+        with trio.move_on_at(self._rested_at if is_due else poll_at) as self._pause:
+            await self._scan_now.wait()
+
+    def _on_save(self) -> None:
+        self._has_new_save = True
+        self._pause.deadline = min(self._pause.deadline, self._rested_at)
 
     def _unfinished(self, found: Mapping[str, Signature]) -> dict[str, str]:
         folders = self._completion.unfinished(self.scanner.folders.found, self.settling.seen)

@@ -6,6 +6,8 @@ merely slow. A live database is never finished: it is published whenever it or i
 as the snapshot pacer allows, and at once for a drain. An unfinished file of the kind `files` is offered to
 the store, which takes it if it is a database or has only grown. A file whose version rests on samples or file
 times is in doubt: it is hashed again when it comes to rest, and when its writer closes it.
+
+A whole zip or safetensors file usually needs no settle time: see `early.py`.
 """
 
 import math
@@ -21,6 +23,7 @@ from ringgossip.content.order import position_at
 from ringgossip.content.pointers import Target
 from ringgossip.content.record import Scalar
 from ringgossip.kinds import KINDS
+from ringgossip.protocol.sharing.early import Change, EarlyFinish, Form
 from ringgossip.protocol.sharing.pacing import SnapshotPacer
 from ringgossip.protocol.sharing.reading import AS_IT_IS, Evidence, Reading
 from ringgossip.protocol.sharing.renames import Renames
@@ -39,7 +42,7 @@ class Seen:
 
     signature: Signature
     since: float  # when this signature was first seen
-    scans: int = 1  # how many scans in a row found it
+    scans: int = 1  # how many scans in a row found it, without the extra ones
     unsettled_since: float = math.inf  # the first scan that found it unfinished, since it was last finished
     done: Signature | None = None  # its signature when it was published or refused
     tried_at: float = -math.inf  # when the last completed attempt to publish it began
@@ -82,6 +85,7 @@ class Marks:
     """What the last scan has found out besides signatures; by default, nothing."""
 
     closed: Collection[str] = ()  # the files in doubt that have no writer
+    forms: Mapping[str, Form] = {}  # of the closed files that may be finished early
     pointers: Mapping[str, str] = {}  # the text of each file that may be a pointer (`references.py`)
 
     def is_marked(self, name: str, signature: Signature) -> bool:
@@ -112,6 +116,7 @@ class Settling:
         self._live = KINDS[share.kind].has_games
         self._appends = KINDS[share.kind].appends and not share.after
         self._unsettled: list[str] = []  # the files that never settle, as of the last scan
+        self._early = EarlyFinish(share.settle_seconds, lambda name: self.seen[name].done is not None)
 
     def forget_idle(self) -> None:
         """Forget every file that is not being published, so that the next scan finds it anew."""
@@ -163,17 +168,23 @@ class Settling:
         unsettled |= {name: why for name, why in self.unfinished.items() if self._is_abandoned(name)}
         return dict(islice(self.refused.items(), limit)) | unsettled
 
-    def finished(self, found: Mapping[str, Signature], now: float) -> list[str]:
-        """Process one scan, and return the names that are ready to publish."""
+    def finished(self, found: Mapping[str, Signature], now: float, *, is_extra: bool = False) -> list[str]:
+        """Process one scan, and return the names that are ready to publish.
+
+        An extra scan, between two polls, follows the last one too closely to confirm a mark.
+        """
         self._forget_gone(found)
         self._unsettled = []
         ready = []
         settling = []
         for name, signature in found.items():
-            seen = self._observe(name, signature, now)
+            self._observe(name, signature, now).scans += not is_extra
+        early = self._finished_early(found, now) if self.share.finishes_early else ()
+        for name, signature in found.items():
+            seen = self.seen[name]
             if not self._may_try(name, seen, now):
                 continue
-            reading = self._reading(name, seen, now)
+            reading = self._reading(name, seen, now, is_early=name in early)
             if reading is not None:
                 seen.reading = reading
                 seen.unsettled_since = math.inf
@@ -183,6 +194,20 @@ class Settling:
                 settling.append(name)
         ready = self._without_overtaking(ready, settling)
         return ready if self._live else self.in_order(ready, found)
+
+    def _finished_early(self, found: Mapping[str, Signature], now: float) -> set[str]:
+        changes = {
+            name: Change(
+                signature=seen.signature,
+                since=seen.since,
+                form=self.scanner.forms.get(name),
+                is_marked=self.scanner.is_marked(name, seen.signature),
+                preexisting=seen.preexisting,
+            )
+            for name, seen in self.seen.items()
+            if now < seen.since + self.share.settle_seconds and seen.done != seen.signature and not seen.busy
+        }
+        return self._early.finished(found, changes, now)
 
     def _forget_gone(self, found: Mapping[str, Signature]) -> None:
         gone = [name for name, seen in self.seen.items() if name not in found and not seen.busy]
@@ -198,16 +223,14 @@ class Settling:
         """Update the state of a file that a scan has found."""
         seen = self.seen.get(name)
         if seen is None:
-            seen = self.seen[name] = Seen(signature, now)
-        elif seen.signature == signature:
-            seen.scans += 1
-        else:
+            seen = self.seen[name] = Seen(signature, now, scans=0)
+        elif seen.signature != signature:
             if seen.done == seen.signature:
                 seen.changed_at = now
             seen.preexisting = seen.preexisting and signature.same_file(seen.signature)
             seen.signature = signature
             seen.since = now
-            seen.scans = 1
+            seen.scans = 0
         seen.last_found = now
         return seen
 
@@ -272,12 +295,12 @@ class Settling:
                 self.renames.disappeared(name, old.done, links)
         self.renames.update(found)
 
-    def _reading(self, name: str, seen: Seen, now: float) -> Reading | None:
+    def _reading(self, name: str, seen: Seen, now: float, *, is_early: bool) -> Reading | None:
         """Return how to read a file that has changed or is in doubt; None if it has to wait."""
         state = seen.signature
         is_done = seen.done == state
         is_marked = seen.scans >= 2 and self.scanner.is_marked(name, state)
-        is_finished = is_done or is_marked or now - seen.since >= self.share.settle_seconds
+        is_finished = is_done or is_marked or is_early or now - seen.since >= self.share.settle_seconds
         if not self._is_due(name, seen, now, is_finished):
             return None
         pacer = self.pacers.get(name)

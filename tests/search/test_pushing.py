@@ -1,0 +1,113 @@
+"""A model leaves when it is saved: real peers, files and inotify, in virtual time."""
+
+import errno
+import json
+import os
+from unittest.mock import patch
+
+import pytest
+import trio
+
+from ringgossip.node.sharing import scanner, watcher
+from ringgossip.storage.files import inotify
+from ringgossip.storage.files.openers import has_writer
+from tests.search.machine import Machine
+from tests.search.programs import archive
+from tests.search.test_delivering import MODELS, Start, on, rest
+
+pytestmark = pytest.mark.linux
+alone = on(a={"share": [MODELS | {"mirror": True}]})
+MODEL = archive("model", 100, "at once")
+SOON = 3.0  # less than the settle time
+
+
+@pytest.fixture(autouse=True)
+def _needs_leases(tmp_path) -> None:
+    (tmp_path / "probe").touch()
+    if has_writer(tmp_path / "probe") is None:
+        pytest.skip("this file system does not know who writes a file")
+
+
+def safetensors_header(size: int) -> bytes:
+    header = json.dumps({"weight": {"dtype": "U8", "shape": [size], "data_offsets": [0, size]}}).encode()
+    return len(header).to_bytes(8, "little") + header
+
+
+def write(machine: Machine, name: str, data: bytes, hole: int = 0) -> None:
+    path = machine.work / "models" / name
+    path.parent.mkdir(exist_ok=True)
+    path.write_bytes(data)
+    os.truncate(path, len(data) + hole)
+
+
+async def published_soon(machine: Machine) -> set[str]:
+    await trio.sleep(SOON)
+    return {artifact.name for artifact in machine.peer.artifacts()}
+
+
+@alone
+async def test_closing_a_model_publishes_it_without_a_poll(start: Start, a) -> None:
+    write(a, "run/step-1.pth", MODEL)
+    await rest()
+    with patch.object(watcher, "POLL_INTERVAL", 3600):
+        await rest()
+        write(a, "run/step-2.pth", MODEL)
+        assert "run/step-2.pth" in await published_soon(a)
+        write(a, "best.safetensors", safetensors_header(3) + b"abc")
+        assert "best.safetensors" in await published_soon(a)
+
+
+@alone
+async def test_whole_model_waits_for_its_writer(start: Start, a) -> None:
+    await rest()
+    with (a.work / "models/best.pth").open("wb", buffering=0) as file:
+        file.write(MODEL)
+        assert not await published_soon(a)
+
+
+@alone
+async def test_model_settles_if_writers_are_unknown(start: Start, a) -> None:
+    await rest()
+    with patch.object(scanner, "has_writer", return_value=None):
+        write(a, "best.pth", MODEL)
+        assert not await published_soon(a)
+
+
+@alone
+async def test_incomplete_file_holds_back_the_rest_of_its_save(start: Start, a) -> None:
+    interrupted = archive("model", 100, "until Ctrl-C")
+    incomplete = [(interrupted, 0), (MODEL[:-1], 0), (safetensors_header(2**23), 2**23), (b"other", 0)]
+    for letter, (data, hole) in zip("abcd", incomplete, strict=True):
+        await rest()
+        write(a, f"critic-{letter}.pth", data, hole)
+        write(a, f"actor-{letter}.pth", MODEL)
+        assert not {f"actor-{letter}.pth", f"critic-{letter}.pth"} & await published_soon(a)
+
+
+@alone
+async def test_storm_of_other_events_starts_no_scan(start: Start, a) -> None:
+    with patch.object(watcher, "POLL_INTERVAL", 3600):
+        await rest()
+        with patch.object(scanner, "scan_folder", wraps=scanner.scan_folder) as scan:
+            for name in 4500 * (
+                "train.log",
+                "games.db",
+                "games.db-wal",
+                "best.pth.tmp",
+            ):  # overflows the queue
+                os.close(os.open(a.work / "models" / name, os.O_WRONLY | os.O_CREAT))
+            await rest()
+            assert not scan.called
+        write(a, "best.pth", MODEL)
+        assert "best.pth" in await published_soon(a)
+
+
+@alone
+async def test_polls_find_a_model_when_a_limit_of_inotify_is_reached(start: Start, a) -> None:
+    for call, code in ("open_instance", errno.EMFILE), ("add_watch", errno.ENOSPC):
+        await a.stop(cleanly=True)
+        with patch.object(inotify, call, side_effect=OSError(code, "a limit")):
+            await start(a)
+            await rest()
+            write(a, f"{call}.pth", MODEL)
+            assert f"{call}.pth" in await published_soon(a)
