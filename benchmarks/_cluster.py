@@ -63,6 +63,15 @@ def cpu_seconds(pid: int) -> float:
     return total / _TICKS
 
 
+def user_seconds(pid: int) -> float:
+    """Like `cpu_seconds`, without the time in the kernel."""
+    total = 0
+    for member in family(pid):
+        with contextlib.suppress(OSError):
+            total += sum(int(field) for field in _stat(member)[11:15:2])
+    return total / _TICKS
+
+
 def io_bytes(pid: int) -> tuple[int, int]:
     """Return the bytes that a process and its descendants have read and written with system calls."""
     read = written = 0

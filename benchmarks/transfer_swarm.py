@@ -14,6 +14,7 @@ to the event loops: each chunk costs a request, a reply and announcements.
 """
 
 import argparse
+import resource
 import shutil
 import subprocess
 import sys
@@ -22,28 +23,29 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from _cluster import RunningPeer, cluster, cpu_seconds, random_file, scratch, table
-from transfer_one_file import children_cpu, rsync_daemon
+from _rsync import rsync_daemon
 
 _TARGET, _RSYNC = 4.0, 1.35  # seconds for C: our target, and rsync on the same machine
+
+
+def children_cpu() -> float:
+    used = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return used.ru_utime + used.ru_stime
 
 
 def rsync(folder: Path, count: int, size: int) -> tuple[float, float]:
     """Return the seconds and CPU seconds of `count` rsync clients at once; unencrypted, not synced."""
     folder.mkdir()
     random_file(folder / "source", size)
-    daemon, url = rsync_daemon(folder)
-    try:
-        start, cpu, served = time.monotonic(), children_cpu(), cpu_seconds(daemon.pid)
+    with rsync_daemon(folder) as (daemon, url):
+        start, cpu, served = time.monotonic(), children_cpu(), cpu_seconds(daemon)
         command = ["rsync", "-W", f"{url}source"]
         clients = [subprocess.Popen([*command, folder / f"copy-{number}"]) for number in range(count)]
         codes = [client.wait() for client in clients]
         seconds = time.monotonic() - start
         time.sleep(0.1)
-        used = children_cpu() - cpu + cpu_seconds(daemon.pid) - served
-    finally:
-        daemon.terminate()
-        daemon.wait()
-        shutil.rmtree(folder)
+        used = children_cpu() - cpu + cpu_seconds(daemon) - served
+    shutil.rmtree(folder)
     if any(codes):
         raise SystemExit(f"rsync failed: {codes}")
     return seconds, used

@@ -1,0 +1,32 @@
+"""The baseline of the transfer benchmarks: an rsync daemon on loopback, which encrypts nothing."""
+
+import contextlib
+import socket
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+from _cluster import RSYNC_ACCOUNT, free_port, wait_until
+
+
+@contextlib.contextmanager
+def rsync_daemon(folder: Path) -> Iterator[tuple[int, str]]:
+    """Serve a folder; yield the daemon's process id, and the folder's URL with a final slash."""
+    port = free_port()
+    config = folder / "rsyncd.conf"
+    config.write_text(
+        f"port = {port}\naddress = 127.0.0.1\nuse chroot = no\nlog file = /dev/null\n"
+        f"[files]\npath = {folder}\nread only = yes\n{RSYNC_ACCOUNT}"
+    )
+
+    def is_listening() -> bool:
+        with socket.socket() as probe:
+            return probe.connect_ex(("127.0.0.1", port)) == 0
+
+    command = ["rsync", "--daemon", "--no-detach", f"--config={config}"]
+    with subprocess.Popen(command, stdin=subprocess.DEVNULL) as daemon:
+        try:
+            wait_until(is_listening, 60, "the rsync daemon")
+            yield daemon.pid, f"rsync://127.0.0.1:{port}/files/"
+        finally:
+            daemon.terminate()

@@ -1,0 +1,199 @@
+#!/usr/bin/env python3
+"""Measure the time from the writer's folder to the reader's, beside an rsync daemon plus fsync.
+
+A trainer mirrors its models and gets games delivered, and a player does the reverse, as in the README. All
+other settings are the defaults. Each round starts new peers and sends:
+
+small       a safetensors file of 20 MB in bf16, written in place
+checkpoint  the same with 1 GB, and then its successor, in which 1 % of the weights have moved by one step
+database    the first copy of 1 GB of games, moved into the player's folder
+
+Time runs from the writer's `close` or `rename` until the file has its name in the other folder. rsync copies
+the same file right afterwards, so that both see the same machine; ratios are medians of those pairs. CPU is
+that of both peers and their helpers, until a second after the delivery. Every copy is compared with its
+source. Needs numpy, and ten times `--mb` of disk.
+
+    python benchmarks/transfer_writer_to_reader.py                 3 rounds: about 4 minutes
+    python benchmarks/transfer_writer_to_reader.py --only small
+    python benchmarks/transfer_writer_to_reader.py --quick         4 MB, 1 round: a self-check
+"""
+
+import argparse
+import contextlib
+import json
+import math
+import os
+import shutil
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from statistics import median
+from typing import NamedTuple
+
+import _games
+import numpy as np
+from _cluster import RunningPeer, cluster, scratch, table, user_seconds, wait_until
+from _rsync import rsync_daemon
+
+CASES = ("small", "checkpoint", "database")
+_SMALL_MB = 20
+_MB = 10**6  # also the size of one tensor
+_SQLITE_HEADER = 100  # A replica's header differs: it has no WAL.
+_TIMEOUT = 300.0
+
+
+class Sample(NamedTuple):
+    """One delivery."""
+
+    seconds: float
+    rsync_seconds: float
+    ratio: float
+    user_cpu: float  # seconds per GB
+    all_cpu: float
+    sent: float  # chunk bytes, as a fraction of the file
+    peak_mb: float  # of the larger peer, so far
+
+
+def save_model(path: Path, megabytes: int, *, seed: int, moved: float = 0.0) -> None:
+    """Write normally distributed weights, of which the fraction `moved` differ in their last bit."""
+    rng = np.random.default_rng(seed)
+    count = _MB // 2
+    values = (rng.normal(0, 0.02, 2**16).astype("<f4").view("<u4") >> 16).astype("<u2")
+    layout = {
+        f"block.{number}": {"dtype": "BF16", "shape": [count], "data_offsets": [start, start + _MB]}
+        for number, start in enumerate(range(0, megabytes * _MB, _MB))
+    }
+    header = json.dumps(layout).encode()
+    header = header.ljust(8 * math.ceil(len(header) / 8))
+    with path.open("wb") as file:
+        file.write(len(header).to_bytes(8, "little") + header)
+        for number in range(megabytes):
+            tensor = values.take(rng.integers(2**16, size=count, dtype="u2"))
+            tensor[np.random.default_rng(number).integers(count, size=int(moved * count))] ^= 1
+            file.write(tensor.data)
+
+
+@dataclass
+class Pair:
+    """A trainer and a player, whose folders are below `work`."""
+
+    work: Path
+    peers: list[RunningPeer]
+    rsync_url: str  # empty without rsync
+    linger: float  # seconds after a delivery in which CPU time still counts
+    sent: int = 0  # chunk bytes until the last delivery
+
+    def follow(self, source: Path, inbox: Path) -> Sample:
+        """Measure the delivery of a file that was finished just now."""
+        began = time.monotonic()
+        before = self._cpu()
+        wait_until(lambda: any(inbox.rglob(source.name)), _TIMEOUT, source.name)
+        seconds = time.monotonic() - began
+        time.sleep(self.linger)
+        size = source.stat().st_size
+        user_cpu, all_cpu = ((now - then) * 1e9 / size for now, then in zip(self._cpu(), before))
+        skip = _SQLITE_HEADER if source.suffix == ".db" else 0
+        subprocess.run(["cmp", "-i", str(skip), source, next(inbox.rglob(source.name))], check=True)
+        baseline = self._rsync(source) if self.rsync_url else math.nan
+        peak = max(peer.peak() for peer in self.peers) / _MB
+        return Sample(
+            seconds, baseline, seconds / baseline, user_cpu, all_cpu, self._take_sent() / size, peak
+        )
+
+    def _cpu(self) -> tuple[float, float]:
+        user = sum(user_seconds(peer.process.pid) for peer in self.peers)
+        return user, sum(peer.cpu() for peer in self.peers)
+
+    def _take_sent(self) -> int:
+        before = self.sent
+        self.sent = sum(peer.client.status()["counters"].get("chunk_bytes_sent", 0) for peer in self.peers)
+        return self.sent - before
+
+    def _rsync(self, source: Path) -> float:
+        target = self.work / "rsync-copy"
+        url = f"{self.rsync_url}{source.relative_to(self.work)}"
+        with source.open("rb") as file:
+            os.fsync(file.fileno())  # rsync must not wait for the writeback of the source.
+        began = time.monotonic()
+        subprocess.run(["rsync", "--whole-file", "--fsync", url, target], check=True)
+        seconds = time.monotonic() - began
+        target.unlink()
+        return seconds
+
+
+@contextlib.contextmanager
+def running_pair(top: Path, *, is_quick: bool) -> Iterator[Pair]:
+    with contextlib.ExitStack() as stack:
+        work = stack.enter_context(scratch(str(top)))
+        for folder in "saved", "loaded", "played", "learned":
+            (work / folder).mkdir()
+        trainer = (
+            f"share: [{{kind: models, folder: {work}/saved, mirror: true}}]\n"
+            f"deliver: [{{kind: games, folder: {work}/learned}}]\n"
+        )
+        player = (
+            f"share: [{{kind: games, folder: {work}/played}}]\n"
+            f"deliver: [{{kind: models, folder: {work}/loaded}}]\n"
+        )
+        url = stack.enter_context(rsync_daemon(work))[1] if shutil.which("rsync") else ""
+        # A new peer waits a few seconds for other members before it publishes.
+        peers = stack.enter_context(cluster(work, 2, own=[trainer, player], settle=0.5 if is_quick else 5.0))
+        yield Pair(work, peers, url, linger=0.0 if is_quick else 1.0)
+
+
+def one_round(pair: Pair, cases: list[str], megabytes: int, database: Path) -> Iterator[tuple[str, Sample]]:
+    saved = pair.work / "saved"
+    loaded = pair.work / "loaded"
+    if "small" in cases:
+        small = min(_SMALL_MB, megabytes)
+        save_model(saved / "policy.safetensors", small, seed=1)
+        yield f"model of {small} MB", pair.follow(saved / "policy.safetensors", loaded)
+    if "checkpoint" in cases:
+        save_model(saved / "step-1.safetensors", megabytes, seed=2)
+        yield f"checkpoint of {megabytes:,} MB", pair.follow(saved / "step-1.safetensors", loaded)
+        save_model(saved / "step-2.safetensors", megabytes, seed=2, moved=0.01)
+        yield "its successor", pair.follow(saved / "step-2.safetensors", loaded)
+    if "database" in cases:
+        source = shutil.copyfile(database, pair.work / database.name).rename(pair.work / "played/games.db")
+        yield f"database of {megabytes:,} MB", pair.follow(source, pair.work / "learned")
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
+    parser.add_argument("--quick", action="store_true")
+    parser.add_argument("--only", nargs="+", choices=CASES, default=CASES)
+    parser.add_argument("--mb", type=int, help="the size of the checkpoints and of the database")
+    parser.add_argument("--rounds", type=int)
+    parser.add_argument("--folder", help="where to work; default: the temporary folder")
+    options = parser.parse_args()
+    megabytes = options.mb or (4 if options.quick else 1000)
+    rounds = options.rounds or (1 if options.quick else 3)
+    if not shutil.which("rsync"):
+        print("rsync is skipped: it was not found")
+    samples: dict[str, list[Sample]] = {}
+    with scratch(options.folder) as top:
+        database = top / "games.db"
+        if "database" in options.only:
+            _games.build(database, megabytes * _MB)
+        for _ in range(rounds):
+            if not options.quick:
+                subprocess.run(["sync", "-f", top], check=True)
+            with running_pair(top, is_quick=options.quick) as pair:
+                for title, sample in one_round(pair, options.only, megabytes, database):
+                    samples.setdefault(title, []).append(sample)
+                    print(
+                        f"  {title}: {sample.seconds:.2f} s, rsync {sample.rsync_seconds:.2f} s", flush=True
+                    )
+    head = [f"medians of {rounds}", "seconds", "rsync", "ratio", "user s/GB", "CPU s/GB", "sent", "peak MB"]
+    rows = [[title, *(f"{median(column):.2f}" for column in zip(*runs))] for title, runs in samples.items()]
+    print(table(head, rows))
+    print("targets: 0.7 s for the small model; a ratio of 1.7 for checkpoints, and 2 for the database;")
+    print("2 user s/GB for the first checkpoint, and 4 for the database")
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
