@@ -73,7 +73,7 @@ def test_dense_update_is_not_first_made_as_a_frame(width: int, monkeypatch: pyte
 @pytest.mark.parametrize("width", [2, 4])
 def test_moved_weights_beside_dense_ones_are_still_found(width: int) -> None:
     old, new = versions(MIB, width, step=1e-4)
-    mixed = new[: MIB // 3] + old[MIB // 3 - 64 : -64]
+    mixed = new[: MIB // 3] + old[MIB // 3 - 8192 : -8192]
     assert len(sent(SLOW_LINK, mixed, Older(old))) < MIB / 3
 
 
