@@ -148,6 +148,23 @@ def test_thinner_folder_of_another_rank_displaces_nothing(tmp_path, delay):
     story(tmp_path)
 
 
+@on(a={"share": TRAINER["share"]}, b=TRAINER, c={"deliver": [MODELS]})
+async def test_delivered_folder_gives_way_once_its_author_finds_it_thinner(start: Start, a, b, c) -> None:
+    await rest()
+    await b.stop()
+    await save(a, "models/c-1/random_1")
+    assert tree(c) == ["models/c-1/random_1"]
+    await a.stop()
+    await c.stop()
+    await start(b)
+    await trio.sleep(90)
+    await save(b, "models/c-1/random_0", "models/c-1/weights")  # It gets the same stamp, and loses the tie.
+    await start(a)
+    await start(c)
+    await trio.sleep(90)
+    assert tree(c) == ["models/c-1/random_0", "models/c-1/weights"]
+
+
 @pytest.mark.parametrize("more", [(), ("models/c-1/weights",)], ids=["equal", "thinner"])
 def test_rank_that_also_delivers_keeps_its_own_files(tmp_path, more):
     @on(a=TRAINER, b=TRAINER)

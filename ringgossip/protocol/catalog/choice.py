@@ -167,8 +167,14 @@ class Choice:
     def _is_ahead(self, delivered: Entry, record: Record, listed: list[Record]) -> bool:
         """Return whether a delivered copy still counts, and is newer than `record`: it outlives replicas."""
         newest = self._catalog.get(delivered.key)
-        is_valid = newest and newest in listed and delivered.sequence > self._history.ended_at(newest)
-        return bool(is_valid) and is_older(record, delivered)
+        if newest is None or newest not in listed or delivered.sequence <= self._history.ended_at(newest):
+            return False
+        is_signed_again = newest.sequence > delivered.sequence and any(
+            content.root == newest.root.hex() for content in delivered.contents
+        )
+        if is_signed_again and is_older(newest, record):
+            return False  # Its author has since found it to be thinner, or a leftover.
+        return is_older(record, delivered)
 
     def is_living(self, author: str, now: float) -> bool:
         """Return whether a node is a member that has neither died nor left."""
