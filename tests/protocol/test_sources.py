@@ -41,7 +41,7 @@ def test_released_chunks_are_not_outstanding_but_still_accepted() -> None:
 
 def test_a_wrong_chunk_is_forgiven_after_many_good_ones() -> None:
     source = ChunkSource(peer(1))
-    source.lied(0.0)
+    source.lied(b"root", 0.0)
     assert source.rank(0.0) == (1, 0)
     for _ in range(FORGIVEN_AFTER):
         source.received(1, 1.0)
@@ -56,3 +56,13 @@ def test_a_long_link_gets_a_window_of_several_bandwidth_delay_products() -> None
     assert source.window(MIB, 0.25, 16 * MIB, 5.0) == 56 * MIB
     source.meter.rate = MIB
     assert source.window(MIB, 0.25, 16 * MIB, 5.0) == 2 * MIB
+
+
+def test_other_content_is_doubted_only_once_two_files_are_damaged() -> None:
+    source = ChunkSource(peer(1))
+    for _ in range(3):
+        source.lied(b"damaged", 0.0)
+    assert source.is_doubted(b"damaged", 1.0)
+    assert not source.is_doubted(b"next", 1.0)
+    source.lied(b"second", 1.0)
+    assert source.is_doubted(b"next", 1.0)

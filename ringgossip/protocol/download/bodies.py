@@ -171,7 +171,7 @@ class Bodies:
         self._scheduler.failed(peer, request, root, index)
         source = self._scheduler.sources.get(peer)
         if source is not None:
-            source.lied(now)
+            source.lied(root, now)
         pull = self._slots.by_root.get(root)
         if pull is not None:
             pull.remove_from_holder(peer, (index,))

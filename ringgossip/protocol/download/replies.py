@@ -117,7 +117,7 @@ class Replies:
         if data is None or not pull.builder.add(message.level, message.index, data):
             # Until the top page verifies, the record may be at fault rather than the sender.
             if pull.builder.begun or giver.peer in self._supply.holders(pull.record):
-                giver.lied(now)
+                giver.lied(pull.root, now)
             pull.drop_holder(giver.peer)
             return out + self._scheduler.fill(now)
         pull.last_progress = now

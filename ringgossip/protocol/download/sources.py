@@ -79,6 +79,7 @@ class ChunkSource:
     last_progress: float = -NEVER
     heard_at: float = -NEVER  # when anything last arrived on its link
     doubted_until: float = -NEVER  # We ignore the peer's claim to a complete copy until this time.
+    doubted_root: bytes | None = None  # the content to which that applies; None for all
     # Limits the rate at which we download from this peer.
     bucket: TokenBucket = field(default_factory=lambda: TokenBucket(None, 0.0))
     # Cancelled and refunded chunks that may still arrive: (request, chunk) -> root.
@@ -133,10 +134,17 @@ class ChunkSource:
                 self._good, self.strikes = 0, self.strikes - 1
         self.meter.add(amount, now)
 
-    def lied(self, now: float) -> None:
+    def lied(self, root: bytes, now: float) -> None:
         """Record wrong data. The distrust expires with exponential backoff, as its disk may be repaired."""
         self.strikes += 1
+        # One damaged file must not stop the others, of which the peer may be the only holder.
+        has_other_damage = now < self.doubted_until and self.doubted_root != root
+        self.doubted_root = None if has_other_damage else root
         self.doubted_until = now + Backoff(FIRST_DOUBT, MAX_DOUBT).delay(self.strikes)
+
+    def is_doubted(self, root: bytes, now: float) -> bool:
+        """Return whether to ignore the peer's claim to a complete copy of this content."""
+        return now < self.doubted_until and self.doubted_root in (root, None)
 
     def answered(self, ask: Ask, item: int) -> bool:
         """Remove one item from a request; return whether it was outstanding (not late or unknown)."""
@@ -379,6 +387,6 @@ class HolderSearch:
         referral = pull.referrals.get(source.peer)
         if referral is not None and referral.until < NEVER:
             return False  # It has redirected us to others.
-        if now < source.doubted_until or source.withholds(pull.record.kind, now):
+        if source.is_doubted(pull.root, now) or source.withholds(pull.record.kind, now):
             return False
         return pull.holders.get(source.peer) != ALL and self.is_welcome(pull, source.peer)
