@@ -9,6 +9,7 @@ from ringgossip.config.settings import Budget
 from ringgossip.protocol.core import LinkId, SendChunk
 from ringgossip.protocol.replicas.inventory import Inventory
 from ringgossip.protocol.settings import UploadSettings
+from ringgossip.protocol.upload.compression import Line, is_slow
 from ringgossip.protocol.upload.link_speed import LinkSpeed
 from ringgossip.protocol.upload.serving import Serving
 from ringgossip.wire.messages import GetChunks
@@ -109,3 +110,29 @@ def test_burst_that_buffers_absorb_does_not_make_a_link_fast() -> None:
     speed = LinkSpeed()
     speed.add(16 * MIB, 0.001)
     assert not speed.is_fast
+
+
+@pytest.mark.parametrize("lagging", [False, True])
+def test_wrong_guess_on_a_slow_link_costs_one_chunk(lagging: bool) -> None:
+    speed = LinkSpeed()
+    speed.add(4 * MIB, 0.0, lagging, is_guess=True)
+    assert speed.is_fast
+    speed.add(MIB, MIB / 12e6, lagging, is_guess=True)
+    assert not speed.is_fast
+
+
+@pytest.mark.parametrize(
+    ("rates", "slow"), [((1e12, 12e6), True), ((12e6, 1e12), True), ((12e6, 117e6, 117e6), False)]
+)
+def test_one_sample_without_waiting_does_not_hide_a_slow_link(rates: tuple, slow: bool) -> None:
+    line = Line()
+    for index, rate in enumerate(rates, 1):
+        line.moved(16 * MIB, 16 * MIB / rate, 10.0 * index)
+    assert is_slow(line.meter.rate) is slow
+
+
+def test_link_that_was_measured_as_slow_is_not_guessed_to_be_fast() -> None:
+    sender = Sender(link_rate=5e6)
+    sender.compressed_share()
+    sender.link_rate = 2e9  # It seems so while the sender's CPU is busy.
+    assert sender.compressed_share() == 1

@@ -36,6 +36,8 @@ _SMALL_CHUNK = 64 * 1024  # the chunk size of databases and growing files
 # Bytes per second, an estimate: below it, a fifth fewer bytes saves more time than compressing takes.
 # It is also below the speed at which one core encodes byte planes.
 SLOW_LINE = 50e6
+# A link that our CPU kept idle seems infinitely fast. One such sample must not outweigh several slow ones.
+_MAX_SAMPLE_RATE = 1.5 * SLOW_LINE
 # The fraction of a chunk that compression must save on a fast link. Games shrink by more than this, and model
 # weights by less.
 _LARGE_GAIN = 1 / 3
@@ -64,7 +66,7 @@ class _Gain:
 
 @dataclass(slots=True)
 class Line:
-    """Measures the send rate of the link to one peer."""
+    """Measures the send rate of the link to one peer, as far as `is_slow` needs it."""
 
     meter: RateMeter = field(default_factory=lambda: RateMeter(_SAMPLE_SECONDS, sample_amount=_SAMPLE))
     _busy: float = 0.0  # The meter's clock: seconds spent sending in the current sample.
@@ -80,8 +82,12 @@ class Line:
         self._last = now
         self._busy += max(seconds, length / _MAX_RATE)
         before, amount = meter.rate, meter.amount + length
-        if meter.add(length, self._busy) and lagging and amount <= max(before, SLOW_LINE) * self._busy:
+        if not meter.add(length, self._busy):
+            return
+        if lagging and amount <= max(before, SLOW_LINE) * self._busy:
             meter.rate = before
+        else:
+            meter.rate = min(meter.rate, (before + _MAX_SAMPLE_RATE) / 2 if before else _MAX_SAMPLE_RATE)
 
 
 def pays_off(*, is_fast: bool, is_priced: bool, has_base: bool, chunk_size: int, sent: int) -> bool:

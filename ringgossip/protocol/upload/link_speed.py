@@ -4,8 +4,8 @@ Throughput cannot tell: while we compress, it is the compressor's. So only the t
 for room in the socket or for the receiver's next request. A link is fast if it takes a sample of bytes with
 less waiting than compressing them would have cost.
 
-A link that keeps up with compressed chunks may not keep up with raw ones. That wrong guess ends after a
-quarter of a second of waiting, and is repeated ever more rarely. Where a guess is needless or costly,
+A link that keeps up with compressed chunks may not keep up with raw ones. That wrong guess ends once
+the link is 50 ms behind, and is repeated ever more rarely. Where a guess is needless or costly,
 all time counts, so that the link must really have carried that rate (`guesses`).
 """
 
@@ -16,6 +16,7 @@ _BUSY_CODEC_RATE = 50e6  # An estimate for a machine whose event loop lags.
 _MAX_GUESSED_RATIO = 8  # Games shrink to a quarter, and sparse deltas to far less.
 _SAMPLE = 64 * 2**20  # bytes on the wire; far more than buffers absorb, or a stalling disk holds up
 _GUESS_SAMPLE = 4 * 2**20  # Short, since all of it has to be compressed.
+_GUESS_SLACK = 0.05  # seconds by which a link may fall behind before a full sample confirms the guess
 _FIRST_COOLDOWN, _MAX_COOLDOWN = 4, 1024  # good samples that are ignored after a wrong guess
 
 
@@ -24,6 +25,7 @@ class LinkSpeed:
 
     def __init__(self) -> None:
         self.is_fast = False
+        self._is_confirmed = False  # by a full sample
         self._bytes = 0
         self._waited = 0.0
         self._cooldown = Backoff(_FIRST_COOLDOWN, _MAX_COOLDOWN)
@@ -53,9 +55,13 @@ class LinkSpeed:
         self._waited += waited
         sample = _GUESS_SAMPLE if is_guess and not self.is_fast else _SAMPLE
         rate = _BUSY_CODEC_RATE if lagging and self.is_fast else CODEC_RATE
-        if self._waited > max(sample, self._bytes) / rate:
+        allowed = max(sample, self._bytes) / rate
+        if self.is_fast and not self._is_confirmed:
+            allowed = min(allowed, self._bytes / rate + _GUESS_SLACK)
+        if self._waited > allowed:
             self._fell_behind()
         elif self._bytes >= sample:
+            self._is_confirmed = sample == _SAMPLE
             self._kept_up()
 
     def _fell_behind(self) -> None:

@@ -503,7 +503,7 @@ class Serving:
     def _should_compress(self, requester: Requester, wanted: Wanted, record: Record) -> bool:
         limits = self._bucket.rate, requester.bucket.rate, self.account.left()
         return wanted.compressed and pays_off(
-            is_fast=requester.speed.is_fast,
+            is_fast=requester.speed.is_fast and not is_slow(requester.line.meter.rate),
             is_priced=any(limit is not None for limit in limits) or self._is_outside(requester.peer),
             has_base=bool(wanted.base),
             chunk_size=record.chunk_size,
