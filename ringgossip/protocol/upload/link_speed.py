@@ -31,6 +31,11 @@ class LinkSpeed:
         self._cooldown = Backoff(_FIRST_COOLDOWN, _MAX_COOLDOWN)
         self._samples_to_ignore = 0
 
+    @property
+    def is_on_trial(self) -> bool:
+        """Whether the link is only guessed to be fast."""
+        return self.is_fast and not self._is_confirmed
+
     def guesses(self, *, is_local: bool, length: int, saved: int) -> bool:
         """Return whether only waiting counts for a body of `length` bytes, on which `saved` were saved."""
         if not is_local:
@@ -56,7 +61,7 @@ class LinkSpeed:
         sample = _GUESS_SAMPLE if is_guess and not self.is_fast else _SAMPLE
         rate = _BUSY_CODEC_RATE if lagging and self.is_fast else CODEC_RATE
         allowed = max(sample, self._bytes) / rate
-        if self.is_fast and not self._is_confirmed:
+        if self.is_on_trial:
             allowed = min(allowed, self._bytes / rate + _GUESS_SLACK)
         if self._waited > allowed:
             self._fell_behind()

@@ -136,6 +136,7 @@ class Progress:
 
 _Place = TypeVar("_Place")  # a chunk, or a page of the manifest
 _BURST_SECONDS = 0.015
+_AHEAD_ON_TRIAL = 2 * 2**20  # bytes; what is granted stays raw, even if the link turns out to be slow
 _RUN_SECONDS = 0.010
 _MAX_RUN_CHUNKS = 64  # as many as one refusal can name
 _MAX_CHUNK_IN_RUN = 2**17  # bytes; larger chunks gain little, and `referrals.py` decides on each of them
@@ -563,6 +564,8 @@ class Serving:
         if len(requester.granted) < settings.ahead_least:
             return True
         ahead = requester.meter.rate * (settings.ahead_seconds + self._lag.slack)
+        if self._lag.slack and requester.speed.is_on_trial:
+            ahead = min(ahead, _AHEAD_ON_TRIAL)
         return requester.granted_bytes < min(settings.ahead_most, ahead)
 
     def chunk_sent(
