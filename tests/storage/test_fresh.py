@@ -8,6 +8,7 @@ from stores import MIB, content, flip, publish
 
 from ringgossip.net.chunk_bodies import Body, BufferPool, CompressedChunks, Outbox
 from ringgossip.protocol.core import SendChunk
+from ringgossip.protocol.sharing.reading import Reading, Unfinished
 from ringgossip.storage.files.disk import ChunkChanged, Signature
 from ringgossip.storage.holdings import fresh, reader
 from ringgossip.storage.published import publishing
@@ -84,3 +85,11 @@ def test_file_that_can_change_unseen_is_not_fresh(
     monkeypatch.setattr(publishing, "has_writer", lambda _: has_writer)
     monkeypatch.setattr(Signature, "is_settled", lambda *_: is_settled)
     assert not store.read_fresh(publish(store, model).root, 0, memoryview(bytearray(MIB)))
+
+
+def test_save_that_began_after_the_scan_is_not_published(store: Store, model: Path, monkeypatch) -> None:
+    monkeypatch.setattr(publishing, "has_writer", lambda _: True)
+    modified = model.stat().st_mtime_ns
+    with pytest.raises(Unfinished):
+        store.prepare("models", model, model.name, reading=Reading(finished=(len(DATA), modified - 1)))
+    assert store.prepare("models", model, model.name, reading=Reading(finished=(len(DATA), modified))).size

@@ -34,7 +34,7 @@ from ringgossip.content.metadata import is_folder_name, require_artifact_name, w
 from ringgossip.content.record import FILE_EPOCH, Record, Scalar, is_jsonl_name
 from ringgossip.errors import ArtifactRefused, StoreError
 from ringgossip.kinds import KINDS, Kind
-from ringgossip.protocol.sharing.reading import AS_IT_IS, Evidence, PassNotDue, Reading
+from ringgossip.protocol.sharing.reading import AS_IT_IS, Evidence, PassNotDue, Reading, Unfinished
 from ringgossip.storage.files.disk import (
     PASSING,
     ChunkChanged,
@@ -175,7 +175,7 @@ class Publishing:
             elif rules.live:
                 taken = self._jsonl(rules, path, name, progress, inside, recycle, reading)
             else:
-                taken = self._immutable_file(rules, path, progress, inside)
+                taken = self._immutable_file(rules, path, progress, inside, reading)
             displaced = self._await_record(kind, name, str(path), taken)
         except OSError as problem:
             raise store_error(problem, f"{path} cannot be prepared") from None
@@ -385,7 +385,7 @@ class Publishing:
     # --- immutable files --------------------------------------------------------------------------
 
     def _immutable_file(
-        self, rules: Kind, path: Path, progress: Progress | None, inside: Path | None
+        self, rules: Kind, path: Path, progress: Progress | None, inside: Path | None, reading: Reading
     ) -> _Read:
         fd, before = _open_source(path, inside)
         handle = Handle(fd)
@@ -398,6 +398,8 @@ class Publishing:
                     return _Read(place, last, known=True)
             is_settled = before.is_settled(time.time_ns())
             is_being_written = has_writer(path)
+            if is_being_written and reading.finished not in (None, (before.size, before.mtime)):
+                raise Unfinished(f"{path} is being saved again")
             evidence = Evidence.TIMES if is_being_written else Evidence.HASHES
             place, inspection = self._read(rules, path, fd, handle, before, progress)
             if is_settled and is_being_written is False:
