@@ -3,12 +3,15 @@
 Such a restart is usually a mistake: forgotten flags, or relative ones in another working folder. The peer
 does not publish from a folder that it was not given, but `status` warns and `drain` fails while one has a
 file that no version covers. `_is_remembered` says for how long.
+
+Each training run may have a new folder, with the same names as the last. So while the peer shares something,
+a dropped folder without games counts only with the files that were written after it was dropped.
 """
 
 import json
 import os
 import shlex
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 from itertools import islice
@@ -44,7 +47,7 @@ class DroppedFolders:
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
-        self._shares: list[ShareFolder] = []
+        self._shares: dict[ShareFolder, int] = {}  # when each was dropped, in Unix milliseconds
         self._deliveries: list[FolderFlag] = []
         self._started_at = int(1000 * wall_time())
         self._unsent: dict[ShareFolder, list[str]] = {}
@@ -53,18 +56,19 @@ class DroppedFolders:
     def load(self) -> None:
         """Compare this run's folders with those of earlier runs, and store both. Blocks."""
         config = self._engine.config
-        self._shares = [share for share in _stored(config.data) if _is_remembered(share, config)][
-            :_MAX_FOLDERS
-        ]
+        stored = _stored(config.data)
+        remembered = islice((share for share in stored if _is_remembered(share, config)), _MAX_FOLDERS)
+        self._shares = {share: stored[share] or self._started_at for share in remembered}
         flags = last_folder_flags(config.data)
         if config.names_folders:
-            _store(config.data, [*config.share, *self._shares])
+            _store(config.data, [*config.share, *self._shares], self._shares)
             self._restart = "restart the peer with that folder in --share or --mirror"
         elif flags:
             self._restart = f"restart the peer with `{shlex.join(last_command(config.data))}`"
             self._deliveries = [flag for flag in flags if flag.key == "deliver"]
         for share in self._shares:
-            log.warning("%s is no longer shared: %s", share.folder, self._restart)
+            if not self._may_be_finished(share):
+                log.warning("%s is no longer shared: %s", share.folder, self._restart)
 
     async def run(self) -> None:
         """Keep `problems` current."""
@@ -81,8 +85,10 @@ class DroppedFolders:
             except FileNotFoundError:
                 self._unsent[share] = []
             except (OSError, RuntimeError):  # An unreadable folder may hold anything.
-                self._unsent[share] = ["."]
+                self._unsent[share] = [] if self._may_be_finished(share) else ["."]
             else:
+                if self._may_be_finished(share):
+                    files = {name: at for name, at in files.items() if at // 10**6 > self._shares[share]}
                 unsent = (name for name in files if not self._is_published(share, name, files[name]))
                 self._unsent[share] = sorted(islice(unsent, MAX_LISTED))
         return [str(share.folder / name) for share, names in self._unsent.items() for name in names]
@@ -103,6 +109,9 @@ class DroppedFolders:
                     f"new {flag.kind} are no longer delivered to {flag.folder}: this run names no folder",
                     f"{self._restart}; or, to forget the folder, with `share: []` in node.yaml",
                 )
+
+    def _may_be_finished(self, share: ShareFolder) -> bool:
+        return bool(self._engine.config.share) and not KINDS[share.kind].has_games
 
     def _is_news(self, record: Record) -> bool:
         return record.origin != self._engine.core.name and record.life.published_at >= self._started_at
@@ -129,9 +138,10 @@ def _is_remembered(earlier: ShareFolder, config: PeerConfig) -> bool:
         return False
     if not config.share:
         return True
-    if not KINDS[earlier.kind].has_games:
-        return False  # Each training run may have a new folder, but games exist nowhere else.
     folder = Path(os.path.realpath(earlier.folder))
+    is_in_use = any(Path(os.path.realpath(used)).is_relative_to(folder) for used in config.folders)
+    if is_in_use and not KINDS[earlier.kind].has_games:
+        return False  # Its new files are deliveries, or belong to a shared subfolder.
     is_shared = any(folder.is_relative_to(os.path.realpath(share.folder)) for share in config.share)
     return not is_shared and not is_missing(str(folder))
 
@@ -151,7 +161,7 @@ def _write_times(share: ShareFolder) -> dict[str, int]:
 # --- the file -------------------------------------------------------------------------------------
 
 
-def _store(data: Path, shares: list[ShareFolder]) -> None:
+def _store(data: Path, shares: list[ShareFolder], dropped_at: Mapping[ShareFolder, int]) -> None:
     """Write which files each entry selects. Those of `fetch:` are copies, and sidecars have no records."""
     rows = [
         {
@@ -160,6 +170,7 @@ def _store(data: Path, shares: list[ShareFolder]) -> None:
             "match": _file_globs(share),
             "exclude": [*share.exclude, *(f"*{suffix}" for suffix in share.sidecars)],
             "as": share.as_.removesuffix("/"),
+            "dropped_at": dropped_at.get(share, 0),
         }
         for share in shares
         if not share.fetch
@@ -180,22 +191,22 @@ def _file_globs(share: ShareFolder) -> list[str]:
     return globs + [f"{glob.removesuffix('/')}/*" for glob in folders]
 
 
-def _stored(data: Path) -> list[ShareFolder]:
+def _stored(data: Path) -> dict[ShareFolder, int]:
+    """Return the folders of earlier runs, and when each was dropped; 0 if the last run had it."""
     try:
         rows = json.loads((data / SHARED_FOLDERS).read_bytes())
     except (OSError, ValueError):  # Until 0.5.0 only the flags were recorded.
         flags = last_folder_flags(data)
         rows = [{"kind": flag.kind, "folder": flag.folder} for flag in flags if flag.key == "share"]
-    shares = []
+    shares = {}
     for row in rows:
         with suppress(UsageError):  # It has a kind that only the earlier program registered.
-            shares.append(
-                ShareFolder(
-                    kind=row["kind"],
-                    folder=Path(row["folder"]),
-                    match=tuple(row.get("match", ["*"])),
-                    exclude=tuple(row.get("exclude", [])),
-                    as_=row.get("as", ""),
-                )
+            share = ShareFolder(
+                kind=row["kind"],
+                folder=Path(row["folder"]),
+                match=tuple(row.get("match", ["*"])),
+                exclude=tuple(row.get("exclude", [])),
+                as_=row.get("as", ""),
             )
+            shares[share] = row.get("dropped_at", 0)
     return shares

@@ -152,7 +152,7 @@ class SyncVerbs:
             log.warning("the drain ended before %s could be published: %s", names_text(unpublished), remedy)
         dropped = [] if self._engine.closed else await self._shares.dropped.scan()
         if dropped:
-            log.warning("%s: not published, because this run shares no folder", names_text(dropped))
+            log.warning("%s: not published, because the folder is no longer shared", names_text(dropped))
         changed = [] if self._engine.closed else changed_last_copies(self._engine, is_leaving=True)
         if changed and not is_stop:  # A stop names them with the rest.
             log.warning("%s: the last copy was changed; copy it yourself", names_text(changed))
