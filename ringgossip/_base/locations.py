@@ -11,14 +11,21 @@ AUTHORITY = "authority"
 JOIN_TOKEN = "join.token"
 LAST_COMMAND = "last_command"  # how `start`, `join` or `peer` last ran on this folder
 
+ROOT_DATA = Path("/var/lib/ringgossip")
+
 _MAX_COMMAND_BYTES = 1 << 16
 
 
 def default_data() -> Path:
     """Return the default data folder of a peer that has no node.yaml."""
     if os.geteuid() == 0:
-        return Path("/var/lib/ringgossip")
+        return ROOT_DATA
     return Path(os.environ.get("XDG_DATA_HOME") or Path.home() / ".local/share") / "ringgossip"
+
+
+def user_data(user: str) -> Path:
+    """Return the usual data folder of another user than root."""
+    return Path(os.path.expanduser(f"~{user}/.local/share/ringgossip"))  # noqa: PTH111 (never raises)
 
 
 def used_data() -> Path | None:

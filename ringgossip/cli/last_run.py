@@ -55,6 +55,12 @@ def dropped_flags(config: "PeerConfig") -> list[str]:
     return words
 
 
+def dropped_config(words: list[str], data: Path) -> str:
+    """Return the previous run's node.yaml if it still exists, and this command reads none."""
+    file = last_flag(data, "--config")
+    return file if "--config" not in words and os.path.isfile(file) else ""  # noqa: PTH113 (never raises)
+
+
 def keeping_folders(words: list[str], config: "PeerConfig") -> list[str]:
     """Add to a command without folder flags what gave the previous run its folders, for later advice."""
     if config.share or config.declares_shares or "--deliver" in words:
@@ -62,8 +68,7 @@ def keeping_folders(words: list[str], config: "PeerConfig") -> list[str]:
     if config.deliver:
         shares = (flag for flag in last_folder_flags(config.data) if flag.key == "share")
         return words + [word for flag in shares for word in flag.words]
-    file = last_flag(config.data, "--config")
-    if "--config" not in words and os.path.isfile(file):  # noqa: PTH113 (never raises)
+    if file := dropped_config(words, config.data):
         words = [*words, "--config", file]
     return words + dropped_flags(config)
 

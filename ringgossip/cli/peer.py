@@ -9,7 +9,7 @@ import signal
 import socket
 import sys
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import datetime
 from functools import partial, wraps
 from pathlib import Path
@@ -19,6 +19,7 @@ import click
 
 from ringgossip._base.text import printable_lines
 from ringgossip.cli import last_run
+from ringgossip.cli.log_writer import LogWriter
 from ringgossip.cli.options import KINDS_HELP, beside_options, config_option, read_input
 from ringgossip.cli.output import note, print_json, say
 from ringgossip.errors import RinggossipError, UsageError, only_error
@@ -49,7 +50,7 @@ log_option: Callable[[Callable[..., Any]], Callable[..., Any]] = click.option(
 
 def try_write(write: Callable[[Any], None], line: object) -> None:
     """Write a line of a peer's output, or lose it: a closed terminal or a full disk must not end the peer."""
-    with contextlib.suppress(OSError):
+    with contextlib.suppress(OSError, UnicodeError):
         write(line)
 
 
@@ -67,17 +68,40 @@ class Journal:
 
     def __init__(self, log_format: str = "text") -> None:
         self.as_json = log_format == "json"
+        self._writer: LogWriter | None = None
+
+    @contextlib.contextmanager
+    def never_blocking(self) -> Iterator[None]:
+        """Within the block, lines wait in memory while their reader has stopped. Starts a thread."""
+        self._writer = writer = LogWriter(self._report_lost)
+        try:
+            yield
+        finally:
+            self._writer = None
+            writer.close()
+
+    def write(self, write: Callable[[Any], None], line: object) -> None:
+        """Write a finished line with this function."""
+        if (writer := self._writer) is None:
+            try_write(write, line)
+        else:
+            writer.submit(partial(try_write, write, line))
 
     def tell(self, text: str, level: str = "info", /, **more: Any) -> None:
         """Write a log line; the fields in `more` appear only in the JSON format."""
+        self.write(note, self._line(text, level, more))
+
+    def _report_lost(self, count: int) -> None:
+        try_write(note, self._line(f"lines lost while this log was not read: {count}", "warning", {}))
+
+    def _line(self, text: str, level: str, more: Mapping[str, Any]) -> str:
         now = time.time()
         if self.as_json:
             stamp = datetime.fromtimestamp(now).astimezone().isoformat(timespec="milliseconds")
             about = {"time": stamp, "level": level, "message": text}
-            try_write(note, json.dumps({**about, **more, **about}, default=str))
-            return
+            return json.dumps({**about, **more, **about}, default=str)
         stamp = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(now))
-        try_write(note, f"{stamp} {level.upper():7} {text}")
+        return f"{stamp} {level.upper():7} {text}"
 
     def hear_library(self) -> None:
         """Route warnings from the `logging` module, ours and those of libraries, to this log."""
@@ -133,8 +157,13 @@ def peer_options(command: Callable[..., int]) -> Callable[..., int]:
 
     @wraps(command)
     def function(share: Iterable[str], deliver: Iterable[str], mirror: Iterable[str], **options: Any) -> int:
+        from ringgossip.cli.other_user import check_user
+
         addresses = {key: options.pop(key) for key in last_run.ADDRESS_FLAGS}
-        return command(flags=folder_flags(share, deliver, mirror) | addresses, **options)
+        entries = folder_flags(share, deliver, mirror)
+        named = {entry.folder for entry in (*entries["share"], *entries["deliver"])}
+        check_user(options["data"], options["config_path"], named)
+        return command(flags=entries | addresses, **options)
 
     folders: dict[str, Any] = {"multiple": True, "metavar": "KIND=DIR"}
     for option in (
@@ -290,11 +319,16 @@ def run(
         if config.origin("advertise") == EARLIER_RUN:
             given["advertise"] = ",".join(map(str, config.advertise))
         words = last_run.command_of(str(context.command.name), given, flags, config.data)
+        if file := last_run.dropped_config(words, config.data):
+            text = f"the previous run read {file}, and this one runs without its settings"
+            journal.tell(f"{text}: to keep them, restart with --config {file}", "warning")
         last_run.record(config.data, last_run.keeping_folders(words, config))
         on_open(peer)
 
     try:
-        trio.run(_PeerRunner(load_now, opened, joining, journal, as_json, verbose).run)
+        runner = _PeerRunner(load_now, opened, joining, journal, as_json, verbose)  # forks, so before threads
+        with journal.never_blocking():
+            trio.run(runner.run)
     except (RinggossipError, BaseExceptionGroup) as group:
         error = only_error(group)
         if not journal.as_json or not isinstance(error, RinggossipError):
@@ -447,9 +481,9 @@ class _PeerRunner:
         self._manager.tell("READY=1", f"STATUS={peer.name} at {peer.address}")
         if self._as_json:
             ready = {"event": "Ready", "name": peer.name, "address": str(peer.address), "data": str(data)}
-            try_write(print_json, ready)
+            self._journal.write(print_json, ready)
         else:
-            try_write(say, f"ready: {peer.name} at {peer.address}, data in {data}")
+            self._journal.write(say, f"ready: {peer.name} at {peer.address}, data in {data}")
 
     async def _write_events(self, events: "Listener") -> None:
         """Write events as they arrive, from a thread because the reader may be slow."""

@@ -209,3 +209,47 @@ def test_doctor_names_the_data_flag_for_an_unsuitable_disk(
         monkeypatch.setattr(module, "file_system_of", lambda path: "xfs" if path == folder else data_is_on)
     [found] = doctor.check_data(last_run.with_last_flags(load_config(None, data="b"), None))
     assert (f"--data {folder}/" in found.do) == warns
+
+
+# --- another working folder, or another user ------------------------------------------------------
+
+
+@pytest.mark.trio
+async def test_dropped_folder_of_models_counts_only_with_what_is_written_later(config, folder):
+    (other := folder.with_name("other")).mkdir()
+    async with open_peer(config("alice", share=(ShareFolder(kind="models", folder=folder),))):
+        pass
+    for name, written_at in (("old.onnx", 1e9), ("new.onnx", 4e9)):
+        (folder / name).write_text("x")
+        os.utime(folder / name, (written_at, written_at))
+    for _ in range(2):
+        async with open_peer(config("alice", share=(ShareFolder(kind="models", folder=other),))) as peer:
+            assert [name for name in await unpublished(peer) if name != "other"] == ["new.onnx"]
+
+
+def test_node_yaml_counts_as_dropped_only_while_it_exists(joined):
+    last_run.record(Path("b"), [*joined, "--config", "earlier.yaml"])
+    assert not last_run.dropped_config(joined, Path("b"))
+    Path("earlier.yaml").touch()
+    assert last_run.dropped_config(joined, Path("b")) == "earlier.yaml"
+
+
+@pytest.mark.parametrize(
+    ("flags", "code"),
+    [
+        ("--share games=shared", 2),
+        ("--data b", 2),
+        ("--share games=other", 0),
+        ("--share games=shared --data second", 0),
+    ],
+)
+def test_sudo_is_refused_for_the_node_of_its_user(joined, monkeypatch, flags, code):
+    uid = os.geteuid() or 1234
+    os.chown("b/last_command", uid, -1)
+    monkeypatch.setenv("SUDO_USER", "you")
+    monkeypatch.setenv("SUDO_UID", str(uid))
+    monkeypatch.setattr(os, "geteuid", lambda: 0)
+    monkeypatch.setattr("ringgossip.cli.other_user.local_data", lambda _: None)
+    monkeypatch.setattr("ringgossip.cli.other_user.user_data", lambda _: Path("b"))
+    monkeypatch.setattr("ringgossip.cli.peer.run", lambda *_: 0)
+    assert main(["join", "@token", *flags.split()]) == code
