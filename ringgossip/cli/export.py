@@ -19,7 +19,7 @@ from typing import Any
 
 import click
 
-from ringgossip._base.locations import default_data, last_command
+from ringgossip._base.locations import LAST_COMMAND, default_data, last_command, user_data
 from ringgossip.cli.options import Seconds, json_option
 from ringgossip.cli.output import emit, note
 from ringgossip.errors import OperationFailed, RinggossipError, UsageError
@@ -170,6 +170,7 @@ def _frame(panels: list[dict[str, Any]]) -> dict[str, Any]:
 
 _KIT = Path(__file__).parents[1] / "kit"
 _USUAL_CONFIG = Path("/etc/ringgossip/node.yaml")
+_UNFIT_FOR_UNIT = re.compile(r"[\x00-\x1f\\\"'$]")
 _LEAVING = 15  # seconds allowed after the drain, for leaving the cluster and for a slow disk
 
 
@@ -210,7 +211,9 @@ TARGETS = {
     help=f"The peer's configuration, for systemd. [default: {_USUAL_CONFIG}, or as in its last run]",
 )
 @click.option("--data", metavar="DIR", help="The peer whose last run to repeat, for systemd.")
-@click.option("--user", metavar="NAME", help="The user to run as, for systemd. [default: you]")
+@click.option(
+    "--user", metavar="NAME", help="The user to run as, for systemd. [default: the last one, or you]"
+)
 @click.option(
     "--image",
     default="ringgossip:latest",
@@ -258,13 +261,15 @@ def export_command(
     chosen = TARGETS[target]
     arguments = _peer_arguments(config, data, user) if target == "systemd" else []
     file = dict(pairwise(arguments)).get("--config")
+    data = dict(pairwise(arguments)).get("--data")
     longest = max(drain, _configured_drain(Path(file))) if file else drain
     # A peer without a file must find the node.yaml that the user writes here later.
     folder = Path.cwd() if arguments and not file else "/"
     words = {
         "ARGUMENTS": " ".join(map(_unit_word, arguments)),
         "FOLDER": _unit_word(folder).strip('"'),
-        "USER": _plain(user or _user(), "--user"),
+        "PATHS": " ".join(map(_unit_word, _needed_paths(arguments))),
+        "USER": _plain(user or _user(data), "--user"),
         "IMAGE": _plain(image, "--image"),
         "PROGRAM": _unit_word(_program()),
         "DRAIN": str(drain),
@@ -276,6 +281,11 @@ def export_command(
     result = {"target": target, "file": chosen.file, "written": place, "text": text, "next": chosen.next}
     if output is None or as_json:
         emit(result, as_json, lambda: text.rstrip("\n"), is_file=True)
+    if target == "systemd" and (variables := _variables_left_behind(data)):
+        note(
+            f"warning: the service will run without {', '.join(variables)}: put settings into node.yaml and "
+            "keys into ~/.aws/credentials, or add Environment= lines to the unit"
+        )
     if not as_json:
         if file and not os.path.exists(file):  # noqa: PTH110 (never raises)
             note(f"warning: there is no {file} here: write it, or give the --data DIR of a peer that has run")
@@ -293,7 +303,7 @@ def _peer_arguments(config: str | None, data: str | None, user: str | None) -> l
     with suppress(RinggossipError):  # The file may exist only on another machine.
         folder = data or local_data(file)
     if user and not (data or file) and folder in (None, default_data()):
-        home = os.path.expanduser(f"~{user}/.local/share/ringgossip")  # noqa: PTH111 (never raises)
+        home = user_data(user)
         folder = home if last_command(home) else folder
     words = last_command(folder)[1:] if folder else []
     if not words and data:
@@ -307,6 +317,39 @@ def _peer_arguments(config: str | None, data: str | None, user: str | None) -> l
     elif file:
         words[words.index("--config") + 1] = str(file)
     return words
+
+
+def _needed_paths(arguments: list[str]) -> list[str]:
+    """Return the files and folders that a peer with these arguments uses, with symlinks resolved."""
+    from ringgossip.config import load_config
+
+    paths: list[Path | str] = []
+    for option, value in pairwise(arguments):
+        if option in ("--data", "--config", "--credentials"):
+            paths.append(value)
+        elif option in ("--share", "--mirror", "--deliver"):
+            paths.append(value.partition("=")[2])
+    options = dict(pairwise(arguments))
+    if "--config" in options:
+        with suppress(RinggossipError):  # The file may exist only on another machine.
+            config = load_config(options["--config"], {}, data=options.get("--data"))
+            paths += [config.data, *config.folders]
+    return [path for path in dict.fromkeys(map(os.path.realpath, paths)) if not _UNFIT_FOR_UNIT.search(path)]
+
+
+def _variables_left_behind(data: str | None) -> list[str]:
+    """Return the names of the variables that configure the running peer, or else one started here."""
+    from ringgossip.api.connection import lock_holder
+    from ringgossip.config.environment import from_environment
+
+    environment = dict(os.environ)
+    if data and (pid := lock_holder(data)):
+        with suppress(OSError):
+            entries = os.fsdecode(Path(f"/proc/{pid}/environ").read_bytes()).split("\0")
+            environment = dict(entry.partition("=")[::2] for entry in entries)
+    in_unit = ("data", "drain_seconds")
+    settings = [found.variable for key, found in from_environment(environment).items() if key not in in_unit]
+    return sorted([*settings, *(name for name in environment if name.startswith("AWS_"))])
 
 
 def _filled(template: Path, words: dict[str, str]) -> str:
@@ -323,7 +366,7 @@ def _plain(word: str, option: str) -> str:
 def _unit_word(path: Path | str) -> str:
     """Return `path` as one word of a command line in a unit; see systemd.service(5)."""
     text = str(path)
-    if re.search(r"[\x00-\x1f\\\"'$]", text) or text == ";":  # A lone semicolon begins another command.
+    if _UNFIT_FOR_UNIT.search(text) or text == ";":  # A lone semicolon begins another command.
         raise UsageError(f"{text!r} contains special characters that a unit cannot hold: use another path")
     text = text.replace("%", "%%")
     return f'"{text}"' if " " in text else text
@@ -340,12 +383,16 @@ def _configured_drain(path: Path) -> int:
     return 0 if config.origin("drain_seconds") == "default" else math.ceil(config.drain_seconds)
 
 
-def _user() -> str:
-    """Return the current user's name, or the uid if it has no name, as in many containers."""
+def _user(data: str | None) -> str:
+    """Return who last ran the peer on `data`, or else the current user; the uid if it has no name."""
+    uid = os.geteuid()
+    if data and uid == 0:
+        with suppress(OSError):
+            uid = Path(data, LAST_COMMAND).stat().st_uid
     try:
-        return pwd.getpwuid(os.geteuid()).pw_name
+        return pwd.getpwuid(uid).pw_name
     except KeyError:
-        return str(os.geteuid())
+        return str(uid)
 
 
 def _program() -> Path:

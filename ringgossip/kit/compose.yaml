@@ -5,7 +5,8 @@
 # For a machine that only plays, make the token with `--reads models`.
 #
 # Add your program as a second service, with `user: "1000"` and the volume `work`. It finds models in
-# /work/checkpoints, and writes games to /work/games.
+# /work/checkpoints, and writes games to /work/games. Give it `depends_on: [ringgossip]`, so that it stops first
+# and the peer still sends its last games.
 services:
   ringgossip:
     image: @IMAGE@

@@ -7,7 +7,8 @@
 #   kubectl apply -f kubernetes.yaml
 #
 # Add your program as a second container, with the same mount at /work. It finds models in /work/checkpoints,
-# and writes games to /work/games.
+# and writes games to /work/games. Then move the peer to `initContainers:`, with `restartPolicy: Always`
+# (Kubernetes 1.29 or later), so that it stops after your program and still sends the last games.
 #
 # These pods hold copies for each other, so they read everything. Add `--reads models` for pods that only play.
 #

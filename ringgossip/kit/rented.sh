@@ -89,7 +89,7 @@ wait_for() {
 }
 
 # Restart the peer if it crashes; the data on disk is crash-safe. Do not restart after exit code 0 (stopped
-# and drained) or 2 (configuration error, which would recur).
+# and drained) or 2 (configuration error, which would recur), or with the argument `once`.
 keep_running() {
     stop=0
     trap 'stop=1' TERM INT
@@ -103,7 +103,7 @@ keep_running() {
             ringgossip drain > /dev/null 2>&1
             kill -TERM "$peer" 2> /dev/null
             wait_for "$peer"
-        elif [ "$code" = 0 ] || [ "$code" = 2 ]; then
+        elif [ "$code" = 0 ] || [ "$code" = 2 ] || [ "${1:-}" = once ]; then
             return "$code"
         else
             sleep 5 &
@@ -113,16 +113,30 @@ keep_running() {
     return 0
 }
 
+peer_answers() {
+    ringgossip members > /dev/null 2>&1
+}
+
+# Wait until the peer answers; fail if its keeper ends first.
+await_peer() {
+    until peer_answers; do
+        kill -0 "$keeper" 2> /dev/null || return 1
+        sleep 1
+    done
+}
+
+stop_keeper() {
+    kill -TERM "$keeper" 2> /dev/null
+    wait_for "$keeper"
+}
+
 # Run a command beside the peer. The command stops first, so that the drain includes what it published last.
 run_beside() {
     keep_running &
     keeper=$!
     stop=0
     trap 'stop=1; kill -TERM "$keeper"' TERM INT
-    until ringgossip members > /dev/null 2>&1; do
-        kill -0 "$keeper" 2> /dev/null || { wait_for "$keeper"; return; }
-        sleep 1
-    done
+    await_peer || { wait_for "$keeper"; return; }
     # A program may load its model only once. Exit code 2 means that no models are delivered here.
     ringgossip wait models --all --delivered --timeout 120 > /dev/null 2>&1 &
     wait $!
@@ -134,8 +148,15 @@ run_beside() {
     trap 'kill -TERM "$job" 2> /dev/null; ringgossip drain > /dev/null 2>&1 &' TERM INT
     wait_for "$job"
     code=$?
-    kill -TERM "$keeper" 2> /dev/null
-    wait_for "$keeper"
+    # Ctrl-C, a scheduler and a shutdown signal the peer too. If it has ended first, run it for one more drain.
+    if ! ringgossip drain > /dev/null 2>&1 && ! peer_answers; then
+        stop_keeper
+        keep_running once &
+        keeper=$!
+        trap 'kill -TERM "$keeper" 2> /dev/null' TERM INT
+        await_peer
+    fi
+    stop_keeper
     return "$code"
 }
 

@@ -85,6 +85,23 @@ def test_the_unit_follows_a_relative_configuration(
     assert "\nTimeoutStopSec=315\n" in text
 
 
+def test_the_unit_waits_for_the_disks_of_its_folders(capsys: Captured, tmp_path: Path) -> None:
+    (tmp_path / "games").symlink_to("/big disk/games")
+    (tmp_path / "last_command").write_text(f"ringgossip peer --data /ssd --share games={tmp_path}/games")
+    text = exported(capsys, "systemd", "--data", str(tmp_path))
+    assert '\nRequiresMountsFor=/ssd "/big disk/games"\n' in text
+
+
+@pytest.mark.parametrize("variable", ["RINGGOSSIP_PROXY", "AWS_SECRET_ACCESS_KEY"])
+def test_variable_that_the_unit_lacks_is_named_without_its_value(
+    variable: str, capsys: Captured, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv(variable, "hush")
+    assert main(["export", "systemd", "--config", "/etc/x/node.yaml"]) == 0
+    out, err = capsys.readouterr()
+    assert variable in err and "hush" not in out + err
+
+
 def test_containers_have_the_time_to_drain(capsys: Captured, tmp_path: Path) -> None:
     [service] = yaml.safe_load(exported(capsys, "compose", "--drain", "100"))["services"].values()
     assert int(service["stop_grace_period"].rstrip("s")) > 100
@@ -311,3 +328,29 @@ def test_start_script_fetches_python_and_stops_the_command_before_the_peer(
     assert "drain" in lines[lines.index("job stops") : lines.index("peer stops")]
     assert script.returncode == 7
     assert (tmp_path / ".ringgossip-program/bin/ringgossip").exists()
+
+
+# A peer that its job stops, as a signal to all processes would.
+SIGNALLED = r"""#!/bin/bash
+case "$1" in
+    peer)
+        trap 'rm pid; exit 0' TERM
+        echo $$ > pid
+        for _ in $(seq 1200); do sleep 0.1; done ;;
+    members) [ -s pid ] ;;
+    drain) [ -s pid ] && cp game sent ;;
+    job) kill "$(cat pid)"; while [ -e pid ]; do sleep 0.1; done; touch game ;;
+esac
+"""
+
+
+def test_start_script_sends_what_the_command_wrote_after_the_peer_ended(
+    tmp_path: Path, capsys: Captured
+) -> None:
+    (tmp_path / "onstart.sh").write_text(exported(capsys, "vast"))
+    (tmp_path / "ringgossip").write_text(SIGNALLED)
+    (tmp_path / "ringgossip").chmod(0o755)
+    around = {"PATH": f"{tmp_path}:{os.environ['PATH']}", "RINGGOSSIP_DATA": "data"}
+    command = ["bash", "onstart.sh", "ringgossip", "job"]
+    subprocess.run(command, cwd=tmp_path, env=around, check=True, timeout=TIMEOUT)
+    assert (tmp_path / "sent").exists()
