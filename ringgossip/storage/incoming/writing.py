@@ -33,7 +33,8 @@ def write_chunk(
     try:
         older = _older_chunk(holdings, partial.base, index)
     except StoreError:
-        return None
+        # The chunk is then requested again without a base, and may well come compressed.
+        return _write_valid(partial, index, _unpack(partial, index, data, None)) or None
     return _write_valid(partial, index, _unpack(partial, index, data, older))
 
 
