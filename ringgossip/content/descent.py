@@ -153,7 +153,7 @@ def deleted_between(earlier: Record, later: Record) -> int:
 
 def deleted_share(earlier: Record, later: Record) -> float:
     """Return `deleted_between` as a multiple of the games of `earlier`."""
-    games = earlier.metadata.get("games_completed", earlier.metadata.get("games_total"))
+    games = earlier.metadata.get("games_completed") or earlier.metadata.get("games_total")
     return deleted_between(earlier, later) / games if isinstance(games, int) and games > 0 else 0.0
 
 

@@ -297,3 +297,20 @@ def test_earlier_epoch_that_is_overtaken_while_it_is_finalised_is_restored_as_a_
         store.finalise(late)
     with Store.open(tmp_path / "data") as store:
         assert store.restored.holdings == (late, newest) and not store.restored.history
+
+
+@pytest.mark.parametrize("helper", [SnapshotHelper, Large])
+def test_games_count_as_deleted_once_their_moves_are(helper: type[SnapshotHelper], tmp_path: Path) -> None:
+    path = tmp_path / "a.db"
+    run(path, "PRAGMA journal_mode=WAL;" + SCHEMAS["moves"])
+    sample = b""
+    since = []
+    with closing(helper()) as snapshots:
+        for sequence, moves in enumerate(("0", "move_number = 9 AND game_id = 1", "game_id < 5", "0")):
+            run(path, f"DELETE FROM game_moves WHERE {moves}")
+            taken = snapshots.snapshot(
+                path, tmp_path / str(sequence), chunk_size=2**16, earlier=sample, version=("a.db", sequence)
+            )
+            sample = taken.sample
+            since.append(taken.deletion.since)
+    assert since == [0, 0, 1, 0]

@@ -75,3 +75,13 @@ def test_restart_tells_a_clean_up_from_growth(author, deleted, expected):
     assert author.snapshot(is_published=False) == author.snapshot() == expected
     author.add(10)
     assert author.snapshot() == NO_DELETION
+
+
+@pytest.mark.parametrize(
+    ("status", "deleted"), [("victory", 1), ("DONE", 1), ("archived", 1), (2, 1), ("Aborted", 0), (None, 0)]
+)
+def test_unknown_status_counts_as_finished(author, status, deleted):
+    author.add(1, 2, status=status)
+    author.snapshot()
+    author.delete(1)
+    assert author.snapshot().games == deleted

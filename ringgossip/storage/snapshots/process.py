@@ -43,7 +43,13 @@ from ringgossip.storage.snapshots.counting import Counted, GameCounter, ReadPage
 from ringgossip.storage.snapshots.following import Followed, follow, followed, start_follower
 from ringgossip.storage.snapshots.hash_lists import HashLists
 from ringgossip.storage.snapshots.roster import Run, Summary, summarise
-from ringgossip.storage.snapshots.samples import Sample, file_identity, is_begun_again, take_sample
+from ringgossip.storage.snapshots.samples import (
+    Sample,
+    emptied_games,
+    file_identity,
+    is_begun_again,
+    take_sample,
+)
 from ringgossip.storage.snapshots.source import copy_database, fingerprint, is_in_wal_mode, real_path
 from ringgossip.storage.snapshots.standalone import make_standalone
 
@@ -81,6 +87,7 @@ class _Examiner:
     sample: bytes
     begun_again: bool
     _finished: tuple[list[Run], Summary] | None
+    _emptied: Run = b""
 
     def __init__(self, known: Followed, earlier: bytes) -> None:
         self._known = known
@@ -98,7 +105,9 @@ class _Examiner:
         self.begun_again = False
         if self._earlier:
             continuity = self._known.continuity(self._earlier)
-            self.begun_again = is_begun_again(database, self._file, Sample.unpack(self._earlier), continuity)
+            earlier = Sample.unpack(self._earlier)
+            self.begun_again = is_begun_again(database, self._file, earlier, continuity)
+            self._emptied = emptied_games(database, earlier)
 
     def deletion(self, name: str, sequence: int) -> Deletion:
         """Return what the finished snapshot lacks of the version with this name and sequence."""
@@ -106,7 +115,7 @@ class _Examiner:
             return NO_DELETION
         roster = self._known.roster
         roster.published(name, sequence, None if self.begun_again else Sample.unpack(self._earlier).finished)
-        return roster.compare(*self._finished, sequence)
+        return roster.compare(*self._finished, sequence, self._emptied)
 
 
 def take_snapshot(

@@ -17,10 +17,34 @@ from zlib import crc32
 
 from ringgossip.content.chunks import hash_bytes
 from ringgossip.content.descent import NO_DELETION, Deletion
-from ringgossip.content.kinds.games import COMPLETED, Queryable
+from ringgossip.content.kinds.games import Queryable
 
 _RUN_GAMES: Final = 4096  # if the table is read without regard to its pages
 _MAX_ROWID: Final = 2**63 - 1
+IN_PROGRESS: Final = frozenset(
+    {
+        "none",
+        "active",
+        "in_progress",
+        "ongoing",
+        "paused",
+        "pending",
+        "playing",
+        "running",
+        "started",
+        "waiting",
+    }
+)
+# Programs have many words for a finished game, so any other status counts as one.
+_UNFINISHED: Final = (
+    *sorted(IN_PROGRESS),
+    "abandoned",
+    "aborted",
+    "canceled",
+    "cancelled",
+    "error",
+    "failed",
+)
 
 Run = bytes  # the packed checksums of some finished games, in the order of the table
 
@@ -66,21 +90,33 @@ class Roster:
             for run in runs
         }
 
-    def compare(self, runs: list[Run], summary: Summary, sequence: int) -> Deletion:
-        """Return what a finished snapshot lacks of the published version, whose sequence is given."""
+    def compare(self, runs: list[Run], summary: Summary, sequence: int, emptied: Run = b"") -> Deletion:
+        """Return what a finished snapshot lacks of the published version, whose sequence is given.
+
+        The `emptied` games count as deleted, although their ids are still there.
+        """
         self._last_snapshot = summary, runs
         if self._published is None:
             return NO_DELETION
         if not self._since:
             before = self._published
             self._published = None  # So the next `published` fills the roster.
-            return NO_DELETION if summarise(runs, before.games) == before else Deletion(1, sequence)
+            has_all = summarise(runs, before.games) == before and not emptied
+            return NO_DELETION if has_all else Deletion(1, sequence)
         missing = self._outside(runs)
         for run in runs:
             if run not in self._since:
                 for game in _ids(run):
                     missing.pop(game, None)
+        for game in _ids(emptied):
+            missing[game] = self._first_version(game) or sequence
         return Deletion(len(missing), max(missing.values(), default=0))
+
+    def _first_version(self, game: int) -> int | None:
+        for run, sequences in self._since.items():
+            if game in _ids(run):
+                return sequences[_ids(run).tolist().index(game)]
+        return None
 
     def _outside(self, runs: Iterable[Run]) -> dict[int, int]:
         """Return the games of the published runs that are not among `runs`, each with its sequence."""
@@ -102,6 +138,11 @@ def _ids(run: Run) -> memoryview:
 def read_run(database: Queryable, first: int, last: int) -> Run:
     """Return the finished games in a range of rowids. Raises `sqlite3.Error`."""
     return _read(database, f"_rowid_ BETWEEN {first} AND {last}")
+
+
+def read_game(database: Queryable, column: str, value: object) -> Run:
+    """Return the finished game with this primary key, if there is one. Raises `sqlite3.Error`."""
+    return _read(database, f"{_column(column)} = ?", (value,), table="games")
 
 
 def read_runs(database: Queryable) -> list[Run] | None:
@@ -128,15 +169,19 @@ def _ranges(database: Queryable) -> list[tuple[int, int]]:
     return ranges
 
 
-def _read(database: Queryable, condition: str) -> Run:
+def _column(name: str) -> str:
+    return 'games."{}"'.format(name.replace('"', '""'))
+
+
+def _read(
+    database: Queryable, condition: str, values: tuple[object, ...] = (), table: str = "games NOT INDEXED"
+) -> Run:
     columns = {row[1]: row[5] for row in database.execute("PRAGMA table_info(games)")}
     primary_key = [name for name, position in columns.items() if position]
     key = [name for name in columns if name.lower() == "game_id"] or primary_key or ["_rowid_"]
-    game = " || '-' || ".join('hex(games."{}")'.format(name.replace('"', '""')) for name in key)
+    game = " || '-' || ".join(f"hex({_column(name)})" for name in key)
     if "game_status" in columns:
-        condition += f" AND game_status IN {COMPLETED}"
+        condition += f" AND lower(game_status) NOT IN {_UNFINISHED}"
     # One row for all ids: `LibraryConnection` is slow for each row.
-    [ids] = database.execute(
-        f"SELECT group_concat({game}) FROM games NOT INDEXED WHERE {condition}"
-    ).fetchone()
+    [ids] = database.execute(f"SELECT group_concat({game}) FROM {table} WHERE {condition}", values).fetchone()
     return array("I", map(crc32, ids.encode().split(b","))).tobytes() if ids else b""

@@ -22,6 +22,7 @@ import os
 import sqlite3
 from collections.abc import Sequence
 from enum import Enum, IntEnum, auto
+from itertools import pairwise
 from pathlib import Path
 from typing import Any, Final
 
@@ -29,7 +30,7 @@ import msgspec
 
 from ringgossip.content.chunks import hash_bytes
 from ringgossip.content.kinds.games import Queryable, uri_of
-from ringgossip.storage.snapshots.roster import Summary
+from ringgossip.storage.snapshots.roster import IN_PROGRESS, Run, Summary, read_game
 
 _SPREAD: Final = 12  # games at even distances
 _NEWEST: Final = 4  # The newest games outlive the pruning of old ones.
@@ -41,20 +42,6 @@ _MIN_MOVES: Final = 5  # Fewer moves do not identify a game.
 _MAX_KEY_BYTES: Final = 1024
 # Short rows can be equal by chance. Of the sampled ids that still exist, this share must be the same games.
 _MIN_SAME: Final = 0.25
-_IN_PROGRESS: Final = frozenset(
-    {
-        "none",
-        "active",
-        "in_progress",
-        "ongoing",
-        "paused",
-        "pending",
-        "playing",
-        "running",
-        "started",
-        "waiting",
-    }
-)
 _GET_GENERATION: Final = 0x80087601  # FS_IOC_GETVERSION of linux/fs.h; `lsattr -v` prints this number
 
 
@@ -152,6 +139,22 @@ def is_begun_again(database: Queryable, file: str, earlier: Sample, continuity: 
         return True
     present = [same for same in found if same is not None]
     return bool(found) and sum(present) < max(1, _MIN_SAME * len(present))
+
+
+def emptied_games(database: Queryable, earlier: Sample) -> Run:
+    """Return the sampled finished games that have lost all their moves, and the next newer one of each.
+
+    A clean-up often deletes the moves first. It may have reached any game before that next one.
+    """
+    finished = [game for game in earlier.games or () if game.last_move is not None and not game.in_progress]
+    found = b""
+    with contextlib.suppress(sqlite3.Error, UnicodeError):
+        for newer, game in pairwise(finished[:1] + finished):
+            if _moves(database, earlier, game.key[0], 2**63 - 1):
+                continue
+            if emptied := read_game(database, earlier.key[0], game.key[0]):
+                found += emptied + read_game(database, earlier.key[0], newer.key[0])
+    return found
 
 
 def overlap(database: sqlite3.Connection, sample: Sample) -> Overlap:
@@ -259,9 +262,7 @@ def _read(database: Queryable, sample: Sample, key: Sequence[Any]) -> _Game | No
     status = [value for name, value in zip(sample.columns, row, strict=True) if name.lower() == "game_status"]
     # Without its zero bytes, the status is the same text in UTF-16.
     text = (status[0] or b"none").replace(b"\0", b"").decode("latin-1").lower() if status else ""
-    game = _Game(
-        list(key), text in _IN_PROGRESS, [None if value is None else _digest(value) for value in row]
-    )
+    game = _Game(list(key), text in IN_PROGRESS, [None if value is None else _digest(value) for value in row])
     moves = _moves(database, sample, key[0], 2**63 - 1) if sample.link else []
     if len(moves) >= _MIN_MOVES and isinstance(moves[0][0], int):
         game.last_move, game.moves = moves[0][0], _digest(moves)
