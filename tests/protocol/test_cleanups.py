@@ -130,3 +130,15 @@ def test_extracts_of_a_rolling_window_are_paced_until_their_room_is_needed(need_
     assert node.receive(node.roll()) and node.begin(10.0) is None
     need_room(node)
     assert node.begin(11.0)
+
+
+@pytest.mark.parametrize("has_predecessor", [False, True])
+def test_games_that_only_a_changed_replica_had_cause_a_warning(has_predecessor):
+    node = Holder()
+    if has_predecessor:
+        node.receive(node.roll())
+    changed = node.last
+    node.cores["here"].copy_lost(changed, "it was changed", 0.0)
+    node.receive(node.roll())
+    assert node.warns() != has_predecessor
+    assert node.m.versions.is_comparison_stale(node.first, changed) == has_predecessor

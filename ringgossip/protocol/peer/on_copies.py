@@ -110,6 +110,7 @@ def lost(m: Machines, record: Record, reason: str, now: float, deleted: bool) ->
     """
     if not m.inventory.holds(record):
         return []
+    m.clean_ups.losing(record)
     m.versions.lost(record)
     out = no_longer_held(m, record, now)
     if record.origin == m.name:

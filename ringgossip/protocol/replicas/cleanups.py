@@ -9,6 +9,7 @@ a holder decides about the version that it replaces:
 | a predecessor here has the deleted games | goes, so a rolling window costs one copy for each full turn |
 | there is room, or an extract will make room | stays as a predecessor |
 | a copy would stop new games, or copies pile up faster than they are extracted | goes, with a warning |
+| a program has written to it, so that it is no longer the signed version | goes, with a warning |
 
 The author keeps nothing: its user deletes games to bound that very disk.
 """
@@ -20,6 +21,7 @@ from ringgossip._base.bounded import put_newest
 from ringgossip._base.text import bytes_text
 from ringgossip.content.descent import deleted_between, deleted_share, descent, has_deleted_games_of
 from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.kinds import KINDS
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import Finalise
@@ -41,11 +43,18 @@ class _Obstacle(NamedTuple):
     remedy: str
 
 
+_CHANGED: Final = _Obstacle(
+    "the copy that had them was changed",
+    "open it read-only, or set `collect: true` and let your program use the collected database",
+)
+
+
 class _Database:
     """What has recently happened to one database. Times are its author's."""
 
     def __init__(self) -> None:
         self.keeping: Record | None = None  # the version that the last decision kept
+        self.lost: Record | None = None  # the visible version, if it awaits its repair
         self.failed_at: int | None = None  # when the store last failed to keep one
         self.overdrafts: list[int] = []  # when copies went beyond the disk's limits
         self.not_kept: tuple[Record, _Obstacle] | None = None  # the last version that cost games
@@ -66,21 +75,46 @@ class CleanUps:
     def finalising(self, record: Record) -> Finalise:
         """Decide about the visible version, and return the effect that replaces it by a complete download."""
         visible = self._versions.visible(record.key)
-        if (
-            visible is not None
-            and deleted_between(visible, record)
-            and not self._versions.keeps_visible(record)
-        ):
+        if visible is None:
+            self._replace_lost(record)
+        elif deleted_between(visible, record) and not self._versions.keeps_visible(record):
             self._decide(visible, record)
         return self._versions.finalising(record)
 
-    def _decide(self, visible: Record, record: Record) -> None:
+    def losing(self, record: Record) -> None:
+        """Handle a damaged copy. Call this before it leaves the inventory."""
+        if KINDS[record.kind].has_games and self._versions.visible(record.key) == record:
+            self._database(record.key).lost = record
+
+    def _replace_lost(self, record: Record) -> None:
+        database = self._databases.get(record.key)
+        if database is None or database.lost is None:
+            return
+        lost, database.lost = database.lost, None
+        if not deleted_between(lost, record) or descent(lost, record).may_lack_data:
+            return  # In the second case, the store keeps the file in damaged/.
+        is_covered = self._rely_on_predecessor(lost, record)
+        if not is_covered:
+            database.not_kept = record, _CHANGED
+
+    def _database(self, key: ArtifactKey) -> _Database:
+        database = self._databases.get(key) or _Database()
+        put_newest(self._databases, key, database, _MAX_DATABASES)
+        return database
+
+    def _rely_on_predecessor(self, visible: Record, record: Record) -> bool:
+        """Mark a predecessor that has the deleted games; return whether there is one."""
         for kept in sorted(self._versions.predecessors_of(record.key), key=lambda held: held.sequence):
             if has_deleted_games_of(kept.sequence, visible, record) and descent(kept, visible).is_same_file:
                 self._versions.rely_on(kept, visible)
-                return
-        database = self._databases.get(record.key) or _Database()
-        put_newest(self._databases, record.key, database, _MAX_DATABASES)
+                return True
+        return False
+
+    def _decide(self, visible: Record, record: Record) -> None:
+        is_covered = self._rely_on_predecessor(visible, record)
+        if is_covered:
+            return
+        database = self._database(record.key)
         database.overdrafts = [time for time in database.overdrafts if _is_within(_HOUR, time, record)]
         if obstacle := self._obstacle(database, visible, record):
             database.not_kept = record, obstacle

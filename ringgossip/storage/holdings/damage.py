@@ -14,6 +14,7 @@ from typing import Final
 
 from ringgossip._base.bounded import put_newest
 from ringgossip._base.clock import monotonic
+from ringgossip._base.log import log
 from ringgossip.content.descent import Descent, descent
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.storage.files import sqlite_files
@@ -70,8 +71,7 @@ class Damage:
             self._copies.files.forget(place)
             # A user changing their own file is not a disk error; only `_on_lost` reports it.
             if lost and place.kind is not PlaceKind.USER and not by_user:
-                reason = f"{reason}; {self.quarantine(place, lost[0][1])}"
-                self._copies.on_problem(reason)
+                reason = self._report(place, lost[0][1], reason)
         if lost:
             for gone, records in lost:
                 if gone is not place or by_user:
@@ -84,6 +84,16 @@ class Damage:
             if place.base is not None:
                 self._copies.clear_base(place.base)
         raise ChunkChanged(reason)
+
+    def _report(self, place: Place, records: Sequence[Record], reason: str) -> str:
+        """Quarantine a lost place; report and return what has happened to it."""
+        was_written = any(_was_written(record, place) for record in records)
+        text = f"{reason}; {self.quarantine(place, records)}"
+        if was_written:
+            log.warning("%s", text)  # The disk works, and `status` names the cause.
+        else:
+            self._copies.on_problem(text)
+        return text
 
     def _hand_over(self, place: Place) -> bool:
         """Move the versions of a user's file to our private copy of it; return whether there is one."""
