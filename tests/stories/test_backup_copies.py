@@ -215,3 +215,22 @@ def test_copy_stays_until_the_local_collector_has_read_it():
         measure(world, 2, FLOOR - SIZE)
         world.run(1.0)
         assert backups(world, record) == left
+
+
+@pytest.mark.parametrize(("is_trainer_up", "left"), [(True, [2]), (False, [2, 1])])
+def test_short_disk_of_an_author_gives_up_the_deleted_games_that_the_trainer_has(is_trainer_up, left):
+    world = fleet(1)
+    record = publish_with(world, AUTHOR, "games", "g.db", 40)
+    publish_with(world, AUTHOR, "games", "g.db", 20)
+    if not is_trainer_up:
+        world.crash(TRAINER)
+    measure(world, AUTHOR, FLOOR // 2)
+    world.run(5.0)
+    assert [held.sequence for held in core(world, AUTHOR).machines.versions.held(record.key)] == left
+
+
+def test_changed_replica_is_not_the_last_copy_while_its_author_runs():
+    world = fleet(1)
+    record = publish_with(world, AUTHOR, "games", "g.db", 20)
+    core(world, TRAINER).machines.versions.lost(record)
+    assert core(world, TRAINER).query.is_held_elsewhere(record)

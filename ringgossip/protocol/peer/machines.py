@@ -366,7 +366,7 @@ class Machines:
             context, extraction=self.extraction, is_quota_short=self.quotas.is_short
         )
         self.retention = Retention(context, keep=self.keep, guard=self.guard, needs=lambda: self.needs)
-        self.backups: Backups = Backups(context, retention=self.retention)
+        self.backups: Backups = Backups(context, guard=self.guard, retention=self.retention)
         self.earlier: EarlierVersions = EarlierVersions(
             context, history=self.history, guard=self.guard, retention=self.retention, flags=restored.flags
         )

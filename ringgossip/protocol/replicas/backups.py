@@ -8,7 +8,7 @@ The machine's own work comes first.
   latest versions (`policy/wanting.py`), so the most outdated copy is the one that goes.
 - When the disk passes its limits, or a wanted file does not fit, backup copies go, the largest first. Spares
   count as free space here, because the store gives those up earlier. Copies of what has ended go before the
-  others, and also to make room for other backup copies.
+  others, and also to make room for other backup copies. The predecessors of our own databases go likewise.
 
 This machine only proposes removals. `retention.py` collects the pledges, and `guard.py` decides.
 """
@@ -24,6 +24,7 @@ from ringgossip.problems import Problem, problem
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import NEVER, Cause, Out, RemoveCopy, WantChanged
 from ringgossip.protocol.policy.eligibility import YES, No, Verdict
+from ringgossip.protocol.replicas.guard import Guard
 from ringgossip.protocol.replicas.inventory import Reason
 from ringgossip.protocol.replicas.retention import Retention
 
@@ -39,10 +40,11 @@ _COOLDOWN: Final = 86400.0
 class Backups:
     """The state machine that admits backup copies, and proposes their removal."""
 
-    def __init__(self, context: Context, *, retention: Retention) -> None:
+    def __init__(self, context: Context, *, guard: Guard, retention: Retention) -> None:
         self._context = context
         self._rules = context.rules
         self._versions = context.versions
+        self._guard = guard
         self._retention = retention
         self._learn_at = context.started_at + context.settings.replicas.first_choice  # NEVER once we know
         self._unmeasured = 0  # bytes stored since the last reading of the disk
@@ -125,7 +127,7 @@ class Backups:
         for_listed = min(self._refused.values(), default=0)  # Only what has ended makes way for that.
         if all(self._rules.fits(kind, needed + for_listed) for kind in KINDS):
             return []
-        held = filter(self._rules.is_backup_copy, self._context.inventory.versions())
+        held = filter(self._guard.is_held_for_others, self._context.inventory.versions())
         out: Out = []
         proposed = 0
         has_ended = self._context.catalog.is_unlisted
@@ -136,7 +138,7 @@ class Backups:
                 continue
             removal = RemoveCopy(record, Cause.NO_ROOM, "this machine needs the room of its backup copies")
             if self._retention.lacks_holders(removal, now):
-                if not self._rules.fits(record.kind, needed):
+                if self._rules.is_backup_copy(record) and not self._rules.fits(record.kind, needed):
                     self._stuck.append(record)
             elif requests := self._retention.release(removal, now):
                 out += requests

@@ -8,7 +8,7 @@ that it is carried out, so whatever happened since the proposal counts. A propos
 | `EXPIRED` | its artifact is expired, and our catalog has been compared since the start |
 | `KEEP` | enough other disks have pledged it, or its author has ended it |
 | `SURPLUS` | the same, and it is still a backup copy |
-| `NO_ROOM` | as for `SURPLUS`, or it is a backup copy whose author is retired |
+| `NO_ROOM` | as for `SURPLUS`, also for our own predecessor; or a backup copy's author is retired |
 | `GC` | its artifact has ended, and another disk has pledged it; or it is a superseded model |
 | `FORCED_GC` | its artifact has ended |
 | `SOURCE_DELETED` | the version is safe, and another disk has pledged it |
@@ -225,8 +225,19 @@ class Guard:
         are_here = all(self._inventory.holds(held) and not self.ended(held) for held in removal.within)
         return "" if are_here else NOT_CONTAINED
 
+    def is_held_for_others(self, record: Record) -> bool:
+        """Return whether a copy is a backup copy, or has only stayed for games that our own user deleted."""
+        if self._rules.is_backup_copy(record):
+            return True
+        if not KINDS[record.kind].has_games or not self._versions.is_ours(record):
+            return False
+        life = (self._catalog.get(record.key) or record).life
+        if self._rules.takes(record) or self._versions.is_leased(record) or life.pinned or life.versions > 1:
+            return False
+        return self._versions.reason(record) is Reason.PREDECESSOR and record not in self._inventory.retained
+
     def _backup_obstacle(self, purpose: Purpose, removal: RemoveCopy) -> str:
-        if not self._rules.is_backup_copy(removal.record):
+        if not self.is_held_for_others(removal.record):
             return WANTED_HERE
         if purpose is Purpose.NO_ROOM and self._is_of_retired_node(removal.record):
             return ""  # No node wants it any more, so none could pledge it once `gc` has run there.
@@ -422,7 +433,9 @@ class Guard:
 
     def other_holders(self, record: Record) -> list[PeerId]:
         """Return the staying members whose copies are known to stand in for ours."""
-        stand_ins = self._placement.stand_ins(record, self.needs_exact(record))
+        # A database that awaits its repair is not visible, but is no earlier version either.
+        awaits_repair = KINDS[record.kind].has_games and not self._inventory.holds(record)
+        stand_ins = self._placement.stand_ins(record, self.needs_exact(record) and not awaits_repair)
         return [peer for peer, stand_in in stand_ins.items() if stand_in.is_known]
 
     # --- a user's file ----------------------------------------------------------------------------
