@@ -142,3 +142,13 @@ def test_games_that_only_a_changed_replica_had_cause_a_warning(has_predecessor):
     node.receive(node.roll())
     assert node.warns() != has_predecessor
     assert node.m.versions.is_comparison_stale(node.first, changed) == has_predecessor
+
+
+@pytest.mark.parametrize(
+    ("missed", "is_wanted", "warns"), [(10, True, False), (11, True, True), (11, False, False)]
+)
+def test_trainer_warns_if_it_has_missed_a_whole_turn(missed, is_wanted, warns, monkeypatch):
+    node = Holder(games=10)
+    monkeypatch.setattr(node.m.rules, "takes", lambda _: is_wanted)
+    assert node.receive([node.roll() for _ in range(missed)][-1])
+    assert node.warns() == warns

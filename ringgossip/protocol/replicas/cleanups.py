@@ -47,6 +47,10 @@ _CHANGED: Final = _Obstacle(
     "the copy that had them was changed",
     "open it read-only, or set `collect: true` and let your program use the collected database",
 )
+_MISSED: Final = _Obstacle(
+    "some were deleted before this node received them",
+    "keep them longer on their author, or pause its clean-ups while this node is away",
+)
 
 
 class _Database:
@@ -79,6 +83,8 @@ class CleanUps:
             self._replace_lost(record)
         elif deleted_between(visible, record) and not self._versions.keeps_visible(record):
             self._decide(visible, record)
+        if visible is not None and _has_missed_games(visible, record) and self._rules.takes(record):
+            self._database(record.key).not_kept = record, _MISSED
         return self._versions.finalising(record)
 
     def losing(self, record: Record) -> None:
@@ -187,6 +193,11 @@ class CleanUps:
                 text = f"games that were deleted from {key.text} were not kept here: {obstacle.cause}"
                 return [problem("deleted_games_not_kept", text, f"if you need such games, {obstacle.remedy}")]
         return []
+
+
+def _has_missed_games(visible: Record, record: Record) -> bool:
+    """Return whether more games were deleted than the visible version has, so that some came after it."""
+    return deleted_share(visible, record) > 1 and not has_deleted_games_of(visible.sequence, visible, record)
 
 
 def _is_within(span: int, time: int, record: Record) -> bool:
