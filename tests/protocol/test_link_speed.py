@@ -7,6 +7,7 @@ from artifacts import Origin, manifest_of, peer
 
 from ringgossip.config.settings import Budget
 from ringgossip.protocol.core import LinkId, SendChunk
+from ringgossip.protocol.lag import Lag
 from ringgossip.protocol.replicas.inventory import Inventory
 from ringgossip.protocol.settings import UploadSettings
 from ringgossip.protocol.upload.compression import Line, is_slow
@@ -17,6 +18,7 @@ from ringgossip.wire.messages import GetChunks
 PEER, MIB = peer(1), 2**20
 GAMES = Origin().record(manifest_of(1024))
 UPDATE = Origin().record(manifest_of(32, "update"), "other.db")
+MODEL = Origin().record(manifest_of(64, "model", chunk=MIB), "model.pth")
 
 
 class Sender:
@@ -25,6 +27,7 @@ class Sender:
         inventory = Inventory()
         inventory.add(GAMES)
         inventory.add(UPDATE)
+        inventory.add(MODEL)
         self.serving = Serving(settings=UploadSettings(), inventory=inventory, rng=Random(1), now=0.0, **more)
         self.serving.link_opened(PEER, 0.0)
         self.serving.link_measured(PEER, rtt)
@@ -136,3 +139,12 @@ def test_link_that_was_measured_as_slow_is_not_guessed_to_be_fast() -> None:
     sender.compressed_share()
     sender.link_rate = 2e9  # It seems so while the sender's CPU is busy.
     assert sender.compressed_share() == 1
+
+
+def test_busy_sender_keeps_the_deltas_of_a_model() -> None:
+    lag = Lag()
+    sender = Sender(lag=lag)
+    sender.compressed_share()
+    assert sender.compressed_share(MODEL, base=b"b" * 32) < 0.5
+    lag.slack = 0.1
+    assert sender.compressed_share(MODEL, base=b"b" * 32) == 1

@@ -504,12 +504,19 @@ class Serving:
     def _should_compress(self, requester: Requester, wanted: Wanted, record: Record) -> bool:
         limits = self._bucket.rate, requester.bucket.rate, self.account.left()
         return wanted.compressed and pays_off(
-            is_fast=requester.speed.is_fast and not is_slow(requester.line.meter.rate),
+            is_fast=self._is_fast(requester, wanted),
             is_priced=any(limit is not None for limit in limits) or self._is_outside(requester.peer),
             has_base=bool(wanted.base),
             chunk_size=record.chunk_size,
             sent=requester.sent.get(wanted.root, 0),
         )
+
+    def _is_fast(self, requester: Requester, wanted: Wanted) -> bool:
+        if is_slow(requester.line.meter.rate):
+            return False  # A measurement outweighs a guess.
+        if wanted.base and self._lag.slack:
+            return False  # To a busy sender even 1 Gbit/s seems fast, and a delta may save nearly all.
+        return requester.speed.is_fast
 
     def _charge(self, requester: Requester, length: int, now: float) -> Out:
         """Charge `length` bytes to the limits and the budget; a negative value is a refund."""
