@@ -31,7 +31,6 @@ class Context:
     me: PeerId
     name: str
     signer: Signer
-    boot: int
     started_at: float
     settings: ProtocolSettings  # as at the start; `rules.settings` follows reloads
     rng: Draw

@@ -470,6 +470,14 @@ def test_earlier_boot_is_superseded_once_and_a_second_conflict_is_a_clone() -> N
     assert any(isinstance(item, Stop) for item in out)
 
 
+def test_established_node_gives_way_to_a_clone_that_insists() -> None:
+    lab = Lab("bob")
+    for boot, stops in ((1005, False), (1007, True)):
+        clone = card_of("alice", boot=boot, nonce=b"clone...")
+        out = lab.machine.meta_heard(clone.packed, lab.machine.me, 100.0)
+        assert any(isinstance(item, Stop) for item in out) == stops
+
+
 def test_forged_clone_is_ignored() -> None:
     lab = Lab("bob")
     clone = card_of("alice", boot=1005, nonce=b"clone...")

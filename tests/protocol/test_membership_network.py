@@ -349,6 +349,18 @@ def test_older_clone_stops_and_reports_the_other_address() -> None:
     net.run_until(net.agreed, 10.0)
 
 
+def test_clone_of_an_established_node_stops_each_time_it_starts() -> None:
+    net = world(6)
+    net.run(net.now + 61.0)
+    for boot in (2000, 2010):
+        clone = net.add(clone_of=net.nodes[3], boot=boot)
+        net.start(clone)
+        net.run(net.now + 10.0)
+        assert net.nodes[3].stopped is None
+        assert clone.stopped is not None and net.nodes[3].address.host in clone.stopped
+    net.run_until(net.agreed, 10.0)
+
+
 def test_a_clock_that_went_back_and_a_lost_store_do_not_keep_a_node_out() -> None:
     net = world(6)
     net.restart(net.nodes[3], boot=5)

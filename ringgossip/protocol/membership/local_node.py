@@ -7,13 +7,16 @@ Newer metadata signed with our key that we did not create comes either from a cl
 our own previous run if both the clock and the saved state were lost. We ping its addresses. If a clone
 answers, this node stops; otherwise it takes a higher boot number. Two clones that cannot reach each other
 would outbid each other forever, so a node stops when it is outbid by a nonce that it has outbid before.
+
+An *established* node, one that has run for a while, outbids once more than that. So a machine that boots from
+an image does not stop the one that is doing the work. Between equals, the later start wins.
 """
 
 from collections.abc import Callable
 
 from ringgossip.events import ClonedIdentity
 from ringgossip.identity import Address
-from ringgossip.protocol.core import DATAGRAM, Out, Send, Signer, Stop, Tell
+from ringgossip.protocol.core import DATAGRAM, NEVER, Out, Send, Signer, Stop, Tell
 from ringgossip.protocol.membership.failure_detector import LocalHealth
 from ringgossip.protocol.membership.gossip import Broadcaster
 from ringgossip.protocol.membership.member_table import (
@@ -36,6 +39,7 @@ from ringgossip.protocol.timers import Deadlines
 from ringgossip.wire.messages import Ping
 
 _CHALLENGE_SECONDS = 1.0
+_ESTABLISHED_SECONDS = 60.0  # longer than a clone needs to reach the cluster
 
 
 class LocalNode:
@@ -61,6 +65,8 @@ class LocalNode:
         self._next_number = next_number
         self._rival: NodeMetadata | None = None  # newer metadata with our key that we did not create
         self._outbid: bytes | None = None  # nonce of the last `_rival` whose boot number we exceeded
+        self._bids = 0  # how often we did
+        self._established_at = NEVER
         self.dirty = False  # set when this node's state changes or a broadcast is queued
 
     @property
@@ -72,6 +78,10 @@ class LocalNode:
     def meta(self) -> NodeMetadata:
         """This node's current metadata."""
         return self._broadcaster.me.meta
+
+    def start(self, now: float) -> None:
+        """Note when this run began."""
+        self._established_at = now + _ESTABLISHED_SECONDS
 
     def _become(self, standing: Standing, now: float) -> None:
         self._member_table.put(standing, now)
@@ -123,8 +133,8 @@ class LocalNode:
         if fault_of(meta, self._signer.certificate, self._signer, self._cluster) is not None:
             return []
         if live_at is not None:
-            return self._give_way(live_at)
-        if meta.nonce == self._outbid:
+            return self._face_clone(meta, live_at, now)
+        if self._bids_against(meta) > self._extra_bids(now):
             return self._give_way(", ".join(str(address) for address in meta.facts.addresses[:2]))
         if self._rival is None:
             self._deadlines.set(("challenge", 0), now + _CHALLENGE_SECONDS)
@@ -133,10 +143,10 @@ class LocalNode:
         ping = Ping(self._next_number(), meta.key, self._broadcaster.pulse, b"")
         return [Send(address, ping, DATAGRAM) for address in meta.facts.addresses[:3]]
 
-    def answered(self, boot: int, source: Address) -> Out:
-        """Handle a message sent with our key: stop if it comes from the newer rival."""
+    def answered(self, boot: int, source: Address, now: float) -> Out:
+        """Handle a message sent with our key, which proves a clone if it comes from the newer rival."""
         if self._rival is not None and boot == self._rival.boot > self.meta.boot:
-            return self._give_way(str(source))
+            return self._face_clone(self._rival, str(source), now)
         return []
 
     def challenge_over(self, now: float) -> Out:
@@ -144,6 +154,22 @@ class LocalNode:
         rival, self._rival = self._rival, None
         if rival is None or rival.boot < self.meta.boot:
             return []
+        return self._bid_above(rival, now)
+
+    def _face_clone(self, clone: NodeMetadata, where: str, now: float) -> Out:
+        if self._bids_against(clone) >= self._extra_bids(now):
+            return self._give_way(where)
+        self._rival = None
+        return self._bid_above(clone, now)
+
+    def _bids_against(self, rival: NodeMetadata) -> int:
+        return self._bids if rival.nonce == self._outbid else 0
+
+    def _extra_bids(self, now: float) -> int:
+        return 1 if now >= self._established_at else 0
+
+    def _bid_above(self, rival: NodeMetadata, now: float) -> Out:
+        self._bids = self._bids_against(rival) + 1
         self._outbid = rival.nonce
         if rival.boot >= MAX_BOOT:
             return [Stop("the boot numbers of this node have run out: enroll it again")]

@@ -316,6 +316,7 @@ class Membership:
 
     def start(self, now: float) -> Out:
         """Start probing and dial the seeds."""
+        self._local_node.start(now)
         self._prober.start(now)
         self._gossiper.start(now)
         self._push_pull.start(now)
@@ -487,7 +488,7 @@ class Membership:
         if isinstance(message, Ping | Ack) and isinstance(source, Address):
             boot, mine = PULSE.unpack(message.pulse)[0], self._broadcaster.me.meta.boot
             if boot > mine:
-                out = self._local_node.answered(boot, source)
+                out = self._local_node.answered(boot, source, now)
                 return out or self._push_pull.want((self._key,), (), self.me, source, now)
             if boot < mine and isinstance(message, Ping):
                 return [

@@ -273,7 +273,7 @@ class Machines:
             lag=membership.lag,
         )
         self.context = Context(
-            cluster, self.me, name, signer, boot, now, settings, rng,
+            cluster, self.me, name, signer, now, settings, rng,
             membership, breakers, dialing, unsent, self.clock,
             catalog, flags, rules,
             inventory, versions, replica_map, placement, serving, transfer,

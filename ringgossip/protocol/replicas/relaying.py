@@ -66,7 +66,6 @@ class Relaying:
         self._cluster = context.cluster
         self._signer = context.signer
         self._me = context.signer.certificate.peer_id
-        self._boot = context.boot
         self._rng = context.rng
         self._held = context.inventory.versions
         self._links = context.dialing.peers
@@ -211,14 +210,15 @@ class Relaying:
 
     def _send_signed(self, to: PeerId, messages: Sequence[Message], relays: Sequence[PeerId]) -> Out:
         member = self._member(to)
-        if member is None or not relays:
+        ourselves = self._member(self._me)  # Our boot number rises when we outbid a clone.
+        if member is None or ourselves is None or not relays:
             return []
         out: Out = []
         for message in messages:
             self._number += 1
             body = encode(message)
-            signed = self._signed(self._me, to, member.boot, self._boot, self._number, body)
-            word = Relayed(self._me, to, self._boot, self._number, body, self._signer.sign(signed))
+            signed = self._signed(self._me, to, member.boot, ourselves.boot, self._number, body)
+            word = Relayed(self._me, to, ourselves.boot, self._number, body, self._signer.sign(signed))
             out += [Send(relay, word, LINK) for relay in relays]
         return out
 
