@@ -257,8 +257,42 @@ def test_identical_file_of_the_user_is_no_conflict_and_stays_theirs(site: Site) 
     (site.folder / "m.pth").write_bytes(b"one")
     assert not site.deliver(b"one")
     with pytest.raises(Blocked, match="was not put there"):
-        site.deliver(b"two")
+        site.deliver(b"two", grace=60.0)  # a shared folder
     assert not site.files.remove("m.pth") and site.tree() == {"m.pth": b"one"}
+
+
+def test_copied_model_becomes_a_backup_when_the_next_version_arrives(site: Site) -> None:
+    site.folder.mkdir()
+    (site.folder / "m.pth").write_bytes(b"one")
+    assert not site.deliver(b"one")
+    assert site.deliver(b"two")
+    assert site.tree() == {"m.pth": b"two", ".ringgossip-backup.m.pth.superseded": b"one"}
+
+
+def test_copied_model_stays_once_the_user_has_changed_it(site: Site) -> None:
+    site.folder.mkdir()
+    (site.folder / "m.pth").write_bytes(b"one")
+    assert not site.deliver(b"one")
+    (site.folder / "m.pth").write_bytes(b"tuned")
+    with pytest.raises(Blocked, match="was not put there"):
+        site.deliver(b"two")
+
+
+@pytest.mark.parametrize("target", ["replica", "database", "living replica", "other file"])
+def test_copied_link_is_replaced_only_if_it_leads_to_a_lost_replica(site: Site, target: str) -> None:
+    order = site.order(b"one", link=True)
+    key, old = order.source.record.key, site.top / "old"
+    targets = {"database": current_path(old, key), "other file": old / "m.pth"}
+    path = targets.get(target, old / "replicas" / key.text)
+    if target == "living replica":
+        path.mkdir(parents=True)
+    site.folder.mkdir()
+    (site.folder / "m.pth").symlink_to(path)
+    if target in ("replica", "database"):
+        assert site.fulfil(order) and (site.folder / "m.pth").read_bytes() == b"one"
+    else:
+        with pytest.raises(Blocked):
+            site.fulfil(order)
 
 
 def test_names_cannot_leave_the_folder_or_take_over_a_subfolder(site: Site) -> None:

@@ -31,6 +31,7 @@ from ringgossip.storage.delivery.contents import (
     has_unnamed,
     name_files,
 )
+from ringgossip.storage.delivery.labels import entry_of_copied_link
 from ringgossip.storage.delivery.ledger import Ledger
 from ringgossip.storage.delivery.order import RACED, Blocked, Order, SourceChanged, Unsettled
 from ringgossip.storage.delivery.ownership import Found, Ownership, occupied
@@ -135,6 +136,11 @@ class Delivery:
         if self._ownership.is_unlabelled_delivery(self._path, self._content, modified_ns, self._order):
             self._before = self._before.after_delivery(self._record, self._content, UNVERIFIED)
             self._ledger.put(self._path, self._before)
+        elif self._path not in self._ledger.entries:
+            link = entry_of_copied_link(self._folder, self._path, self._record.key, self._order.source.path)
+            if link is not None:
+                self._before = link
+                self._ledger.put(self._path, link)
 
     def _require_not_just_taken(self, found: Found) -> None:
         """Raise `Unsettled` if a program took the last delivery after this one was decided."""
@@ -167,12 +173,24 @@ class Delivery:
         order = self._order
         if self._is_left_by_reader(users):
             return Found(users, Content.of_bytes(b""))
+        if self._is_copy_of_earlier_model(users):
+            return Found(users, is_superseded=True)
         if order.published is not None and order.supersedes:
             published = Content.of(order.published)
             if self._ownership.has(self._path, users, published) and not self._is_of_another_rank():
                 return Found(users, is_superseded=True)
         self._ownership.require_replaceable(self._path, users, order, self._is_new)
         return Found(users)
+
+    def _is_copy_of_earlier_model(self, users: Signature) -> bool:
+        """Return whether the user's file has stood in for a delivery, and is unchanged since.
+
+        It came with a disk image, say. In a shared folder, it may be an original instead.
+        """
+        has_stood_in = not self._before.contents and self._before.signature == users
+        is_shared = self._order.grace or self._order.published is not None
+        is_model_file = self._record.kind == "models" and not (self._folder / self._path).is_dir()
+        return has_stood_in and is_model_file and not is_shared
 
     def _is_of_another_rank(self) -> bool:
         """Return whether the user's folder complements this version, by a rank's file that it lacks."""

@@ -25,7 +25,7 @@ from ringgossip.kinds import KINDS
 from ringgossip.protocol.catalog.delivered import UNVERIFIED, Content, Entry
 from ringgossip.storage.delivery.contents import signature_at, write_file
 from ringgossip.storage.delivery.ledger import Ledger, parse_entry
-from ringgossip.storage.holdings.links import key_of_link
+from ringgossip.storage.holdings.links import current_path, key_of_link
 
 _XATTR: Final = "user.ringgossip.delivery"
 _LIST: Final = ".ringgossip-delivered"
@@ -155,6 +155,21 @@ def _entry_of_label(file: Path, path: str, ledgers: Collection[Path]) -> Entry |
     stem, delivered_as, fields = json.loads(zlib.decompress(os.getxattr(file, _XATTR)))
     is_in_place = delivered_as == path and any(ledger.stem == stem for ledger in ledgers)
     return parse_entry(json.dumps(fields)) if is_in_place else None
+
+
+def entry_of_copied_link(folder: Path, path: str, key: ArtifactKey, source: Path) -> Entry | None:
+    """Return an entry for a delivered link that has come here without its ledger, as by `rsync -a`.
+
+    It must lead to `source`, or nowhere: a link into another data folder may belong to another peer.
+    """
+    link = folder / path
+    if not link.is_symlink():
+        return None
+    target = link.readlink()
+    is_to_replica = str(target).endswith((f"/replicas/{key.text}", str(current_path(Path("/"), key))))
+    if not is_to_replica or (target != source and link.exists()):
+        return None
+    return Entry(key, contents=(Content(target=str(target)),), signature=UNVERIFIED)
 
 
 def _entry_of_link(link: Path, path: str, ledgers: Collection[Path]) -> Entry | None:
