@@ -7,10 +7,11 @@ import pytest
 import trio
 
 from ringgossip.bucket import restore
+from ringgossip.errors import TimedOut
 from tests.search import virtual_time
 from tests.search.files import content, labels, labels_in
 from tests.search.machine import Machine
-from tests.search.test_delivering import Start, on, rest, save
+from tests.search.test_delivering import MODELS, Start, everything, on, rest, save
 
 KINDS = ["files", "games"]
 PATHS = ("files/train.log", "games/games.jsonl", "games/games.db")
@@ -174,3 +175,56 @@ async def test_kept_version_goes_once_its_content_is_the_newest_again(start: Sta
         await trio.sleep(60)
     assert [one["artifact"] for one in b.peer.status()["kept"]["versions"]] == ["games/a/games.jsonl@2"]
     assert (b.data / "replicas/games/a/games.jsonl").read_text() == text
+
+
+# --- a trainer goes back to a backup --------------------------------------------------------------
+
+MIRROR = {"share": [MODELS | {"mirror": True}]}
+PLAYER = {"deliver": [MODELS]}
+
+
+async def restore_trainer(start: Start, trainer: Machine) -> None:
+    await save(trainer, "models/last", "models/step-1", text="old")
+    await trainer.stop(cleanly=True)
+    backup = shutil.copytree(trainer.disk, trainer.disk.with_suffix(".backup"))
+    await start(trainer)
+    await rest()
+    await save(trainer, "models/last", "models/step-2", text="newer")
+    await trainer.stop()
+    shutil.rmtree(trainer.disk)
+    backup.rename(trainer.disk)
+
+
+@pytest.mark.parametrize("is_alone", [False, True])
+def test_restored_model_with_a_new_mtime_does_not_count(tmp_path, is_alone):
+    @on(a=MIRROR, b=PLAYER)
+    async def story(start: Start, a, b) -> None:
+        await restore_trainer(start, a)
+        virtual_time.touch(a.work / "models/last")
+        if is_alone:
+            await b.stop()
+        await start(a)
+        await trio.sleep(70)
+        if is_alone:
+            await start(b)
+            await rest()
+        await a.stop(cleanly=True)
+        await start(a)
+        await rest()
+        assert (b.work / "models/last").read_text() == "newer"
+        await a.peer.publish("models", a.work / "models/last")
+        await rest()
+        assert (b.work / "models/last").read_text() == "old"
+
+    story(tmp_path)
+
+
+@on(a=MIRROR | PLAYER, b=PLAYER)
+async def test_restored_model_does_not_pass_for_the_newest(start: Start, a, b) -> None:
+    await restore_trainer(start, a)
+    await start(a)
+    with pytest.raises(TimedOut, match="move it away"):
+        await a.peer.wait_for_all("models", timeout=30)
+    (a.work / "models/last").unlink()
+    assert "last" in await everything(a)
+    assert (a.work / "models/last").read_text() == "newer"

@@ -53,6 +53,8 @@ class Orders:
     def original(self, slot: Slot, record: Record) -> Path | None:
         """Return the source of our own version, if a delivery would put a duplicate into its tree. Blocks."""
         is_ours = record.origin == self._engine.core.name and not is_rollback(record)
+        if self._engine.core.query.is_overtaken(record.key):
+            return None  # The source has come back from a backup, as an earlier version.
         if not (source := is_ours and self._engine.store.source_of(record.kind, record.name)):
             return None
         origin, target = _resolved(Path(source).parent) / Path(source).name, self.real / slot.path
@@ -80,7 +82,9 @@ class Orders:
             return None
         shares = self._shares_of(slot)
         mirrored = self.is_mirrored(slot)
-        settle = [share.settle_seconds + _PUBLISH_SECONDS for share in shares]
+        # A restored file is not going to be published, so it is reported without that delay.
+        is_restored = core.query.is_overtaken(record.key) and not rule.replace
+        settle = [share.settle_seconds + (0.0 if is_restored else _PUBLISH_SECONDS) for share in shares]
         own = core.query.record(ArtifactKey(record.kind, core.name, record.name)) if settle else None
         # Renaming a live file of ours would take it away from its writer, and end its replication.
         replaces = rule.replace and not (KINDS[record.kind].live and own and not core.query.unlisted(own))

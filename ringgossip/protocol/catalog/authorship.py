@@ -356,7 +356,9 @@ class Authorship:
             return False
         is_from_elsewhere = self._is_detached(known) or is_rollback(known)
         is_valid = known.life.published_at > 0 and self._catalog.unlisted(known) is not Unlisted.RETIRED
-        return is_from_elsewhere and is_valid and is_leftover(draft.life, known)
+        # A restore may give the old bytes a new mtime.
+        is_old = is_leftover(draft.life, known) or self._flags.is_overtaken_content(known.key, draft.root)
+        return is_from_elsewhere and is_valid and is_old
 
     def _same(self, known: Record, draft: Draft) -> bool:
         """Return whether our newest record makes a draft unnecessary."""

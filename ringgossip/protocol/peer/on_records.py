@@ -105,6 +105,8 @@ def verified(m: Machines, batch: int, reasons: tuple[str | None, ...], now: floa
     result = m.admission.records_verified(batch, reasons)
     out = result.effects
     for record, sender, before in result.records:
+        if before is not None and _is_overtaken(m, before, record):
+            out += m.flags.overtake(before)
         # We know every record that this index wrote, so this one is from a lost disk, or from after a backup.
         out += m.flags.detach(record.key, record.sequence) if m.versions.is_ours(record) else []
         out.append(Persist(record, is_received=True))
@@ -116,6 +118,12 @@ def verified(m: Machines, batch: int, reasons: tuple[str | None, ...], now: floa
     for sender, reason in result.refused:
         out += on_members.misbehaved(m, sender, reason, now)
     return out
+
+
+def _is_overtaken(m: Machines, before: Record, received: Record) -> bool:
+    """Return whether a received record replaces a finished file that this disk has published."""
+    is_from_here = m.versions.is_ours(before) and not m.flags.is_detached(before.key)
+    return is_from_here and before.root != received.root and not KINDS[before.kind].live
 
 
 def admitted(m: Machines, record: Record, before: Record | None, sender: PeerId | None, now: float) -> Out:
@@ -276,7 +284,9 @@ def persisted(m: Machines, record: Record, now: float) -> Out:
         m.catalog.admit(record)
     if m.catalog.get(record.key) != record:
         return m.authorship.again(record.key)
-    out = m.flags.detach(record.key, 0) if before is not None and before.root != record.root else []
+    out: Out = []
+    if before is not None and before.root != record.root:
+        out += m.flags.detach(record.key, 0) + m.flags.forget_overtaken(record.key)
     if record.withdrawn or (_is_amendment(before, record) and not m.inventory.holds_content(record)):
         out += admitted(m, record, before, None, now)  # It has no content to spread.
     else:

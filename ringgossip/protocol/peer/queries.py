@@ -122,6 +122,7 @@ class Queries(MemberQueries):
         self.predecessors = m.predecessors.kept
         self.extractable = m.extraction.candidates
         self.is_pinned = m.flags.is_pinned
+        self.is_overtaken = m.flags.is_overtaken
         self.overwrite_obstacle = m.guard.overwrite_obstacle
         self.may_be_overlay = m.guard.may_be_overlay
         self.is_pulled = m.serving.is_pulled

@@ -16,6 +16,7 @@ EXPECTED = "expected"  # requested before it was published; an empty origin matc
 URGENCY = "priority"  # flag for a request's priority, stored as its index in `PRIORITIES` plus one
 PINNED = "pinned"  # exempt from expiry and `keep:` on this node; the stored value is always 1
 DETACHED = "offloaded"  # a version of ours whose file is not here: offloaded, or lost with a disk
+OVERTAKEN = "overtaken"  # what this disk published before it was restored; stored as a prefix of the root
 
 # Entries per flag. Equals the artifact limit per origin, and bounds what a peer's offers can store here.
 _MAX_ENTRIES = 200_000
@@ -24,12 +25,16 @@ _MAX_ENTRIES = 200_000
 _MAX_EVICTED = 2_000_000
 
 
+def _number_of(root: bytes) -> int:
+    return int.from_bytes(root[:7]) + 1  # It must fit an SQLite integer, and 0 deletes the row.
+
+
 class PersistedFlags:
     """One table per flag, mapping an artifact to a number (usually a sequence)."""
 
     def __init__(self, restored: FlagRows = ()) -> None:
         self._tables: dict[str, dict[ArtifactKey, int]] = {
-            flag: {} for flag in (ASKED, EVICTED, EXPECTED, URGENCY, PINNED, DETACHED)
+            flag: {} for flag in (ASKED, EVICTED, EXPECTED, URGENCY, PINNED, DETACHED, OVERTAKEN)
         }
         for key, flag, sequence in restored:
             if flag in self._tables:
@@ -58,6 +63,22 @@ class PersistedFlags:
     def detach(self, key: ArtifactKey, sequence: int) -> list[Effect | Notice]:
         """Record that the file of this version is not here; with 0, that another has taken its name."""
         return self._put(DETACHED, key, sequence) if sequence else self._forget(DETACHED, key)
+
+    def overtake(self, ours: Record) -> list[Effect | Notice]:
+        """Record that this node has published a later version than `ours`, which this disk never had."""
+        return [] if self.is_overtaken(ours.key) else self._put(OVERTAKEN, ours.key, _number_of(ours.root))
+
+    def forget_overtaken(self, key: ArtifactKey) -> list[Effect | Notice]:
+        """Record that this disk has published new content under a name."""
+        return self._forget(OVERTAKEN, key)
+
+    def is_overtaken(self, key: ArtifactKey) -> bool:
+        """Return whether the file that this disk last published is older than our newest version."""
+        return key in self._tables[OVERTAKEN]
+
+    def is_overtaken_content(self, key: ArtifactKey, root: bytes) -> bool:
+        """Return whether `root` is the content of that file."""
+        return self._tables[OVERTAKEN].get(key) == _number_of(root)
 
     def ask(self, record: Record, priority: str = "normal") -> list[Effect | Notice]:
         """Record a request for this version or a later one, and cancel any earlier eviction."""
