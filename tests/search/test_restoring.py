@@ -177,6 +177,18 @@ async def test_kept_version_goes_once_its_content_is_the_newest_again(start: Sta
     assert (b.data / "replicas/games/a/games.jsonl").read_text() == text
 
 
+@on(a=AUTHOR, b={})
+async def test_drain_names_the_games_that_a_lost_index_knew(start: Start, a, b) -> None:
+    await write(a)
+    await rest()
+    await a.stop(cleanly=True)
+    await b.stop(cleanly=True)
+    for file in b.data.glob("index.db*"):
+        file.unlink()
+    await start(b)
+    assert str(b.data / "replicas/games/a/games.db") in (await b.peer.drain()).not_covered
+
+
 # --- a trainer goes back to a backup --------------------------------------------------------------
 
 MIRROR = {"share": [MODELS | {"mirror": True}]}

@@ -156,17 +156,18 @@ class SyncVerbs:
         changed = [] if self._engine.closed else changed_last_copies(self._engine, is_leaving=True)
         if changed and not is_stop:  # A stop names them with the rest.
             log.warning("%s: the last copy was changed; copy it yourself", names_text(changed))
-        data, orphans = self._engine.store.data, self._games_of_former_cluster()
+        data, unknown = self._engine.store.data, self._games_without_record()
+        orphans = unknown if any(data.glob("former.*")) else []  # No record of these will ever come back.
         report = replace(
             report, below=(*(Short(name, 0, 0, 1, None, 0.0) for name in orphans), *report.below)
         )
-        not_covered = [*_unreplicated(data), *(str(data / "replicas" / name) for name in orphans)]
+        not_covered = [*_unreplicated(data), *(str(data / "replicas" / name) for name in unknown)]
         return drain_result(report, unpublished + dropped + changed, not_covered)
 
-    def _games_of_former_cluster(self) -> list[str]:
-        """Return the replicas of games that `join --move` left, of which this cluster has no record."""
+    def _games_without_record(self) -> list[str]:
+        """Return the replicas of games that `join --move` or a lost index has left without a record."""
         store, query = self._engine.store, self._engine.core.query
-        if self._engine.closed or not any(store.data.glob("former.*")):
+        if self._engine.closed:
             return []
         unknown = (key for key in store.stray_keys() if key.kind == "games" and query.record(key) is None)
         names = (key.text for key in unknown if not key.name.endswith(("-wal", "-shm", "-journal")))
