@@ -5,17 +5,24 @@ from typing import Final, NamedTuple
 
 from ringgossip.content.order import numbers, template
 
+_METRIC: Final = r"(loss|acc|accuracy|ppl|wer|elo|reward|score)"
 _LAST_FILES: Final = {
     re.compile(r"checkpoint-\d+"): "trainer_state.json",  # the Hugging Face Trainer
     re.compile(r"global_step_?\d+"): "",  # DeepSpeed
     re.compile(r"iter_\d{7,}"): "metadata.json",  # Megatron
     re.compile(r"checkpoint_\d[\d_.-]*"): "",  # Ray, with a counter or a time
+    re.compile(rf"best([-_](model|val|eval|{_METRIC}))*[-_=]+\d+\.\d+"): "",  # named after its score
 }
 # Orbax uses bare numbers, which also name the folders of seeds and jobs. Only this file tells them apart.
 ORBAX_FILE: Final = "_CHECKPOINT_METADATA"
 ORBAX_COMMIT: Final = "commit_success.txt"  # written too shortly before the rename for file times to show it
+SAFETENSORS_TEMPORARY: Final = ".tmp??????"  # has its full size from the start, and outlives a killed save
 
 _STEP: Final = re.compile(r"(?<![a-z])(step|epoch|iter|iteration|checkpoint|ckpt)s?[-_=]?\d", re.IGNORECASE)
+_ONE_STEP: Final = re.compile(r"(step|epoch|iter|iteration|checkpoint|ckpt)[-_=]?\d+", re.IGNORECASE)
+_MEASURED: Final = re.compile(rf"(?<![a-z])({_METRIC}|lr)[-_=]*\d+([._]\d+)?(e-\d+)?", re.IGNORECASE)
+_FSDP_PART: Final = re.compile(r"(pytorch_model_fsdp|optimizer)_\d+")  # in one checkpoint of accelerate
+_LOG: Final = re.compile(r"\.(out|err|csv|tsv|jsonl|db|sqlite3?)$|tfevents|(?<![a-z])logs?(?![a-z])")
 _RUN: Final = re.compile(r"(run|exp|experiment|seed|trial|job)(?![a-z])", re.IGNORECASE)
 _SHARD_NUMBER: Final = re.compile(r"(rank|shard|part)[-_=]?\d+|\d+-of-\d+", re.IGNORECASE)
 _SHARD: Final = re.compile(r"(rank|shard|part|states?|-of)[-_=]?\d|\.distcp$", re.IGNORECASE)
@@ -70,6 +77,16 @@ def is_shard(file: str) -> bool:
     return _SHARD_NUMBER.search(file) is not None
 
 
+def is_log(file: str) -> bool:
+    """Return whether a file's name says that it is a log, a table or a database."""
+    return _LOG.search(file) is not None
+
+
+def is_step_folder(title: str) -> bool:
+    """Return whether a folder is named like `step_500` or `000500`. A bare `500` may be a seed or a job."""
+    return _ONE_STEP.fullmatch(title) is not None or re.fullmatch(r"0\d{4,}", title) is not None
+
+
 def is_of_one_rank(path: str) -> bool:
     """Return whether a file of a checkpoint may be one rank's own, like `rng_state_1.pth`. In doubt it is."""
     return bool(numbers(path))
@@ -87,10 +104,8 @@ class Step(NamedTuple):
         """Return the step of a name. Only those of models have an order."""
         if kind != "models":
             return cls(template(name), [], "")
-        checkpoint = checkpoint_of(name)
-        parent, _, folder = checkpoint.removesuffix("/").rpartition("/")
-        run = parent if checkpoint.endswith("/") and numbers(folder) else ""
-        return cls(template(name), [numbers(part) for part in name.removesuffix("/").split("/")], run)
+        counters = [_counters(part) for part in name.removesuffix("/").split("/")]
+        return cls(template(name), counters, _run_of(checkpoint_of(name)))
 
     def succeeds(self, old: "Step") -> bool:
         """No part may go back: `run-2/step-1` is a new run. A folder also succeeds files published singly."""
@@ -98,3 +113,17 @@ class Step(NamedTuple):
         rises = [new > before for new, before in zip(self.counters, old.counters) if new != before]
         is_higher = not self.counters or (bool(rises) and all(rises))
         return is_higher and self.run == old.run and (is_whole or self.template == old.template)
+
+
+def _counters(part: str) -> tuple[int, ...]:
+    """Beside a step, a labelled score is no counter even without a point: `loss_90_epoch_3`."""
+    return numbers(_MEASURED.sub("", part) if _STEP.search(part) else part)
+
+
+def _run_of(checkpoint: str) -> str:
+    parent, _, folder = checkpoint.removesuffix("/").rpartition("/")
+    if not checkpoint.endswith("/") or not numbers(folder):
+        return ""
+    above, _, title = parent.rpartition("/")
+    is_inside_a_save = _ONE_STEP.fullmatch(title) or _FSDP_PART.fullmatch(folder)  # `epoch_1/global_step9/`
+    return above if is_inside_a_save else parent

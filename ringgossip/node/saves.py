@@ -6,6 +6,7 @@ from io import BytesIO
 from pathlib import Path
 from typing import NamedTuple
 
+from ringgossip.content.checkpoints import SAFETENSORS_TEMPORARY
 from ringgossip.content.chunks import hash_stream
 from ringgossip.content.kinds import open_steady
 from ringgossip.content.kinds.stumps import is_blank, why_stump
@@ -53,6 +54,7 @@ def _check_folder(top: Path, expected: Expectation) -> bytes:
         files = {entry.path: state for entry, state in scan(top) if entry.is_file}
     except OSError:
         return b""  # The store reports it.
+    files = {path: state for path, state in files.items() if not Path(path).match(SAFETENSORS_TEMPORARY)}
     has_data = {}
     for path in files:
         contents = _read(top / path)

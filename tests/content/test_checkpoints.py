@@ -2,7 +2,7 @@
 
 import pytest
 
-from ringgossip.content.checkpoints import checkpoint_in, numbered_folders
+from ringgossip.content.checkpoints import Step, checkpoint_in, numbered_folders
 
 
 @pytest.mark.parametrize(
@@ -27,3 +27,19 @@ def test_folder_is_one_checkpoint_unless_the_names_show_a_run(name, checkpoint):
 
 def test_numbered_folders_are_those_above_a_name():
     assert numbered_folders("run-1/saves/5/shard-2/") == ["run-1/", "run-1/saves/5/"]
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "succeeds"),
+    [
+        ("loss_90_epoch_1.pt", "loss_89_epoch_2.pt", True),
+        ("loss_10_epoch_9.pt", "loss_90_epoch_1.pt", False),
+        ("lr9e-05_step1.pt", "lr8e-05_step2.pt", True),
+        ("elo_1500.pt", "elo_1600.pt", True),
+        ("epoch_1/global_step5/", "epoch_2/global_step9/", True),
+        ("seed_1/global_step5/", "seed_2/global_step9/", False),
+        ("100/optimizer_0/", "200/optimizer_0/", True),
+    ],
+)
+def test_successor_is_a_later_step_of_the_same_run(old, new, succeeds):
+    assert Step.of("models", new).succeeds(Step.of("models", old)) == succeeds

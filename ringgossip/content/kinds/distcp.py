@@ -8,7 +8,7 @@ entry names may be empty: torch creates one file per writer thread, also for idl
 import pickletools
 import re
 from collections import deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path, PurePosixPath
 from typing import Final
 
@@ -16,6 +16,7 @@ from ringgossip.content.kinds import open_steady
 from ringgossip.errors import ArtifactRefused
 
 METADATA: Final = ".metadata"
+FIRST_SHARD: Final = "__0_0.distcp"  # of the rank that also writes the metadata
 # Larger metadata files are not parsed. This size holds about half a million checkpoint items.
 MAX_METADATA_BYTES: Final = 64 * 2**20
 
@@ -30,6 +31,18 @@ def has_metadata(shard: str, names: set[str]) -> bool:
     rank = _RANK.match(path.name)
     prefixes = ("",) if rank is None else ("", rank[0])
     return any(str(path.with_name(prefix + METADATA)) in names for prefix in prefixes)
+
+
+def may_span_machines(top: Path, files: Collection[str]) -> bool:
+    """Return whether the metadata in a folder leaves room for shards on other machines. Blocks."""
+    if METADATA not in files:
+        return any(map(_METADATA_NAME.fullmatch, files))  # That of one rank does not name the others.
+    with (top / METADATA).open("rb") as file:
+        pickled = file.read(MAX_METADATA_BYTES)
+    try:
+        return any(shard not in files for shard in _shard_sizes(pickled))
+    except ValueError:
+        return len(pickled) == MAX_METADATA_BYTES  # Otherwise it is torn, and `check_shards` refuses it.
 
 
 def check_shards(top: Path, sizes: Mapping[str, int | None]) -> Iterator[str]:

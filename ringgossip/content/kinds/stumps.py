@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import BinaryIO, Final
 
+from ringgossip.content.kinds.stated_sizes import stated_size
 from ringgossip.content.kinds.zips import read_directory, read_head
 
 _ZIP: Final = b"PK\x03\x04"
@@ -51,7 +52,8 @@ def why_stump(file: BinaryIO, size: int) -> str:
         return _why_torch_stump(file, size)
     if head.startswith(_PICKLES) and _is_cut_pickle(file, size):
         return "is a pickle without its end"
-    return ""
+    needed = stated_size(file)
+    return f"has {size} of the {needed} bytes that its header states" if size < needed else ""
 
 
 def _why_torch_stump(file: BinaryIO, size: int) -> str:

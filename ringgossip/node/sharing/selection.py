@@ -9,6 +9,7 @@ from collections.abc import Iterable
 from fnmatch import translate
 from typing import Final
 
+from ringgossip.content.checkpoints import SAFETENSORS_TEMPORARY
 from ringgossip.filters import Globs, globs_of
 
 RESERVED: Final = ".ringgossip"  # the prefix of our own staging folders, temporary files and backups
@@ -17,6 +18,7 @@ RESERVED: Final = ".ringgossip"  # the prefix of our own staging folders, tempor
 TEMPORARY: Final = {
     "*.tmp": ".tmp",
     "*.tmp.*": ".tmp",
+    SAFETENSORS_TEMPORARY: ".tmp",
     "*.part": ".part",
     "*.partial": ".part",
     "*.incomplete": ".incomplete",  # huggingface_hub

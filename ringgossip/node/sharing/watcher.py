@@ -27,8 +27,8 @@ from ringgossip.node.sharing.scanner import Scanner
 from ringgossip.node.sharing.scanning import reason, selected_among
 from ringgossip.node.sharing.sidecars import Sidecars
 from ringgossip.node.sharing.skipped import MAX_LISTED, MAX_SKIPPED, Skipped
-from ringgossip.protocol.sharing.early import QUIET_SECONDS
-from ringgossip.protocol.sharing.folders import Completion
+from ringgossip.protocol.sharing.early import QUIET_SECONDS, is_candidate
+from ringgossip.protocol.sharing.folders import Completion, is_misjudged
 from ringgossip.protocol.sharing.references import References
 from ringgossip.protocol.sharing.settling import Settling
 
@@ -95,6 +95,7 @@ class SharedFolder:
         lookups = () if names is None else (names.records.listed, names.records.has_ended)
         self._completion = Completion(share, *lookups)
         self.scanner.folders.in_pieces = () if names is None else names.records.in_pieces()
+        self.scanner.folders.stay_whole = set() if names is None else names.records.whole_folders()
         self._skipped = skipped or Skipped()
         self._complained = False
         self._unreadable: list[str] = []  # what the last scan found, but had to skip
@@ -139,7 +140,7 @@ class SharedFolder:
                 if self._names is not None and KINDS[self.share.kind].has_games:
                     await self._names.renamed_games.scanned(found, self._workers, nursery)
                 absent = [] if self._names is None else self._names.mirror.absent(settling, found)
-                settling.unfinished = self._unfinished(found)
+                settling.unfinished = self._unfinished(found) | self._split_misjudged()
                 backlog.add(settling.finished(found, now, is_extra=is_extra))
                 settling.scanned_at = started
                 if self._references is not None:
@@ -186,6 +187,17 @@ class SharedFolder:
         folders = self._completion.unfinished(self.scanner.folders.found, self.settling.seen)
         return folders if self._references is None else folders | self._references.unfinished(found)
 
+    def _split_misjudged(self) -> dict[str, str]:
+        """Give up the folders that cannot be published whole, and return name -> reason."""
+        if self._names is None or self.share.folders is not None:
+            return {}
+        folders = self.scanner.folders
+        misjudged = (name for name in folders.found if is_misjudged(name, folders.found[name], self.settling))
+        names = [name for name in misjudged if self._names.records.counting(name) is None]
+        for name in names:
+            folders.split(name)
+        return dict.fromkeys(names, "it is not one whole checkpoint")
+
     async def flush(self, deadline: float) -> list[Path]:
         """Publish what the folder holds now; return the paths that are still unpublished at `deadline`.
 
@@ -211,7 +223,14 @@ class SharedFolder:
         if pending is None:
             return [self.share.folder]
         names = {*self.settling.unpublished(pending, began), *self.settling.refused, *unreadable}
-        return [self.share.folder / name for name in names]
+        return [self.share.folder / name for name in names if not self._is_empty_marker(name)]
+
+    def _is_empty_marker(self, name: str) -> bool:
+        """Return whether a file is like `DONE` or a lock: refused as a model, but with no data to lose."""
+        seen = self.settling.seen.get(name)
+        if seen is None or seen.signature.size or seen.is_stump:
+            return False
+        return self.share.kind == "models" and not is_candidate(name)
 
     async def judged(self) -> None:
         """Wait until each file that is at rest now is published or refused, and the mirror has seen that."""

@@ -13,8 +13,8 @@ from pathlib import Path
 
 from ringgossip._base.signature import Signature
 from ringgossip.config import ShareFolder
-from ringgossip.content.checkpoints import ORBAX_COMMIT, ORBAX_FILE, last_file
-from ringgossip.content.kinds.distcp import METADATA
+from ringgossip.content.checkpoints import ORBAX_COMMIT, ORBAX_FILE, is_step_folder, last_file
+from ringgossip.content.kinds.distcp import FIRST_SHARD, METADATA, may_span_machines
 from ringgossip.content.metadata import check_artifact_name
 from ringgossip.errors import ArtifactRefused
 from ringgossip.kinds import KINDS
@@ -30,6 +30,7 @@ class FoundFolders:
     def __init__(self, share: ShareFolder, is_delivered: Callable[[Path], bool]) -> None:
         self.found: dict[str, Folder] = {}  # as of the last scan
         self.in_pieces: Collection[str] = ()  # Folders with files that are listed singly stay that way.
+        self.stay_whole: set[str] = set()  # So do folders that are listed whole, and former symlinks.
         self._share = share
         self._is_delivered = is_delivered
         self._taken: dict[str, int] = {}  # name -> mtime of its parent
@@ -40,11 +41,19 @@ class FoundFolders:
         name, real = f"{path}/", top / path
         with suppress(OSError):  # The caller reports an unreadable folder.
             if name in self._digests or (
-                is_one_version(self._share, path, (real / ORBAX_FILE).exists)
+                is_one_version(self._share, path, lambda: self._has_signs(name, real))
                 and (self._share.folders is True or not self._is_in_pieces(name, real))
             ):
                 self._taken[name] = changed
         return name in self._taken
+
+    def split(self, name: str) -> None:
+        """List the files of a taken folder singly from the next scan on."""
+        self.in_pieces = {*self.in_pieces, name}
+        self._digests.pop(name, None)
+
+    def _has_signs(self, name: str, real: Path) -> bool:
+        return name in self.stay_whole or (real / ORBAX_FILE).exists() or (real / FIRST_SHARD).exists()
 
     def _is_in_pieces(self, name: str, real: Path) -> bool:
         is_delivered = self._is_delivered
@@ -66,13 +75,33 @@ class FoundFolders:
             except OSError:
                 continue  # It is being written or renamed; the next scan retries.
         for link in [name for name, why in left_out.items() if why == LINKED_FOLDER]:
-            if folder := found.get(f"{os.path.relpath(os.path.realpath(top / link), top)}/"):
+            if folder := self._behind_link(top, link, found):
                 del left_out[link]
                 if not self._share.as_:
                     found[f"{link}/"] = folder
+                    self.stay_whole.add(f"{link}/")
         self.found, self._digests = found, {one.name: self._digests[one.name] for one in found.values()}
         self.in_pieces = {name for name in self.in_pieces if os.path.lexists(top / name)}
         return {name: folder.signature for name, folder in found.items()}
+
+    def _behind_link(self, top: Path, link: str, found: dict[str, Folder]) -> Folder | None:
+        """Return the checkpoint that a symlink names, even one whose own files travel singly."""
+        share = self._share
+        real = Path(os.path.realpath(top / link))
+        if folder := found.get(f"{os.path.relpath(real, top)}/"):
+            return folder
+        if share.folders is not None or share.exclude:  # The copy would contain the excluded files.
+            return None
+        if not is_step_folder(real.name) or not is_one_version(share, link, lambda: True):
+            return None
+        with suppress(OSError, ArtifactRefused):  # `status` goes on listing the link.
+            return self._read(f"{link}/", real, changed=0)
+        return None
+
+    def _spans_machines(self, name: str, top: Path, files: Collection[str]) -> bool:
+        if FIRST_SHARD not in files or last_file(name) is not None:
+            return False
+        return self._is_in_pieces(name, top) or may_span_machines(top, files)
 
     def _read(self, name: str, top: Path, changed: int) -> Folder | None:
         """Return a folder's state, or None if it contains no file."""
@@ -84,6 +113,7 @@ class FoundFolders:
             return self.found[name]  # unchanged, the common case: skip rebuilding the listing
         listing, signatures = list_folder(top, KINDS[self._share.kind].chunk_size)
         files = dict(zip((entry.path for entry in listing.entries if entry.is_file), signatures, strict=True))
+        spans_machines = self._spans_machines(name, top, files)
         self._digests[name], modified = digest, max(file.mtime for file in signatures)
         # It was renamed into place if its ctime follows all writes and matches its parent's mtime.
         renamed = state.st_ctime_ns > max(state.st_mtime_ns, modified, *(file.ctime for file in signatures))
@@ -95,4 +125,5 @@ class FoundFolders:
         is_marked = (renamed and abs(state.st_ctime_ns - changed) < CLOCK_TICK_NS) or (
             last in files and files[last].mtime == modified and not shrinks
         )
-        return Folder(combine_signatures(top, listing, signatures), files, modified, is_marked, name)
+        signature = combine_signatures(top, listing, signatures)
+        return Folder(signature, files, modified, is_marked, name, spans_machines)

@@ -23,7 +23,7 @@ from posixpath import basename, dirname, splitext
 from typing import Final, NamedTuple
 
 from ringgossip._base.signature import Signature
-from ringgossip.content.checkpoints import is_shard
+from ringgossip.content.checkpoints import is_log, is_shard
 from ringgossip.content.order import template
 from ringgossip.content.sidecars import CHECKSUMS
 
@@ -32,7 +32,6 @@ _MAX_DISTRUSTED: Final = 1024
 
 _FINAL: Final = re.compile(r".+\.(pth?|pt2|pth\.tar|ckpt|bin|safetensors|keras|npz|zip)|[^.]+[-_]\d+")
 _TEMPORARY: Final = re.compile(r"(^|/)\.|tmp|(?<![a-z])(temp|partial|incomplete)(?![a-z])", re.IGNORECASE)
-_LOG: Final = re.compile(r"\.(out|err|csv|tsv|jsonl|db|sqlite3?)$|tfevents|(?<![a-z])logs?(?![a-z])")
 
 
 class Form(Enum):
@@ -74,7 +73,7 @@ def is_candidate(name: str) -> bool:
 def _is_bystander(name: str) -> bool:
     """Return whether no reader needs this file together with a model. A pointer should come later."""
     file = basename(name)
-    return _FINAL.fullmatch(file) is None and (file.startswith("latest") or _LOG.search(file) is not None)
+    return _FINAL.fullmatch(file) is None and (file.startswith("latest") or is_log(file))
 
 
 def _folder_of(name: str) -> str:

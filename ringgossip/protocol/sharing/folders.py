@@ -4,15 +4,17 @@ A quiet folder need not be whole: its writer may have died while it saved, saved
 """
 
 from collections.abc import Callable, Mapping
+from posixpath import basename, dirname, join
 from typing import NamedTuple
 
 from ringgossip._base.signature import Signature
 from ringgossip.config import ShareFolder
-from ringgossip.content.checkpoints import last_file
+from ringgossip.content.checkpoints import is_log, last_file
+from ringgossip.content.kinds.distcp import FIRST_SHARD, METADATA
 from ringgossip.content.order import numbers
 from ringgossip.content.record import Record
 from ringgossip.filters import fits
-from ringgossip.protocol.sharing.settling import Seen
+from ringgossip.protocol.sharing.settling import Seen, Settling
 
 
 class Folder(NamedTuple):
@@ -23,9 +25,10 @@ class Folder(NamedTuple):
     modified: int  # the mtime of its newest file
     is_marked: bool  # its writer has shown that it is final
     name: str  # for a symlink, that of its target
+    spans_machines: bool = False  # Other ranks have saved their shards elsewhere.
 
 
-def is_one_version(share: ShareFolder, path: str, is_of_orbax: Callable[[], bool]) -> bool:
+def is_one_version(share: ShareFolder, path: str, has_signs: Callable[[], bool]) -> bool:
     """Return whether a subfolder is published as a whole, unless it is excluded."""
     if share.folders is True:
         return fits(path, share.match)
@@ -33,7 +36,17 @@ def is_one_version(share: ShareFolder, path: str, is_of_orbax: Callable[[], bool
         return fits(path, share.folders) or fits(path.rpartition("/")[2], share.folders)
     # A `match:` that picks some files of a checkpoint asks for single files.
     is_selected = share.has_folders and (fits(path, share.match) or fits(f"{path}/*", share.match))
-    return is_selected and (last_file(path) is not None or is_of_orbax())
+    return is_selected and (last_file(path) is not None or has_signs())
+
+
+def is_misjudged(name: str, folder: Folder, settling: Settling) -> bool:
+    """Return whether a folder that a mirror took for a checkpoint can only be published file by file."""
+    if folder.spans_machines:
+        return True
+    if FIRST_SHARD in folder.files and name in settling.seen and settling.seen[name].waited:
+        return True  # Some of its files were published before the first shard appeared.
+    newest = (path for path, file in folder.files.items() if file.mtime == folder.modified)
+    return settling.never_settles(name) and all(is_log(basename(path)) for path in newest)  # It is a run.
 
 
 class Completion:
@@ -83,7 +96,21 @@ class Completion:
             return f"it has expired, and what is left of it has no {last}"
         if self._has_only_lost_files(folder):
             return "it is partly deleted; to publish the rest, touch one of its files"
+        if metadata := self._outdated_metadata(folder):
+            return f"it is partly saved again; if it is whole, touch its {metadata}"
         return self._why_by_last_file(folder, last) if last else ""
+
+    def _outdated_metadata(self, folder: Folder) -> str:
+        """Return a published `.metadata` whose shards were written again. Their sizes may still fit it."""
+        ours = self._listed(folder.name)
+        before = self._published.get(folder.name, folder)  # It may have been delivered.
+        saved_at = before.modified if ours is None else ours.life.modified_ns
+        for path, shard in folder.files.items():
+            if path.endswith(".distcp") and shard.mtime > saved_at:
+                metadata = join(dirname(path), METADATA)
+                if metadata in folder.files and folder.files[metadata].mtime <= saved_at:
+                    return metadata
+        return ""
 
     def _why_by_last_file(self, folder: Folder, last: str) -> str:
         share = self._share

@@ -31,8 +31,8 @@ from ringgossip._base.signature import Signature
 from ringgossip.config import ShareFolder
 from ringgossip.content.checkpoints import Step, checkpoint_of, step_of
 from ringgossip.content.order import is_mirrored, mirror_series
-from ringgossip.content.pointers import Target
-from ringgossip.content.record import Life, Record
+from ringgossip.content.pointers import Target, target_of
+from ringgossip.content.record import ArtifactKey, Life, Record
 from ringgossip.kinds import KINDS
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.catalog.rollback import is_rollback
@@ -47,6 +47,7 @@ _PILE: Final = 10  # deleted checkpoints at which a plain share is reported
 _SHOWN: Final = 5
 _REPORT_AFTER: Final = 15.0  # seconds since the deletion
 _REPORT_UNSENT_AFTER: Final = 60.0
+_POINTER_GRACE: Final = 30.0  # A program may remove its pointer while it saves.
 _GROWTH: Final = 1.25  # The next save may be this much larger than the last ones.
 
 _NAMED: Final = "a pointer names them"
@@ -227,9 +228,10 @@ class Mirror:
                 )
 
     def _decide(self, settling: Settling, deleted: list[Record], now: float, free: float) -> Decisions:
-        named = {target.name for target in self._query.pointers().values() if target.kind == self._share.kind}
+        pointers = self._pointers_by_target()
         renamed = [record for record in deleted if self._is_renamed(settling, record)]
-        ends = {record: _end_of_renamed(record) for record in renamed if not _is_named(record, named)}
+        ends = {record: _end_of_renamed(record) for record in renamed if not _is_named([record], pointers)}
+        ends |= {record: Life(expired=True) for record in deleted if self._is_obsolete(settling, record, now)}
         rotated = [record for record in deleted if record not in ends and record.name not in self._unseen]
         saves, unfinished = self._families_of(settling, rotated)
         arriving = {family_of(save.record.name) for save in saves if self._query.is_pulled(save.record.root)}
@@ -238,7 +240,7 @@ class Mirror:
         idle = []
         for verdict in verdicts:
             self._note_use(verdict, arriving, now)
-            if any(_is_named(record, named) for record in verdict.records):
+            if _is_named(verdict.records, pointers):
                 self._hold(verdict, _NAMED, now)
             elif self._may_end(verdict, now):
                 ends |= {record: _end(record, verdict.folder) for record in verdict.records}
@@ -249,6 +251,23 @@ class Mirror:
         releases = self._releasable(settling, [*rotated, *self._ending] if is_short else idle)
         self._ending |= dict.fromkeys(record for record in rotated if record in ends)
         return Decisions(list(ends.items())[:_BATCH], releases)
+
+    def _pointers_by_target(self) -> dict[str, set[ArtifactKey]]:
+        pointers: dict[str, set[ArtifactKey]] = {}
+        for key, target in self._query.pointers().items():
+            if target.kind == self._share.kind:
+                pointers.setdefault(target.name, set()).add(key)
+        return pointers
+
+    def _is_obsolete(self, settling: Settling, pointer: Record, now: float) -> bool:
+        """Return whether a deleted pointer would only keep a later save of its target from the readers."""
+        target = target_of(pointer)
+        if target is None or now < self._deleted[pointer.name].at + _POINTER_GRACE:
+            return False
+        saved = self._finished(settling, target.name) or self._finished(settling, f"{target.name}/")
+        if saved is None or self._share.after:  # With `after:`, a missing marker means an unfinished save.
+            return False
+        return not saved.root.hex().startswith(target.root) and self._query.is_safe(saved, Purpose.ROTATION)
 
     def _note_use(self, verdict: Verdict, arriving: Collection[str], now: float) -> None:
         """Restart the idle time of the copies that have a use. `arriving` are the families in transfer."""
@@ -419,8 +438,11 @@ def _some(names: list[str]) -> str:
     return ", ".join(names[:_SHOWN]) + more
 
 
-def _is_named(record: Record, targets: Collection[str]) -> bool:
-    return any(name.removesuffix("/") in targets for name in (record.name, checkpoint_of(record.name)))
+def _is_named(records: list[Record], pointers: Mapping[str, set[ArtifactKey]]) -> bool:
+    """Return whether a pointer names one of these records, and would not end together with them."""
+    keys = {record.key for record in records}
+    names = (name for record in records for name in (record.name, checkpoint_of(record.name)))
+    return any(pointers.get(name.removesuffix("/"), set()) - keys for name in names)
 
 
 def _end(record: Record, folder: str = "") -> Life:

@@ -109,6 +109,11 @@ class ShareRecords:
             record.name[: slash.end()] for record in records for slash in re.finditer("/", record.name[:-1])
         }
 
+    def whole_folders(self) -> set[str]:
+        """Return the folders whose files we cannot publish singly, because we list them as one version."""
+        records = self._query.listed(self._share.kind) if self._share.has_folders else ()
+        return {record.name for record in records if record.is_folder and record.origin == self._core.name}
+
     def is_published(
         self, name: str, source: PublishedFile, modified_ns: int, serves: Callable[[Record], bool]
     ) -> bool:

@@ -53,3 +53,18 @@ def test_safetensors_header_is_no_pickle():
 def test_garbage_names_no_tensors():
     for seed in range(500):
         assert not why(archive({"data.pkl": Random(seed).randbytes(200)}))
+
+
+def test_array_needs_the_size_that_its_header_states():
+    header = b"{'descr': '<f4', 'fortran_order': False, 'shape': (10,)}\n"
+    whole = b"\x93NUMPY\1\0" + len(header).to_bytes(2, "little") + header + bytes(40)
+    assert why(whole[:-1]) and not why(whole) and not why(whole + whole)
+
+
+def test_torch_file_without_a_zip_needs_each_storage_once():
+    first = b"(U\7storageq\0ctorch\nFloatStorage\nq\1U\1aU\3cpuK\12Ntq\2Q"
+    again = b"(h\0h\1U\1aU\3cpuK\12NtQ"
+    head = b"".join(pickle.dumps(value, 2) for value in (0x1950A86A20F9469CFC6C, 1001, {}))
+    index = b"\x80\2(" + first + again + again.replace(b"\1a", b"\1b") + b"l."
+    whole = head + index + pickle.dumps(["a", "b"], 2) + bytes(2 * (8 + 40))
+    assert why(whole[:-1]) and not why(whole)

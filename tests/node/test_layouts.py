@@ -1,0 +1,106 @@
+"""A mirror follows the layouts of training programs without settings, on real peers in virtual time."""
+
+import pickle
+
+import pytest
+import trio
+
+from tests.node.test_accidents import files, full, restart, write
+from tests.node.test_mirror import REST, Run, on_peers
+
+pytestmark = pytest.mark.linux
+SHARDS = ("__0_0.distcp", "__1_0.distcp")
+METADATA = pickle.dumps([{"relative_path": shard, "offset": 0, "length": 50} for shard in SHARDS])
+
+
+async def save_shards(run: Run, shards=SHARDS, size=100) -> None:
+    await run.save(*(f"last/{shard}" for shard in shards), size=size, rest=8)
+    await write(run, "last/.metadata", METADATA)
+
+
+def sizes(run: Run, pattern: str) -> list[int]:
+    return [path.stat().st_size - len(b"weights") for path in run.b.inbox.glob(f"models/{pattern}")]
+
+
+@on_peers()
+async def test_shards_of_two_distributed_saves_never_mix(run: Run) -> None:
+    await save_shards(run)
+    await run.save(f"last/{SHARDS[0]}", size=200)
+    await run.a.stop()
+    await restart(run)
+    assert sizes(run, "last/*.distcp") == [100, 100]
+    await save_shards(run, size=300)
+    assert sizes(run, "last/*.distcp") == [300, 300]
+
+
+@on_peers()
+async def test_shards_of_a_job_on_several_machines_travel_singly(run: Run) -> None:
+    await save_shards(run, SHARDS[:1])
+    assert run.listed() == {"last/.metadata", f"last/{SHARDS[0]}"}
+
+
+@on_peers()
+async def test_shards_beside_a_published_file_travel_singly(run: Run) -> None:
+    await run.save("last/config", rest=8)
+    await save_shards(run)
+    assert sizes(run, "last/*.distcp") == [100, 100] and not run.problem("not_published")
+
+
+@on_peers()
+async def test_run_with_a_log_is_not_one_checkpoint(run: Run) -> None:
+    await run.save("checkpoint_20250101/epoch-1", rest=0)
+    for size in range(16):
+        await run.save("checkpoint_20250101/train.log", size=size, rest=3)
+    assert files(run) == {"checkpoint_20250101/epoch-1"}
+
+
+@on_peers()
+async def test_pointer_ends_with_the_folder_that_contains_it(run: Run) -> None:
+    for epoch in (1, 2):
+        await run.save(f"epoch_{epoch}/global_step{epoch}/weights", rest=1)
+        await write(run, f"epoch_{epoch}/latest", b"global_step%d" % epoch)
+    await run.save(delete="epoch_1")
+    assert files(run) == {"epoch_2/global_step2/weights", "epoch_2/latest"}
+
+
+@on_peers()
+async def test_deleted_pointer_does_not_freeze_its_target(run: Run) -> None:
+    await run.save("model", rest=1)
+    await write(run, "latest", b"model")
+    await run.save("model", delete="latest", size=200, rest=40)
+    assert sizes(run, "*") == [200]
+
+
+@on_peers()
+async def test_folders_that_are_named_after_a_score_rotate(run: Run) -> None:
+    await run.save(*full("best-0.9"))
+    await run.save(*full("best-0.8"), delete="best-0.9")
+    assert files(run) == {*full("best-0.8")}
+
+
+@on_peers()
+async def test_link_to_a_step_arrives_and_may_become_a_folder(run: Run) -> None:
+    for step in (1, 2):
+        await run.save(f"step_{step}/weights", size=step, rest=1)
+        (run.folder / "last").symlink_to(f"step_{step}")
+        await trio.sleep(REST)
+        assert sizes(run, "last/weights") == [step]
+        (run.folder / "last").unlink()
+    await run.a.stop()
+    await run.save("last/weights", size=3, rest=0)
+    await restart(run)
+    assert sizes(run, "last/weights") == [3]
+
+
+@on_peers()
+async def test_temporary_file_of_safetensors_is_no_model_and_no_part(run: Run) -> None:
+    await run.save(".tmpNe7NLl", "checkpoint_1/.tmpNe7NLl", "checkpoint_1/weights")
+    await run.save("checkpoint_2/weights", delete="checkpoint_1")
+    assert run.listed() == {"checkpoint_2/"}
+
+
+@on_peers()
+async def test_drain_names_an_empty_model_but_no_empty_marker(run: Run) -> None:
+    (run.folder / "DONE").touch()
+    await write(run, "model.pth", b"")
+    assert list((await run.a.peer.drain()).unpublished) == [str(run.folder / "model.pth")]
