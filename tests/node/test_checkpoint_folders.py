@@ -121,6 +121,16 @@ def test_committed_orbax_step_need_not_settle_unless_it_shrinks(tmp_path) -> Non
     assert mirror.published(seconds=1) == {"8/"}
 
 
+def test_folder_that_goes_during_a_scan_is_missed_only_by_the_next(tmp_path) -> None:
+    save(tmp_path / "best-0.9")
+    mirror = Mirror(tmp_path)
+    mirror.published()
+    mirror.scanner.folders.take(tmp_path, "best-0.9", 0)
+    (tmp_path / "best-0.9").rename(tmp_path / "best-0.8")
+    assert mirror.scanner.folders.finish(tmp_path, {}, {}).keys() == {"best-0.9/"}
+    assert mirror.scanner.scan({})[0].keys() == {"best-0.8/"}
+
+
 def test_folder_of_singly_delivered_files_is_not_taken(tmp_path) -> None:
     save(tmp_path / "checkpoint-1")
     folders = FoundFolders(ShareFolder(kind="models", folder=tmp_path, mirror=True), Path.is_file)

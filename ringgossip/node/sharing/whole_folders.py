@@ -72,8 +72,10 @@ class FoundFolders:
                     left_out[name] = EMPTY_FOLDER
             except (ArtifactRefused, PermissionError) as problem:
                 skipped[name] = str(problem)
-            except OSError:
-                continue  # It is being written or renamed; the next scan retries.
+            except OSError:  # It is being written or renamed; the next scan retries.
+                if name in self.found and not os.path.lexists(top / name):
+                    # It went after the listing, which may lack its successor. A rotation shows both at once.
+                    found[name] = self.found[name]
         for link in [name for name, why in left_out.items() if why == LINKED_FOLDER]:
             if folder := self._behind_link(top, link, found):
                 del left_out[link]
