@@ -256,3 +256,13 @@ async def test_rollback_of_the_index_brings_back_its_shards_until_the_next_save(
     await save_shards(run, 300, 300)
     await trio.sleep(REST)
     assert loaded(run) == (300, 300)
+
+
+@on(a={"share": [MODELS | {"mirror": True}]}, b={"deliver": [MODELS]})
+async def test_earlier_pointers_and_indexes_do_not_fail_a_drain(start: Start, a, b) -> None:
+    for step in (1, 2):
+        await save_pretrained(a.work / "models", step, 100, 100)
+        await write(a.work / "models", f"step-{step}", b"weights %d" % step)
+        await write(a.work / "models", "latest", b"step-%d" % step)
+        await rest()
+    assert (await b.peer.drain(30)).complete

@@ -15,7 +15,9 @@ from collections.abc import Callable, Hashable, Iterable
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
+from ringgossip.content.pointers import target_of
 from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.content.shards import save_of
 from ringgossip.events import DrainCompleted
 from ringgossip.identity import PeerId
 from ringgossip.kinds import KINDS
@@ -277,6 +279,16 @@ class Drain:
 
     def _is_earlier(self, item: _Item) -> bool:
         return item.is_exact and item.record != self._context.catalog.get(item.record.key)
+
+    def _is_earlier_reference(self, item: _Item) -> bool:
+        """Return whether an item is the history of a pointer or shard index, which holders keep unasked.
+
+        It is handed over where possible, but fails no drain: it only names data that has items of its own.
+        """
+        if self._context.versions.reason(item.record) is not Reason.HISTORY or is_replicated(item.record):
+            return False
+        newest = self._context.catalog.get(item.record.key) or item.record
+        return any(target_of(record) or save_of(record) for record in (item.record, newest))
 
     # --- counting ---------------------------------------------------------------------------------
 
@@ -555,7 +567,8 @@ class Drain:
 
     def _report(self, run: _Run, now: float) -> DrainReport:
         below = []
-        for item in sorted(_in_order(run, run.short), key=lambda item: item.copies):
+        short = (item for item in run.short if not self._is_earlier_reference(item))
+        for item in sorted(_in_order(run, short), key=lambda item: item.copies):
             record, age = item.record, now - item.since
             name = f"{record.key.text}@{record.sequence}" if self._is_earlier(item) else record.key.text
             below.append(
