@@ -25,6 +25,9 @@ MAX_BUNDLE_BYTES: Final = 16 * 2**20  # A bundle is packed and unpacked in memor
 CHECKSUMS: Final = (".md5", ".sha1", ".sha256", ".sha512")
 
 _OF: Final = "sidecars_of"
+# Follows the root if the sidecars are artifacts too. Peers up to 0.5.0 then apply the bundle to no file:
+# they would report a conflict between the two, for ever.
+_ALSO_LISTED: Final = " listed"
 _SUFFIX: Final = re.compile(SIDECAR_SUFFIX)
 
 
@@ -43,19 +46,23 @@ def bundle_key(key: ArtifactKey) -> ArtifactKey:
     return key._replace(name=key.name + BUNDLE_SUFFIX)
 
 
+def _subject_id(bundle: Record) -> str:
+    return str(bundle.metadata.get(_OF)).removesuffix(_ALSO_LISTED)
+
+
 def belongs_to(bundle: Record, record: Record) -> bool:
     """Return whether this version of a bundle was made for the content of `record`."""
-    return bundle.metadata.get(_OF) == record.root[:12].hex()
+    return _subject_id(bundle) == record.root[:12].hex()
 
 
 def content_id(record: Record) -> Scalar:
     """Return what identifies a version's content; for a bundle, the content that it was made for."""
-    return record.metadata[_OF] if is_bundle(record) else record.root[:12].hex()
+    return _subject_id(record) if is_bundle(record) else record.root[:12].hex()
 
 
-def bundle_metadata(record: Record) -> dict[str, Scalar]:
-    """Return the metadata of a bundle for this version."""
-    return {**record.metadata, _OF: record.root[:12].hex()}
+def bundle_metadata(record: Record, *, are_listed: bool = False) -> dict[str, Scalar]:
+    """Return the metadata of a bundle for this version. `are_listed`: all its sidecars are artifacts too."""
+    return {**record.metadata, _OF: record.root[:12].hex() + (_ALSO_LISTED if are_listed else "")}
 
 
 def bundle_life(bundle: Life, subject: Life) -> Life:

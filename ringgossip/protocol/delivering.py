@@ -314,9 +314,7 @@ class Planner:
         """Mark what depends on a slot that had the entry `before`, and warn of rivals that it leaves out."""
         self._follow_pointers(slot, before)
         self._shards.checked(slot, now)
-        for path in self.entries.sidecars(slot.path):
-            if path.endswith(CHECKSUMS):  # A caller may be waiting for it under its own name.
-                self.mark(slot._replace(name=slot.name + path.removeprefix(slot.path)))
+        self._mark_checksums(slot, before)
         if len(rivals := self.query.rivals(slot)) < 2:
             return
         self._contested[slot] = [record.origin for record in rivals]
@@ -330,6 +328,20 @@ class Planner:
                 f"is from {shown.key.origin}, and leaves out the file of {names_text(others)}: "
                 "set `by_node: true` to get all"
             )
+
+    def _mark_checksums(self, slot: Slot, before: Entry | None) -> None:
+        """Schedule the checksum files of a slot under their own names."""
+        for path in self.entries.sidecars(slot.path):
+            if path.endswith(CHECKSUMS):  # A caller may be waiting for it.
+                self.mark(slot._replace(name=slot.name + path.removeprefix(slot.path)))
+        after = self.entry(slot)
+        if slot.kind != "models" or before is None or after is None or after == before:
+            return
+        # The old sidecar has gone with its model, and an author with 0.5.0 sends no bundle for the new one.
+        for suffix in CHECKSUMS:
+            checksum = self.query.record(after.key._replace(name=slot.name + suffix))
+            if checksum is not None and checksum.life.modified_ns >= after.saved_ns:
+                self.mark(slot._replace(name=checksum.name))
 
     # --- pointers ---------------------------------------------------------------------------------
 

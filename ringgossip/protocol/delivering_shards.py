@@ -136,7 +136,8 @@ class Shards:
             return _UNBOUND
         newest = [*shards, index]
         at_hand = [version for shard in shards if (version := self._at_hand(shard, now))]
-        is_behind = Save.of_versions(at_hand) != save_of(record)
+        is_taken_over = len(at_hand) == len(shards) and _replace_without_index(at_hand, record)
+        is_behind = Save.of_versions(at_hand) != save_of(record) and not is_taken_over
         if not is_behind:
             wanted = dict(zip(newest, [*at_hand, record], strict=True))
         elif any(map(self._is_saved_here, [*at_hand, record])):
@@ -236,6 +237,17 @@ class Shards:
         entry = self._folder.entry(slot)
         is_there = entry is not None and bool(entry.contents) and not entry.is_away
         return is_there and self._folder.rule_for(slot) is not None
+
+
+def _replace_without_index(shards: list[Record], index: Record) -> bool:
+    """Return whether another author has replaced these shards, and may never publish their index.
+
+    Up to 0.5.0, a trainer skips an index with the bytes that were delivered. No version of it is `undoable`.
+    """
+    authors = {shard.origin for shard in shards}
+    if len(authors) > 1 or index.origin in authors or any(shard.life.undoable for shard in shards):
+        return False
+    return all(shard.life.published_at > index.life.published_at for shard in shards)
 
 
 def _index_slot(slot: Slot) -> Slot | None:

@@ -318,7 +318,7 @@ class Sidecars:
     def _publication(self, record: Record, staged: Path) -> Publication:
         key, terms = bundle_key(record.key), bundle_life(Life(), record.life)
         before = self._query.record(key)
-        metadata = bundle_metadata(record)
+        metadata = bundle_metadata(record, are_listed=not self._share.sidecars)
         return Publication(
             key.kind,
             staged,

@@ -1,0 +1,45 @@
+"""A mirror's checksums and shards, beside a node that treats them as ordinary files, as 0.5.0 does."""
+
+import pytest
+import trio
+
+from tests.node.test_mirror import REST, Run, on_peers
+from tests.node.test_mirror_companions import INDEX, SHARDS, save_with_checksum, write
+from tests.search.test_delivering import MODELS, Start, everything, on, rest
+
+pytestmark = pytest.mark.linux
+MIRROR = {"share": [MODELS | {"mirror": True}]}
+
+
+@on(a=MIRROR, b={}, c={"deliver": [MODELS]})
+async def test_shards_follow_a_trainer_that_publishes_no_index(start: Start, a, b, c) -> None:
+    for name in (*SHARDS, INDEX):
+        await write(a.work / "models", name, b"{}")
+    await rest()
+    for name, expected in zip(SHARDS, (b"{}", b"later")):
+        await write(b.work, name, b"later")
+        await b.peer.publish("models", b.work / name, name=name)
+        await rest()
+        assert [(c.work / "models" / shard).read_bytes() for shard in SHARDS] == [expected] * 2
+    assert len(await everything(c)) == 3 and (c.work / "models" / INDEX).exists()
+
+
+@on(a=MIRROR, b={}, c={"deliver": [MODELS]})
+async def test_checksum_follows_a_trainer_that_publishes_no_bundle(start: Start, a, b, c) -> None:
+    for name in ("best", "best.sha256"):
+        await write(a.work / "models", name, b"first")
+    await rest()
+    for name in ("best", "best.sha256"):
+        await write(b.work, name, b"later")
+    for name in ("best.sha256", "best"):  # The smaller file arrives first.
+        await b.peer.publish("models", b.work / name)
+        await trio.sleep(2)
+    assert (c.work / "models/best.sha256").read_bytes() == b"later"
+
+
+@on_peers()
+async def test_bundle_of_checksums_fits_no_model_by_the_rule_of_0_5(run: Run) -> None:
+    await save_with_checksum(run, "best", 100)
+    await trio.sleep(REST)
+    listed = {artifact.name: artifact for artifact in run.b.peer.artifacts()}
+    assert listed["best.sidecars"].metadata["sidecars_of"] != listed["best"].root[:24]
