@@ -93,6 +93,16 @@ def test_model_settles_if_an_earlier_step_has_a_checksum() -> None:
     assert folder.delay_of("best.pth") == SCAN
 
 
+def test_model_with_a_description_settles() -> None:
+    folder = Folder()
+    folder.delay_of("best.meta.json")
+    assert folder.delay_of("best.pth") == SETTLE
+
+
+def test_backup_settles() -> None:
+    assert Folder().delay_of("best_backup.pth") == SETTLE
+
+
 def test_only_the_first_step_in_a_subfolder_settles() -> None:
     folder = Folder()
     assert [folder.delay_of(f"run/step-{step}.pth") for step in (1, 2)] == [SETTLE, SCAN]

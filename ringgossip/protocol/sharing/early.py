@@ -7,7 +7,7 @@ whole file still settles if
 - its name looks temporary, or is that of a shard;
 - it was there at startup, when files are published in the order of their times;
 - another file in its folder is settling, other than a log or a pointer;
-- it, or a name like it, has a checksum file;
+- it, or a name like it, has a checksum or JSON file;
 - it is in a subfolder that may be one checkpoint;
 - the last file with such a name failed its *trial*: within the settle time it was deleted, renamed, appended
   to, or followed by a file that has to settle.
@@ -31,7 +31,10 @@ QUIET_SECONDS: Final = 0.1  # for a writer to rename or reopen the file, or to b
 _MAX_DISTRUSTED: Final = 1024
 
 _FINAL: Final = re.compile(r".+\.(pth?|pt2|pth\.tar|ckpt|bin|safetensors|keras|npz|zip)|[^.]+[-_]\d+")
-_TEMPORARY: Final = re.compile(r"(^|/)\.|tmp|(?<![a-z])(temp|partial|incomplete)(?![a-z])", re.IGNORECASE)
+_TEMPORARY: Final = re.compile(
+    r"(^|/)\.|tmp|(?<![a-z])(temp|partial|incomplete|backup|bak)(?![a-z])", re.IGNORECASE
+)
+_COMPANIONS: Final = (*CHECKSUMS, ".json")
 
 
 class Form(Enum):
@@ -115,8 +118,8 @@ class EarlyFinish:
         """Return whether nothing in a file's folder suggests that more of its save is to come."""
         series = template(name)
         stem = f"{splitext(series)[0]}."
-        if any(template(other).startswith(stem) for other in folder if other.endswith(CHECKSUMS)):
-            return False  # A reader would find it beside the last checksum, or beside none.
+        if any(template(other).startswith(stem) for other in folder if other.endswith(_COMPANIONS)):
+            return False  # A reader would find it beside the last checksum or description, or beside none.
         if "/" not in name:
             return True
         if not self._has_version(name):  # A run's folder has earlier steps, unlike a new checkpoint's.
