@@ -120,15 +120,3 @@ async def test_only_forced_gc_deletes_an_interrupted_download(start: Start, a) -
     assert [item["what"] for item in (await a.peer.gc())["kept"]] == ["partial/models/alice/lost.pth"]
     assert (await a.peer.gc(force=True, dry_run=True))["removed"] and any(a.data.glob("partial/*"))
     assert (await a.peer.gc(force=True))["removed_bytes"] >= MIB and not any(a.data.glob("partial/*"))
-
-
-@on(a={"share": [GAMES]}, b={"deliver": [GAMES]})
-async def test_write_of_a_reader_is_no_disk_error(start: Start, a, b) -> None:
-    games_after(a.work / "games/s.db", PLAY)
-    await trio.sleep(60)
-    games_after(b.work / "games/a/s.db", "ALTER TABLE games ADD COLUMN excluded")
-    codes = set()
-    for _ in range(15):
-        await trio.sleep(2)
-        codes |= {problem["code"] for problem in b.peer.status()["problems"]}
-    assert "replica_written" in codes and codes.isdisjoint({"disk_error", "disk_failed"})

@@ -59,7 +59,7 @@ def test_delta_against_a_dropped_base_does_not_blame_the_sender(store: Store) ->
     patch = compressed(NEW[:MIB], OLD[:MIB])
     store.drop(old)
     assert store.verify_and_write(record.root, 0, patch, None) is None
-    assert store.verify_and_write(record.root, 3, compressed(NEW[3 * MIB :]), None), "it needs no base"
+    assert store.verify_and_write(record.root, 2, compressed(NEW[2 * MIB : 3 * MIB]), None), "no delta"
     assert store.verify_and_write(record.root, 0, memoryview(NEW[:MIB]), None)
 
 

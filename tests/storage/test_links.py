@@ -174,6 +174,14 @@ def test_write_in_wal_mode_reaches_no_later_version(store: Store, link: Path) ->
         assert link.read_bytes()[20:] == DATA[sequence][20:]
 
 
+def test_write_of_a_reader_is_no_disk_error(store: Store, link: Path, monkeypatch) -> None:
+    errors: list[str] = []
+    monkeypatch.setattr(store._holdings.copies, "on_problem", errors.append)
+    ask(link, WRITE)
+    assert not store.verify(version(1), 100 * MIB)
+    assert store.written_databases() and not errors
+
+
 def test_copies_of_a_writing_reader_do_not_pile_up(store: Store, link: Path) -> None:
     ask(link, WRITE)
     for sequence in 2, 3, 4:
