@@ -2,6 +2,7 @@
 
 import re
 import shutil
+from pathlib import Path
 
 import pytest
 import trio
@@ -240,3 +241,14 @@ async def test_restored_model_does_not_pass_for_the_newest(start: Start, a, b) -
     (a.work / "models/last").unlink()
     assert "last" in await everything(a)
     assert (a.work / "models/last").read_text() == "newer"
+
+
+@on(a=MIRROR, b=PLAYER)
+async def test_restored_trainer_is_told_how_to_get_its_later_checkpoints(start: Start, a, b) -> None:
+    await restore_trainer(start, a)
+    await start(a)
+    await rest()
+    found = {problem["code"]: problem for problem in a.peer.status()["problems"]}
+    assert "step-2" in found["left_behind"]["text"]
+    assert f"--deliver models={a.work / 'models'}" in found["left_behind"]["remedy"]
+    assert Path((await a.peer.wait_for("models", "last")).path).read_text() == "newer"

@@ -386,8 +386,12 @@ class Mirror:
         folder = self._share.folder
         followed = self._deleted.keys() - self._unseen
         if names := [record.name for record in self._own_absent() if record.name not in followed]:
-            text = f"names from before {folder} was mirrored here stay in the cluster: {_some(names)}"
-            remedy = f"`ringgossip pin` those that you need or have offloaded; for the rest, {self._remedy()}"
+            text = f"names that this node has published stay although {folder} lacks them: {_some(names)}"
+            flag = f"--deliver {self._share.kind}={shlex.quote(str(folder))}"
+            remedy = (
+                f"after a restore they may be your newest, and `{flag}` brings them back; otherwise "
+                f"`ringgossip pin` those that you need or have offloaded; for the rest, {self._remedy()}"
+            )
             yield problem("left_behind", text, remedy)
         by_author: dict[str, list[str]] = {}
         for record in self._orphans():

@@ -251,7 +251,8 @@ class ShareRecords:
                 )
         if len(lines) > _MAX_WARNINGS:
             lines[_MAX_WARNINGS:] = [f"{self._share.folder} has {len(lines) - _MAX_WARNINGS} more leftovers"]
-        return [problem("leftover_file", line, "`ringgossip publish` it to make it count") for line in lines]
+        remedy = "`ringgossip wait` fetches the newer one; or `ringgossip publish` yours to make it count"
+        return [problem("leftover_file", line, remedy) for line in lines]
 
     def renamed_away(self, renames: Renames) -> Iterator[tuple[ArtifactKey, str]]:
         """Yield (old key, new name), once, when a staying node holds the content under the new name.
