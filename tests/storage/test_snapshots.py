@@ -27,6 +27,7 @@ from ringgossip.storage.files.disk import copy_range
 from ringgossip.storage.snapshots import source as snapshot_source
 from ringgossip.storage.snapshots.cost import Usage, cost_of
 from ringgossip.storage.snapshots.helper import SnapshotHelper, SnapshotTaken
+from ringgossip.storage.snapshots.samples import Sample
 
 CHUNK = 65536
 
@@ -215,6 +216,28 @@ def test_a_helper_that_dies_is_started_again(tmp_path: Path) -> None:
         helper._process.kill()
         assert helper.fingerprint(source) == before
         assert helper.pid not in (None, first)
+
+
+def test_helper_of_another_release_asks_for_a_restart(
+    helper: SnapshotHelper, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("ringgossip.storage.snapshots.helper.__version__", "0.0.1")
+    with pytest.raises(StoreError, match="restart the peer"):
+        helper.fingerprint(tmp_path / "games.db")
+
+
+@pytest.mark.parametrize("deleted", [0, 1])
+def test_hidden_clean_up_is_found_with_a_sample_of_0_5(
+    helper: SnapshotHelper, tmp_path: Path, deleted: int
+) -> None:
+    source = tmp_path / "games.db"
+    with closing(sqlite3.connect(source, isolation_level=None)) as games:
+        games.executescript("CREATE TABLE games (id PRIMARY KEY); INSERT INTO games VALUES (1), (2), (3)")
+        sample = Sample.unpack(helper.snapshot(source, tmp_path / "1", chunk_size=CHUNK).sample)
+        games.executescript(f"DELETE FROM games WHERE id <= {deleted}; INSERT INTO games VALUES (4)")
+    sample.finished = None
+    taken = helper.snapshot(source, tmp_path / "2", chunk_size=CHUNK, earlier=sample.pack(), version=("g", 7))
+    assert taken.deletion == ((1, 7) if deleted else (0, 0))
 
 
 def test_helper_exits_silently_when_its_peer_dies_mid_request() -> None:

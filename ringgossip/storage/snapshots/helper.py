@@ -18,6 +18,7 @@ from enum import StrEnum, auto
 from pathlib import Path
 from typing import IO, Any
 
+from ringgossip import __version__
 from ringgossip._base.bounded import put_newest
 from ringgossip._base.clock import monotonic
 from ringgossip._base.disks import threshold
@@ -341,8 +342,9 @@ class SnapshotHelper:
         assert process.stdin is not None and process.stdout is not None
         has_hashes = request["operation"] == "snapshot"
         sent = self._lists.encode(base=base, there=there) if has_hashes else b""
+        line = json.dumps({**request, "release": __version__, "blob": len(sent)})
         try:
-            process.stdin.write(json.dumps({**request, "blob": len(sent)}).encode() + b"\n" + sent)
+            process.stdin.write(line.encode() + b"\n" + sent)
             process.stdin.flush()
             if not self._wait_for_reply(process, process.stdout):
                 return None

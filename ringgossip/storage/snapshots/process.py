@@ -24,6 +24,7 @@ from pathlib import Path
 from queue import SimpleQueue
 from typing import Any, BinaryIO, NamedTuple
 
+from ringgossip import __version__
 from ringgossip._base.durable import sync_file
 from ringgossip.content.chunks import HASH_BYTES
 from ringgossip.content.descent import NO_DELETION, Deletion
@@ -48,6 +49,7 @@ from ringgossip.storage.snapshots.samples import (
     emptied_games,
     file_identity,
     is_begun_again,
+    lacks_sampled_game,
     take_sample,
 )
 from ringgossip.storage.snapshots.source import copy_database, fingerprint, is_in_wal_mode, real_path
@@ -88,6 +90,7 @@ class _Examiner:
     begun_again: bool
     _finished: tuple[list[Run], Summary] | None
     _emptied: Run = b""
+    _lost_unsummarised = False
 
     def __init__(self, known: Followed, earlier: bytes) -> None:
         self._known = known
@@ -108,6 +111,8 @@ class _Examiner:
             earlier = Sample.unpack(self._earlier)
             self.begun_again = is_begun_again(database, self._file, earlier, continuity)
             self._emptied = emptied_games(database, earlier)
+            # Up to 0.5.0, a version has only its sample to compare with.
+            self._lost_unsummarised = earlier.finished is None and lacks_sampled_game(database, earlier)
 
     def deletion(self, name: str, sequence: int) -> Deletion:
         """Return what the finished snapshot lacks of the version with this name and sequence."""
@@ -115,7 +120,8 @@ class _Examiner:
             return NO_DELETION
         roster = self._known.roster
         roster.published(name, sequence, None if self.begun_again else Sample.unpack(self._earlier).finished)
-        return roster.compare(*self._finished, sequence, self._emptied)
+        deletion = roster.compare(*self._finished, sequence, self._emptied)
+        return Deletion(1, sequence) if self._lost_unsummarised and not self.begun_again else deletion
 
 
 def take_snapshot(
@@ -377,6 +383,14 @@ def _answer_snapshot(request: dict[str, Any], blob: bytes, lists: HashLists) -> 
     return facts, b"" if "error" in facts else lists.encode(hashes=hashes)
 
 
+def _reply(request: dict[str, Any], blob: bytes, lists: HashLists) -> Answer:
+    """Serve only a peer of our release. The helper starts on first use, perhaps after an upgrade."""
+    if request.pop("release", None) != __version__:
+        text = f"ringgossip {__version__} was installed while this peer was running: restart the peer"
+        return {"error": "StoreError", "text": text}, b""
+    return _answer_snapshot(request, blob, lists) if blob else answer(request)
+
+
 def read_requests(source: BinaryIO, requests: "SimpleQueue[Answer]") -> None:
     """Queue requests until stdin closes or the parent process changes, then exit the process."""
     parent = os.getppid()
@@ -426,7 +440,7 @@ def main() -> None:
     lists = HashLists()
     while True:
         request, blob = requests.get()
-        facts, blob = _answer_snapshot(request, blob, lists) if blob else answer(request)
+        facts, blob = _reply(request, blob, lists)
         try:
             out.write(json.dumps({**facts, "blob": len(blob)}).encode() + b"\n")
             out.write(blob)

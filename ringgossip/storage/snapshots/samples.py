@@ -141,6 +141,15 @@ def is_begun_again(database: Queryable, file: str, earlier: Sample, continuity: 
     return bool(found) and sum(present) < max(1, _MIN_SAME * len(present))
 
 
+def lacks_sampled_game(database: Queryable, earlier: Sample) -> bool:
+    """Return whether a finished game of the sample is gone. In doubt, it is."""
+    finished = (game for game in earlier.games or () if not game.in_progress)
+    try:
+        return any(_row(database, earlier, game.key) is None for game in finished)
+    except (sqlite3.Error, UnicodeError):
+        return True
+
+
 def emptied_games(database: Queryable, earlier: Sample) -> Run:
     """Return the sampled finished games that have lost all their moves, and the next newer one of each.
 
