@@ -98,8 +98,8 @@ NEEDS: Final = {
     # Other backup holders may be as short of space, or rented as briefly, as we are.
     Purpose.NO_ROOM: Need(TARGET, REPLICA, enough_alone=Holder.CONSUMER, keeps_durable=True),
     Purpose.RELEASE: Need(1, ANY_NODE, keeps_durable=True),
-    # The user expects the space back.
-    Purpose.DELETED_FILE: Need(1, ANY_NODE),
+    # The user expects the space back. Only then can the file be fetched again, if that was a mistake.
+    Purpose.DELETED_FILE: Need(1, ANY_NODE | READABLE_BUCKET),
     # The successor must survive the loss of its author, and of one spot instance.
     Purpose.EXPIRY: Need(2, REPLICA, enough_alone=LASTING_REPLICA | READABLE_BUCKET),
     # Each holder keeps its last checkpoint until it has a newer one, so even one spot instance will do.

@@ -5,7 +5,7 @@ that it is carried out, so whatever happened since the proposal counts. A propos
 
 | cause | the copy may go if |
 |---|---|
-| `EXPIRED` | its artifact is expired, and our catalog has been compared since the start |
+| `EXPIRED` | its artifact is expired, and we ended it or have compared our catalog since the start |
 | `KEEP` | enough other disks have pledged it, or its author has ended it |
 | `SURPLUS` | the same, and it is still a backup copy |
 | `NO_ROOM` | as for `SURPLUS`, also for our own predecessor; or a backup copy's author is retired |
@@ -174,10 +174,12 @@ class Guard:
         return LAST_OF_SERIES if self.is_last_of_series(record) else ""
 
     def _expiry_obstacle(self, record: Record) -> str:
-        # A newer version may have been published while this peer was down.
-        if self.ended(record) is not Unlisted.EXPIRED or not self._caught_up():
-            return LISTED
         newest = self._catalog.get(record.key)
+        # A newer version may have been published while this peer was down, but not of a name that we ended.
+        is_own_end = newest is not None and newest.withdrawn and self._versions.is_ours(newest)
+        is_certain = self._caught_up() or (is_own_end and self._versions.is_ours(record))
+        if self.ended(record) is not Unlisted.EXPIRED or not is_certain:
+            return LISTED
         if newest is None or not self._catalog.is_counted_out(newest):
             return ""
         if is_bundle(record):
