@@ -53,6 +53,7 @@ CODES: Final = {
     "plain_text": WARNING,
     "not_published": WARNING,
     "lagging": WARNING,
+    "bucket_dropped": WARNING,
     "games_continued": WARNING,
     "new_cluster": WARNING,
     "leftover_file": WARNING,

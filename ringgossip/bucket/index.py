@@ -20,6 +20,7 @@ from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.errors import OperationFailed, PeerMisbehaved
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.bucket.jobs import (
+    UNCOUNTED,
     Announce,
     Describe,
     Described,
@@ -97,6 +98,7 @@ class Index:
             after, last = page[-1].key, Stored.parse(page[-1].key)
             if last is not None and last.key_hash in heads:
                 after = f"{layout.records_of(last.key_hash)}/z"
+                bases[last.key_hash] = UNCOUNTED
         orders = [one for one in listing(self.backend, layout.ORDERS) if _ORDER_KEY.fullmatch(one.key)]
         members = [one for one in listing(self.backend, layout.MEMBERS) if 0 < one.size <= _MAX_SMALL]
         requests += 2 + len(orders) // PAGE + len(members) // PAGE
@@ -292,7 +294,9 @@ class Index:
             objects = self.versions(key_hash)
             versions = valid(objects)
             found = list(islice(versions, 1))
-            if not found or not job.history or found[0].record.withdrawn:
+            if not found or not job.history:
+                return found
+            if found[0].record.withdrawn and not found[0].record.is_undoable_end:
                 return found
             kind = KINDS.get(found[0].record.kind)
             if kind is None or not kind.live:

@@ -9,6 +9,9 @@ writes, so nodes that race each create a marker of their own. None is overwritte
     only markers of other authorities   refuses                     refuses
     no marker                           refuses                     adopts it, if empty or a record is ours
 
+A node that was restored from its keys remembers no marker. Until it has heard from a member, it adopts no
+empty bucket: it would conclude that the cluster has no data.
+
 The user accepts a change by creating the marker that the refusal names. Its id is derived from the remembered
 one, so one object convinces all nodes, and only once.
 """
@@ -68,6 +71,11 @@ class FileMemory:
             write_atomic(self._path, id_.encode(), 0o600)
 
 
+def has_used_a_bucket(folder: Path) -> bool:
+    """Return whether a `FileMemory` in this folder remembers any marker."""
+    return any(folder.glob("*.marker"))
+
+
 class _Foreign(BucketError):
     """The bucket answers, but is not the one that this node may use."""
 
@@ -75,13 +83,22 @@ class _Foreign(BucketError):
 class Marker:
     """Lets jobs write to a bucket, and report what it has, only while it is ours."""
 
-    def __init__(self, index: Index, authority: bytes, memory: Memory, writes: bool, seed: bytes) -> None:
+    def __init__(
+        self,
+        index: Index,
+        authority: bytes,
+        memory: Memory,
+        writes: bool,
+        seed: bytes,
+        expects_data: Callable[[], bool] = lambda: False,
+    ) -> None:
         """`authority` is its public key. `seed` is random, and gives the id of a marker that we create."""
         self._index = index
         self._backend = index.backend
         self._authority = _digest(authority)
         self._memory = memory
         self._writes = writes
+        self._expects_data = expects_data
         self._new_id = _digest(seed)
         self._id = ""  # empty while the bucket has no marker, and we cannot create one
         self._invalid: set[layout.Stored] = set()  # record objects that this cluster did not sign
@@ -172,6 +189,8 @@ class Marker:
             raise self._refusal("it has no marker, and none of its records is this cluster's", "")
         if was_used:
             raise self._refusal("it is empty, although this node has uploaded before", "")
+        if self._expects_data():
+            raise self._refusal("it is empty, although this node was restored from a backup", "")
 
 
 def _digest(data: bytes) -> str:

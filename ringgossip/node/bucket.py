@@ -17,7 +17,7 @@ from ringgossip._base.clock import monotonic
 from ringgossip._base.text import count_text, names_text, printable, seconds_text
 from ringgossip.bucket.backend import Backend, BucketError, Counted
 from ringgossip.bucket.index import Index
-from ringgossip.bucket.marker import FileMemory, Marker
+from ringgossip.bucket.marker import FileMemory, Marker, has_used_a_bucket
 from ringgossip.bucket.s3 import NoKeys
 from ringgossip.bucket.worker import Worker, open_bucket
 from ringgossip.collecting.ledger import GameLedger
@@ -62,6 +62,8 @@ class BucketDriver:
         self._settings = host.core.query.settings.rules.bucket
         self._host = host
         self._store = store
+        self._folder = store.data / "bucket"
+        self._is_dropped = self._settings is None and has_used_a_bucket(self._folder)
         self._signer = CredentialsSigner(credentials)
         self._authority = credentials.authority.public_key_bytes
         self._mailbox = mailbox
@@ -70,6 +72,7 @@ class BucketDriver:
         self._stopped = threading.Event()
         self._backend = Counted(self._open, self._pace)
         self._lacks_keys = False
+        self.expects_data = False  # This node was restored, and has yet to learn what exists.
 
     def _open(self) -> Backend:
         try:
@@ -82,17 +85,17 @@ class BucketDriver:
 
     @cached_property
     def _worker(self) -> Worker:
-        folder = self._store.data / "bucket"
-        ledger = GameLedger(folder, self._store.path_of, self._store.manifest_of)
-        return Worker(self._backend, self._config.node, self._store, folder, self._verify, ledger)
+        ledger = GameLedger(self._folder, self._store.path_of, self._store.manifest_of)
+        return Worker(self._backend, self._config.node, self._store, self._folder, self._verify, ledger)
 
     @cached_property
     def _marker(self) -> Marker:
         settings, index = self._settings, Index(self._backend, self._verify, threads=1)
         assert settings is not None
         address = f"{self._authority.hex()} {settings.endpoint} {settings.url.rstrip('/')}"
-        memory = FileMemory(self._store.data / "bucket", address)
-        return Marker(index, self._authority, memory, settings.write, os.urandom(16))
+        memory = FileMemory(self._folder, address)
+        seed = os.urandom(16)
+        return Marker(index, self._authority, memory, settings.write, seed, lambda: self.expects_data)
 
     def perform(self, effect: UseBucket) -> None:
         """Start a job; its result becomes an input of the core."""
@@ -194,6 +197,10 @@ class BucketDriver:
         """Return what is wrong with the bucket."""
         view = self._host.core.query.bucket(trio.current_time())
         found = self._failure(view)
+        if self._is_dropped and not view.writers:
+            text = "nothing is uploaded: an earlier run had a bucket, but this one has no `bucket:`"
+            remedy = f"restart the peer with its node.yaml; or delete {self._folder} and restart it"
+            found.append(problem("bucket_dropped", text, remedy))
         if (delay := view.delay) is not None:
             text = f"{delay.artifact} is {seconds_text(delay.seconds)} ahead of the bucket: {delay.cause}"
             found.append(

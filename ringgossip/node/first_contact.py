@@ -34,10 +34,12 @@ class FirstContact:
         self._state = newcomer(restored.flags)
         if self._state is Newcomer.NO and not restored.records and self._has_others():
             self._state = Newcomer.JOINED
+        engine.bucket.expects_data = self._state is Newcomer.RESTORED
 
     def note_restore(self) -> None:
         """Note that the data folder came from a backup."""
         self._state = Newcomer.RESTORED
+        self._engine.bucket.expects_data = True
 
     def warn_while_alone(self, text: str) -> None:
         """Report that this cluster may have been founded by accident, until another machine joins it."""
@@ -64,6 +66,7 @@ class FirstContact:
         if self._state is not Newcomer.NO:
             self._engine.perform([store_newcomer(self._state)])
             await self.wait()
+            self._engine.bucket.expects_data = False
             self._engine.perform([store_newcomer(Newcomer.NO)])
 
     def problems(self) -> list[Problem]:

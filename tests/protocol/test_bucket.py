@@ -344,6 +344,22 @@ def collector(bucket: Bucket | None) -> PeerSpec:
     return PeerSpec("collector", rules=RuleSettings(bucket=bucket, want=("games",), copies=0, collects=True))
 
 
+@pytest.mark.parametrize(("collects", "expected"), [(False, [5, 4, 2]), (True, [5, 4, 3, 2, 1])])
+def test_only_a_collector_fetches_a_copy_for_every_clean_up(collects: bool, expected: list[int]) -> None:
+    world = started(spec("old", KEYS), collector(KEYS) if collects else spec("new", KEYS), first=1, seeds=())
+    for games in (9, 8, 7, 6, 5):
+        if games == 7:
+            world.crash(0, machine=True)
+            world.wipe(0)
+            world.restart(0)
+            world.run(10.0)
+        record = publish(world, 0, "games", "games.db", wait=70.0, metadata={"games_total": games})
+    give_back(world, 0)
+    world.start(1)
+    world.run(60.0)
+    assert [held.sequence for held in core(world, 1).query.held_of(record.key)] == expected
+
+
 @pytest.mark.parametrize("keys", [KEYS, None])
 def test_collector_gets_an_earlier_epoch_from_the_bucket_while_a_member_holds_the_newest(
     keys: Bucket | None,
@@ -736,6 +752,32 @@ def test_drain_retries_a_failing_bucket_at_once(restarts: bool) -> None:
     assert report.below and report.duration < 8.0
     bucket_of(world).is_unmounted = False
     assert drain(world, 0, 8.0).below == () and bucket_of(world).has(record)
+
+
+@pytest.mark.parametrize("before", [0.0, 1000.0])
+def test_drain_waits_for_the_end_of_an_outage(before: float) -> None:
+    world = started(spec("a", KEYS, copies=2))
+    bucket = bucket_of(world)
+    back_at = world.now + before + 100.0
+
+    def require_up() -> None:
+        if world.now < back_at:
+            raise BucketError("its server has an error")
+
+    bucket._require_up = require_up
+    record = publish(world, 0, "models", "net.pt", wait=before + 1.0)
+    assert drain(world, 0, 110.0).below == () and bucket.has(record)
+
+
+def test_history_that_is_longer_than_a_page_is_pruned(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = started(spec("alice", KEYS), spec("bob", replace(KEYS, prune=True)), first=1)
+    records = [publish(world, 0, "models", "net.pt") for _ in range(5)]
+    give_back(world, 0)
+    for module in ("bucket.backend", "bucket.index", "simulation.bucket"):
+        monkeypatch.setattr(f"ringgossip.{module}.PAGE", 2)
+    world.start(1)
+    world.run(100.0)
+    assert [record.sequence for record in records if bucket_of(world).has(record)] == [4, 5]
 
 
 def test_one_folder_at_two_paths_is_one_bucket() -> None:

@@ -75,17 +75,23 @@ class Access:
             return FAILS if self.reading.has_worked else ""
         return WRITES if self.writing.is_advertised else READS
 
+    @property
+    def is_interrupted(self) -> bool:
+        """Whether something fails that has worked, and so may recover without the user."""
+        both = self.reading, self.writing
+        return not self.is_foreign and any(health.has_worked and health.problem for health in both)
+
     def run(self, job: Job, now: float) -> Out:
         """Start a job."""
         self._ticket += 1
         self.running[self._ticket] = job, now
         return [UseBucket(self._ticket, job)]
 
-    def retry(self, now: float) -> None:
-        """Make the probes of what fails due at once."""
+    def retry(self, at: float) -> None:
+        """Make the probes of what fails due by this time."""
         for health in (self.reading, self.writing):
             if health.problem:
-                health.retry_at = now
+                health.retry_at = min(health.retry_at, at)
 
     def count(self, matches: Callable[[Job], bool]) -> int:
         """Return the number of running jobs that match."""

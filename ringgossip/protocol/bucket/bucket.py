@@ -4,7 +4,7 @@ Without a bucket in the cluster it has no deadline, sends nothing, and draws no 
 """
 
 from collections.abc import Callable, Iterable
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from ringgossip.config.bucket import Bucket
 from ringgossip.content.record import Record
@@ -28,6 +28,8 @@ from ringgossip.protocol.replicas.earlier import EarlierVersions
 from ringgossip.protocol.replicas.history import History
 from ringgossip.protocol.replicas.replica_map import entry_of, key_hash_of
 from ringgossip.wire import messages as wire
+
+_DRAIN_RETRY: Final = 3.0  # the longest pause between the probes of a failing bucket during a drain
 
 
 class BucketView(NamedTuple):
@@ -66,6 +68,7 @@ class BucketMachine:
         self._membership = context.membership
         self._unsent = context.unsent
         self._rules = context.rules
+        self._placement = context.placement
         self.contents: Contents = context.placement.bucket
         contents = self.contents
         self._holders = contents.key_holders
@@ -138,7 +141,11 @@ class BucketMachine:
         return self.uploads.drain(now, self._drained_origin)
 
     def _resume_drain(self, now: float) -> Out:
-        """Hurry a drain's uploads once its probes have ended."""
+        """Keep a drain waiting through an outage, and hurry its uploads once its probes have ended."""
+        if self._placement.draining and self.access.is_interrupted:
+            self.access.retry(now + _DRAIN_RETRY)
+            self.contents.is_probed = True
+            return []
         if not self.contents.is_probed or self.is_loading():
             return []
         if self.access.count(is_probe):

@@ -5,11 +5,14 @@ is the one that the job's docstring names, or `Failed`. Before that, a job may r
 """
 
 from enum import Enum
+from typing import Final
 
 from ringgossip._base.frozen import frozen
 from ringgossip.content.chunks import HASH_BYTES
 from ringgossip.content.manifest import Manifest
 from ringgossip.content.record import Record
+
+UNCOUNTED: Final = 2**31  # the bases of a history whose end a scan has skipped: there may be any number
 
 
 @frozen
@@ -132,7 +135,7 @@ class Head:
     """The newest version of an artifact that a listing names. Nothing about it is verified yet."""
 
     entry: bytes  # key hash, sequence and root, as in the replica map
-    bases: int  # a lower bound on the number of whole copies of this artifact in the bucket
+    bases: int  # the number of whole copies of this artifact in the bucket, or `UNCOUNTED`
     kept: int = 0  # the number of older versions that are marked as having games of their own
 
     @property

@@ -1,13 +1,13 @@
 """Get the older versions of databases from the bucket that may have games which the newest one lacks.
 
 A collecting node gets them for every database that it wants, even if a member holds the newest version. Any
-other node gets them for the databases that it fetches from the bucket. They arrive as predecessors, one at a
-time.
+other node gets them for the databases that it fetches from the bucket, and of each file only the last one: a
+whole copy for every past clean-up would fill its disk. They arrive as predecessors, one at a time.
 
 Which versions are kept is read once per database, and again only on a sign that there are more.
 """
 
-from itertools import islice
+from itertools import islice, pairwise
 from typing import Final
 
 from ringgossip.content.descent import descent
@@ -110,6 +110,8 @@ class KeptVersions:
         """Fetch those of a database's stored versions that we want beside the newest, and lack."""
         key_hash = newest.key.hash
         kept = [record for record in dict.fromkeys(stored) if record != newest and not record.withdrawn]
+        if not self._rules.settings.collects:
+            kept = _last_of_each_file(kept)
         missing = list(filter(self._earlier.wants, kept)) if self._is_wanted(newest) else []
         for record in self._missing.pop(key_hash, ()):
             if record not in kept:  # It is damaged, and would hold up the version that replaces it.
@@ -141,3 +143,10 @@ class KeptVersions:
     def next_wakeup(self) -> float:
         """Return the nearest deadline."""
         return self._deadlines.next()
+
+
+def _last_of_each_file(versions: list[Record]) -> list[Record]:
+    """Return the versions whose next one is not a later state of the same file, the newest first."""
+    ordered = sorted(versions, key=lambda record: -record.sequence)
+    ends = (record for later, record in pairwise(ordered) if not descent(record, later).is_same_file)
+    return [*ordered[:1], *ends]

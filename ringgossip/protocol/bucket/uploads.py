@@ -192,6 +192,8 @@ class Uploads:
             self._slots.release(key_hash)
         elif isinstance(job, Prune):
             self.to_prune.done(job, result)
+            if job.expired:
+                self._contents.outdate(key_hash)
         out: Out = []
         match job, result:
             case _, Failed() as failed:

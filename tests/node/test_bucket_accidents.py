@@ -1,0 +1,97 @@
+"""A trainer's accidents beside a bucket in a folder, on real peers in virtual time."""
+
+import shutil
+from pathlib import Path
+
+import pytest
+import trio
+
+from ringgossip.errors import TimedOut
+from tests.node.test_accidents import MIRROR, problems
+from tests.search.machine import Machine
+from tests.search.test_delivering import Start, everything, on, rest, save
+
+pytestmark = pytest.mark.linux
+
+
+async def add_bucket(start: Start, machine: Machine) -> Path:
+    await machine.stop()
+    (nas := machine.disk.with_name("bucket")).mkdir()
+    machine.settings["bucket"] = {"url": nas.as_uri()}
+    await start(machine)
+    return nas
+
+
+def restore(machine: Machine) -> None:
+    shutil.rmtree(machine.data)
+    (machine.data / "authority").mkdir(parents=True)
+    (machine.data / "join.token").touch()
+
+
+@on(a=MIRROR)
+async def test_restored_node_waits_for_its_bucket_to_be_mounted(start: Start, a) -> None:
+    nas = await add_bucket(start, a)
+    await save(a, "models/best")
+    await a.stop()
+    restore(a)
+    (a.work / "models/best").unlink()
+    unmounted = nas.rename(nas.with_name("unmounted"))
+    nas.mkdir()
+    for _ in range(2):
+        await start(a)
+        with pytest.raises(TimedOut):
+            await everything(a)
+        assert "was restored" in problems(a)["bucket_failing"]
+        await a.stop()
+    unmounted.replace(nas)
+    await start(a)
+    assert await everything(a) == ["best"]
+
+
+@on(a=MIRROR, b={})
+async def test_restored_node_adopts_an_empty_bucket_once_it_has_met_a_member(start: Start, a, b) -> None:
+    nas = await add_bucket(start, a)
+    await rest()
+    await a.stop()
+    restore(a)
+    shutil.rmtree(nas)
+    nas.mkdir()
+    await start(a)
+    await save(a, "models/best")
+    await trio.sleep(60)
+    assert any(nas.rglob("best"))
+
+
+@on(a=MIRROR)
+async def test_restart_without_the_bucket_is_reported(start: Start, a) -> None:
+    await add_bucket(start, a)
+    await rest()
+    await a.stop()
+    del a.settings["bucket"]
+    await start(a)
+    assert "bucket_dropped" in problems(a)
+    await a.stop()
+    shutil.rmtree(a.data / "bucket")
+    await start(a)
+    assert "bucket_dropped" not in problems(a)
+
+
+@on(a=MIRROR)
+async def test_rotated_checkpoint_is_rolled_back_from_the_bucket(start: Start, a) -> None:
+    await add_bucket(start, a)
+    await save(a, "models/step-1", text="good")
+    for step in (1, 2):
+        (a.work / f"models/step-{step}").unlink()
+        await save(a, f"models/step-{step + 1}")
+    assert [version.holders for version in await a.peer.versions("models", "step-1")] == [("(bucket)",)]
+    assert await everything(a) == ["step-3"]
+    await a.peer.rollback("models", "step-1", 1)
+    assert Path((await a.peer.wait_for("models", "step-1")).path).read_text() == "good"
+
+
+@on(a=MIRROR)
+async def test_deleted_model_is_fetched_from_the_bucket(start: Start, a) -> None:
+    await add_bucket(start, a)
+    await save(a, "models/best", text="good")
+    (a.work / "models/best").unlink()
+    assert Path((await a.peer.wait_for("models", "best")).path).read_text() == "good"
