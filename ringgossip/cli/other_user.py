@@ -27,7 +27,7 @@ def check_user(data: str | None, config: Path | None, folders: Set[Path]) -> Non
     elif sudo_user and _ran_without_sudo(chosen):
         raise UsageError(
             f"the peer on {chosen} belongs to {sudo_user}, who could not replace root's files: run it "
-            f"without sudo, or give it to root for good with `chown -R root {shlex.quote(str(chosen))}`"
+            f"without sudo, or make root its owner with `chown -R root {shlex.quote(str(chosen))}`"
         )
 
 

@@ -20,7 +20,7 @@ def read_form(path: Path, signature: Signature) -> Form:
             if Signature.of(os.fstat(file.fileno())) != signature:
                 return Form.UNVERIFIED
             form = _form_of(file, size)
-            # A program may lay a file out, and fill in the tensors later.
+            # A program may preallocate a file, and fill in the tensors later.
             has_holes = os.lseek(file.fileno(), 0, os.SEEK_HOLE) < size
             return Form.UNVERIFIED if has_holes else form
     except ArtifactRefused:

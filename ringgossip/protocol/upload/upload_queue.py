@@ -106,7 +106,7 @@ class Requester:
     interests: dict[bytes, None] = field(default_factory=dict)
     line: Line = field(default_factory=Line)
     speed: LinkSpeed = field(default_factory=LinkSpeed)
-    measured_at: float = 0.0  # up to when `speed` has been told of waiting
+    measured_at: float = 0.0  # the end of the last wait reported to `speed`
     # Its rate including pauses, for status displays.
     throughput: RateMeter = field(default_factory=lambda: RateMeter(0.5))
     sent: dict[bytes, int] = field(default_factory=dict)  # root -> bytes sent, for the latest roots
