@@ -3,7 +3,8 @@
 import re
 from typing import Final, NamedTuple
 
-from ringgossip.content.order import numbers, template
+from ringgossip.content.order import is_mirrored, numbers, template
+from ringgossip.content.record import Record, series_id
 
 _METRIC: Final = r"(loss|acc|accuracy|ppl|wer|elo|reward|score)"
 _LAST_FILES: Final = {
@@ -24,6 +25,8 @@ _MEASURED: Final = re.compile(rf"(?<![a-z])({_METRIC}|lr)[-_=]*\d+([._]\d+)?(e-\
 _FSDP_PART: Final = re.compile(r"(pytorch_model_fsdp|optimizer)_\d+")  # in one checkpoint of accelerate
 _LOG: Final = re.compile(r"\.(out|err|csv|tsv|jsonl|db|sqlite3?)$|tfevents|(?<![a-z])logs?(?![a-z])")
 _RUN: Final = re.compile(r"(run|exp|experiment|seed|trial|job)(?![a-z])", re.IGNORECASE)
+_FIRST_WORD: Final = re.compile(r"[^\W\d_]*")
+_EXTENSION: Final = re.compile(r"\.[a-z][a-z\d]*$|/$")
 _SHARD_NUMBER: Final = re.compile(r"(rank|shard|part)[-_=]?\d+|\d+-of-\d+", re.IGNORECASE)
 _SHARD: Final = re.compile(r"(rank|shard|part|states?|-of)[-_=]?\d|\.distcp$", re.IGNORECASE)
 
@@ -70,6 +73,30 @@ def step_of(name: str) -> str:
         outermost = checkpoint_in(folders[0].removesuffix("/"), name)
         return outermost if _STEP.search(outermost) else checkpoint_in(folders[-1].removesuffix("/"), name)
     return _SHARD_NUMBER.sub("*", name)
+
+
+def kin_of(name: str) -> str:
+    """Return a name's folder, first word and extension: `run-1/epoch/m*.pt` for `run-1/epoch_3/m-x7k.pt`."""
+    *folders, file = name.removesuffix("/").split("/")
+    path = [_FIRST_WORD.findall(folder)[0] if _STEP.search(folder) else folder for folder in folders]
+    return "/".join([*path, _FIRST_WORD.findall(file)[0]]) + "*" + "".join(_EXTENSION.findall(name))
+
+
+def kin_series(record: Record) -> int:
+    """Return the series of an end that says: a later model of its kin replaces this one."""
+    return series_id(record.kind, f"\0kin\0{kin_of(record.name)}")
+
+
+def retracted_series(record: Record) -> int:
+    """Return the series of an end that says: any listed model of its kin replaces this one."""
+    return series_id(record.kind, f"\0retracted\0{kin_of(record.name)}")
+
+
+def all_series(record: Record) -> list[int]:
+    """Return the series in which a version may replace others."""
+    if record.kind == "models" and is_mirrored(record):
+        return [record.series, kin_series(record)]
+    return [record.series] if record.series else []
 
 
 def is_shard(file: str) -> bool:

@@ -152,6 +152,7 @@ class Life(NamedTuple):
     # All `Deletion`s from a database so far (`content/descent.py`): their sum, and their highest `since`.
     deleted_games: int = 0
     deleted_since: int = 0
+    partners: bytes = b""  # the files that were overwritten together with this one: `content/joint_saves.py`
 
     @property
     def runs(self) -> list[tuple[int, ...]]:
@@ -368,7 +369,7 @@ def make_record(
         if _length(msgpack.packb(extended)) > MAX_RECORD_BYTES:
             # Drop these rather than refuse what fitted in 0.5.0.
             life = life._replace(parts=b"", folder_length=0, has_offloaded_games=False)
-            life = life._replace(deleted_games=0, deleted_since=0)
+            life = life._replace(deleted_games=0, deleted_since=0, partners=b"")
             extended = (*fields, withdrawn, _encoded(life))
         if life.anchor and _length(msgpack.packb(extended)) > MAX_RECORD_BYTES:
             life = life._replace(anchor=0)  # It only saves messages.

@@ -17,6 +17,7 @@ import trio
 from ringgossip._base.frozen import frozen
 from ringgossip._base.text import names_text
 from ringgossip.collecting.reading import FOLDER
+from ringgossip.content.joint_saves import pack_partners
 from ringgossip.content.metadata import fold_name, require_artifact_name
 from ringgossip.content.order import mirror_series
 from ringgossip.content.record import ArtifactKey, Life, Record, Scalar
@@ -26,9 +27,10 @@ from ringgossip.identity.certificate import BUNDLE_SUFFIX
 from ringgossip.net.thread_pools import Workers, one_by_one
 from ringgossip.node.engine import Engine
 from ringgossip.node.saves import Expectation, check_save
+from ringgossip.protocol.catalog.rollback import was_rolled_back
 from ringgossip.protocol.core import Draft, Effect, Published, PublishRefused
 from ringgossip.protocol.requests.answers import RollbackRequest, RolledBack
-from ringgossip.protocol.sharing.reading import AS_IT_IS, Reading
+from ringgossip.protocol.sharing.reading import AS_IT_IS, Reading, Unfinished
 from ringgossip.storage.files.disk import only
 from ringgossip.storage.published.publishing import Prepared, Progress
 
@@ -61,6 +63,7 @@ class Publication:
     size: int | None = None
     reading: Reading = AS_IT_IS
     expected: Expectation | None = None  # Refuse the remains of an interrupted save.
+    is_joint: bool = False  # Its batch is one save (`content/joint_saves.py`): sign all of it, or nothing.
     # Files are read concurrently, but must be signed in order. A publication waits for the event `after`, and
     # then sets the event `signed` to let the next one proceed.
     after: trio.Event | None = None
@@ -101,7 +104,14 @@ class Publisher:
             found = dict(enumerate(jobs)) | dict(zip(ready, read, strict=True))
             prepared = {place: one for place, one in found.items() if isinstance(one, Prepared)}
             await self._wait_for_predecessors(batch, read)
-            questions = [(partial(self._sign, one, batch[at]), one) for at, one in prepared.items()]
+            is_joint = any(publication.is_joint for publication in batch)
+            if is_joint and len(prepared) < len(batch):
+                self._discard(read)
+                found |= dict.fromkeys(prepared, Unfinished("another file of its save cannot be published"))
+                return list(found.values())
+            save = list(filter(self._is_new_content, prepared.values())) if is_joint else []
+            save.sort(key=lambda file: -file.size)
+            questions = [(partial(self._sign, file, batch[at], save), file) for at, file in prepared.items()]
             for place, answer in zip(prepared, await self._ask(questions, deadline), strict=True):
                 found[place] = self._outcome(prepared[place], answer)
             return list(found.values())
@@ -270,7 +280,15 @@ class Publisher:
                 return "that file is newer; touch this one to replace it"
         return ""
 
-    def _sign(self, one: Prepared, what: Publication, ticket: int, now: float) -> list[Effect]:
+    def _is_new_content(self, file: Prepared) -> bool:
+        """Return whether a scanned file gets a new version. Readers would wait in vain for any other."""
+        core = self._engine.core
+        known = core.query.record(ArtifactKey(file.kind, core.name, file.name))
+        return known is None or not (known.root == file.root or was_rolled_back(known, file.root))
+
+    def _sign(
+        self, one: Prepared, what: Publication, save: list[Prepared], ticket: int, now: float
+    ) -> list[Effect]:
         content = (one.size, one.chunk_size, one.root, one.metadata)
         life = Life(modified_ns=one.modified_ns, versions=what.versions or 1, lifetime=what.lifetime)
         life = life._replace(
@@ -278,6 +296,7 @@ class Publisher:
             one_version=what.versions == 1,
             offloaded=what.offloaded,
             parts=one.parts,
+            partners=pack_partners((file.name, file.root) for file in save if file is not one),
         )
         # Also if a command publishes the file, as it does to override a refusal.
         shared = (share.folder / one.name for share in self._engine.config.share if share.kind == one.kind)

@@ -22,7 +22,9 @@ from ringgossip.kinds import KINDS
 from ringgossip.protocol.catalog.choice import Otherwise, Slot
 from ringgossip.protocol.catalog.delivered import UNVERIFIED, Entries, Entry
 from ringgossip.protocol.catalog.pointing import first_usable
-from ringgossip.protocol.delivering_shards import Shards, Swap
+from ringgossip.protocol.delivering_jointly import JointSaves
+from ringgossip.protocol.delivering_shards import Shards
+from ringgossip.protocol.delivering_versions import FolderVersions, Swap
 from ringgossip.protocol.peer.queries import Queries
 from ringgossip.protocol.requests.answers import VersionsRequest, WaitRequest
 
@@ -72,10 +74,12 @@ class Planner:
         self.dirty: OrderedDict[Slot, None] = OrderedDict()
         self.notes: dict[str, str] = {}  # path -> a warning about what it holds
         self.users: dict[str, Record] = {}  # paths for which the user's own file is the version that counts
-        self.held: set[Slot] = set()  # those that keep an earlier version, because a pointer names it
+        self.held: set[Slot] = set()  # those that keep an earlier version, for a pointer or a torn save
         self.may_have_older: dict[Slot, None] = {}  # slots for which `searches` is to ask other nodes
         self._awaiting: dict[Slot, list[Target]] = {}  # pointers, with the targets that are missing
-        self._shards = Shards(query=query, folder=self)
+        versions = FolderVersions(query=query, folder=self)
+        self._shards = Shards(query=query, versions=versions)
+        self._joint = JointSaves(query=query, versions=versions)
         self._behind_bundle: dict[Slot, Record] = {}  # versions whose listed sidecars are of a later one
         self._bare_since: dict[Slot, float] = {}  # when a new version began to wait for its sidecars
         # Renamed files that await their new name: by root, and games by author.
@@ -169,6 +173,8 @@ class Planner:
         self._living = living
         self._shards.check_all(now)
         self.may_have_older |= dict.fromkeys(self._shards.to_search(now))
+        self._joint.check_all(now)
+        self.may_have_older |= dict.fromkeys(self._joint.to_search(now))
         for slot, rivals in self._contested.items():
             if not changed.isdisjoint(rivals):
                 self.mark(slot)
@@ -179,6 +185,7 @@ class Planner:
         """Take a dirty slot; return its rule, or None if a reload has left it without one."""
         del self.dirty[slot]
         self.held.discard(slot)
+        self._joint.forget(slot)
         self._contested.pop(slot, None)
         self.notes.pop(slot.path, None)
         if (rule := self.rule_for(slot)) is not None and bool(slot.origin) == rule.is_by_node:
@@ -200,7 +207,9 @@ class Planner:
             if chosen is Otherwise.REMOVE or (entry and entry.is_away):
                 self.users.pop(slot.path, None)
             return chosen
-        record, swap = self._in_step_with_shards(slot, chosen, now)
+        is_joint = bool(chosen.life.partners) and not rule.once  # An inbox keeps no earlier save.
+        in_step = self._in_step_with_partners if is_joint else self._in_step_with_shards
+        record, swap = in_step(slot, chosen, now)
         self.users.pop(slot.path, None)
         if record is None:
             return Otherwise.HELD
@@ -218,7 +227,15 @@ class Planner:
                 due = since + (_BUNDLE_SECONDS if belongs_to(newest, record) else _SIDECAR_SECONDS)
         # A replica changes under its link before we could remove the old sidecars, and heeds no pointer.
         is_bound = bundle or target_of(record) or self._pointers_to(slot) or self._shards.has_index(slot)
-        return PutVersion(record, bundle, may_link(rule, mirrored) and not is_bound, due, swap)
+        return PutVersion(record, bundle, may_link(rule, mirrored) and not (is_bound or is_joint), due, swap)
+
+    def _in_step_with_partners(self, slot: Slot, chosen: Record, now: float) -> tuple[Record | None, Swap]:
+        joint = self._joint.choose(slot, chosen, now)
+        if joint.note:
+            self.notes[slot.path] = joint.note
+        if joint.is_torn:
+            self.held.add(slot)
+        return joint.record, joint.swap
 
     def _in_step_with_shards(self, slot: Slot, chosen: Record, now: float) -> tuple[Record | None, Swap]:
         record, swap = self._shards.choose(slot, chosen, now)
@@ -382,7 +399,9 @@ class Planner:
             if slot in self._behind_bundle:
                 bundle = bundle_key(self._behind_bundle[slot].key)
                 found[slot] = VersionsRequest(bundle.kind, bundle.name, bundle.origin)
-            elif self._shards.is_sought(slot) or self._has_earlier_pointer(slot):
+            elif (
+                self._shards.is_sought(slot) or self._joint.is_sought(slot) or self._has_earlier_pointer(slot)
+            ):
                 found[slot] = VersionsRequest(slot.kind, slot.name, slot.origin or None)
         self.may_have_older = {}
         return found
@@ -397,6 +416,8 @@ class Planner:
             record = next(
                 (bundle for bundle in versions if belongs_to(bundle, self._behind_bundle[slot])), None
             )
+        elif self._joint.is_sought(slot):
+            record = self._joint.to_fetch(slot)
         elif index_of(slot.name) is not None:
             record = self._shards.to_fetch(slot)
         else:

@@ -9,38 +9,18 @@ gets the last whole save from the previous versions that other nodes keep.
 """
 
 from collections.abc import Callable, Iterator
-from typing import Final, NamedTuple, Protocol
+from typing import Final, NamedTuple
 
 from ringgossip._base.backoff import Backoff
-from ringgossip.config.settings import DeliverRule
 from ringgossip.content.order import is_older, precedence
 from ringgossip.content.record import Record
 from ringgossip.content.shards import Save, index_of, save_of, shard_names, shards_of
 from ringgossip.protocol.catalog.choice import Slot
-from ringgossip.protocol.catalog.delivered import Entry
 from ringgossip.protocol.catalog.rollback import is_rollback
+from ringgossip.protocol.delivering_versions import FolderVersions, Swap
 from ringgossip.protocol.peer.queries import Queries
 
 _SEARCH: Final = Backoff(5.0, 600.0)  # A search may cost requests to the bucket.
-
-
-class _Folder(Protocol):
-    """What this module needs of a `Planner`."""
-
-    def rule_for(self, name: Slot) -> DeliverRule | None: ...
-
-    def entry(self, slot: Slot) -> Entry | None: ...
-
-    def has(self, slot: Slot, root: str) -> bool: ...
-
-    def mark(self, slot: Slot) -> None: ...
-
-
-class Swap(NamedTuple):
-    """Shards that are delivered in one batch."""
-
-    shards: tuple[Slot, ...] = ()
-    index_path: str = ""  # removed once they are staged
 
 
 class _Change(NamedTuple):
@@ -63,9 +43,10 @@ _UNBOUND: Final = _Change(newest=[], wanted={})
 class Shards:
     """Chooses the versions of the shards and indexes in one delivery folder."""
 
-    def __init__(self, *, query: Queries, folder: _Folder) -> None:
+    def __init__(self, *, query: Queries, versions: FolderVersions) -> None:
         self._query = query
-        self._folder = folder
+        self._versions = versions
+        self._folder = versions.folder
         self._changing: dict[Slot, _Change] = {}  # by index: the state on which a decision was based
         self._outliving: dict[Slot, dict[Slot, None]] = {}  # by index: ended shards that are still needed
         self._searches: dict[Slot, _Search] = {}  # by index
@@ -86,7 +67,9 @@ class Shards:
             return record, Swap()
         change = self._advance(index, now)
         if slot in change.due:
-            return change.wanted[slot], Swap(change.due, index.path if self._is_delivered(index) else "")
+            return change.wanted[slot], Swap(
+                change.due, index.path if self._versions.is_delivered(index) else ""
+            )
         if slot == index and change.due:
             return None, Swap()
         if slot in change.wanted:
@@ -100,7 +83,7 @@ class Shards:
         if index is None:
             return False
         self._advance(index, now)
-        if index not in self._changing or slot in _shard_slots(index, self._counting(index)):
+        if index not in self._changing or slot in _shard_slots(index, self._versions.counting(index)):
             return False
         self._outliving.setdefault(index, {})[slot] = None
         return True
@@ -130,29 +113,31 @@ class Shards:
     # --- which save -------------------------------------------------------------------------------
 
     def _change(self, index: Slot, now: float) -> _Change:
-        record = self._local(index, now) or self._counting(index)
+        record = self._versions.local(index, now) or self._versions.counting(index)
         shards = _shard_slots(index, record)
         if record is None or not shards or self._is_chosen_by_hand(index, shards):
             return _UNBOUND
         newest = [*shards, index]
-        at_hand = [version for shard in shards if (version := self._at_hand(shard, now))]
+        at_hand = [version for shard in shards if (version := self._versions.at_hand(shard, now))]
         is_taken_over = len(at_hand) == len(shards) and _replace_without_index(at_hand, record)
         is_behind = Save.of_versions(at_hand) != save_of(record) and not is_taken_over
         if not is_behind:
             wanted = dict(zip(newest, [*at_hand, record], strict=True))
-        elif any(map(self._is_saved_here, [*at_hand, record])):
+        elif any(map(self._versions.is_saved_here, [*at_hand, record])):
             wanted = {}  # An earlier save must not replace the files of our own program.
         else:
-            wanted = self._last_whole(index, self._held)
-        due = tuple(slot for slot, version in wanted.items() if slot != index and self._lacks(slot, version))
+            wanted = self._last_whole(index, self._versions.held)
+        due = tuple(
+            slot for slot, version in wanted.items() if slot != index and self._versions.lacks(slot, version)
+        )
         return _Change(newest=newest, wanted=wanted, due=due, is_behind=is_behind)
 
     def _is_chosen_by_hand(self, index: Slot, shards: list[Slot]) -> bool:
         """Return whether the model's last change was the rollback of a single shard."""
-        record = self._counting(index)
+        record = self._versions.counting(index)
         if record is None or is_rollback(record):
             return False
-        versions = [record, *filter(None, map(self._counting, shards))]
+        versions = [record, *filter(None, map(self._versions.counting, shards))]
         return is_rollback(max(versions, key=lambda version: version.life.published_at))
 
     def _last_whole(self, index: Slot, versions: Callable[[Slot], list[Record]]) -> dict[Slot, Record]:
@@ -165,19 +150,6 @@ class Shards:
                 return {index._replace(name=version.name): version for version in (*shards, record)}
         return {}
 
-    def _lacks(self, shard: Slot, record: Record) -> bool:
-        entry = self._folder.entry(shard)
-        if self._folder.rule_for(shard) is None:
-            return False
-        if self._is_saved_here(record):
-            return False  # Our own program may have saved it over the delivery.
-        if entry is not None and entry.is_away and entry.was_taken(record):
-            return False  # Our own program has deleted it.
-        return not self._folder.has(shard, record.root.hex())
-
-    def _is_saved_here(self, record: Record) -> bool:
-        return self._query.is_ours(record) and not is_rollback(record)
-
     # --- an earlier save from other nodes ---------------------------------------------------------
 
     def to_search(self, now: float) -> Iterator[Slot]:
@@ -188,17 +160,17 @@ class Shards:
             if now >= due:
                 self._searches[index] = _Search(tries + 1, now + _SEARCH.delay(tries))
                 yield index
-                for record in self._obtainable(index):
+                for record in self._versions.obtainable(index):
                     yield from _shard_slots(index, record)
 
     def _is_stranded(self, index: Slot) -> bool:
         """Return whether the folder lacks a model, and the downloads of what counts will not bring one."""
-        record = self._counting(index)
+        record = self._versions.counting(index)
         if record is None or self._changing[index].wanted or self._folder.rule_for(index) is None:
             return False
-        if self._is_delivered(index) or self._is_saved_here(record):
+        if self._versions.is_delivered(index) or self._versions.is_saved_here(record):
             return False
-        counting = filter(None, map(self._counting, _shard_slots(index, record)))
+        counting = filter(None, map(self._versions.counting, _shard_slots(index, record)))
         return Save.of_versions(counting) != save_of(record)
 
     def is_sought(self, slot: Slot) -> bool:
@@ -207,36 +179,7 @@ class Shards:
 
     def to_fetch(self, slot: Slot) -> Record | None:
         """Return a slot's version in the last whole save that the cluster is known to have."""
-        return self._last_whole(_index_slot(slot) or slot, self._obtainable).get(slot)
-
-    # --- lookups ----------------------------------------------------------------------------------
-
-    def _obtainable(self, slot: Slot) -> list[Record]:
-        return [record for record, _ in self._query.obtainable(slot)]
-
-    def _held(self, slot: Slot) -> list[Record]:
-        return list(filter(self._query.holds, self._obtainable(slot)))
-
-    def _at_hand(self, shard: Slot, now: float) -> Record | None:
-        """Return the version of a shard that counts, unless the folder still needs its download."""
-        counting = self._counting(shard)
-        if self._folder.rule_for(shard) is None:
-            return counting
-        if counting is not None and self._folder.has(shard, counting.root.hex()):
-            return counting  # `keep:` may have evicted its replica.
-        return self._local(shard, now)
-
-    def _counting(self, slot: Slot) -> Record | None:
-        return self._query.counting_of(self._query.rivals(slot))
-
-    def _local(self, slot: Slot, now: float) -> Record | None:
-        chosen = self._query.delivery(slot, None, now)
-        return chosen if isinstance(chosen, Record) else None
-
-    def _is_delivered(self, slot: Slot) -> bool:
-        entry = self._folder.entry(slot)
-        is_there = entry is not None and bool(entry.contents) and not entry.is_away
-        return is_there and self._folder.rule_for(slot) is not None
+        return self._last_whole(_index_slot(slot) or slot, self._versions.obtainable).get(slot)
 
 
 def _replace_without_index(shards: list[Record], index: Record) -> bool:

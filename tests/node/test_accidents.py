@@ -104,7 +104,7 @@ async def test_crash_loop_in_a_fixed_folder_leaves_a_matching_set(run: Run) -> N
     for size in (200, 300):
         await run.save("last/weights", size=size, rest=1)
         await write(run, "last/optimizer", bytes(size))
-    assert [version.sequence for version in await run.a.peer.versions("models", "last/weights")] == [2, 1]
+    assert [version.sequence for version in await run.a.peer.versions("models", "last/weights")] == [1]
     await run.save(*full("last"), size=400)
     assert {(run.b.inbox / "models" / name).stat().st_size for name in full("last")} == {407}
 

@@ -73,14 +73,14 @@ class _Turn:
     rule: DeliverRule | None
     record: Record | None = None  # the version to deliver
     job: Job | None = None
-    shards: tuple[Slot, ...] = ()  # those that share its batch, whatever their size
+    swap: tuple[Slot, ...] = ()  # those that share its batch, whatever their size
     error: Exception | None = None
 
     @property
     def goes_alone(self) -> bool:
         """Whether it may not share a batch. A pointer and its target each depend on what the other holds."""
         record = self.record
-        return record is not None and bool(self.shards or record.size > _SMALL_BYTES or target_of(record))
+        return record is not None and bool(self.swap or record.size > _SMALL_BYTES or target_of(record))
 
 
 class Destination:
@@ -320,7 +320,7 @@ class Destination:
             elif not turn.goes_alone:
                 batch[slot.path] = turn
             elif not batch:
-                return [turn, *await self._other_shards(files, turn)]
+                return [turn, *await self._rest_of_swap(files, turn)]
             else:  # It is planned afresh after this batch, which may change its plan.
                 self.planner.mark(slot)
                 self.planner.dirty.move_to_end(slot, last=False)
@@ -329,9 +329,9 @@ class Destination:
                 break
         return list(batch.values())
 
-    async def _other_shards(self, files: DeliveryFolder, first: _Turn) -> list[_Turn]:
+    async def _rest_of_swap(self, files: DeliveryFolder, first: _Turn) -> list[_Turn]:
         turns = []
-        for slot in [shard for shard in first.shards if shard != first.slot][: LANES - 1]:
+        for slot in [other for other in first.swap if other != first.slot][: LANES - 1]:
             self.planner.mark(slot)
             turn = await self._begin(files, slot)
             if turn.job is None:
@@ -451,7 +451,7 @@ class Destination:
                 self._pending[slot] = _Pending(due)
             case PutVersion() as place:
                 turn.record = place.record
-                turn.shards = place.swap.shards
+                turn.swap = place.swap.slots
                 turn.job = self._orders.job(files, rule, slot, place, awaited=bool(turn.waiters))
 
     def _leads_to_database(self, entry: Entry | None) -> bool:
@@ -484,7 +484,7 @@ class Destination:
             self._announcer.announced.pop(path, None)
 
     async def _fetch_older_versions(self) -> None:
-        """Get the missed versions of pointers, sidecars and shards that fit what is here."""
+        """Get the missed versions of pointers, sidecars and saves that fit what is here."""
         while True:
             await trio.sleep(_OLDER_SECONDS)
             for slot, search in self.planner.searches().items():

@@ -241,6 +241,8 @@ class WaitForAll:
                 if there is not None and planner.satisfies(slot, target, exactly=False):
                     is_old = best != listed[0] and not planner.satisfies(slot, listed[0], exactly=False)
                     warning = f"no living node holds the newest version of {path}" if is_old else ""
+                    if slot in planner.held:
+                        warning = warning or f"{path}: {_obstacle(folder, slot)}"
                     self._found.append(Found(target, there, warning))
                     break
                 if there is not None and slot in planner.held:  # Its author may have died before the pointer.

@@ -65,8 +65,9 @@ class Attempts:
         files: Mapping[str, Signature],
         after: trio.Event | None = None,
         signed: trio.Event | None = None,
+        is_joint: bool = False,
     ) -> None:
-        """Publish finished files together. `after` and `signed` are those of `Publication`."""
+        """Publish finished files together. The other arguments are those of `Publication`."""
         started = trio.current_time()
         is_batch = all(is_tiny(self.settling, *file) for file in files.items())
         publish = self.publish_tiny if is_batch else self.publish_usual
@@ -85,7 +86,9 @@ class Attempts:
             del files[name]
         if not files:
             return
-        batch = [self._publication(name, signature, after, signed) for name, signature in files.items()]
+        batch = [
+            self._publication(name, signature, after, signed, is_joint) for name, signature in files.items()
+        ]
         try:
             outcomes = await publish(batch)
         except Exception as error:
@@ -94,7 +97,12 @@ class Attempts:
             self._note(name, signature, outcome, started)
 
     def _publication(
-        self, name: str, signature: Signature, after: trio.Event | None, signed: trio.Event | None
+        self,
+        name: str,
+        signature: Signature,
+        after: trio.Event | None,
+        signed: trio.Event | None,
+        is_joint: bool,
     ) -> Publication:
         share, seen, is_folder = self.share, self.settling.seen[name], name.endswith("/")
         reference = seen.target if self.references is None else self.references.found.get(name)
@@ -113,6 +121,7 @@ class Attempts:
             size=signature.size if is_folder else None,
             reading=seen.reading,
             expected=self._expectation(name, signature),
+            is_joint=is_joint,
             after=after,
             signed=signed,
         )

@@ -2,7 +2,7 @@
 
 Files that finish in one scan are read concurrently, but signed in the order of their modification times; with
 `as:`, they go one at a time. Tiny files go in batches through a queue of their own, so that they never wait
-behind large ones.
+behind large ones. The files of a joint save are one batch.
 """
 
 from collections import deque
@@ -19,7 +19,7 @@ _TINY_BATCH = 64  # Most tiny files that are published in one batch.
 _TINY_BATCHES = 2  # Concurrent batches of tiny files: one is read while the other waits for the disk.
 
 
-_Publish = Callable[[Mapping[str, Signature], trio.Event | None, trio.Event], Awaitable[None]]
+_Publish = Callable[[Mapping[str, Signature], trio.Event | None, trio.Event, bool], Awaitable[None]]
 
 
 def is_tiny(settling: Settling, name: str, signature: Signature) -> bool:
@@ -37,17 +37,19 @@ class Backlog:
         self._databases = _Queue(nursery, publish, _MAX_PUBLICATIONS, 1)
         self._tiny = _Queue(nursery, publish, _TINY_BATCHES, _TINY_BATCH)
 
-    def add(self, names: list[str]) -> None:
-        """Queue the finished files of one scan. Each is signed after the one before it in its queue."""
+    def add(self, saves: list[list[str]]) -> None:
+        """Queue the finished saves of one scan. Each is signed after the one before it in its queue."""
         begun: set[_Queue] = set()
-        for name in names:
-            seen = self._settling.seen[name]
-            seen.busy = True
-            queue = self._tiny if is_tiny(self._settling, name, seen.signature) else self._usual
-            if self._settling.is_database(name):
-                self._databases.add(name, seen.signature, False)
+        for names in saves:
+            files = {name: self._settling.seen[name].signature for name in names}
+            for name in names:
+                self._settling.seen[name].busy = True
+            first, *others = names
+            queue = self._tiny if not others and is_tiny(self._settling, first, files[first]) else self._usual
+            if self._settling.is_database(first):
+                self._databases.add(files, False)
             else:
-                queue.add(name, seen.signature, queue in begun)
+                queue.add(files, queue in begun)
                 begun.add(queue)
 
 
@@ -59,11 +61,11 @@ class _Queue:
         self._nursery = nursery
         self._publish = publish
         self._free = tasks
-        self._waiting: deque[tuple[str, Signature, bool]] = deque()
+        self._waiting: deque[tuple[Mapping[str, Signature], bool]] = deque()
         self._signed: trio.Event | None = None  # of the batch that began last
 
-    def add(self, name: str, signature: Signature, follows: bool) -> None:
-        self._waiting.append((name, signature, follows))
+    def add(self, files: Mapping[str, Signature], follows: bool) -> None:
+        self._waiting.append((files, follows))
         if self._free:
             self._free -= 1
             self._nursery.start_soon(self._work)
@@ -71,9 +73,10 @@ class _Queue:
     async def _work(self) -> None:
         while self._waiting:
             batch = [self._waiting.popleft() for _ in range(min(self._batch, len(self._waiting)))]
-            _, _, follows = batch[0]
+            first, follows = batch[0]
             after = self._signed if follows else None
             signed = self._signed = trio.Event()
-            await self._publish({name: signature for name, signature, _ in batch}, after, signed)
+            files = {name: signature for save, _ in batch for name, signature in save.items()}
+            await self._publish(files, after, signed, len(first) > 1)
             signed.set()  # also if nothing was signed
         self._free += 1

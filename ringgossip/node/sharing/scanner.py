@@ -10,10 +10,11 @@ import os
 from collections.abc import Mapping
 from contextlib import suppress
 from itertools import islice
-from posixpath import dirname
+from posixpath import basename, dirname
 from typing import Final
 
 from ringgossip.config import ShareFolder
+from ringgossip.content.checkpoints import is_log
 from ringgossip.errors import ArtifactRefused
 from ringgossip.kinds import KINDS
 from ringgossip.node.delivery.deliveries import Deliveries
@@ -73,7 +74,10 @@ class Scanner(Marks):
 
     def _note_candidates(self, found: Mapping[str, Signature], known: Mapping[str, Seen]) -> None:
         unpublished = (name for name in found if name in known and known[name].done != found[name])
-        at_rest = (name for name in unpublished if known[name].signature == found[name])
+        at_rest = [name for name in unpublished if known[name].signature == found[name]]
+        if self._share.kind == "models":
+            models = islice((name for name in at_rest if not is_log(basename(name))), _MAX_CANDIDATES)
+            self.being_written = {name for name in models if has_writer(self.top / name)}
         candidates = list(islice(filter(is_candidate, at_rest), _MAX_CANDIDATES))
         forms: dict[str, Form] = {}
         for name in candidates:

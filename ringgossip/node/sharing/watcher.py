@@ -29,6 +29,7 @@ from ringgossip.node.sharing.sidecars import Sidecars
 from ringgossip.node.sharing.skipped import MAX_LISTED, MAX_SKIPPED, Skipped
 from ringgossip.protocol.sharing.early import QUIET_SECONDS, is_candidate
 from ringgossip.protocol.sharing.folders import Completion, is_misjudged
+from ringgossip.protocol.sharing.joining import Joining
 from ringgossip.protocol.sharing.references import References
 from ringgossip.protocol.sharing.settling import Settling
 
@@ -69,8 +70,10 @@ class SharedFolder:
         self.scanner = Scanner(share, deliveries, sidecars)
         self.settling = Settling(share, self.scanner)
         self._references: References | None = None
+        self._joining: Joining | None = None
         if names is not None and share.mirrors_models:
             self._references = References(settling=self.settling, records=names.records)
+            self._joining = Joining(self.settling, names.records.counting)
         self.attempts = Attempts(
             share=share,
             scanner=self.scanner,
@@ -141,7 +144,7 @@ class SharedFolder:
                     await self._names.renamed_games.scanned(found, self._workers, nursery)
                 absent = [] if self._names is None else self._names.mirror.absent(settling, found)
                 settling.unfinished = self._unfinished(found) | self._split_misjudged()
-                backlog.add(settling.finished(found, now, is_extra=is_extra))
+                backlog.add(self._saves(settling.finished(found, now, is_extra=is_extra), now))
                 settling.scanned_at = started
                 if self._references is not None:
                     self._references.scanned()
@@ -182,6 +185,9 @@ class SharedFolder:
     def _on_save(self) -> None:
         self._has_new_save = True
         self._pause.deadline = min(self._pause.deadline, self._rested_at)
+
+    def _saves(self, ready: list[str], now: float) -> list[list[str]]:
+        return [[name] for name in ready] if self._joining is None else self._joining.saves(ready, now)
 
     def _unfinished(self, found: Mapping[str, Signature]) -> dict[str, str]:
         folders = self._completion.unfinished(self.scanner.folders.found, self.settling.seen)

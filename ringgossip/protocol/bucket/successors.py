@@ -10,7 +10,7 @@ from enum import Enum, auto
 from typing import Final
 
 from ringgossip.content.catalog import Catalog
-from ringgossip.content.checkpoints import numbered_folders
+from ringgossip.content.checkpoints import all_series, kin_series, numbered_folders
 from ringgossip.content.order import mirror_series, position
 from ringgossip.content.parts import lacks_parts
 from ringgossip.content.pointers import target_of
@@ -68,7 +68,7 @@ class Successors:
         """Return whether the bucket has `other`; `NONE` unless that replaces the name which ends."""
         if other.kind != end.kind or is_bundle(other):
             return Presence.NONE
-        is_mirrored = end.series == mirror_series(end.kind, end.name)
+        is_mirrored = end.series in (mirror_series(end.kind, end.name), kin_series(end))
         if is_mirrored and not is_renamed and position(other)[0] < end.life.position:
             return Presence.NONE  # An older checkpoint that the trainer keeps, such as its best.
         if lacks_parts(other.life.parts, of=end.life.parts):
@@ -139,4 +139,6 @@ class Successors:
 
 
 def _labels(record: Record) -> list[int | bytes | str]:
-    return [record.series, record.root, *numbered_folders(record.name)] if record.series else [record.root]
+    return (
+        [*all_series(record), record.root, *numbered_folders(record.name)] if record.series else [record.root]
+    )

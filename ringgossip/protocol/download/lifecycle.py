@@ -13,6 +13,7 @@
 
 from collections.abc import Callable
 
+from ringgossip.content.joint_saves import partners_of
 from ringgossip.content.record import Record
 from ringgossip.content.shards import index_of
 from ringgossip.events import TransferStalled
@@ -104,16 +105,21 @@ class Lifecycle:
 
     def _awaits_earlier_save(self, record: Record, now: float) -> bool:
         index = index_of(record.name)
-        if index is None:
+        partners = partners_of(record)
+        if index is None and not partners:
             return False
         by_author = (pull for pull in self._slots.by_root.values() if pull.record.origin == record.origin)
-        shards = (pull for pull in by_author if index_of(pull.record.name) == index)
-        earlier = (pull for pull in shards if pull.record.life.published_at < record.life.saved_at)
+        if partners:
+            related = [pull for pull in by_author if pull.record.name in partners]
+        else:
+            related = [pull for pull in by_author if index_of(pull.record.name) == index]
+        earlier = (pull for pull in related if pull.record.life.published_at < record.life.saved_at)
         return any(now < self._last_served(pull, now) + STALLED for pull in earlier)
 
     def _last_served(self, pull: Pull, now: float) -> float:
-        """Return when a download last advanced. A shard also does while it waits for its turn on a link."""
-        if index_of(pull.record.name) is None or not (pull.asked or pull.offered()):
+        """Return when a download last advanced. Part of a save also does while it queues on a link."""
+        is_part = index_of(pull.record.name) is not None or pull.record.life.partners
+        if not is_part or not (pull.asked or pull.offered()):
             return pull.last_progress
         sources = filter(None, map(self._scheduler.sources.get, pull.holders))
         answering = (source for source in sources if now >= source.slow_until)

@@ -15,6 +15,7 @@ from typing import Final
 
 from ringgossip._base.text import names_text
 from ringgossip.content.catalog import Unlisted
+from ringgossip.content.checkpoints import all_series
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol import flag_rows
@@ -76,7 +77,7 @@ class Expiry:
 
     def check(self, record: Record, now: float) -> None:
         """Schedule a sweep if this artifact is expired, or may relieve an expired one of its series."""
-        if record.series in self._kept_series or self._is_expired(record.key):
+        if not self._kept_series.keys().isdisjoint(all_series(record)) or self._is_expired(record.key):
             self._sweep_at = min(self._sweep_at, now + _SWEEP_DELAY)
 
     def clock_changed(self, now: float) -> Out:
@@ -136,7 +137,7 @@ class Expiry:
 
     def _fuller_checkpoints(self) -> list[Problem]:
         """Only this node can report them: for their author, a successor that we have missed ended them."""
-        kept = (record for records in self._kept_series.values() for record in records)
+        kept = dict.fromkeys(record for records in self._kept_series.values() for record in records)
         fuller = filter(self._guard.has_thinner_successor, filter(self._inventory.holds, kept))
         if not (names := sorted({record.name for record in fuller})):
             return []
@@ -176,7 +177,8 @@ class Expiry:
             if not obstacle:
                 removals.append(removal)
             elif obstacle == LAST_OF_SERIES:
-                self._kept_series.setdefault(record.series, []).append(record)
+                for series in all_series(record):
+                    self._kept_series.setdefault(series, []).append(record)
         self._sweep_at = now + self._until_next_sweep(len(removals), obstacles)
         # Oldest first: removing the visible version first would make its predecessor the only one.
         removals.sort(key=lambda removal: removal.record.sequence)

@@ -34,6 +34,7 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from ringgossip.content.catalog import Unlisted
+from ringgossip.content.checkpoints import kin_series, retracted_series
 from ringgossip.content.descent import descent, outlasts_expiry
 from ringgossip.content.extracts import extracted_from, is_extract
 from ringgossip.content.order import is_mirrored, position
@@ -46,7 +47,7 @@ from ringgossip.protocol.context import Context
 from ringgossip.protocol.core import Cause, RemoveCopy
 from ringgossip.protocol.replicas.copies import READABLE_BUCKET, Purpose, Shortfall, shortfall
 from ringgossip.protocol.replicas.inventory import Reason
-from ringgossip.protocol.replicas.pieces import has_later_folder
+from ringgossip.protocol.replicas.pieces import has_kin_folder, has_later_folder
 from ringgossip.protocol.replicas.replica_map import entry_of
 
 NOT_HERE: Final = "it is not here"
@@ -365,10 +366,25 @@ class Guard:
             return False  # It has expired by age as well, or has another name now.
         if is_bundle(record) or self._versions.is_ours(record):
             return False
+        if newest.series in (kin_series(record), retracted_series(record)):
+            return not self._has_kin_instead(record, newest)
         later = (other for other in self._inventory.of_series(record.series) if self._succeeds(other, record))
         if folder := record.name[: newest.life.folder_length]:
             return not has_later_folder(self._inventory, folder, list(later))
         return not any(later)
+
+    def _has_kin_instead(self, record: Record, end: Record) -> bool:
+        """Return whether we hold what replaces a model that `sharing/rotations.py` has ended."""
+        kin = self._inventory.of_series(kin_series(record))
+        if end.series == retracted_series(record):
+            return any(not self._catalog.is_unlisted(other.key) for other in kin)
+        later = [other for other in kin if self._succeeds(other, record)]
+        folder = record.name[: end.life.folder_length]
+        if not folder:
+            return bool(later)
+        ends = filter(None, (self._catalog.get(file.key) for file in self._inventory.in_folder(folder)))
+        files = [file for file in ends if file.life.folder_length or not file.withdrawn]
+        return has_kin_folder(self._inventory, files, later)
 
     def has_thinner_successor(self, record: Record) -> bool:
         """Return whether we hold a later checkpoint of the series that lacks some files of this one."""

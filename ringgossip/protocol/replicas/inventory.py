@@ -11,7 +11,7 @@ from collections.abc import Callable, Container, Mapping
 from enum import Enum, auto
 
 from ringgossip._base.bit_set import BitSet
-from ringgossip.content.checkpoints import numbered_folders
+from ringgossip.content.checkpoints import all_series, numbered_folders
 from ringgossip.content.descent import descent, is_overtaken
 from ringgossip.content.record import ArtifactKey, Record, publication_of
 from ringgossip.content.sidecars import content_id
@@ -59,8 +59,9 @@ class Inventory:
         records = self._complete.setdefault(record.root, [])
         if record not in records:
             records.append(record)
+            for series in all_series(record):
+                self._series.setdefault(series, {})[record] = None
             if record.series:
-                self._series.setdefault(record.series, {})[record] = None
                 for folder in numbered_folders(record.name):
                     self._folders.setdefault(folder, {})[record] = None
             self._on_change(record, True)
@@ -71,10 +72,11 @@ class Inventory:
         records = self._complete.get(record.root)
         if records and record in records:
             records.remove(record)
+            for series in all_series(record):
+                del self._series[series][record]
+                if not self._series[series]:
+                    del self._series[series]
             if record.series:
-                del self._series[record.series][record]
-                if not self._series[record.series]:
-                    del self._series[record.series]
                 for folder in numbered_folders(record.name):
                     del self._folders[folder][record]
                     if not self._folders[folder]:
@@ -108,7 +110,7 @@ class Inventory:
         return list(self._folders.get(folder, ()))
 
     def of_series(self, series: int) -> list[Record]:
-        """Return every version held that a `newest` rule has put into this series."""
+        """Return every version held that a `newest` rule or a mirror has put into this series."""
         return list(self._series.get(series, ()))
 
     def versions(self) -> list[Record]:

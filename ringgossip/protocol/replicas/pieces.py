@@ -5,8 +5,9 @@ predecessors while its large ones are still on their way, and leave the node wit
 """
 
 from collections import Counter
+from collections.abc import Callable
 
-from ringgossip.content.checkpoints import Step, numbered_folders
+from ringgossip.content.checkpoints import Step, kin_of, numbered_folders
 from ringgossip.content.order import template
 from ringgossip.content.record import Record
 from ringgossip.content.sidecars import is_bundle
@@ -26,6 +27,13 @@ def has_later_folder(inventory: Inventory, folder: str, successors: list[Record]
     )
 
 
-def _templates(records: list[Record]) -> Counter[str]:
+def has_kin_folder(inventory: Inventory, files: list[Record], successors: list[Record]) -> bool:
+    """Like `has_later_folder`, for the `files` of a folder whose name does not show which one is later."""
+    own = {path for record in files for path in numbered_folders(record.name)}
+    others = {path for record in successors for path in numbered_folders(record.name)} - own
+    return any(_templates(files, kin_of) <= _templates(inventory.in_folder(path), kin_of) for path in others)
+
+
+def _templates(records: list[Record], pattern_of: Callable[[str], str] = template) -> Counter[str]:
     names = {record.name for record in records if record.kind == "models" and not is_bundle(record)}
-    return Counter(map(template, names))
+    return Counter(map(pattern_of, names))

@@ -1,7 +1,8 @@
 """Decide what becomes of a name that a program has deleted from a mirrored folder.
 
-`succession.py` says how far it is from being replaced. Our own copy, usually an open descriptor, takes up the
-space that the program meant to free, so that of a model is released as early as possible:
+`succession.py` says by the names how far it is from being replaced; where they do not show it, `rotations.py`
+may know. Our own copy, usually an open descriptor, takes up the space that the program meant to free, so that
+of a model is released as early as possible:
 
 | the name | it expires | our copy |
 |---|---|---|
@@ -29,8 +30,8 @@ from typing import Final, NamedTuple
 
 from ringgossip._base.signature import Signature
 from ringgossip.config import ShareFolder
-from ringgossip.content.checkpoints import Step, checkpoint_of, step_of
-from ringgossip.content.order import is_mirrored, mirror_series
+from ringgossip.content.checkpoints import Step, checkpoint_of, kin_of, kin_series, retracted_series, step_of
+from ringgossip.content.order import is_mirrored, mirror_series, position
 from ringgossip.content.pointers import Target, target_of
 from ringgossip.content.record import ArtifactKey, Life, Record
 from ringgossip.kinds import KINDS
@@ -38,6 +39,7 @@ from ringgossip.problems import Problem, problem
 from ringgossip.protocol.catalog.rollback import is_rollback
 from ringgossip.protocol.peer import PeerCore
 from ringgossip.protocol.replicas.copies import Purpose
+from ringgossip.protocol.sharing.rotations import Line, Rotations, is_equivalent
 from ringgossip.protocol.sharing.settling import Seen, Settling
 from ringgossip.protocol.sharing.succession import GRACE, Save, Standing, Verdict, family_of, judge, row_of
 
@@ -91,6 +93,7 @@ class Mirror:
         self._of_lost_trainers: list[Record] = []
         self._ending: dict[Record, None] = {}  # Our copies outlast their names while they are being received.
         self._held: dict[str, list[str]] = {}  # reason -> the names to report
+        self._rotations = Rotations(listed)
         self._due = -math.inf
         self.is_tight = False
         self.last_good: list[Record] = []  # deleted for a save that was then interrupted
@@ -201,6 +204,8 @@ class Mirror:
         """Take the `absent` names that do not exist, and the free bytes of the folder's disk."""
         if missing:
             self._note_deletions(settling, missing, now)
+        if self._share.mirrors_models:
+            self._rotations.scanned(settling, self._deleted, now)
         if now < self._due:
             return Decisions([], [])
         self._due = now + (len(self._known) + len(self._deleted)) / _NAMES_PER_SECOND
@@ -235,7 +240,7 @@ class Mirror:
         rotated = [record for record in deleted if record not in ends and record.name not in self._unseen]
         saves, unfinished = self._families_of(settling, rotated)
         arriving = {family_of(save.record.name) for save in saves if self._query.is_pulled(save.record.root)}
-        verdicts = list(judge(saves, unfinished, settling.seen))
+        verdicts = list(self._by_behaviour(settling, saves, judge(saves, unfinished, settling.seen)))
         self.last_good = _before_interrupted_saves(settling, verdicts)
         idle = []
         for verdict in verdicts:
@@ -243,7 +248,7 @@ class Mirror:
             if _is_named(verdict.records, pointers):
                 self._hold(verdict, _NAMED, now)
             elif self._may_end(verdict, now):
-                ends |= {record: _end(record, verdict.folder) for record in verdict.records}
+                ends |= {record: _end(record, verdict.folder, verdict.series) for record in verdict.records}
             elif verdict.standing is not Standing.REPLACED:
                 self._hold(verdict, _REASONS[verdict.standing], now)
                 idle += verdict.records if self._is_idle(verdict, now) else []
@@ -251,6 +256,54 @@ class Mirror:
         releases = self._releasable(settling, [*rotated, *self._ending] if is_short else idle)
         self._ending |= dict.fromkeys(record for record in rotated if record in ends)
         return Decisions(list(ends.items())[:_BATCH], releases)
+
+    def _by_behaviour(
+        self, settling: Settling, saves: list[Save], verdicts: Iterable[Verdict]
+    ) -> Iterator[Verdict]:
+        """Judge the models again for which the names show no successor in the folder."""
+        copied = sorted((save.record for save in saves if save.is_copied), key=position)
+        last_copied = {self._rotations.line_of(record.name): record for record in copied}
+        for by_name in verdicts:
+            records = by_name.records
+            # Files that have replaced each other were never one checkpoint, so holders need no such folder.
+            verdict = by_name._replace(folder="") if self._rotations.have_rotated(records) else by_name
+            is_open = verdict.standing in (Standing.NO_SUCCESSOR, Standing.SUCCESSOR_DELETED)
+            is_by_score = not by_name.folder and verdict.saves[0].was_rotated  # `succession.py` follows it.
+            if is_by_score or not is_open or not all(map(is_mirrored, records)):
+                yield verdict
+            elif all(self._is_retracted(settling, record) for record in records):
+                yield verdict._replace(standing=Standing.REPLACED, series=retracted_series)
+            else:
+                standing = max(self._standing_in_line(settling, record, last_copied) for record in records)
+                is_rotated = standing is not Standing.NO_SUCCESSOR
+                yield (
+                    Verdict(verdict.saves, standing, verdict.folder, series=kin_series)
+                    if is_rotated
+                    else verdict
+                )
+
+    def _standing_in_line(
+        self, settling: Settling, record: Record, last_copied: Mapping[Line | None, Record]
+    ) -> Standing:
+        line = self._rotations.line_of(record.name)
+        newest = None if line is None else self._finished(settling, line.newest)
+        if newest is None or not is_equivalent(newest, record):
+            return Standing.NO_SUCCESSOR
+        copied = last_copied.get(line, record)  # Rotation may be faster than the link.
+        if position(copied) > position(record) and is_equivalent(copied, record):
+            return Standing.REPLACED
+        return (
+            Standing.REPLACED if self._query.is_safe(newest, Purpose.ROTATION) else Standing.SUCCESSOR_UNSENT
+        )
+
+    def _is_retracted(self, settling: Settling, record: Record) -> bool:
+        """Return whether a model was there only for a moment, beside a safe one of its kin that stays."""
+        if record.name not in self._rotations.retracted or record.name in settling.renames.pending:
+            return False
+        deleted_at = self._deleted[record.name].at
+        older = (name for name, seen in settling.seen.items() if seen.first_found < deleted_at)
+        kin = (self._finished(settling, name) for name in older if kin_of(name) == kin_of(record.name))
+        return any(self._query.is_safe(other, Purpose.ROTATION) for other in filter(None, kin))
 
     def _pointers_by_target(self) -> dict[str, set[ArtifactKey]]:
         pointers: dict[str, set[ArtifactKey]] = {}
@@ -449,8 +502,8 @@ def _is_named(records: list[Record], pointers: Mapping[str, set[ArtifactKey]]) -
     return any(pointers.get(name.removesuffix("/"), set()) - keys for name in names)
 
 
-def _end(record: Record, folder: str = "") -> Life:
-    series = record.series or mirror_series(record.kind, record.name)
+def _end(record: Record, folder: str = "", series_of: Callable[[Record], int] | None = None) -> Life:
+    series = series_of(record) if series_of else record.series or mirror_series(record.kind, record.name)
     return Life(expired=True, series=series, parts=record.life.parts, folder_length=len(folder))
 
 

@@ -14,6 +14,7 @@ from enum import Enum, auto
 from typing import Final, NamedTuple
 
 from ringgossip._base.signature import Signature
+from ringgossip.content.joint_saves import optimizer_stem
 from ringgossip.content.pointers import Target
 from ringgossip.content.shards import INDEXES, Save, index_of, save_of, shard_count, shard_names
 from ringgossip.protocol.sharing.records import ShareRecords
@@ -114,6 +115,8 @@ class References:
         whole = self._records.counting(stump)
         if before is None or whole is None or name in self._settling.refused:
             return False
+        if optimizer_stem(stump) == "" and self._settling.is_untried(stump, found[stump]):
+            return False  # It is saved again, and `joining.py` publishes both or neither.
         if 2 * whole.size < before.size or self._settling.never_settles(stump):
             return False  # A marker or a log must not hold back the weights.
         return found[name].mtime <= found[stump].mtime

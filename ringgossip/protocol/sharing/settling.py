@@ -7,7 +7,8 @@ as the snapshot pacer allows, and at once for a drain. An unfinished file of the
 the store, which takes it if it is a database or has only grown. A file whose version rests on samples or file
 times is in doubt: it is hashed again when it comes to rest, and when its writer closes it.
 
-A whole zip or safetensors file usually needs no settle time: see `early.py`.
+A whole zip or safetensors file usually needs no settle time: see `early.py`. A model whose writer has only
+paused needs more. Some programs never close their files, so that wait is limited.
 """
 
 import math
@@ -31,6 +32,7 @@ from ringgossip.protocol.sharing.renames import Renames
 _UNSETTLED_SECONDS = 30.0  # A file that is still changing this long after its settle time is reported.
 _REWRITE_SECONDS = 60.0  # After this long, a rewritten file of the kind `files` is published unfinished.
 _PAUSE_SECONDS = 3.0  # The writer of a database that is unchanged for this long has paused; an estimate.
+_OPEN_SECONDS = 120.0  # After this long, a model is published although its writer still has it open.
 _REST_SECONDS = 60.0  # Linux hides further writes to a mapped page until it is written back, within 35 s.
 _REHASH_RATE = 2e6  # bytes per second, on average, for a log that comes to rest after every line
 _DRAIN_REHASH_BYTES = 256 << 20  # A drain has no time to hash a larger log again.
@@ -85,6 +87,7 @@ class Marks:
     """What the last scan has found out besides signatures; by default, nothing."""
 
     closed: Collection[str] = ()  # the files in doubt that have no writer
+    being_written: Collection[str] = ()  # the unpublished models that have a writer
     forms: Mapping[str, Form] = {}  # of the closed files that may be finished early
     pointers: Mapping[str, str] = {}  # the text of each file that may be a pointer (`references.py`)
 
@@ -182,7 +185,7 @@ class Settling:
         early = self._finished_early(found, now) if self.share.finishes_early else ()
         for name, signature in found.items():
             seen = self.seen[name]
-            if not self._may_try(name, seen, now):
+            if not self._may_try(name, seen, now) or self._has_paused_writer(name, seen, now):
                 continue
             reading = self._reading(name, seen, now, is_early=name in early)
             if reading is not None:
@@ -240,6 +243,13 @@ class Settling:
         if seen.done == seen.signature and not seen.is_in_doubt:
             return False
         return now >= seen.not_before or self._is_urgent(seen)
+
+    def _has_paused_writer(self, name: str, seen: Seen, now: float) -> bool:
+        if name not in self.scanner.being_written or self.scanner.is_marked(name, seen.signature):
+            return False
+        # A writer alone shows nothing: a mapped or growing file stays open between its saves.
+        is_shorter = seen.done is not None and seen.signature.size < seen.done.size
+        return is_shorter and now < seen.changed_at + _OPEN_SECONDS
 
     def _is_urgent(self, seen: Seen) -> bool:
         """A flush grants each file one attempt without pacing."""

@@ -14,7 +14,7 @@ The models of a numbered folder that was deleted whole are replaced only togethe
 """
 
 import math
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from enum import IntEnum, auto
 from typing import Final, NamedTuple
 
@@ -53,6 +53,7 @@ class Verdict(NamedTuple):
     standing: Standing
     folder: str = ""  # the numbered folder that was deleted whole, if any
     is_outscored: bool = False  # It is not the last whole one: a later name of its row was deleted too.
+    series: Callable[[Record], int] | None = None  # of its ends, if the names do not show what replaces it
 
     @property
     def records(self) -> list[Record]:

@@ -1,0 +1,87 @@
+"""A mirror follows what its program does where names and contents do not show what is final."""
+
+import pytest
+import trio
+
+from ringgossip.storage.files.openers import has_writer
+from tests.node.test_mirror import REST, Run, on_peers
+from tests.node.test_mirror_companions import read, write
+from tests.search.programs import archive
+
+pytestmark = pytest.mark.linux
+ROWS = [
+    ("step0-xk.pt", "step1-qz.pt", "step2-wy.pt", "step3-mv.pt"),
+    ("loss=0.5-e0.pt", "loss=0.4-e1.pt", "loss=nan-e2.pt", "loss=0.3-e3.pt"),
+    ("net-800.pt", "net-900.pt", "net-1.pt", "net-2.pt"),
+    ("epoch0-xk/", "epoch1-qz/", "epoch2-wy/", "epoch3-mv/"),
+]
+
+
+async def rotate(run: Run, rows: list[tuple[str, ...]]) -> None:
+    before: tuple[str, ...] = ()
+    for names in zip(*rows, strict=True):
+        files = [name + file for name in names for file in (("a", "b") if name.endswith("/") else ("",))]
+        await run.save(*files, delete=" ".join(before), rest=12)
+        before = names
+
+
+def need_visible_writers(run: Run, name: str) -> None:
+    if has_writer(run.folder / name) is None:
+        pytest.skip("this file system does not report writers")
+
+
+@on_peers()
+async def test_rotation_leaves_one_checkpoint_and_one_to_undo_whatever_their_names(run: Run) -> None:
+    await rotate(run, ROWS)
+    assert run.delivered() == {row[-1].removesuffix("/") for row in ROWS} and not run.problem()
+    assert {path.name for path in (run.b.data / "replicas").rglob("step*")} == set(ROWS[0][-2:])
+
+
+@on_peers()
+async def test_files_that_have_replaced_each_other_do_not_end_as_one_folder(run: Run) -> None:
+    await rotate(run, [("epoch0/batch0.pt",)])
+    await run.save("epoch0/batch1.pt", rest=12)
+    await run.save(delete="epoch0/batch0.pt", rest=2)
+    await run.save("epoch1/batch0.pt", delete="epoch0/batch1.pt")
+    assert [path.parent.name for path in run.b.inbox.rglob("*.pt")] == ["epoch1"]
+
+
+@on_peers()
+async def test_cleared_folder_is_no_rotation_even_if_the_program_goes_on(run: Run) -> None:
+    await rotate(run, ROWS[:1])
+    await run.save(delete="step3-mv.pt", rest=2)
+    await rotate(run, [("step0-gh.pt", "step1-ij.pt", "step2-kl.pt")])
+    assert run.delivered() == {"step3-mv.pt", "step2-kl.pt"}
+
+
+@on_peers()
+async def test_one_exchange_or_a_model_of_another_size_ends_nothing(run: Run) -> None:
+    await rotate(run, [("net-hex.pt", "net-square.pt")])
+    await run.save("net-ring.pt", delete="net-square.pt", size=50_000)
+    assert run.delivered() == {"net-hex.pt", "net-square.pt", "net-ring.pt"}
+
+
+@on_peers()
+async def test_model_that_is_deleted_within_seconds_goes_unless_it_is_the_only_one(run: Run) -> None:
+    await run.save("step_1.pt")
+    need_visible_writers(run, "step_1.pt")
+    for name in ("step_2.pt", "final.pt"):
+        await write(run.folder, name, archive(name, 100, "at once"))
+    await trio.sleep(3)
+    assert run.delivered() == {"step_1.pt", "step_2.pt", "final.pt"}
+    await run.save(delete="step_2.pt final.pt")
+    assert run.delivered() == {"step_1.pt", "final.pt"}
+    assert list((run.b.data / "replicas").rglob("step_2.pt"))
+
+
+@on_peers()
+async def test_model_waits_for_a_writer_that_pauses_but_not_for_ever(run: Run) -> None:
+    await run.save("weights.msgpack")
+    need_visible_writers(run, "weights.msgpack")
+    whole = read(run, "weights.msgpack")
+    with (run.folder / "weights.msgpack").open("wb", buffering=0) as file:
+        file.write(b"shorter")
+        await trio.sleep(REST)
+        assert read(run, "weights.msgpack") == whole
+        await trio.sleep(120)
+        assert read(run, "weights.msgpack") == b"shorter"
