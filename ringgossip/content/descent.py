@@ -148,7 +148,17 @@ def deleted_between(earlier: Record, later: Record) -> int:
     """Return how many finished games the author saw deleted. Authors before 0.6.0 report none."""
     if earlier.root == later.root or earlier.sequence >= later.sequence:
         return 0
-    return max(0, later.life.deleted_games - earlier.life.deleted_games)
+    if _is_counted_anew(earlier, later):
+        return max(1, later.life.deleted_games)
+    return later.life.deleted_games - earlier.life.deleted_games
+
+
+def _is_counted_anew(earlier: Record, later: Record) -> bool:
+    """Return whether the author has lost its count between the two, as when it goes back to 0.5.0."""
+    before, after = earlier.life, later.life
+    if after.deleted_games == before.deleted_games:
+        return after.deleted_since != before.deleted_since
+    return after.deleted_games < before.deleted_games
 
 
 def deleted_share(earlier: Record, later: Record) -> float:
@@ -159,7 +169,8 @@ def deleted_share(earlier: Record, later: Record) -> float:
 
 def has_deleted_games_of(sequence: int, earlier: Record, later: Record) -> bool:
     """Return whether version `sequence` of the same file has each game of `earlier` that `later` lacks."""
-    return later.life.deleted_since <= sequence <= earlier.sequence
+    since = earlier.sequence if _is_counted_anew(earlier, later) else later.life.deleted_since
+    return since <= sequence <= earlier.sequence
 
 
 # --- what follows from the answer -----------------------------------------------------------------
