@@ -50,6 +50,11 @@ def _subject_id(bundle: Record) -> str:
     return str(bundle.metadata.get(_OF)).removesuffix(_ALSO_LISTED)
 
 
+def has_listed_sidecars(bundle: Record) -> bool:
+    """Return whether the sidecars of a bundle are artifacts too, as a mirror's checksum files are."""
+    return str(bundle.metadata.get(_OF)).endswith(_ALSO_LISTED)
+
+
 def belongs_to(bundle: Record, record: Record) -> bool:
     """Return whether this version of a bundle was made for the content of `record`."""
     return _subject_id(bundle) == record.root[:12].hex()

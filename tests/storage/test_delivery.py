@@ -295,6 +295,14 @@ def test_copied_link_is_replaced_only_if_it_leads_to_a_lost_replica(site: Site, 
             site.fulfil(order)
 
 
+def test_link_that_is_newer_than_a_restored_ledger_is_ours(site: Site) -> None:
+    order = site.order(b"one", link=True)
+    site.fulfil(order)
+    (site.folder / "m.pth").unlink()
+    (site.folder / "m.pth").symlink_to(current_path(site.top / "old", order.source.record.key))
+    assert site.fulfil(order) and (site.folder / "m.pth").read_bytes() == b"one"
+
+
 def test_names_cannot_leave_the_folder_or_take_over_a_subfolder(site: Site) -> None:
     outside = site.top / "outside"
     outside.mkdir()

@@ -67,6 +67,8 @@ class Entry(NamedTuple):
     prefixes: tuple[str, ...] = ()  # the roots of other authors' logs with which this one begins
     displaced: int = 0  # While the first of `contents`, a folder, is replaced or removed: its inode.
     additions: Signature | None = None  # of a removed folder, in which programs' own files have stayed
+    # Since 0.6.0:
+    listed_beside: str = ""  # repeats `subject`, for a checksum file that is an artifact too
 
     @classmethod
     def of(cls, record: Record) -> "Entry":

@@ -136,11 +136,15 @@ class Delivery:
         if self._ownership.is_unlabelled_delivery(self._path, self._content, modified_ns, self._order):
             self._before = self._before.after_delivery(self._record, self._content, UNVERIFIED)
             self._ledger.put(self._path, self._before)
-        elif self._path not in self._ledger.entries:
+        elif self._path not in self._ledger.entries or self._has_other_link():
             link = entry_of_copied_link(self._folder, self._path, self._record.key, self._order.source.path)
             if link is not None:
                 self._before = link
                 self._ledger.put(self._path, link)
+
+    def _has_other_link(self) -> bool:
+        """Return whether our link was replaced. A restored ledger may predate the last delivery."""
+        return self._before.is_link and self._ownership.inspect(self._path).users is not None
 
     def _require_not_just_taken(self, found: Found) -> None:
         """Raise `Unsettled` if a program took the last delivery after this one was decided."""

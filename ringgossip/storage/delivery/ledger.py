@@ -17,6 +17,7 @@ from ringgossip._base.log import log
 from ringgossip._base.signature import Signature
 from ringgossip.content import folders
 from ringgossip.content.record import ArtifactKey
+from ringgossip.content.sidecars import CHECKSUMS
 from ringgossip.errors import StoreError
 from ringgossip.protocol.catalog.delivered import Content, Entries, Entry
 from ringgossip.storage.files.disk import remove
@@ -70,7 +71,7 @@ class Ledger:
         """Like `put`, for several entries in one transaction."""
         changed = {path: entry for path, entry in entries.items() if self.entries.get(path) != entry}
         if changed:
-            rows = [(path, json.dumps(entry)) for path, entry in changed.items()]
+            rows = [(path, json.dumps(_as_stored(path, entry))) for path, entry in changed.items()]
             self._write("REPLACE INTO delivered VALUES (?, ?)", rows, durable)
         for path, entry in changed.items():
             self.entries.put(path, entry)
@@ -117,13 +118,24 @@ def read_entries(file: Path) -> dict[str, Entry]:
         return {}
 
 
+def _as_stored(path: str, entry: Entry) -> Entry:
+    """Store a listed checksum file under its own name. As a sidecar, it would block that name in 0.5.0."""
+    if not entry.listed_beside or not path.endswith(CHECKSUMS):
+        return entry
+    return entry._replace(key=entry.key._replace(name=entry.key.name + Path(path).suffix), subject="")
+
+
 def parse_entry(text: str) -> Entry:
     """Read an entry of any release: earlier ones have fewer fields, and later ones may have more."""
     entry = Entry(*json.loads(text)[: len(Entry._fields)])
     rows: Sequence[Any] = entry.contents
     contents = [Content(*row[: len(Content._fields)]) for row in rows]
+    key = ArtifactKey(*entry.key)
+    if entry.listed_beside and not entry.subject:  # see `_as_stored`
+        key = key._replace(name=key.name.rpartition(".")[0])
     return entry._replace(
-        key=ArtifactKey(*entry.key),
+        key=key,
+        subject=entry.subject or entry.listed_beside,
         contents=tuple(
             one if one.files is None else one._replace(files=tuple(map(folders.Entry._make, one.files)))
             for one in contents

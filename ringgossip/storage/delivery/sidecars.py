@@ -5,7 +5,7 @@ import os
 from collections.abc import Iterable
 from pathlib import Path, PurePosixPath
 
-from ringgossip.content.sidecars import CHECKSUMS, MAX_BUNDLE_BYTES, unpack
+from ringgossip.content.sidecars import CHECKSUMS, MAX_BUNDLE_BYTES, has_listed_sidecars, unpack
 from ringgossip.errors import ArtifactRefused
 from ringgossip.protocol.catalog.delivered import Content, Entry
 from ringgossip.storage.delivery.batch import Batch, Placed
@@ -119,6 +119,8 @@ class Sidecars:
         found = self._ownership.inspect(path)
         entry = self._ledger.entries.get(path, Entry(subject.key))
         entry = Entry(subject.key, contents=entry.contents, signature=entry.signature, subject=order.path)
+        if order.bundle is not None and has_listed_sidecars(order.bundle.record):
+            entry = entry._replace(listed_beside=order.path)
         if order.once and found.ours is None and entry.signature and wanted in entry.contents:
             return False  # A program took it from the inbox.
         if found.users:
