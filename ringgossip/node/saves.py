@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from ringgossip.content.checkpoints import SAFETENSORS_TEMPORARY
 from ringgossip.content.chunks import hash_stream
+from ringgossip.content.folders import Entry, Listing
 from ringgossip.content.kinds import open_steady
 from ringgossip.content.kinds.stumps import is_blank, why_stump
 from ringgossip.content.manifest import Manifest
@@ -74,6 +75,12 @@ def _check_folder(top: Path, expected: Expectation) -> bytes:
     is_saved_anew = all(state.st_mtime_ns > before.life.modified_ns for state in files.values())
     if is_saved_anew and yields_to(parts, size, before):
         raise _stump(top, expected, f"lacks files that version {before.sequence} had")
+    # A version from 0.5.0 has no parts, so only its size shows what is missing.
+    is_comparable = parts and not before.life.parts and not expected.is_next_run
+    if is_saved_anew and is_comparable and not has_data.get(expected.last_file):
+        listing = Listing((Entry(path, state.st_size) for path, state in files.items()), before.chunk_size)
+        if listing.size < BULK * before.size:
+            raise _stump(top, expected, f"is smaller than version {before.sequence}")
     return parts
 
 

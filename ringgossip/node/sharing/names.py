@@ -63,6 +63,7 @@ class SharedNames:
         share, store, index = settling.share, self._engine.store, self._engine.pools.index
         folder, sources, done = share.folder.absolute(), dict[str, PublishedFile](), {}
         if not share.as_:
+            await self._end_lone_metadata(found)
             with suppress(StoreError):  # Then every file is read and published as usual.
                 sources = await index.call(partial(store.published_sources, share.kind, folder))
         for number, (name, source) in enumerate(sources.items(), 1):
@@ -77,6 +78,16 @@ class SharedNames:
         self.records.first_scan(settling, found, sources, done, now)
         self.mirror.restore(_selected(share, (name for name in sources if name not in done)))
         return done
+
+    async def _end_lone_metadata(self, found: Mapping[str, Signature]) -> None:
+        """Make way for the whole folders. If that takes too long, their files travel singly."""
+        engine = self._engine
+        lone = [record for folder, record in self.records.lone_metadata().items() if folder in found]
+        with trio.move_on_after(_WITHDRAW_TIMEOUT):
+            while lone := [record for record in lone if self.records.listed(record.name) == record]:
+                for record in lone:
+                    engine.perform(engine.core.expire(record, Life(expired=True), trio.current_time()))
+                await trio.sleep(_RETRY)
 
     def scanned(self, settling: Settling, nursery: trio.Nursery) -> None:
         """Withdraw the old names of renamed files, as far as that is safe."""

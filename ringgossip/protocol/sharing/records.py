@@ -6,12 +6,14 @@ startup and are older than the current version of their name.
 """
 
 import re
+from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping
 from itertools import islice
 from typing import Final
 
 from ringgossip._base.signature import Signature
 from ringgossip.config import ShareFolder
+from ringgossip.content.kinds.distcp import METADATA
 from ringgossip.content.metadata import with_facts
 from ringgossip.content.order import template
 from ringgossip.content.parts import yields_to
@@ -104,10 +106,22 @@ class ShareRecords:
 
     def in_pieces(self) -> set[str]:
         """Return the folders that cannot become one version, because names inside them are listed."""
+        return self._count_pieces().keys() - self.lone_metadata().keys()
+
+    def _count_pieces(self) -> Counter[str]:
         records = self._query.listed(self._share.kind) if self._share.has_folders else ()
-        return {
+        return Counter(
             record.name[: slash.end()] for record in records for slash in re.finditer("/", record.name[:-1])
-        }
+        )
+
+    def lone_metadata(self) -> dict[str, Record]:
+        """Return, by folder, our `.metadata` files beside which nothing is listed.
+
+        0.5.0 published that file of a distributed checkpoint, and refused its shards.
+        """
+        pieces = self._count_pieces() if self._share.mirrors_models else Counter()
+        lone = {folder: self.listed(folder + METADATA) for folder in pieces if pieces[folder] == 1}
+        return {folder: record for folder, record in lone.items() if record and not record.life.pinned}
 
     def whole_folders(self) -> set[str]:
         """Return the folders whose files we cannot publish singly, because we list them as one version."""

@@ -3,11 +3,12 @@
 from ringgossip.content.pointers import target_of
 from ringgossip.content.record import Record
 from ringgossip.content.shards import save_of, shard_names, shards_of
-from ringgossip.content.sidecars import belongs_to, bundle_key, is_bundle
+from ringgossip.content.sidecars import CHECKSUMS, belongs_to, bundle_key, has_listed_sidecars, is_bundle
 from ringgossip.errors import OperationFailed, TimedOut, UsageError
 from ringgossip.kinds import KINDS
 from ringgossip.protocol.bucket.contents import BUCKET
 from ringgossip.protocol.catalog.choice import Slot
+from ringgossip.protocol.catalog.rollback import is_rollback
 from ringgossip.protocol.core import Published, PublishRefused
 from ringgossip.protocol.peer import on_records
 from ringgossip.protocol.peer.machines import Machines
@@ -118,6 +119,7 @@ def _changed_shards(m: Machines, index: Record, deadline: float) -> Task[list[Re
     """Return the versions of the shards that an index names, except those that count already."""
     save = save_of(index)
     if save is None:
+        _require_shards_rolled_back(m, index)
         return []
     found = {}
     for name in shard_names(index.name, save.shards):
@@ -130,6 +132,21 @@ def _changed_shards(m: Machines, index: Record, deadline: float) -> Task[list[Re
             "shards; see `ringgossip versions`"
         )
     return [shard for shard in shards if not _counts(m, shard)]
+
+
+def _require_shards_rolled_back(m: Machines, index: Record) -> None:
+    """Refuse an index that names no save, like those of 0.5.0, if the user would get the current weights."""
+    current = m.catalog.latest(index.kind, index.name)
+    save = None if current is None else save_of(current)
+    if save is None:
+        return
+    names = shard_names(index.name, save.shards)
+    shards = filter(None, (m.catalog.latest(index.kind, name) for name in names))
+    if not any(map(is_rollback, shards)):
+        raise OperationFailed(
+            f"cannot roll back to {index.key.text}@{index.sequence}: that version does not say which shards "
+            f"belong to it; roll back each shard first, beginning with {names[0]}"
+        )
 
 
 def _counts(m: Machines, record: Record) -> bool:
@@ -179,9 +196,26 @@ def _roll_back_sidecars(m: Machines, ticket: int, target: Record, deadline: floa
         return (f"version {target.sequence} has no sidecars, or no living member holds them",)
     try:
         yield from _fetch_if_only_in_bucket(m, bundle, deadline)
+        for suffix in CHECKSUMS if has_listed_sidecars(bundle) else ():
+            checksum = slot._replace(name=target.name + suffix)
+            yield from _roll_back_checksum(m, ticket, checksum, bundle, deadline)
         yield from _publish(m, ticket, bundle, current or bundle, deadline)
     except TimedOut:
         raise
     except OperationFailed as error:
         return (f"it has no sidecars: {error}",)
     return ()
+
+
+def _roll_back_checksum(m: Machines, ticket: int, slot: Slot, bundle: Record, deadline: float) -> Task[None]:
+    """Republish a bundled checksum file under its own name, which is all that peers up to 0.5.0 deliver."""
+    current = m.catalog.latest(slot.kind, slot.name)
+    if current is None:
+        return
+    found = yield from versions.find(m, slot, deadline)
+    # A bundle has the time of its newest sidecar.
+    earlier = (record for record, _ in found if record.life.modified_ns <= bundle.life.modified_ns)
+    checksum = max(earlier, key=lambda record: record.life.modified_ns, default=None)
+    if checksum is not None and not _counts(m, checksum):
+        yield from _fetch_if_only_in_bucket(m, checksum, deadline)
+        yield from _publish(m, ticket, checksum, current, deadline)
