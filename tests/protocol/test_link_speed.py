@@ -148,3 +148,16 @@ def test_busy_sender_keeps_the_deltas_of_a_model() -> None:
     assert sender.compressed_share(MODEL, base=b"b" * 32) < 0.5
     lag.slack = 0.1
     assert sender.compressed_share(MODEL, base=b"b" * 32) == 1
+
+
+@pytest.mark.parametrize(("is_confirmed", "ahead"), [(False, 2 * MIB), (True, 4 * MIB)])
+def test_busy_sender_grants_little_ahead_until_its_guess_is_confirmed(is_confirmed: bool, ahead: int) -> None:
+    lag = Lag()
+    sender = Sender(lag=lag)
+    sender.compressed_share()
+    if is_confirmed:
+        sender.compressed_share()  # The first transfer is less than a full sample.
+    lag.slack = 0.1
+    request = GetChunks(1, GAMES.root, tuple(range(64)), 2, True)
+    effects = sender.serving.receive(request, PEER, LinkId(1), sender.now)
+    assert sum(chunk.length for chunk in effects if isinstance(chunk, SendChunk)) == ahead
