@@ -755,7 +755,8 @@ def test_drain_retries_a_failing_bucket_at_once(restarts: bool) -> None:
 
 
 @pytest.mark.parametrize("before", [0.0, 1000.0])
-def test_drain_waits_for_the_end_of_an_outage(before: float) -> None:
+@pytest.mark.parametrize("since_restart", [None, 0.0, 20.0])
+def test_drain_waits_for_the_end_of_an_outage(before: float, since_restart: float | None) -> None:
     world = started(spec("a", KEYS, copies=2))
     bucket = bucket_of(world)
     back_at = world.now + before + 100.0
@@ -766,6 +767,10 @@ def test_drain_waits_for_the_end_of_an_outage(before: float) -> None:
 
     bucket._require_up = require_up
     record = publish(world, 0, "models", "net.pt", wait=before + 1.0)
+    if since_restart is not None:
+        world.crash(0, machine=False)
+        world.start(0)
+        world.run(since_restart)
     assert drain(world, 0, 110.0).below == () and bucket.has(record)
 
 

@@ -75,12 +75,6 @@ class Access:
             return FAILS if self.reading.has_worked else ""
         return WRITES if self.writing.is_advertised else READS
 
-    @property
-    def is_interrupted(self) -> bool:
-        """Whether something fails that has worked, and so may recover without the user."""
-        both = self.reading, self.writing
-        return not self.is_foreign and any(health.has_worked and health.problem for health in both)
-
     def run(self, job: Job, now: float) -> Out:
         """Start a job."""
         self._ticket += 1

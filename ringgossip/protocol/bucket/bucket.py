@@ -76,7 +76,7 @@ class BucketMachine:
         self._claims = claims = Claims(
             me=context.me, key_holders=self._holders, access=access, unsent=context.unsent
         )
-        writes = settings is not None and settings.write
+        self._writes = writes = settings is not None and settings.write
         self.first_read = first_read = FirstRead(rules=context.rules, access=access)
         self._transfer = context.transfer
         self.discovery = discovery = Discovery(
@@ -134,15 +134,22 @@ class BucketMachine:
         self._due = now
         if self._settings is not None:
             self._auditor.drain(now)
-        if self.access.problem:  # The user may just have fixed it.
-            self.access.retry(now)
+        if self.access.problem or (self._writes and not self.access.writing.works):
+            self.access.retry(now)  # The user may just have fixed it.
             self.contents.is_probed = True
         self._drained_origin = self._name if is_brief else None
         return self.uploads.drain(now, self._drained_origin)
 
+    def _may_recover(self) -> bool:
+        """Return whether our access fails, and a drain should wait for it.
+
+        A peer that has just started cannot tell an outage from wrong keys, so it waits for both.
+        """
+        return bool(self.access.problem) and not self.access.is_foreign and not self.is_read_for_us()
+
     def _resume_drain(self, now: float) -> Out:
         """Keep a drain waiting through an outage, and hurry its uploads once its probes have ended."""
-        if self._placement.draining and self.access.is_interrupted:
+        if self._placement.draining and self._may_recover():
             self.access.retry(now + _DRAIN_RETRY)
             self.contents.is_probed = True
             return []

@@ -37,7 +37,7 @@ class Contents:
         self._kept_up_to: dict[bytes, Record] = {}
         self.describing: dict[bytes, float] = {}  # key hash -> when we stop waiting for its description
         self.audited: set[bytes] = set()  # entries whose objects were found during the latest drain
-        self.is_probed = False  # A drain is checking whether our failing access works again.
+        self.is_probed = False  # A drain is checking whether our failing or untried access works.
 
     def put(self, key_hash: bytes, entry: bytes) -> bytes:
         """Set an artifact's newest entry, or remove it if `entry` is empty; return the previous one."""
