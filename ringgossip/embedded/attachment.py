@@ -33,7 +33,6 @@ from ringgossip.config import PeerConfig, load_config
 from ringgossip.embedded.launching import (
     PARENT,
     Process,
-    dies_with_container,
     file_version,
     guess_data,
     log_here,
@@ -114,11 +113,6 @@ class Attachment:
         """Start a peer, or attach to the running one. Re-raise the peer's startup errors."""
         with self._lock:
             self._open()
-        if not self.about["standalone"] and dies_with_container():
-            log.warning(
-                "stopping this container would kill the peer before it has sent its last files: first call "
-                "`signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))` in your program"
-            )
 
     def _open(self) -> None:
         if not self.data and isinstance(self.config, Path):

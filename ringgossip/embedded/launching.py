@@ -33,7 +33,6 @@ from ringgossip.strategies import added_strategies
 from ringgossip.wire.control import Lines, unpack, unpack_error
 
 PARENT = "parent"  # placeholder attachment that keeps the peer alive until we have attached
-_CONTAINER_INITS = (b"docker-init", b"tini", b"dumb-init", b"catatonit")
 _MAX_ANSWER = 16 * 1024 * 1024
 
 
@@ -83,19 +82,6 @@ def working_folder() -> str:
         return str(Path.cwd())
     except OSError:
         return "."
-
-
-def dies_with_container() -> bool:
-    """Return whether `docker stop` would kill this program and its peer together, without a hand-over.
-
-    A container ends with its main program, and Python's default for SIGTERM leaves no `with` block.
-    """
-    if signal.getsignal(signal.SIGTERM) != signal.SIG_DFL:
-        return False
-    with contextlib.suppress(OSError):
-        if os.getppid() == 1:
-            return Path("/proc/1/comm").read_bytes().strip() in _CONTAINER_INITS
-    return os.getpid() == 1
 
 
 def start_peer(config: PeerConfig | Path | None, token: str = "", folder: str = ".") -> Started:

@@ -22,6 +22,7 @@ from ringgossip.api.declaring import Awaiting, Call
 from ringgossip.api.verbs import Verbs
 from ringgossip.config import PeerConfig, load_config
 from ringgossip.config.environment import token_in_environment
+from ringgossip.embedded import container
 from ringgossip.embedded.attachment import Attachment
 from ringgossip.embedded.loops import cancellable, converse, in_thread, readable
 from ringgossip.errors import OperationFailed, UsageError
@@ -198,9 +199,13 @@ async def open_peer(
         attachment = Attachment(where, token, cancel)
         try:
             await in_thread(attachment.open, shielded=True)
+            container.hand_over_at_sigterm(attachment)
             yield Peer(attachment)
         finally:
-            await in_thread(attachment.close, shielded=True)
+            try:
+                await in_thread(attachment.close, shielded=True)
+            finally:
+                container.forget(attachment)
     _raise_stop_reason(attachment)
 
 
@@ -216,9 +221,11 @@ def run_peer(
     attachment = Attachment(*_locate(config, join))
     try:
         attachment.open()
+        container.hand_over_at_sigterm(attachment)
         yield BackgroundPeer(attachment)
     finally:
         attachment.close()
+        container.forget(attachment)
     _raise_stop_reason(attachment)
 
 

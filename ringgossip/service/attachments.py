@@ -55,6 +55,7 @@ class Attachments:
             "attach": Handler(self._attach, apart=True),
             "detach": Handler(self._detach),
             "close": Handler(self._close),
+            "hand_over": Handler(_hand_over, waits=True),
         }
 
     def attach(self, program: str, connection: "trio.socket.SocketType | None" = None) -> None:
@@ -138,6 +139,13 @@ class Attachments:
                 # wait can be cancelled and `send` cannot.
                 await trio.lowlevel.wait_writable(talk.socket)
                 await talk.send({"part": self._log.take()})
+
+
+async def _hand_over(peer: "Peer", given: Mapping[str, Any], talk: Conversation) -> Any:
+    """Hand over as at a stop, but keep running. Return the warnings: the caller's log ends with this call."""
+    said: list[tuple[str, str]] = []
+    await peer.hand_over(lambda text, level: said.append((text, level)))
+    return [text for text, level in said if level != "info"]
 
 
 async def _cancel_on_exit(connection: "trio.socket.SocketType", scope: trio.CancelScope) -> None:
