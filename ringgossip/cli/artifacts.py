@@ -424,7 +424,9 @@ def _copies_text(result: dict[str, Any], bucket_problem: str | None) -> str:
         "Nodes that have drained do not count until they restart."
     )
     if any(short.get("sequence") == 0 for short in below):
-        advice += "\nNo node takes games from before `--move`: move the files named below to a safe place."
+        advice += (
+            "\nNo node takes files from before `--move` or a lost index: move those below to a safe place."
+        )
     summary = f"{copied} copied in {took}; {count_text(len(below), 'has', 'have')} too few:"
     return f"{summary}\n{shown}{more}\n{advice}"
 

@@ -168,6 +168,7 @@ class Store:
         self.set_tight = self._holdings.files.set_tight
         self.may_adopt = self._strays.may_have
         self.stray_keys = self._strays.keys
+        self.stray_paths = self._strays.paths
 
     @classmethod
     def open(

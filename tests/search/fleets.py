@@ -131,6 +131,8 @@ class _Fleet:
             self._step("terminate", _END + 20, name)
         self._step("join", _END + 22, name := "abcde"[len(self._writers) + 1])
         self._writers[name] = {}
+        if self._chance(0.4):
+            self._step("lose_index", _END + 21, "a", seconds=0)
         self._step("give_back", _END + self._choice((22, 23, 26)), "a", only_stop=True, cleanly=True)
 
     def _gone_players_are_retired(self) -> None:

@@ -111,6 +111,11 @@ class Machine:
     def opened(self, peer: Peer) -> None:
         """Do what the command does once its peer runs."""
 
+    def lose_index(self) -> None:
+        self.losses += 1
+        for file in self.data.glob("index.db*"):
+            file.unlink()
+
     def delivers(self, kind: str) -> bool:
         return any(rule["kind"] == kind for rule in self.settings.get("deliver", ()))
 

@@ -416,7 +416,11 @@ class Steps:
         """Return what a stop or a drain must hand over: shared files, listed versions, and kept games."""
         games = (machine.data / "replicas" / artifact.text for artifact in machine.peer.artifacts("games"))
         kept = (path for newest in games for path in newest.parent.glob(f"{newest.name}@*"))
-        return labels_in(*filter(self._is_finished, machine.shared()), *kept) | machine.listed_labels()
+        known = {machine.data / "replicas" / found.text for found in machine.peer.artifacts(unlisted=True)}
+        unknown = set(machine.data.glob("replicas/games/*/*.db")) - known
+        return (
+            labels_in(*filter(self._is_finished, machine.shared()), *kept, *unknown) | machine.listed_labels()
+        )
 
     async def _drain(self, machine: Machine, peer: Peer, seconds: float | None = None) -> bool:
         before = self._covered(machine)
@@ -491,6 +495,14 @@ class Steps:
         machine.losses += 1
         with self._destroying(machine.data / "replicas"):
             remove(machine.data)
+        await self._start(machine, keys)
+
+    @_operation
+    async def lose_index(self, machine: Machine, keys: Data) -> None:
+        self._reached["index lost"] += 1
+        await machine.stop()
+        with self._destroying(machine.data / "published"):
+            machine.lose_index()
         await self._start(machine, keys)
 
     @_operation

@@ -178,16 +178,37 @@ async def test_kept_version_goes_once_its_content_is_the_newest_again(start: Sta
     assert (b.data / "replicas/games/a/games.jsonl").read_text() == text
 
 
+async def lose_index(start: Start, machine: Machine) -> None:
+    await machine.stop(cleanly=True)
+    machine.lose_index()
+    await start(machine)
+
+
 @on(a=AUTHOR, b={})
-async def test_drain_names_the_games_that_a_lost_index_knew(start: Start, a, b) -> None:
+async def test_drain_fails_until_the_records_of_a_lost_index_are_back(start: Start, a, b) -> None:
     await write(a)
     await rest()
     await a.stop(cleanly=True)
-    await b.stop(cleanly=True)
-    for file in b.data.glob("index.db*"):
-        file.unlink()
-    await start(b)
-    assert str(b.data / "replicas/games/a/games.db") in (await b.peer.drain()).not_covered
+    await lose_index(start, b)
+    result = await b.peer.drain()
+    assert not result.complete
+    assert {*result.not_covered} == {str(b.data / "replicas" / path.replace("/", "/a/")) for path in PATHS}
+    await start(a)
+    await rest()
+    assert (await b.peer.drain()).complete
+
+
+@on(a=AUTHOR, b={})
+async def test_drain_fails_until_the_predecessors_of_a_lost_index_are_moved(start: Start, a, b) -> None:
+    for keys in ({"games": 3}, {"games": 1, "delete_games": 1}):
+        await a.programs.save(a.work / "games/games.db", keys)
+        await rest()
+    await lose_index(start, b)
+    await rest()
+    result = await b.peer.drain()
+    assert not result.complete and result.not_covered == (str(b.data / "replicas/games/a/games.db@1"),)
+    Path(*result.not_covered).unlink()
+    assert (await b.peer.drain()).complete
 
 
 # --- a trainer goes back to a backup --------------------------------------------------------------

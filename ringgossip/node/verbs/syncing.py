@@ -22,6 +22,7 @@ from ringgossip.node.housekeeping import changed_last_copies
 from ringgossip.node.results import drain_result, sync_result
 from ringgossip.node.sharing.shares import Shares
 from ringgossip.node.sharing.watcher import flush_all
+from ringgossip.node.unindexed import unindexed_last_copies
 from ringgossip.node.verbs.arguments import require_positive
 from ringgossip.protocol.core import Tell
 from ringgossip.protocol.requests.answers import Short, SyncRequest
@@ -156,22 +157,12 @@ class SyncVerbs:
         changed = [] if self._engine.closed else changed_last_copies(self._engine, is_leaving=True)
         if changed and not is_stop:  # A stop names them with the rest.
             log.warning("%s: the last copy was changed; copy it yourself", names_text(changed))
-        data, unknown = self._engine.store.data, self._games_without_record()
-        orphans = unknown if any(data.glob("former.*")) else []  # No record of these will ever come back.
+        data, unknown = self._engine.store.data, unindexed_last_copies(self._engine)
         report = replace(
-            report, below=(*(Short(name, 0, 0, 1, None, 0.0) for name in orphans), *report.below)
+            report, below=(*(Short(name, 0, 0, 1, None, 0.0) for name in unknown), *report.below)
         )
         not_covered = [*_unreplicated(data), *(str(data / "replicas" / name) for name in unknown)]
         return drain_result(report, unpublished + dropped + changed, not_covered)
-
-    def _games_without_record(self) -> list[str]:
-        """Return the replicas of games that `join --move` or a lost index has left without a record."""
-        store, query = self._engine.store, self._engine.core.query
-        if self._engine.closed:
-            return []
-        unknown = (key for key in store.stray_keys() if key.kind == "games" and query.record(key) is None)
-        names = (key.text for key in unknown if not key.name.endswith(("-wal", "-shm", "-journal")))
-        return sorted(name for name in names if (store.data / "replicas" / name).is_file())
 
     async def termination_noticed(self, where: str, deadline: float | None = None) -> None:
         """Handle a termination notice for this machine by draining now. SIGTERM later drains again."""

@@ -58,12 +58,12 @@ class Strays:
 
     def keys(self) -> list[ArtifactKey]:
         """Return the artifact that each unknown path would be a replica of."""
-        found = []
-        for path in list(self._tried):
-            _, *parts = self._holdings.layout.shown(Path(path)).split("/", 3)
-            if len(parts) == 3:
-                found.append(ArtifactKey(parts[0], parts[1], _VERSION.sub("/", parts[2])))
-        return found
+        return [key._replace(name=_VERSION.sub("/", key.name)) for key in self.paths()]
+
+    def paths(self) -> list[ArtifactKey]:
+        """Return the unknown paths below replicas/. The name of a kept version or a folder ends in `@N`."""
+        split = (self._holdings.layout.shown(Path(path)).split("/", 3)[1:] for path in list(self._tried))
+        return [ArtifactKey(*parts) for parts in split if len(parts) == 3]
 
     def may_have(self, record: Record) -> bool:
         """Return whether `adopt` is worth calling; does no I/O."""

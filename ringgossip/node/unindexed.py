@@ -1,0 +1,42 @@
+"""Find the files in replicas/ that may be last copies, and that no drain can hand over.
+
+A lost or restored index, or `join --move`, leaves them without their signed records.
+"""
+
+import re
+from typing import Final
+
+from ringgossip.content.record import ArtifactKey
+from ringgossip.node.engine import Engine
+
+_JOURNALS: Final = ("-wal", "-shm", "-journal")
+_SEQUENCE: Final = re.compile(r"@[0-9]+\Z")
+
+
+def unindexed_last_copies(engine: Engine) -> list[str]:
+    """Return their paths, relative to replicas/."""
+    replicas = engine.store.data / "replicas"
+    strays = [stray for stray in engine.store.stray_paths() if not stray.name.endswith(_JOURNALS)]
+    if engine.closed or not strays:
+        return []
+    authors = {(record.kind, record.origin) for record in engine.core.query.records()}
+    return sorted(
+        stray.text
+        for stray in strays
+        if _may_be_last_copy(engine, stray, authors) and (replicas / stray.text).exists()
+    )
+
+
+def _may_be_last_copy(engine: Engine, stray: ArtifactKey, authors: set[tuple[str, str]]) -> bool:
+    query = engine.core.query
+    key = stray._replace(name=_SEQUENCE.sub("", stray.name))
+    if query.is_unlisted(key) or query.is_unlisted(key._replace(name=f"{key.name}/")):
+        return False  # The user has ended it.
+    if key.kind != "games":
+        return (key.kind, key.origin) not in authors  # Otherwise it is outdated, or a reader has added it.
+    newest = query.record(key)
+    if newest is None:
+        return True
+    if key != stray:  # A predecessor has games that the newest version lacks.
+        return all(stray.name != f"{held.name}@{held.sequence}" for held in query.held_of(key))
+    return query.visible(key) is None and not query.can_be_left(newest)
