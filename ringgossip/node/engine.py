@@ -117,6 +117,7 @@ class Engine:
         self._credentials = credentials
         # A token node lacks the shared gossip key, so it uses no datagrams: all its messages go over links.
         self._joined = credentials.certificate.grant is not None
+        self._advertised: frozenset[str] = frozenset()
         nonce = boot_nonce()
         self._signer = signer = CredentialsSigner(credentials)
         store.limit_reserve(lambda: self.config.disk)
@@ -259,12 +260,22 @@ class Engine:
         """Apply a new configuration; return the keys applied, and the changed keys that need a restart."""
         self.config, changed, waiting = apply_reload(self.config, config)
         core, now = self.core, trio.current_time()
-        me = core.query.member(core.me)
-        training = me is not None and me.facts.training
-        self.perform(core.change_facts(replace(self._facts(), training=training), now))
+        self._renew_facts(now)
         self.perform(core.change_rules(rules_of(self.config), now))
         self.perform(core.set_seeds(CONFIGURED, self._seeds(), now))
         return changed, waiting
+
+    def advertise(self, *abilities: str) -> None:
+        """Advertise these temporary abilities, in place of those of the last call."""
+        self._advertised = frozenset(abilities)
+        self._renew_facts(trio.current_time())
+
+    def _renew_facts(self, now: float) -> None:
+        me = self.core.query.member(self.core.me)
+        training = me is not None and me.facts.training
+        facts = self._facts()
+        facts = replace(facts, training=training, abilities=facts.abilities | self._advertised)
+        self.perform(self.core.change_facts(facts, now))
 
     def _seeds(self) -> tuple[Address, ...]:
         return tuple(seed for seed in self.config.seeds if seed != self.ports.address)

@@ -3,6 +3,7 @@
 A node that has joined, or was restored from the backup of its keys, begins with an empty catalog. Until it
 has compared that with a member's or read the bucket, "no checkpoints" only means that it has heard of none.
 The first machine of a new cluster has nothing to learn. The state survives restarts.
+`protocol/catalog/newcomers.py` says which comparisons count.
 """
 
 from pathlib import Path
@@ -13,7 +14,8 @@ import trio
 from ringgossip._base.locations import AUTHORITY, JOIN_TOKEN
 from ringgossip.node.engine import Engine
 from ringgossip.problems import Problem, problem
-from ringgossip.protocol.flag_rows import Newcomer, newcomer, store_newcomer
+from ringgossip.protocol.catalog.newcomers import ABILITIES, Learning
+from ringgossip.protocol.flag_rows import Newcomer, newcomer, store_authority, store_newcomer
 
 _POLL: Final = 0.5
 
@@ -30,6 +32,8 @@ class FirstContact:
         self._engine = engine
         self._query = engine.core.query
         self._while_alone = ""
+        self._learning = Learning()
+        self._known_kinds: set[str] = set()
         restored = engine.store.restored
         self._state = newcomer(restored.flags)
         if self._state is Newcomer.NO and not restored.records and self._has_others():
@@ -49,25 +53,38 @@ class FirstContact:
         ours = self._query.certificate(self._engine.core.me)
         return self._query.seeds() > 0 or (ours is not None and ours.grant is not None)
 
-    def is_awaited(self) -> bool:
-        """Return whether the catalog may lack everything that others have."""
-        if self._state is Newcomer.NO or self._query.has_heard_catalog():
+    def is_awaited(self, kind: str = "models") -> bool:
+        """Return whether the catalog may lack everything that others have of a kind."""
+        if self._state is Newcomer.NO or kind in self._known_kinds:
+            return False
+        contacts, is_listed = self._query.contacts(), any(self._query.listed(kind))
+        if self._learning.is_done(self._state, contacts, trio.current_time(), is_listed=is_listed):
+            self._known_kinds.add(kind)
             return False
         # A seed may have turned out to be this node.
         return self._state is Newcomer.RESTORED or self._has_others()
 
-    async def wait(self) -> None:
-        """Wait until this node knows what exists."""
-        while self.is_awaited():
+    async def wait(self, kind: str = "models") -> None:
+        """Wait until this node knows what exists of a kind."""
+        while self.is_awaited(kind):
             await trio.sleep(_POLL)
 
-    async def run(self) -> None:
-        """Store the state, and clear it after the first comparison."""
+    def begin(self, authority: bytes) -> None:
+        """Store and advertise the state. Call this before the first link opens."""
         if self._state is not Newcomer.NO:
             self._engine.perform([store_newcomer(self._state)])
+            self._engine.advertise(ABILITIES[self._state])
+        if (self._engine.store.data / AUTHORITY).is_dir():
+            self._engine.perform([store_authority(authority)])
+
+    async def run(self) -> None:
+        """Clear the state once the models are known. Newcomers soon have games of their own."""
+        if self._state is not Newcomer.NO:
             await self.wait()
+            self._state = Newcomer.NO
             self._engine.bucket.expects_data = False
-            self._engine.perform([store_newcomer(Newcomer.NO)])
+            self._engine.perform([store_newcomer(self._state)])
+            self._engine.advertise()
 
     def problems(self) -> list[Problem]:
         """Return the problem, unless a first contact is under way."""
@@ -78,5 +95,5 @@ class FirstContact:
         is_under_way = len(self._query.alive()) > 1 or self._query.is_bucket_loading()
         if not self.is_awaited() or is_under_way or not self._query.join_failed():
             return []
-        text = "this node does not know what exists: it has reached no member and read no bucket yet"
+        text = "this node does not know what exists: it has reached no earlier member or bucket yet"
         return [problem("catalog_unknown", text, "start another member, and check that the two can connect")]

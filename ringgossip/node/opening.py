@@ -42,6 +42,7 @@ from ringgossip.node.token_keeper import TokenKeeper
 from ringgossip.node.token_start import await_extension
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.core import Tell
+from ringgossip.protocol.flag_rows import is_of_other_authority
 from ringgossip.storage.store import Store
 
 _CLOSE_SECONDS = 10.0
@@ -150,7 +151,9 @@ async def _opened(
             shares, collector = Shares(engine, publisher, deliveries), Collector(settings.collect, engine)
             await trio.to_thread.run_sync(shares.dropped.load)
             peer = Peer(engine, publisher, shares, deliveries, collector)
-            if is_restored:
+            authority = credentials.authority.public_key_bytes
+            # A backup of the keys may also have been unpacked over a cluster that `start` had just made.
+            if is_restored or is_of_other_authority(store.restored.flags, authority):
                 peer.monitor.first_contact.note_restore()
             for warning in warnings:
                 peer.monitor.warn(warning)
@@ -158,6 +161,7 @@ async def _opened(
             async with trio.open_nursery() as nursery:
                 await nursery.start(_guard, engine, failure, nursery.cancel_scope)
                 reports.connect(engine)
+                peer.monitor.first_contact.begin(authority)
                 await await_extension(engine.core, credentials.certificate)
                 chores = Housekeeping(
                     settings, credentials.certificate, store, pools.chores, engine, engine.core.disk_changed

@@ -8,6 +8,7 @@ restored rows, and a `store_` function that returns the effect that writes it. T
     disk stop                "", "", ""                                stopped         1
     expiry horizon           "", "", ""                                expired_until   Unix seconds
     catalog never compared   "", "", ""                                newcomer        a `Newcomer`
+    the index's cluster      "", "", ""                                authority       6 bytes of its key
     token extension          "", "", the order in hex                  extension       1
     member with an ability   "", id in hex, ""                         can ABILITY     1
     remembered member        "ephemeral" or "", id in hex, addresses   member          day last seen
@@ -37,6 +38,7 @@ _THIS_NODE = ArtifactKey("", "", "")
 _DISK_STOPPED = "stopped"
 _HORIZON = "expired_until"
 _NEWCOMER = "newcomer"
+_AUTHORITY = "authority"
 _EXTENSION = "extension"
 _CAN = "can "
 _MEMBER = "member"
@@ -92,6 +94,16 @@ def newcomer(rows: FlagRows) -> Newcomer:
 def store_newcomer(state: Newcomer) -> Remember:
     """Persist whether the first comparison of catalogs is still to come."""
     return Remember(_THIS_NODE, _NEWCOMER, int(state))
+
+
+def is_of_other_authority(rows: FlagRows, public_key: bytes) -> bool:
+    """Return whether the index is known to have been written in another cluster."""
+    return _numbers(rows, _AUTHORITY).get(_THIS_NODE) not in (None, store_authority(public_key).sequence)
+
+
+def store_authority(public_key: bytes) -> Remember:
+    """Persist to which cluster the index belongs."""
+    return Remember(_THIS_NODE, _AUTHORITY, int.from_bytes(public_key[:6]))
 
 
 # --- members ----------------------------------------------------------------------------------

@@ -306,6 +306,43 @@ async def test_joined_node_must_have_heard_from_a_member_once(start: Start, a, b
     assert "step-1" in await everything(b)
 
 
+@pytest.mark.parametrize("saved", [[], ["step-1"]])
+def test_two_newcomers_wait_for_an_earlier_member(tmp_path, saved: list[str]) -> None:
+    @on(a=MIRROR, b=MIRROR, c=MIRROR)
+    async def story(start: Start, a, b, c) -> None:
+        await rest()
+        for newcomer in (b, c):
+            await newcomer.stop()
+            shutil.rmtree(newcomer.data)
+        await save(a, *(f"models/{name}" for name in saved))
+        await a.stop()
+        await start(b)
+        await start(c)
+        with pytest.raises(TimedOut):
+            await everything(b)
+        await start(a)
+        assert await everything(b) == saved
+
+    story(tmp_path)
+
+
+@on(a=MIRROR, b=MIRROR)
+async def test_restored_node_and_newcomer_pass_once_a_model_is_saved(start: Start, a, b) -> None:
+    assert await everything(b) == []  # They have founded the cluster.
+    for machine in (a, b):
+        await machine.stop()
+        shutil.rmtree(machine.data)
+    (a.data / "authority").mkdir(parents=True)
+    (a.data / "join.token").touch()
+    await start(a)
+    await start(b)
+    for machine in (a, b):
+        with pytest.raises(TimedOut):
+            await everything(machine)
+    await save(a, "models/step-1")
+    assert await everything(b) == ["step-1"]
+
+
 @on(a=MIRROR, b={})
 async def test_gate_refuses_the_trainers_own_stump(start: Start, a, b) -> None:
     await save(a, "models/last", text="good")

@@ -29,7 +29,7 @@ class _Journal(Journal):
 def _copy_keys(source: Path, target: Path) -> None:
     """Copy what `start` asks the user to back up."""
     for folder in (AUTHORITY, CREDENTIALS):
-        shutil.copytree(source / folder, target / folder)
+        shutil.copytree(source / folder, target / folder, dirs_exist_ok=True)
     shutil.copy(source / JOIN_TOKEN, target)
 
 
@@ -57,9 +57,12 @@ class _FromFlags(Machine):
 class FirstMachine(_FromFlags):
     """Runs `start`. After the loss of its data folder, the user restores the keys from their backup."""
 
+    def unpack_keys(self) -> None:
+        _copy_keys(self._keys, self.data)
+
     def config(self) -> PeerConfig:
         if self._keys.exists() and not self.data.exists():
-            _copy_keys(self._keys, self.data)
+            self.unpack_keys()
         path = self._file()
         draft = draft_config(self._reader(), path, str(self.data), cluster="search", node=self.name)
         self._ours = start._create_what_is_missing(draft, path)

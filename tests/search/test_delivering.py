@@ -12,6 +12,7 @@ from ringgossip.errors import OperationFailed, TimedOut
 from ringgossip.identity.authority import create_cluster
 from ringgossip.node.engine import Engine
 from tests.search import virtual_time
+from tests.search.commands import MACHINES
 from tests.search.history import History
 from tests.search.machine import Machine
 
@@ -36,7 +37,8 @@ def on(**nodes: dict) -> Callable[[Callable[..., Awaitable[None]]], Callable[[Pa
         def test(tmp_path: Path) -> None:
             create_cluster(tmp_path / "authority", "search")
             machines = [
-                Machine(tmp_path, keys | {"name": name}, History(), Random(0)) for name, keys in nodes.items()
+                MACHINES[keys.get("command", "peer")](tmp_path, keys | {"name": name}, History(), Random(0))
+                for name, keys in nodes.items()
             ]
             try:
                 virtual_time.run(lambda: play(machines), 3600.0)

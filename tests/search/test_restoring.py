@@ -273,3 +273,27 @@ async def test_restored_trainer_is_told_how_to_get_its_later_checkpoints(start: 
     assert "step-2" in found["left_behind"]["text"]
     assert f"--deliver models={a.work / 'models'}" in found["left_behind"]["remedy"]
     assert Path((await a.peer.wait_for("models", "last")).path).read_text() == "newer"
+
+
+@pytest.mark.parametrize("own", [[], ["init"]])
+def test_keys_that_are_unpacked_after_a_first_start_count_as_a_restore(tmp_path, own: list[str]) -> None:
+    @on(a=MIRROR | {"command": "start", "deliver": [MODELS]}, b={"command": "join", "deliver": [MODELS]})
+    async def story(start: Start, a, b) -> None:
+        await save(a, "models/step-1")
+        await b.stop()
+        await a.stop()
+        shutil.rmtree(a.disk)
+        a.data.mkdir(parents=True)
+        del a.settings["seeds"]
+        await start(a)
+        await save(a, *(f"models/{name}" for name in own))
+        await a.stop(cleanly=True)
+        a.unpack_keys()
+        await start(a)
+        with pytest.raises(TimedOut):
+            await everything(a)
+        await start(b)
+        await rest()
+        assert {*await everything(a)} == {*await everything(b)} == {"step-1", *own}
+
+    story(tmp_path)

@@ -179,7 +179,7 @@ class WaitForAll:
     async def run(self, timeout: float) -> list[Found]:
         """Return what is there, the newest last. Raises `TimedOut`, or `OperationFailed` for what is lost."""
         with trio.move_on_after(max(timeout, _MIN_SECONDS)) as scope:
-            await self._first_contact.wait()
+            await self._first_contact.wait(self._kind)
             # Any such request waits for the first comparison of catalogs.
             await self._engine.request(VersionsRequest(self._kind, "*", None))
             while self._query.is_bucket_loading():
@@ -195,10 +195,11 @@ class WaitForAll:
                         for slot in filter(None, dict.fromkeys(map(folder.planner.slot_of, keys))):
                             if self._due(folder, slot):
                                 nursery.start_soon(self._wait, folder, slot)
-        if self._first_contact.is_awaited():
+        if self._first_contact.is_awaited(self._kind):
             raise TimedOut(
-                f"after {timeout:g} s, this node has reached no member and read no bucket, so it does not "
-                f"know which {self._kind} there are: see `ringgossip status`"
+                f"after {timeout:g} s, this node has reached no member that was here before it and read no "
+                f"bucket, so it does not know which {self._kind} there are: start such a member; in a new "
+                "cluster, start all `seeds:`; if all is lost, go on without waiting"
             )
         self._excuse_superseded()
         for path, why in self._missing.items():

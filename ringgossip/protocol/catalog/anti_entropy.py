@@ -143,6 +143,10 @@ class AntiEntropy:
         is_idle = self._walking is None and not self._apart and not self.backlog
         return self.exchanges > 0 and is_idle and self._credit_at == NEVER
 
+    def in_step(self) -> list[PeerId]:
+        """Return the linked peers whose catalogs are not known to differ from ours."""
+        return [peer for peer in self._linked if peer not in self._differs]
+
     def heard_root(self, peer: PeerId, root: bytes, now: float) -> Out:
         """Handle a peer's catalog root, from a ping, an ack or a `CatalogRoot` message."""
         if root == self._catalog.root:

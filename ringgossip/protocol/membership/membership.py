@@ -385,6 +385,10 @@ class Membership:
         """Return whether an address is a seed, and not this node."""
         return address in self._seeds
 
+    def seeds_answered(self) -> bool:
+        """Return whether every configured seed has answered."""
+        return self._seeds.all_answered()
+
     def seeds_failed(self) -> bool:
         """Return whether every seed has failed at least once."""
         return self._seeds.all_failed()

@@ -64,6 +64,8 @@ from ringgossip.protocol.core import Signer
 # backups          Keeps its backup copies current, also those for which the hash would not choose it.
 # extend           Accepts the orders that extend tokens.
 # leaving          Has begun a drain, so no node may rely on its copies.
+# newcomer         Has yet to learn what its cluster has, so its empty catalog proves nothing.
+# restored         The same, and it knows that the cluster is not new.
 # streams:<count>  Accepts chunks in segments, on up to <count> bulk connections.
 # want:<filter>    Downloads the part of a kind that this filter selects (see `filters.py`).
 # https:<port>     Has an HTTPS port, which also accepts links.
@@ -92,6 +94,8 @@ BATCHES = "batches"
 BACKUPS = "backups"
 EXTENSIONS = "extend"
 LEAVING = "leaving"
+NEWCOMER = "newcomer"
+RESTORED = "restored"
 _KIND = "kind:"
 _HTTPS = "https:"
 _STREAMS = "streams:"

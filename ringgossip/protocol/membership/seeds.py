@@ -97,6 +97,11 @@ class Seeds:
         """Return whether every seed has failed at least once."""
         return len(self._tried.keys() & self._due.keys()) == len(self._due)
 
+    def all_answered(self) -> bool:
+        """Return whether a living member, or this node, is at every configured seed."""
+        reached = {*self._peers, *self._self, *self._own}
+        return reached.issuperset(self._sources.get(CONFIGURED, ()))
+
     def answered(self, address: Address, key: bytes) -> bool:
         """Record that a member answered at `address`; return whether the address is a seed."""
         if address not in self._due:

@@ -10,6 +10,7 @@ from ringgossip.identity import PeerId
 from ringgossip.identity.member import MemberState
 from ringgossip.problems import Problem
 from ringgossip.protocol.catalog.choice import Slot
+from ringgossip.protocol.catalog.newcomers import Contacts
 from ringgossip.protocol.catalog.pointing import Pointing
 from ringgossip.protocol.explaining import Waiting
 from ringgossip.protocol.lateness import Arrears
@@ -201,10 +202,17 @@ class Queries(MemberQueries):
         members = (member for member in self.members() if member.state is not MemberState.LEFT)
         return [member.name for member in members if not self._m.knows_extensions(member.peer)]
 
-    def has_heard_catalog(self) -> bool:
-        """Return whether we have compared catalogs with a member, or read the bucket, since the start."""
-        has_read_bucket = self._m.rules.settings.bucket is not None and self._m.bucket.has_loaded()
-        return has_read_bucket or (self._m.anti_entropy.exchanges > 0)
+    def contacts(self) -> Contacts:
+        """Return from whom this node has learned what exists, since the start."""
+        m = self._m
+        return Contacts(
+            has_read_bucket=m.rules.settings.bucket is not None and m.bucket.has_loaded(),
+            has_compared=m.anti_entropy.exchanges > 0,
+            is_settled=m.anti_entropy.is_settled() and not m.admission.waiting(),
+            may_be_founder=m.signer.certificate.grant is None and m.membership.seeds_answered(),
+            abilities={other.peer: other.facts.abilities for other in self.members() if other.peer != m.me},
+            in_step=m.anti_entropy.in_step(),
+        )
 
     def join_failed(self) -> bool:
         """Return whether every seed and every remembered member was dialled in vain."""
