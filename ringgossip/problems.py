@@ -63,6 +63,7 @@ CODES: Final = {
     "keep_blocked": WARNING,
     "predecessors_kept": WARNING,
     "deleted_games_not_kept": WARNING,
+    "deleted_games_set_aside": WARNING,
     "backups_blocked": WARNING,
     "newest_blocked": WARNING,
     "mirror_holds_back": WARNING,

@@ -168,14 +168,15 @@ class DiskEffects:
             self._submit_in_order(record.root, lambda: None, lambda _: [effect], lambda _: [effect])
             return
         self._own.submit(
-            record,
+            effect,
             lambda _: self._perform(core.record_persisted(record, _now())),
             lambda error: self._perform(core.persist_failed(record, explain(error), _now())),
         )
 
-    def _persist_own(self, records: list[Record]) -> list[Path | Exception | None]:
+    def _persist_own(self, effects: list[Persist]) -> list[Path | Exception | None]:
         """Write our own records (in a thread), then schedule copies of files that will be overwritten."""
-        results, pools = self._store.persist_all(records), self._pools
+        keeping = [effect.record for effect in effects if effect.keep_predecessor]
+        results, pools = self._store.persist_all([effect.record for effect in effects], keeping), self._pools
         pools.post(lambda: pools.copiers.submit(self._store.keep_copies, _nothing, self._failed))
         return results
 

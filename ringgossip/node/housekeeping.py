@@ -35,6 +35,7 @@ from ringgossip.problems import Problem, problem
 from ringgossip.protocol.core import Effect, Tell
 from ringgossip.protocol.policy.eligibility import DiskUse
 from ringgossip.storage.holdings.table import is_database
+from ringgossip.storage.incoming.changed_replicas import Verdict
 from ringgossip.storage.store import Store
 
 SCRUB_INTERVAL = 2.0
@@ -193,6 +194,24 @@ def written_replicas(engine: Engine) -> list[Problem]:
     text = f"a program writes to {names_text(names)}; undoing that takes a pass over the file each time"
     remedy = "open it read-only, or set `collect: true` and let the program use the collected database"
     return [problem("replica_written", text, remedy)]
+
+
+def deleted_games_of_written_replicas(engine: Engine) -> list[Problem]:
+    """Return warnings about the deleted games that only changed replicas have, or had."""
+    found = []
+    if paths := engine.store.changed_replicas.paths():
+        text = f"games that their author deleted may be only in {names_text([str(path) for path in paths])}"
+        remedy = "move these changed replicas out of the data folder, or delete them with `gc --force`"
+        found.append(problem("deleted_games_set_aside", text, remedy))
+    if loss := engine.store.changed_replicas.recent_loss():
+        key, verdict = loss
+        limit = "the disk has no room for it" if verdict is Verdict.NO_ROOM else "too many such are kept"
+        text = (
+            f"games that were deleted from {key.text} were not kept here: its copy was changed, and {limit}"
+        )
+        remedy = "if you need such games, open it read-only, or set `collect: true`"
+        found.append(problem("deleted_games_not_kept", text, remedy))
+    return found
 
 
 def expiry(certificate: NodeCertificate, left: float, folder: Path) -> Problem | None:

@@ -27,7 +27,7 @@ from ringgossip.node.first_contact import FirstContact
 from ringgossip.node.gauges import gauges_of
 from ringgossip.node.gone_nodes import GoneNodes
 from ringgossip.node.health import Facts, Watch, health_of, problems_in, summary_of
-from ringgossip.node.housekeeping import expiry, written_replicas
+from ringgossip.node.housekeeping import deleted_games_of_written_replicas, expiry, written_replicas
 from ringgossip.node.lag import NodeLag
 from ringgossip.node.membership_problems import membership_problems
 from ringgossip.node.overlays import OverlayWatch
@@ -242,6 +242,7 @@ class Monitor:
             *self.deliveries.problems(),
             *self.overlays.problems(),
             *written_replicas(engine),
+            *deleted_games_of_written_replicas(engine),
             *self.forecast.problems(self.config.disk),
         ]
         if engine.closed:

@@ -236,6 +236,7 @@ class Persist:
 
     record: Record
     is_received: bool = False  # After a restore, a record from a peer may have our store id too.
+    keep_predecessor: bool = False  # Keep our version before this one, even if this one continues it.
 
 
 @frozen

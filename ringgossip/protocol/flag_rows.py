@@ -14,6 +14,7 @@ restored rows, and a `store_` function that returns the effect that writes it. T
     remembered member        "ephemeral" or "", id in hex, addresses   member          day last seen
     pending offer            the artifact                              for NODE        sequence * 8 + priority
     removed version          the artifact                              had SEQUENCE    the reason
+    version to hand over     the artifact                              unsent SEQUENCE the sequence
     first seen               the artifact                              first_seen      Unix milliseconds
     set aside                the artifact                              set_aside       the end's sequence
     failed disk writes       the artifact                              tries           their count
@@ -45,6 +46,7 @@ _MEMBER = "member"
 _OFFER = "for "
 _PRIORITIES = 8
 _REMOVED = "had "
+_UNSENT = "unsent "
 _FIRST_SEEN = "first_seen"
 _SET_ASIDE = "set_aside"
 _TRIES = "tries"
@@ -190,6 +192,16 @@ def removed_versions(rows: FlagRows) -> dict[ArtifactKey, dict[str, int]]:
         if flag.startswith(_REMOVED):
             found.setdefault(key, {})[flag.removeprefix(_REMOVED)] = reason
     return found
+
+
+def unsent_predecessors(rows: FlagRows) -> list[tuple[ArtifactKey, int]]:
+    """Return our versions that stay because their deleted games had reached no other node."""
+    return [(key, sequence) for key, flag, sequence in rows if flag.startswith(_UNSENT)]
+
+
+def store_unsent_predecessor(key: ArtifactKey, sequence: int, is_held: bool) -> Remember:
+    """Persist or delete the mark of such a version."""
+    return Remember(key, f"{_UNSENT}{sequence}", sequence if is_held else 0)
 
 
 def store_removed(key: ArtifactKey, version: str, reason: int) -> Remember:

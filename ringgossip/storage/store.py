@@ -12,7 +12,7 @@ import contextlib
 import os
 import shutil
 import sqlite3
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping
 from functools import partial
 from pathlib import Path
 from typing import IO, Final
@@ -47,6 +47,7 @@ from ringgossip.storage.files.sqlite_files import discard_abandoned_writes, jour
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.holdings.fresh import read_fresh
 from ringgossip.storage.holdings.table import is_database
+from ringgossip.storage.incoming.changed_replicas import ChangedReplicas
 from ringgossip.storage.incoming.finishing import Arrival, Finishing
 from ringgossip.storage.incoming.hashed import restore_hashed, save_hashed
 from ringgossip.storage.incoming.naming import point_symlink
@@ -125,7 +126,9 @@ class Store:
             on_tidy=self._tidy,
             in_place=not shared,
         )
+        self.changed_replicas = ChangedReplicas(self._holdings, self._space)
         self._finishing = Finishing(
+            changed=self.changed_replicas,
             holdings=self._holdings,
             receiving=self._receiving,
             space=self._space,
@@ -257,13 +260,18 @@ class Store:
         """Durably write a record. For our own record, return the path of its copy."""
         return only(self.persist_all([record]))
 
-    def persist_all(self, records: Iterable[Record]) -> list[Path | Exception | None]:
-        """Persist records of different artifacts with one sync; errors are returned, not raised."""
-        return in_step(map(self._persist, records))
+    def persist_all(
+        self, records: Iterable[Record], keeping: Container[Record] = ()
+    ) -> list[Path | Exception | None]:
+        """Persist records of different artifacts with one sync; errors are returned, not raised.
 
-    def _persist(self, record: Record) -> Steps[Path | None]:
+        For each record in `keeping`, the version before it becomes a kept predecessor.
+        """
+        return in_step(self._persist(record, record in keeping) for record in records)
+
+    def _persist(self, record: Record, keep_predecessor: bool) -> Steps[Path | None]:
         if record.store == self.restored.store and not record.withdrawn:
-            path = yield from self._publishing.persist(record)
+            path = yield from self._publishing.persist(record, keep_predecessor)
             self._sources.published(record)
             return path
         self._index.ask(lambda database: tables.put_record(database, record))

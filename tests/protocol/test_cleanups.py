@@ -6,6 +6,7 @@ from ringgossip.protocol.core import Cause
 from ringgossip.protocol.policy.eligibility import DiskUse
 from ringgossip.protocol.replicas import cleanups, extraction, guard
 from ringgossip.protocol.routine.announcing import only_content_changed
+from ringgossip.storage.incoming.changed_replicas import Kept, Verdict, judge
 from tests.protocol.test_guard import Node
 
 ROOMY = DiskUse(used=0, free=10**12)
@@ -133,14 +134,13 @@ def test_extracts_of_a_rolling_window_are_paced_until_their_room_is_needed(need_
 
 
 @pytest.mark.parametrize("has_predecessor", [False, True])
-def test_games_that_only_a_changed_replica_had_cause_a_warning(has_predecessor):
+def test_predecessor_stands_in_for_a_changed_replica(has_predecessor):
     node = Holder()
     if has_predecessor:
         node.receive(node.roll())
     changed = node.last
     node.cores["here"].copy_lost(changed, "it was changed", 0.0)
     node.receive(node.roll())
-    assert node.warns() != has_predecessor
     assert node.m.versions.is_comparison_stale(node.first, changed) == has_predecessor
 
 
@@ -152,3 +152,30 @@ def test_trainer_warns_if_it_has_missed_a_whole_turn(missed, is_wanted, warns, m
     monkeypatch.setattr(node.m.rules, "takes", lambda _: is_wanted)
     assert node.receive([node.roll() for _ in range(missed)][-1])
     assert node.warns() == warns
+
+
+@pytest.mark.parametrize(
+    ("games", "position", "has_room", "copies", "last"),
+    [
+        (3, 0, True, 10, Verdict.COVERED),
+        (1000, -1, True, 9, Verdict.TOO_MANY),
+        (3, 0, False, 0, Verdict.NO_ROOM),
+    ],
+)
+def test_changed_replicas_cost_one_copy_per_turn_and_do_not_pile_up(games, position, has_room, copies, last):
+    node, kept = Holder(games), []
+    for _ in range(30):
+        changed = node.last
+        verdict = judge(changed, node.roll(position), kept, has_room=has_room)
+        if verdict is Verdict.KEEP:
+            kept.append(Kept(changed.sequence, changed.life.deleted_games))
+    assert (len(kept), verdict) == (copies, last)
+
+
+@pytest.mark.parametrize(("percent", "keeps"), [(50, True), (65, False)])
+def test_author_keeps_unsent_games_only_well_below_its_limits(percent, keeps):
+    node = Holder(disk=DiskUse(used=percent * 10**9, free=(100 - percent) * 10**9))
+    node.m.unsent_versions.published(node.hold("own.db", "games", by="here"), 0.0)
+    record = node.sign("own.db", "games", by="here", deleted_games=1, deleted_since=1)
+    assert node.m.clean_ups.persisting(record)[-1].keep_predecessor == keeps
+    assert node.warns() != keeps

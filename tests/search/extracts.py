@@ -2,6 +2,7 @@
 
 from pathlib import Path
 
+from tests.search.commands import JoinedMachine
 from tests.search.files import files_in, labels_in
 from tests.search.history import EXTRACTION, Finding, History
 from tests.search.machine import Machine
@@ -29,12 +30,44 @@ class DeletedGames:
 
     def _has_dropped(self, machine: Machine, gone: set[str]) -> bool:
         deleted = {label for label in gone if self._history.items[label].is_deleted}
-        if not deleted or any(files_in(machine.data / "damaged")):
-            return False  # A replica that a reader has written to is no version to keep.
-        self._history.reached["replica lost deleted games"] += 1
-        if "deleted_games_not_kept" in [problem["code"] for problem in machine.peer.status()["problems"]]:
+        if not deleted:
             return False
-        return not deleted <= labels_in(machine.data / "replicas/games", machine.data / "published")
+        self._history.reached["replica lost deleted games"] += 1
+        if _warns(machine):
+            return False
+        changed = (path for path in files_in(machine.data / "damaged") if not path.name.endswith("@0"))
+        return not deleted <= labels_in(machine.data / "replicas/games", machine.data / "published", *changed)
+
+
+class UnsentGames:
+    """Checks that an author keeps published games that no other node has received, or warns."""
+
+    def __init__(self, history: History) -> None:
+        self._history = history
+        self._published: dict[tuple[str, int], set[str]] = {}  # by machine and data folder
+        self._received: set[str] = set()
+
+    def check(self, author: Machine) -> list[Finding]:
+        before = self._published.pop((author.name, author.losses), set())
+        if author.peer is None or not isinstance(author, JoinedMachine):
+            return []  # Other machines may have a bucket, or rules that end games.
+        published = labels_in(*author.data.glob("snapshots/*.db"))
+        if published - self._received:
+            self._received |= labels_in(*author.disk.parent.glob("*/data/replicas/games"))
+        if not all(found.path for found in author.peer.artifacts("games", origin=author.node)):
+            return []  # A delta cannot be read.
+        self._published[author.name, author.losses] = published
+        gone = {
+            label for label in before - published - self._received if self._history.items[label].is_deleted
+        }
+        if not gone or _warns(author):
+            return []
+        gone -= labels_in(author.data / "published", *author.disk.parent.glob("*/data/replicas/games"))
+        return [Finding("unsent games dropped", author.name, min(gone))] if gone else []
+
+
+def _warns(machine: Machine) -> bool:
+    return "deleted_games_not_kept" in [problem["code"] for problem in machine.peer.status()["problems"]]
 
 
 class Extractions:

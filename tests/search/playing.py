@@ -19,7 +19,7 @@ from ringgossip.simulation.explore.drawing import Data
 from tests.search import virtual_time
 from tests.search.commands import MACHINES
 from tests.search.disks import SmallDisks
-from tests.search.extracts import DeletedGames, Extractions
+from tests.search.extracts import DeletedGames, Extractions, UnsentGames
 from tests.search.files import MEMORY
 from tests.search.history import Finding, History
 from tests.search.machine import Machine
@@ -78,6 +78,7 @@ class Play(logging.Handler):
             self._machines = {machine.name: machine for machine in machines}
             self._oracle = Oracle(machines, self._bucket, self.history)
             self._checkpoints = LastCheckpoints(machines, self.history)
+            self._unsent_games = UnsentGames(self.history)
             self._deleted_games = DeletedGames(self.history)
             self._extractions = Extractions(self.history)
             self._disks = SmallDisks(top)
@@ -138,6 +139,7 @@ class Play(logging.Handler):
                 machine.note_deletions()
                 self._extractions.observe(machine)
                 self._findings += self._deleted_games.check(machine)
+                self._findings += self._unsent_games.check(machine)
                 self._findings += self._oracle.read(machine)
                 self._findings += self._checkpoints.check(machine)
 

@@ -98,6 +98,11 @@ def test_clean_up_that_new_games_hide_is_found(monkeypatch: pytest.MonkeyPatch) 
     assert "deleted games dropped" in faults_of("window_of_games_rolls")
 
 
+def test_author_that_drops_unsent_games_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(cleanups.CleanUps, "_keep_unsent", lambda *_: [])
+    assert "unsent games dropped" in faults_of("window_turns_without_the_trainer")
+
+
 def test_extract_that_lacks_rows_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(extracting, "_verify", lambda *_: None)
     monkeypatch.setattr(extracting, "_copy", lambda *_: None)

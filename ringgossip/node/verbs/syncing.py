@@ -155,6 +155,7 @@ class SyncVerbs:
         if dropped:
             log.warning("%s: not published, because the folder is no longer shared", names_text(dropped))
         changed = [] if self._engine.closed else changed_last_copies(self._engine, is_leaving=True)
+        changed += [] if is_stop else map(str, self._engine.store.changed_replicas.paths())
         if changed and not is_stop:  # A stop names them with the rest.
             log.warning("%s: the last copy was changed; copy it yourself", names_text(changed))
         data, unknown = self._engine.store.data, unindexed_last_copies(self._engine)

@@ -69,12 +69,14 @@ class Authorship:
         is_reading: Callable[[str, str, float], bool] = lambda kind, name, now: False,
         has_token_expired: Callable[[float], bool] = lambda now: False,
         may_be_routine: Callable[[Record, Record], bool] = lambda previous, record: False,
+        persisting: Callable[[Record], Out] = lambda record: [Persist(record)],
     ) -> None:
         """`with_terms` applies our `retention:` to a new version.
 
         `is_reading(kind, name, now)` returns whether the first read of the bucket may still find that name.
         """
         self._has_token_expired = has_token_expired
+        self._persisting = persisting
         self._may_be_routine = may_be_routine
         self._is_expired = False  # as of the latest draft
         self._is_reading = is_reading
@@ -241,7 +243,7 @@ class Authorship:
         if not is_version and known is not None and known.store != self._store:
             # It gets our store id, but its file was never here.
             return [*self._flags.detach(key, record.sequence), Persist(record)]
-        return [Persist(record)]
+        return self._persisting(record)
 
     def _refusal(self, key: ArtifactKey, draft: Draft, stamp: int) -> PublishRefused | None:
         """Return why we must not sign a draft, if there is a reason."""

@@ -326,6 +326,7 @@ class Machines:
             context,
             store=restored.store,
             fresh=restored.fresh,
+            persisting=lambda record: self.clean_ups.persisting(record),
             with_terms=lambda draft: self.retention_rules.applied(draft),
             is_reading=lambda kind, name, now: self.bucket.is_reading(kind, name, now),
             has_token_expired=self._has_token_expired,
@@ -363,7 +364,11 @@ class Machines:
             caught_up=self._has_compared,
         )
         self.clean_ups: CleanUps = CleanUps(
-            context, extraction=self.extraction, is_quota_short=self.quotas.is_short
+            context,
+            extraction=self.extraction,
+            is_quota_short=self.quotas.is_short,
+            is_sent=lambda key, sequence: self.unsent_versions.is_sent(key, sequence),
+            hand_over=lambda record: self.earlier.hand_over(record),
         )
         self.retention = Retention(context, keep=self.keep, guard=self.guard, needs=lambda: self.needs)
         self.backups: Backups = Backups(context, guard=self.guard, retention=self.retention)
@@ -371,7 +376,9 @@ class Machines:
             context, history=self.history, guard=self.guard, retention=self.retention, flags=restored.flags
         )
         self.repair = Repair(context, due_at_backups=self.announcing.due_at_backups)
-        self.unsent_versions = UnsentVersions(context, lambda: not self.remembered.all_failed())
+        self.unsent_versions: UnsentVersions = UnsentVersions(
+            context, lambda: not self.remembered.all_failed()
+        )
         self.drain = Drain(
             context,
             guard=self.guard,

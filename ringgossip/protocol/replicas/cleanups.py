@@ -9,12 +9,14 @@ a holder decides about the version that it replaces:
 | a predecessor here has the deleted games | goes, so a rolling window costs one copy for each full turn |
 | there is room, or an extract will make room | stays as a predecessor |
 | a copy would stop new games, or copies pile up faster than they are extracted | goes, with a warning |
-| a program has written to it, so that it is no longer the signed version | goes, with a warning |
+| a program has written to it | is no longer the signed version: see `storage/incoming/changed_replicas.py` |
 
-The author keeps nothing: its user deletes games to bound that very disk.
+The author's user deletes games to bound that very disk. So the author keeps a version only if its deleted
+games have reached no other node, only well below the disk's limits, and only until `earlier.py` has sent it.
 """
 
 from collections.abc import Callable
+from itertools import pairwise
 from typing import Final, NamedTuple
 
 from ringgossip._base.bounded import put_newest
@@ -24,7 +26,7 @@ from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.kinds import KINDS
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.context import Context
-from ringgossip.protocol.core import Finalise
+from ringgossip.protocol.core import Finalise, Out, Persist
 from ringgossip.protocol.replicas.extraction import MIN_BYTES, Extraction
 
 _MAX_EXCESS: Final = 8  # see `Extraction.excess`
@@ -35,6 +37,7 @@ _MAX_OVERDRAFTS: Final = 4  # an hour; each pauses new games until its extract i
 _NEARLY_FULL: Final = 2**29  # With more free bytes than this beside a copy, a failure was not for room.
 _HOUR: Final = 3_600_000  # in the milliseconds of `Life.published_at`
 _WARNING_TIME: Final = 24 * _HOUR
+_MAX_GAPS: Final = 16
 _MAX_DATABASES: Final = 10_000
 
 
@@ -43,13 +46,9 @@ class _Obstacle(NamedTuple):
     remedy: str
 
 
-_CHANGED: Final = _Obstacle(
-    "the copy that had them was changed",
-    "open it read-only, or set `collect: true` and let your program use the collected database",
-)
 _MISSED: Final = _Obstacle(
     "some were deleted before this node received them",
-    "keep them longer on their author, or pause its clean-ups while this node is away",
+    "wait for their author to send what it has kept; give it more room, or pause its clean-ups next time",
 )
 
 
@@ -62,18 +61,27 @@ class _Database:
         self.failed_at: int | None = None  # when the store last failed to keep one
         self.overdrafts: list[int] = []  # when copies went beyond the disk's limits
         self.not_kept: tuple[Record, _Obstacle] | None = None  # the last version that cost games
+        self.gaps: list[tuple[Record, Record]] = []  # Between each pair, games came and were deleted again.
 
 
 class CleanUps:
     """The state machine that decides which versions stay for the games of hidden clean-ups."""
 
     def __init__(
-        self, context: Context, *, extraction: Extraction, is_quota_short: Callable[[Record], bool]
+        self,
+        context: Context,
+        *,
+        extraction: Extraction,
+        is_quota_short: Callable[[Record], bool],
+        is_sent: Callable[[ArtifactKey, int], bool],
+        hand_over: Callable[[Record], Out],
     ) -> None:
         self._rules = context.rules
         self._versions = context.versions
         self._extraction = extraction
         self._is_quota_short = is_quota_short
+        self._is_sent = is_sent
+        self._hand_over = hand_over
         self._databases: dict[ArtifactKey, _Database] = {}
 
     def finalising(self, record: Record) -> Finalise:
@@ -84,8 +92,35 @@ class CleanUps:
         elif deleted_between(visible, record) and not self._versions.keeps_visible(record):
             self._decide(visible, record)
         if visible is not None and _has_missed_games(visible, record) and self._rules.takes(record):
-            self._database(record.key).not_kept = record, _MISSED
+            database = self._database(record.key)
+            database.gaps = [*database.gaps[-_MAX_GAPS:], (visible, record)]
+        elif record.key in self._databases:
+            database = self._databases[record.key]
+            database.gaps = [rest for gap in database.gaps for rest in _gaps_beside(record, *gap)]
         return self._versions.finalising(record)
+
+    def persisting(self, record: Record) -> Out:
+        """Decide about our own visible version, and return the effects that publish the next."""
+        visible = self._versions.visible(record.key)
+        if visible is None:
+            return [Persist(record)]
+        out = self._keep_unsent(visible, record) if deleted_between(visible, record) else []
+        return [*out, Persist(record, keep_predecessor=self._versions.is_to_keep(visible))]
+
+    def _keep_unsent(self, visible: Record, record: Record) -> Out:
+        if self._is_sent(record.key, record.life.deleted_since):
+            return []  # The holder of that version keeps them.
+        if self._versions.keeps_visible(record):
+            return self._hand_over(visible)
+        is_covered = self._rely_on_predecessor(visible, record)
+        if is_covered:
+            return []
+        database = self._database(record.key)
+        if obstacle := self._obstacle(database, visible, record):
+            database.not_kept = record, obstacle
+            return []
+        self._versions.keep_when_superseded(visible)
+        return self._hand_over(visible)
 
     def losing(self, record: Record) -> None:
         """Handle a damaged copy. Call this before it leaves the inventory."""
@@ -97,11 +132,8 @@ class CleanUps:
         if database is None or database.lost is None:
             return
         lost, database.lost = database.lost, None
-        if not deleted_between(lost, record) or descent(lost, record).may_lack_data:
-            return  # In the second case, the store keeps the file in damaged/.
-        is_covered = self._rely_on_predecessor(lost, record)
-        if not is_covered:
-            database.not_kept = record, _CHANGED
+        if deleted_between(lost, record) and not descent(lost, record).may_lack_data:
+            self._rely_on_predecessor(lost, record)
 
     def _database(self, key: ArtifactKey) -> _Database:
         database = self._databases.get(key) or _Database()
@@ -163,10 +195,11 @@ class CleanUps:
         )
 
     def _headroom(self, record: Record) -> int:
-        """Return the bytes to stay below the disk's limits, if a database's predecessors stay whole."""
+        """Return the bytes to stay below the disk's limits, for our own or for whole predecessors."""
         disk = self._rules.disk
         shares = (deleted_share(kept, record) for kept in self._versions.predecessors_of(record.key))
-        if disk is None or max(shares, default=0.0) <= _MAX_EXTRACTED_SHARE:
+        stay_whole = max(shares, default=0.0) > _MAX_EXTRACTED_SHARE
+        if disk is None or not (stay_whole or self._versions.is_ours(record)):
             return 0
         return int(_HEADROOM * (disk.used + disk.free))
 
@@ -186,9 +219,11 @@ class CleanUps:
         """Return a warning about the last database whose deleted games were not kept."""
         for key, database in reversed(self._databases.items()):
             visible = self._versions.visible(key)
-            if visible is None or database.not_kept is None:
+            losses = [(later, _MISSED) for _, later in database.gaps]
+            losses += [database.not_kept] if database.not_kept else []
+            if visible is None or not losses:
                 continue
-            record, obstacle = database.not_kept
+            record, obstacle = max(losses, key=lambda loss: loss[0].sequence)
             if _is_within(_WARNING_TIME, record.life.published_at, visible):
                 text = f"games that were deleted from {key.text} were not kept here: {obstacle.cause}"
                 return [problem("deleted_games_not_kept", text, f"if you need such games, {obstacle.remedy}")]
@@ -198,6 +233,13 @@ class CleanUps:
 def _has_missed_games(visible: Record, record: Record) -> bool:
     """Return whether more games were deleted than the visible version has, so that some came after it."""
     return deleted_share(visible, record) > 1 and not has_deleted_games_of(visible.sequence, visible, record)
+
+
+def _gaps_beside(arrived: Record, earlier: Record, later: Record) -> list[tuple[Record, Record]]:
+    """Return what is left of a gap once another version is here."""
+    if not earlier.sequence < arrived.sequence < later.sequence:
+        return [(earlier, later)]
+    return [pair for pair in pairwise((earlier, arrived, later)) if _has_missed_games(*pair)]
 
 
 def _is_within(span: int, time: int, record: Record) -> bool:

@@ -5,6 +5,8 @@ signed record: an earlier epoch always, any other predecessor in a drain. One ho
 repair. It offers a version until `copies` disks have it, and to every node that might collect games. A
 receiver keeps the version as a predecessor, and remembers when it lets one go. A drain also offers the
 history that `versions` keeps, which stays history.
+
+An author also offers the versions that it kept for unsent games (`cleanups.py`), and then lets them go.
 """
 
 from dataclasses import dataclass, field
@@ -108,6 +110,7 @@ class EarlierVersions:
         self._guard = guard
         self._retention = retention
         self._had = flag_rows.removed_versions(flags)
+        self._to_hand_over = dict.fromkeys(flag_rows.unsent_predecessors(flags))
         self._answers: dict[bytes, _Answers] = {}  # by entry
         self._unverified: dict[Record, None] = {}  # accepted offers whose signature is being verified
         self._fetching: dict[ArtifactKey, _Queue] = {}
@@ -119,6 +122,23 @@ class EarlierVersions:
     def changed(self, now: float) -> None:
         """Schedule a round, because we may hold an earlier version that we did not hold before."""
         self._offer_at = min(self._offer_at, now + _SOON)
+
+    def hand_over(self, record: Record) -> Out:
+        """Offer a version of ours once it is a predecessor, also after a restart."""
+        self._to_hand_over[record.key, record.sequence] = None
+        return [flag_rows.store_unsent_predecessor(record.key, record.sequence, True)]
+
+    def _advance_hand_over(self, record: Record, newest: Record, now: float) -> Out:
+        removal = RemoveCopy(record, Cause.NO_ROOM, "another node has its deleted games now")
+        return self._retention.release(removal, now) or self._offer(record, newest, now)
+
+    def _end_hand_overs(self, key: ArtifactKey) -> Out:
+        """Forget those of an artifact's versions that are no longer here."""
+        held = {record.sequence for record in self._versions.held(key)}
+        gone = [sequence for marked, sequence in self._to_hand_over if marked == key and sequence not in held]
+        for sequence in gone:
+            del self._to_hand_over[key, sequence]
+        return [flag_rows.store_unsent_predecessor(key, sequence, False) for sequence in gone]
 
     def _held(self) -> list[tuple[Record, Record]]:
         """Return our copies that have games of their own, each with its artifact's newest record."""
@@ -215,6 +235,8 @@ class EarlierVersions:
         for record, newest in held:
             out += self._report_fork(record, newest)
             if record.sequence >= newest.sequence or not descent(record, newest).is_separate:
+                if (record.key, record.sequence) in self._to_hand_over:
+                    out += self._advance_hand_over(record, newest, now)
                 continue
             if self._is_responsible_for(record):
                 self._below += self._shortage(record)
@@ -379,6 +401,10 @@ class EarlierVersions:
         return self._placement.current(newest) == newest and bool(self._rules.wanting(newest))
 
     def removed(self, removal: RemoveCopy) -> Out:
+        """Handle the removal of a copy."""
+        return self._end_hand_overs(removal.record.key) + self._remember(removal)
+
+    def _remember(self, removal: RemoveCopy) -> Out:
         """Remember why we let an earlier version go, so that it is not fetched again."""
         record = removal.record
         newest = self._catalog.get(record.key)

@@ -14,6 +14,7 @@ from typing import Final
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.identity import PeerId
 from ringgossip.identity.member import MemberState
+from ringgossip.kinds import KINDS
 from ringgossip.protocol.context import Context
 from ringgossip.protocol.policy.eligibility import may_push
 from ringgossip.protocol.replicas.inventory import Reason
@@ -37,6 +38,7 @@ class UnsentVersions:
         self._rules = context.rules
         self._is_rejoining = is_rejoining
         self._versions: dict[ArtifactKey, list[_Version]] = {}  # the oldest first
+        self._last_sent: dict[ArtifactKey, int] = {}  # the highest confirmed sequence of our games
 
     def __contains__(self, key: ArtifactKey) -> bool:
         return key in self._versions
@@ -58,9 +60,20 @@ class UnsentVersions:
 
     def recount(self, key: ArtifactKey) -> None:
         """Forget the versions of an artifact that have been confirmed, or all if we no longer hold it."""
-        versions = [one for one in self._versions.pop(key, ()) if not self._is_sent(one.record)]
-        if versions and self._context.versions.visible(key) is not None:
+        versions = []
+        for version in self._versions.pop(key, ()):
+            if not self._is_sent(version.record):
+                versions.append(version)
+            elif KINDS[key.kind].has_games:
+                self._last_sent[key] = max(version.record.sequence, self._last_sent.get(key, 0))
+        if self._context.versions.visible(key) is None:
+            self._last_sent.pop(key, None)
+        elif versions:
             self._versions[key] = versions
+
+    def is_sent(self, key: ArtifactKey, sequence: int) -> bool:
+        """Return whether this version of our games or a later one was confirmed, or none needs a copy."""
+        return key not in self.artifacts() or self._last_sent.get(key, 0) >= sequence
 
     def _is_sent(self, record: Record) -> bool:
         if self._context.versions.reason(record) is Reason.PREDECESSOR:

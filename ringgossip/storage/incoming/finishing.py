@@ -42,6 +42,7 @@ from ringgossip.storage.files.folders import set_mtimes
 from ringgossip.storage.files.group_sync import GroupSync
 from ringgossip.storage.files.places import Place, PlaceKind
 from ringgossip.storage.holdings import Holdings
+from ringgossip.storage.incoming.changed_replicas import ChangedReplicas
 from ringgossip.storage.incoming.displacing import make_way
 from ringgossip.storage.incoming.growing import extend
 from ringgossip.storage.incoming.in_place import NEEDED, KeptOpen, NotInPlace
@@ -72,6 +73,7 @@ class Finishing:
         receiving: Receiving,
         space: Space,
         spares: Spares,
+        changed: ChangedReplicas,
         on_problem: Callable[[str], None],
     ) -> None:
         self._holdings = holdings
@@ -82,6 +84,7 @@ class Finishing:
         self._spares = spares
         self._names = ReplicaNames(
             holdings=holdings,
+            changed=changed,
             downloads=receiving.partials,
             discard=lambda root: receiving.abandon(root, keep=False),
             on_problem=on_problem,

@@ -28,6 +28,7 @@ from ringgossip.storage.files.sqlite_files import are_unused, provide_wal_files,
 from ringgossip.storage.holdings import Holdings
 from ringgossip.storage.holdings.damage import damaged_slot
 from ringgossip.storage.holdings.table import is_database
+from ringgossip.storage.incoming.changed_replicas import ChangedReplicas
 from ringgossip.storage.incoming.partial import Partial
 from ringgossip.storage.incoming.reuse import twin
 from ringgossip.storage.layout import Layout, ReplicaFolders
@@ -83,6 +84,7 @@ class ReplicaNames:
         self,
         *,
         holdings: Holdings,
+        changed: ChangedReplicas,
         downloads: Callable[[], list[Partial]],
         discard: Callable[[bytes], None],
         on_problem: Callable[[str], None],
@@ -90,6 +92,7 @@ class ReplicaNames:
         """`discard` ends the download of a root, and deletes its partial file."""
         self._holdings = holdings
         self._layout = holdings.layout
+        self._changed = changed
         self._downloads = downloads
         self._discard = discard
         self._on_problem = on_problem
@@ -208,7 +211,9 @@ class ReplicaNames:
         if damaged is not None:
             # A folder at the replica's path belongs to the user, so it is never overwritten in damaged/.
             slot = None if stat.S_ISDIR(found.st_mode) else damaged_slot(damaged[0], record)
-            self._layout.set_aside(path, slot, in_place=True)
+            moved = self._layout.set_aside(path, slot, in_place=True)
+            if slot is not None:
+                self._changed.keep_if_needed(moved, damaged[0], record)
         elif partial is None or found.st_ino != self._identical_inode(record, partial):
             moved = self._layout.set_aside(path, in_place=True)
             self._on_problem(f"{path} was unknown to the index: moved to {moved}")

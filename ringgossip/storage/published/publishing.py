@@ -284,7 +284,7 @@ class Publishing:
         if place.kind is not PlaceKind.USER:
             remove(place.path)
 
-    def persist(self, record: Record) -> Steps[Path | None]:
+    def persist(self, record: Record, keep_predecessor: bool) -> Steps[Path | None]:
         """Durably write our own record, and its holding if we have a copy; return the copy's path."""
         key = (record.kind, record.name, record.root)
         with self._lock:
@@ -301,7 +301,7 @@ class Publishing:
             return None
 
         changes = self.holdings.copies.changes_row(place)
-        kept = self._predecessor_to_keep(record)
+        kept = self._predecessor_to_keep(record, keep_predecessor)
 
         def work(database: sqlite3.Connection) -> None:
             if kept is not None:
@@ -332,7 +332,7 @@ class Publishing:
             self._waiting.pop(key, None)
         return place.path if place.own is None else None
 
-    def _predecessor_to_keep(self, record: Record) -> Record | None:
+    def _predecessor_to_keep(self, record: Record, is_requested: bool) -> Record | None:
         """Return the version before `record`, if our copy of it may have data that `record` lacks."""
         before = self.holdings.table.before(record)
         if before is None:
@@ -340,7 +340,7 @@ class Publishing:
         held = self.holdings.table.version(before)
         if held is None or held.kind is PlaceKind.USER:
             return None  # We have no file of our own.
-        return before if descent(before, record).may_lack_data else None
+        return before if is_requested or descent(before, record).may_lack_data else None
 
     def keep_copies(self) -> None:
         """Make private copies of sources that their writer saves in place.

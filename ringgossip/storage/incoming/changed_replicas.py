@@ -1,0 +1,99 @@
+"""Keep a replica that a reader has written to, if its replacement lacks games that their author deleted.
+
+Such a file is no longer the signed version, so it cannot be a predecessor (`protocol/replicas/cleanups.py`),
+and no other node would accept it. It stays in damaged/, under the same limits: a rolling window costs one
+copy for each turn, other copies do not pile up, and new games come first. The names hold all the state.
+"""
+
+import contextlib
+import re
+from collections.abc import Collection
+from enum import Enum, auto
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from ringgossip._base import disks
+from ringgossip._base.clock import monotonic
+from ringgossip.content.descent import deleted_between, deleted_share, descent, has_deleted_games_of
+from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.storage.holdings import Holdings
+from ringgossip.storage.layout import Space
+
+# Its beginning makes `gc` spare the file, also in earlier releases.
+_NAME: Final = re.compile(r"(replicas-.+)@([0-9]+)\.([0-9]+)\.changed")
+_PREDECESSOR: Final = re.compile(r"replicas-games-.+@[1-9][0-9.]*")  # as `Layout.set_aside` names it
+_MAX_EXCESS: Final = 8  # copies beyond those that the deleted games would fill twice
+_HEADROOM: Final = 0.1  # of the disk, below its limits
+_WARNING_SECONDS: Final = 86400.0
+
+
+class Kept(NamedTuple):
+    """The version that a kept file was."""
+
+    sequence: int
+    deleted_games: int  # see `Life.deleted_games`
+
+
+class Verdict(Enum):
+    """What becomes of a changed replica that has deleted games."""
+
+    COVERED = auto()  # A file that stays has them too.
+    KEEP = auto()
+    NO_ROOM = auto()
+    TOO_MANY = auto()
+
+
+def judge(changed: Record, successor: Record, kept: Collection[Kept], *, has_room: bool) -> Verdict:
+    """Decide about a changed replica, given the earlier states of its database that stay."""
+    if any(has_deleted_games_of(file.sequence, changed, successor) for file in kept):
+        return Verdict.COVERED
+    if not has_room:
+        return Verdict.NO_ROOM
+    deleted = max((successor.life.deleted_games - file.deleted_games for file in kept), default=0)
+    turns = deleted * deleted_share(changed, successor) / deleted_between(changed, successor)
+    return Verdict.KEEP if len(kept) < _MAX_EXCESS + 2 * turns else Verdict.TOO_MANY
+
+
+class ChangedReplicas:
+    """The kept files of one store. Thread-safe, but the calls for one artifact must be sequential."""
+
+    def __init__(self, holdings: Holdings, space: Space) -> None:
+        self._holdings = holdings
+        self._layout = holdings.layout
+        self._space = space
+        self._last_loss: tuple[ArtifactKey, Verdict, float] | None = None
+
+    def paths(self) -> list[Path]:
+        """Return the kept files, and the predecessors that a reader changed just after their replacement."""
+        with contextlib.suppress(OSError):
+            found = sorted(self._layout.damaged.iterdir())
+            return [path for path in found if _NAME.fullmatch(path.name) or _PREDECESSOR.fullmatch(path.name)]
+        return []
+
+    def recent_loss(self) -> tuple[ArtifactKey, Verdict] | None:
+        """Return the last database whose deleted games were not kept, and why."""
+        loss = self._last_loss
+        return loss[:2] if loss is not None and monotonic() < loss[2] + _WARNING_SECONDS else None
+
+    def keep_if_needed(self, slot: Path, changed: Record, successor: Record) -> None:
+        """Move a replaced file out of its slot, where the next would overwrite it. Raises `OSError`."""
+        if not deleted_between(changed, successor):
+            return
+        stem = f"replicas-{slot.name.removesuffix('@0')}-{changed.store.hex()[:8]}"
+        headroom = int(_HEADROOM * disks.usage(self._layout.data).total)
+        has_room = self._space.allows_reserve(successor.size + headroom)
+        verdict = judge(changed, successor, self._kept(stem, changed), has_room=has_room)
+        if verdict is Verdict.KEEP:
+            slot.rename(slot.with_name(f"{stem}@{changed.sequence}.{changed.life.deleted_games}.changed"))
+        elif verdict is not Verdict.COVERED:
+            self._last_loss = changed.key, verdict, monotonic()
+
+    def _kept(self, stem: str, changed: Record) -> list[Kept]:
+        names = (_NAME.fullmatch(path.name) for path in self.paths())
+        files = [Kept(int(name[2]), int(name[3])) for name in names if name and name[1] == stem]
+        return files + [
+            Kept(held.sequence, held.life.deleted_games)
+            for place in self._holdings.table.versions(changed.key)
+            for held in list(place.predecessors)
+            if held.key == changed.key and descent(held, changed).is_same_file
+        ]

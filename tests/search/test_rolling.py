@@ -1,0 +1,79 @@
+"""The deleted games of a rolling window, on real peers in virtual time."""
+
+import sqlite3
+from contextlib import closing
+
+import pytest
+import trio
+
+from ringgossip._base import disks
+from tests.search.files import labels_in
+from tests.search.machine import Machine
+from tests.search.test_delivering import Start, on, rest
+from tests.search.test_extracting import PAIR
+
+
+@pytest.fixture(autouse=True)
+def roomy_disk(monkeypatch, tmp_path):
+    usage = disks.usage(tmp_path)._replace(total=10**12, used=0, free=10**12)
+    monkeypatch.setattr(disks, "usage", lambda _: usage)
+
+
+async def roll(player: Machine, games: int = 2) -> None:
+    await player.programs.save(player.work / "games/s.db", {"games": games, "delete_games": games})
+    await rest()
+
+
+def warnings(machine: Machine) -> list[str]:
+    return [found["code"] for found in machine.peer.status()["problems"] if "deleted" in found["code"]]
+
+
+def kept(machine: Machine) -> int:
+    return machine.peer.status()["kept"]["count"]
+
+
+@on(**PAIR)
+async def test_turns_that_the_trainer_missed_arrive_later_and_leave_the_player(start: Start, a, b) -> None:
+    await roll(a, 4)
+    await b.stop()
+    counts = []
+    for _ in range(6):
+        await roll(a)
+        counts.append(kept(a))
+    assert counts == [0, 0, 1, 1, 2, 2]
+    await a.stop()
+    await start(a)
+    await start(b)
+    await trio.sleep(60)
+    assert labels_in(b.data / "replicas") == a.programs.labels
+    assert not kept(a) and not warnings(b)
+
+
+@on(**PAIR)
+async def test_deleted_games_outlast_the_writes_of_a_reader(start: Start, a, b) -> None:
+    await roll(a, 4)
+    for _ in range(4):
+        await b.stop(cleanly=True)
+        with closing(sqlite3.connect(b.work / "games/a/s.db")) as reader:
+            reader.execute("ALTER TABLE games ADD COLUMN seen")
+        await roll(a)
+        await start(b)
+        await rest()
+    await b.peer.gc()
+    files = list(b.data.glob("damaged/*"))
+    assert len(files) == 2 and labels_in(*files, b.data / "replicas") == a.programs.labels
+    assert warnings(b) == ["deleted_games_set_aside"] and not (await b.peer.drain()).complete
+    await b.peer.gc(force=True)
+    assert not warnings(b) and (await b.peer.drain()).complete
+
+
+@on(**PAIR)
+async def test_drain_fails_for_a_predecessor_that_was_written_to(start: Start, a, b) -> None:
+    await roll(a, 4)
+    await roll(a)
+    await b.stop(cleanly=True)
+    with closing(sqlite3.connect(b.data / "replicas/games/a/s.db@1")) as reader:
+        reader.execute("CREATE TABLE seen(game_id)")
+    await start(b)
+    await rest()
+    assert warnings(b) == ["deleted_games_set_aside"] and not (await b.peer.drain()).complete
