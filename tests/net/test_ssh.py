@@ -104,6 +104,19 @@ async def test_a_login_that_fails_is_one_line_and_leaves_nothing(sshd: Sshd, tmp
 
 
 @pytest.mark.trio
+async def test_why_a_login_fails_is_logged_once(monkeypatch: pytest.MonkeyPatch, caplog, tmp_path) -> None:
+    (tmp_path / "ssh").write_text("#!/bin/sh\necho Host key verification failed >&2\n")
+    (tmp_path / "ssh").chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    async with trio.open_nursery() as nursery:
+        route = route_of(SshHost(node="bob"), nursery)
+        for _ in range(2):
+            with pytest.raises(OSError, match="Host key"):
+                await route.open(Dial(NOWHERE, BOB, last_resort=True))
+    assert caplog.text.count("cannot reach bob over ssh: Host key verification failed") == 1
+
+
+@pytest.mark.trio
 async def test_missing_ssh_binary_marks_the_route_down(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", "/nowhere")
     async with trio.open_nursery() as nursery:

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import trio
 
+from ringgossip._base.log import log
 from ringgossip.config.settings import SshHost
 from ringgossip.identity import PeerId
 from ringgossip.net.routes import MAX_COOLDOWN, RouteDown
@@ -73,6 +74,7 @@ class SshRoute:
         self._is_linked = is_linked
         self._nursery = nursery
         self._few = trio.CapacityLimiter(_AT_ONCE)
+        self._failures: dict[str, str] = {}  # node -> why its last login failed
 
     def _host(self, dial: Dial) -> SshHost | None:
         if dial.peer is not None:
@@ -96,6 +98,18 @@ class SshRoute:
         host = self._host(dial)
         if host is None or self._is_linked(host.node):
             raise OSError("a link to it is already open")
+        try:
+            connection = await self._log_in(host)
+        except OSError as error:
+            # `status` lists the routes of members only, and a seed that was never reached is none.
+            if self._failures.get(host.node) != str(error):
+                self._failures[host.node] = str(error)
+                log.warning("cannot reach %s over ssh: %s; check its entry in `ssh:`", host.node, error)
+            raise
+        self._failures.pop(host.node, None)
+        return connection
+
+    async def _log_in(self, host: SshHost) -> socket.socket:
         async with self._few:
             ours, theirs = socket.socketpair()
             ours.setblocking(False)
