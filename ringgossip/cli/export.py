@@ -265,6 +265,7 @@ def export_command(
     longest = max(drain, _configured_drain(Path(file))) if file else drain
     # A peer without a file must find the node.yaml that the user writes here later.
     folder = Path.cwd() if arguments and not file else "/"
+    environment = _peer_environment(data)
     words = {
         "ARGUMENTS": " ".join(map(_unit_word, arguments)),
         "FOLDER": _unit_word(folder).strip('"'),
@@ -272,6 +273,7 @@ def export_command(
         "USER": _plain(user or _user(data), "--user"),
         "IMAGE": _plain(image, "--image"),
         "PROGRAM": _unit_word(_program()),
+        "SEARCHPATH": _unit_word(f"PATH={_search_path(environment)}"),
         "DRAIN": str(drain),
         "STOP": str(longest + _LEAVING),
     }
@@ -281,7 +283,7 @@ def export_command(
     result = {"target": target, "file": chosen.file, "written": place, "text": text, "next": chosen.next}
     if output is None or as_json:
         emit(result, as_json, lambda: text.rstrip("\n"), is_file=True)
-    if target == "systemd" and (variables := _variables_left_behind(data)):
+    if target == "systemd" and (variables := _variables_left_behind(environment)):
         note(
             f"warning: the service will run without {', '.join(variables)}: put settings into node.yaml and "
             "keys into ~/.aws/credentials, or add Environment= lines to the unit"
@@ -337,18 +339,33 @@ def _needed_paths(arguments: list[str]) -> list[str]:
     return [path for path in dict.fromkeys(map(os.path.realpath, paths)) if not _UNFIT_FOR_UNIT.search(path)]
 
 
-def _variables_left_behind(data: str | None) -> list[str]:
-    """Return the names of the variables that configure the running peer, or else one started here."""
+def _peer_environment(data: str | None) -> dict[str, str]:
+    """Return the variables of the running peer, or else those of one started here."""
     from ringgossip.api.connection import lock_holder
-    from ringgossip.config.environment import from_environment
 
     environment = dict(os.environ)
     if data and (pid := lock_holder(data)):
         with suppress(OSError):
             entries = os.fsdecode(Path(f"/proc/{pid}/environ").read_bytes()).split("\0")
             environment = dict(entry.partition("=")[::2] for entry in entries)
+    return environment
+
+
+def _search_path(environment: dict[str, str]) -> str:
+    """Return the peer's PATH, without relative folders and those that a unit cannot hold."""
+    folders = [*environment.get("PATH", "").split(":"), *os.defpath.split(":")]
+    usable = (folder for folder in folders if folder.startswith("/") and not _UNFIT_FOR_UNIT.search(folder))
+    return ":".join(dict.fromkeys(usable))
+
+
+def _variables_left_behind(environment: dict[str, str]) -> list[str]:
+    """Return the names of the variables that configure the peer, and that the unit lacks."""
+    from ringgossip.config.environment import TOKEN_VARIABLE, from_environment
+
     in_unit = ("data", "drain_seconds")
     settings = [found.variable for key, found in from_environment(environment).items() if key not in in_unit]
+    if environment.get(TOKEN_VARIABLE, "").startswith("@"):  # The service would miss a new token in the file.
+        settings.append(TOKEN_VARIABLE)
     return sorted([*settings, *(name for name in environment if name.startswith("AWS_"))])
 
 

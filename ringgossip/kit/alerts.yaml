@@ -31,6 +31,20 @@ groups:
         annotations:
           summary: "The peer at {{ $labels.instance }} is degraded"
           description: "`ringgossip doctor` there names what is wrong, and what to do."
+      - alert: RinggossipNotPublished
+        expr: ringgossip_shared_files_skipped > 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot publish {{ $value }} files of its shared folders"
+          description: "`ringgossip status` there names each file, with the reason."
+      - alert: RinggossipLagging
+        expr: ringgossip_lag_seconds > 1800
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Data from or for {{ $labels.instance }} is {{ $value | humanizeDuration }} late"
+          description: "`ringgossip status` there names the cause."
       - alert: RinggossipTooFewCopies
         expr: ringgossip_oldest_below_copies_seconds > 3600
         for: 5m

@@ -21,6 +21,8 @@
 set -u
 deliver=(--deliver models=./checkpoints)
 share=(--share games=./games)
+holder_timeout=600 # seconds that a finished command's last files wait for a machine that is away
+worker_timeout=20  # seconds that its workers may take to stop
 export RINGGOSSIP_EPHEMERAL="${RINGGOSSIP_EPHEMERAL:-1}"
 export RINGGOSSIP_DRAIN_SECONDS="${RINGGOSSIP_DRAIN_SECONDS:-@DRAIN@}"
 
@@ -61,17 +63,29 @@ install_ringgossip() {
 
 # --- folders ---
 
+config="${RINGGOSSIP_CONFIG:-node.yaml}"
+
 # Return whether a node.yaml has this key.
 has_key() {
-    config="${RINGGOSSIP_CONFIG:-node.yaml}"
     [ -f "$config" ] && grep -qE "^([^#]*[{,])? *\"?$1\"?:" "$config"
+}
+
+# Return whether the user's own `share:` entries name games, as a kind or as a folder.
+shares_games() {
+    entries="${RINGGOSSIP_SHARE:-}"
+    if has_key share; then
+        entries="$(awk '{ sub(/#.*/, "") } /^[^ -]/ { is_in = 0 } /share"?:/ { is_in = 1 } is_in' "$config")"
+    fi
+    [[ "$entries" =~ (^|[^[:alnum:]_-])games?([^[:alnum:]_-]|$) ]]
 }
 
 # Keep the data folder beside the games, so that a container that returns with its volume is the same node.
 choose_data() {
     usual=/var/lib/ringgossip
-    if [ -d "$usual" ]; then # a volume of its own, or an earlier run
-        RINGGOSSIP_DATA="$(cd "$usual" && pwd -P)"
+    target="$(cd "$usual" 2> /dev/null && pwd -P)"
+    # Use a volume or an earlier run there, but not the link of a script that runs in another folder.
+    if [ -w "$target" ] && [ "${target##*/}" != .ringgossip ]; then
+        RINGGOSSIP_DATA="$target"
     else
         RINGGOSSIP_DATA="$(pwd -P)/.ringgossip"
         # Commands in other shells look for the peer there.
@@ -125,6 +139,40 @@ await_peer() {
     done
 }
 
+# Fail if a peer that was started in another folder has our data folder: it would not send our games.
+check_folder() {
+    [[ "$(ringgossip status --json 2> /dev/null)" =~ \"pid\":\ *([0-9]+) ]] || return 0
+    folder="/proc/${BASH_REMATCH[1]}/cwd"
+    if [ -d "$folder" ] && [ ! "$folder" -ef . ]; then
+        echo "error: the peer on this data folder runs in $(readlink "$folder"), not here:" \
+            "set RINGGOSSIP_DATA=$PWD/.ringgossip to get a peer for this folder" >&2
+        return 1
+    fi
+}
+
+# Print the ids of the command's processes, also of those whose parent has ended.
+workers() {
+    for file in $(grep -lszx "ONSTART_JOB=$job_id" /proc/[0-9]*/environ || true); do echo "${file//[^0-9]/}"; done
+}
+
+# A wrapper such as `bash run.sh` ends at a signal without passing it on.
+stop_workers() {
+    for worker in $(workers); do kill -TERM "$worker" 2> /dev/null; done
+    deadline=$((SECONDS + worker_timeout))
+    while [ -n "$(workers)" ] && [ "$SECONDS" -lt "$deadline" ]; do sleep 0.5; done
+}
+
+# Drain. Unless a signal has come, repeat that while a file has no copy elsewhere: the trainer may be rebooting.
+last_drain() {
+    deadline=$((SECONDS + holder_timeout))
+    until result="$(ringgossip drain --json 2> /dev/null)"; do
+        [[ "$stop" = 0 && "$SECONDS" -lt "$deadline" && "$result" =~ \"copies\":\ *0 ]] || return 1
+        echo "waiting up to $((deadline - SECONDS)) s for a machine that takes the last files" >&2
+        sleep 10 &
+        wait $!
+    done
+}
+
 stop_keeper() {
     kill -TERM "$keeper" 2> /dev/null
     wait_for "$keeper"
@@ -132,32 +180,42 @@ stop_keeper() {
 
 # Run a command beside the peer. The command stops first, so that the drain includes what it published last.
 run_beside() {
+    check_folder || return 2
     keep_running &
     keeper=$!
     stop=0
     trap 'stop=1; kill -TERM "$keeper"' TERM INT
     await_peer || { wait_for "$keeper"; return; }
+    check_folder || { stop_keeper; return 2; } # Another script may have started at the same time.
     # A program may load its model only once. Exit code 2 means that no models are delivered here.
     ringgossip wait models --all --delivered --timeout 120 > /dev/null 2>&1 &
     wait $!
     code=$?
     [ "$stop" = 0 ] || { wait_for "$keeper"; return; }
     [ "$code" = 0 ] || [ "$code" = 2 ] || echo "starting $1 without the newest models: see 'ringgossip status'" >&2
-    "$@" <&0 &
+    job_id="$$-$RANDOM"
+    trap 'stop=1' TERM INT
+    ONSTART_JOB="$job_id" "$@" <&0 &
     job=$!
-    trap 'kill -TERM "$job" 2> /dev/null; ringgossip drain > /dev/null 2>&1 &' TERM INT
+    trap 'stop=1; kill -TERM "$job" 2> /dev/null; ringgossip drain > /dev/null 2>&1 &' TERM INT
+    [ "$stop" = 0 ] || kill -TERM "$job" 2> /dev/null
     wait_for "$job"
     code=$?
+    [ "$stop" = 0 ] || stop_workers
+    last_drain
+    drain_code=$?
     # Ctrl-C, a scheduler and a shutdown signal the peer too. If it has ended first, run it for one more drain.
-    if ! ringgossip drain > /dev/null 2>&1 && ! peer_answers; then
+    if [ "$drain_code" != 0 ] && ! peer_answers; then
         stop_keeper
         keep_running once &
         keeper=$!
-        trap 'kill -TERM "$keeper" 2> /dev/null' TERM INT
-        await_peer
+        trap 'stop=1; kill -TERM "$keeper" 2> /dev/null' TERM INT
+        await_peer && last_drain
+        drain_code=$?
     fi
     stop_keeper
-    return "$code"
+    [ "$drain_code" = 0 ] || echo "error: the last drain failed: keep $PWD, and see the peer's log" >&2
+    return $((code ? code : drain_code))
 }
 
 # Return whether the container ends with this script: it is the first process, or the child of `docker --init`.
@@ -178,7 +236,7 @@ elif [ -z "${RINGGOSSIP_DATA:-}" ]; then
     choose_data
 fi
 if [ -n "${RINGGOSSIP_DELIVER:-}" ] || has_key deliver; then deliver=(); fi
-if [ -n "${RINGGOSSIP_SHARE:-}" ] || has_key share; then share=(); fi
+if shares_games; then share=(); fi
 
 if [ "$#" != 0 ] && [ "$1" != --stay ]; then
     run_beside "$@"

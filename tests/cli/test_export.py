@@ -67,7 +67,7 @@ def test_the_unit_drains_before_systemd_kills_it(capsys: Captured, tmp_path: Pat
     service = unit["Service"]
     assert service["ExecStart"].endswith(" peer --config /etc/x/node.yaml")
     assert Path(service["ExecStart"].split()[0]).exists()
-    assert service["Environment"] == "RINGGOSSIP_DRAIN_SECONDS=100"
+    assert service["Environment"].split()[0] == "RINGGOSSIP_DRAIN_SECONDS=100"
     assert int(service["TimeoutStopSec"]) > 100
     assert service["User"] == "nobody"
     lint(text, tmp_path / "ringgossip.service", "systemd-analyze", "verify")
@@ -92,11 +92,16 @@ def test_the_unit_waits_for_the_disks_of_its_folders(capsys: Captured, tmp_path:
     assert '\nRequiresMountsFor=/ssd "/big disk/games"\n' in text
 
 
-@pytest.mark.parametrize("variable", ["RINGGOSSIP_PROXY", "AWS_SECRET_ACCESS_KEY"])
+def test_the_unit_keeps_the_search_path(capsys: Captured, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PATH", "/my env/bin:.:/bin:/usr/bin")
+    assert ' "PATH=/my env/bin:/bin:/usr/bin"\n' in exported(capsys, "systemd", "--config", "/etc/x.yaml")
+
+
+@pytest.mark.parametrize("variable", ["RINGGOSSIP_PROXY", "RINGGOSSIP_JOIN", "AWS_SECRET_ACCESS_KEY"])
 def test_variable_that_the_unit_lacks_is_named_without_its_value(
     variable: str, capsys: Captured, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv(variable, "hush")
+    monkeypatch.setenv(variable, "@hush")
     assert main(["export", "systemd", "--config", "/etc/x/node.yaml"]) == 0
     out, err = capsys.readouterr()
     assert variable in err and "hush" not in out + err
@@ -175,6 +180,7 @@ def test_alerts_use_only_exported_metrics(capsys: Captured, tmp_path: Path, metr
         assert named(rule["expr"]) <= metrics, rule["alert"]
         assert rule["annotations"].keys() == {"summary", "description"}
     assert len(set().union(*(named(rule["expr"]) for rule in group["rules"]))) > 8
+    assert {"ringgossip_shared_files_skipped", "ringgossip_lag_seconds"} <= named(text)
     lint(text, tmp_path / "rules.yaml", "promtool", "check", "rules")
 
 
@@ -277,7 +283,9 @@ esac
     ("keys", "flags"),
     [
         ("deliver: []", "--share games=./games"),
-        ("share: []", "--deliver models=./checkpoints"),
+        ("share:\n- {kind: games, folder: out}", "--deliver models=./checkpoints"),
+        ("share: []", "--deliver models=./checkpoints --share games=./games"),
+        ("deliver: []\nshare: [{kind: files, folder: logs}]\nwant: [games]", "--share games=./games"),
         ("# share: []", "--deliver models=./checkpoints --share games=./games"),
     ],
 )
@@ -299,7 +307,7 @@ def test_start_script_fetches_python_and_stops_the_command_before_the_peer(
     text, tools, calls = exported(capsys, "vast"), tmp_path / "bin", tmp_path / "calls"
     lint(text, tmp_path / "onstart.sh", "shellcheck")
     tools.mkdir()
-    for name in ("bash", "basename", "dirname", "cp", "ln", "mkdir", "rm", "seq", "sleep", "touch"):
+    for name in ("bash", "basename", "dirname", "cp", "grep", "ln", "mkdir", "rm", "seq", "sleep", "touch"):
         (tools / name).symlink_to(shutil.which(name) or name)
     for name in ("python3", "micromamba", "job"):
         (tools / name).write_text(FAKE)
@@ -353,4 +361,54 @@ def test_start_script_sends_what_the_command_wrote_after_the_peer_ended(
     around = {"PATH": f"{tmp_path}:{os.environ['PATH']}", "RINGGOSSIP_DATA": "data"}
     command = ["bash", "onstart.sh", "ringgossip", "job"]
     subprocess.run(command, cwd=tmp_path, env=around, check=True, timeout=TIMEOUT)
+    assert (tmp_path / "sent").exists()
+
+
+# A peer whose `drain` and `status` run the variables of those names.
+SCRIPTED = r"""#!/bin/bash
+case "$1" in
+    peer) touch up; exec sleep 120 ;;
+    members) [ -e up ] ;;
+    drain | status) eval "${!1:-}" ;;
+esac
+"""
+
+
+def run_job(folder: Path, capsys: Captured, job: str, **answers: str) -> int:
+    """Run the start script with a shell command as its job, and return its exit code."""
+    text = exported(capsys, "vast").replace("/var/lib", str(folder))
+    (folder / "onstart.sh").write_text(re.sub(r"sleep [\d.]+", "sleep 0.05", text))
+    (folder / "ringgossip.sh").write_text(SCRIPTED)
+    (folder / "ringgossip.sh").chmod(0o755)
+    (folder / "bin").mkdir()
+    (folder / "bin/ringgossip").symlink_to(folder / "ringgossip.sh")
+    around = {"PATH": f"{folder}/bin:{os.environ['PATH']}", **answers}
+    return subprocess.call(["bash", "onstart.sh", "bash", "-c", job], cwd=folder, env=around, timeout=TIMEOUT)
+
+
+def test_start_script_does_not_take_the_data_of_another_folder(tmp_path: Path, capsys: Captured) -> None:
+    (tmp_path / "gpu0/.ringgossip").mkdir(parents=True)
+    (tmp_path / "ringgossip").symlink_to("gpu0/.ringgossip")
+    assert run_job(tmp_path, capsys, "echo $RINGGOSSIP_DATA > data") == 0
+    assert (tmp_path / "data").read_text() == f"{tmp_path}/.ringgossip\n"
+
+
+def test_start_script_refuses_the_peer_of_another_folder(tmp_path: Path, capsys: Captured) -> None:
+    assert run_job(tmp_path, capsys, "touch ran", status=f"echo '{json.dumps({'pid': os.getpid()})}'") == 2
+    assert not (tmp_path / "ran").exists()
+
+
+@pytest.mark.parametrize(("copies", "code"), [(0, 0), (1, 1)])
+def test_start_script_repeats_a_drain_for_last_copies_and_else_fails(
+    copies: int, code: int, tmp_path: Path, capsys: Captured
+) -> None:
+    fails_once = f"echo '{json.dumps({'below': [{'copies': copies}]})}'; ! mkdir failed"
+    assert run_job(tmp_path, capsys, "true", drain=fails_once) == code
+
+
+def test_start_script_stops_the_workers_of_a_wrapper_before_it_drains(
+    tmp_path: Path, capsys: Captured
+) -> None:
+    worker = "trap ': > game; exit' TERM; kill $PPID; for _ in {1..600}; do sleep 0.1; done"
+    run_job(tmp_path, capsys, f"({worker}) & wait", drain="cp game sent")
     assert (tmp_path / "sent").exists()
