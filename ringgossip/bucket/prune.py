@@ -24,6 +24,9 @@ def prune(index: Index, job: Prune, require_present: Callable[[Record], object])
     `require_present` raises `Damaged` unless a version can be read. So does this, for the newest version.
     """
     record = job.record
+    if job.is_abandoned:
+        _delete_unfinished(index, record)
+        return None
     groups = _by_base(list(index.versions(record.key.hash, record.sequence)))
     if not job.expired and len(groups) <= bases_to_leave(record):
         return None
@@ -54,6 +57,15 @@ def prune(index: Index, job: Prune, require_present: Callable[[Record], object])
             _delete(index, record.key, groups[at])
     unproven = 0 if job.expired else count_unproven(record, chains, kept)
     return Unproven(unproven) if unproven else None
+
+
+def _delete_unfinished(index: Index, record: Record) -> None:
+    """Delete the files of a version, unless a record object has completed it after all."""
+    backend = index.backend
+    versions = (Stored.parse(listed.key) for listed in listing(backend, layout.records_of(record.key.hash)))
+    if not any(stored.sequence == record.sequence for stored in filter(None, versions)):
+        files = [listed.key for listed in listing(backend, layout.files_of(record))]
+        list(prefetched(backend.delete, files, index.threads))
 
 
 def _verified(index: Index, stored: Stored) -> Description | None:

@@ -160,8 +160,10 @@ def main(arguments: "list[str]") -> "str | None":
         [one for one in found.get(name, []) if one.sequence <= int(limit or 2**63)],
     )
     left = [one for one in left if root in ("", one.root) or one.sequence < int(limit)]
-    if target.exists():
-        return f"{target} exists: name a new file"
+    # SQLite would apply the journal of an earlier file to the restored one.
+    for taken in (f"{target}{suffix}" for suffix in ("", "-wal", "-journal")):
+        if Path(taken).exists():
+            return f"{taken} exists: move it away, or name a new file"
     scratch = target.with_name(target.name + ".restoring")
     try:
         while left:

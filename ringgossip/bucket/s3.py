@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from ringgossip.bucket.backend import PAGE, BucketError, Bytes, Listed, Missing, Refused, part_bytes
+from ringgossip.bucket.layout import Stored
 from ringgossip.config.proxy import is_socks
 
 NO_KEYS: Final = (
@@ -247,7 +248,7 @@ class S3Backend:
             # obstore follows continuation tokens until it has `PAGE` objects, so only the last page is short.
             with self._using("list", folder):
                 page = next(iter(self._small.list(folder, offset=after or None, chunk_size=PAGE)), ())
-            return [_listed(one) for one in page]
+            return _require_sorted([_listed(one) for one in page])
         except _InvalidKey as invalid:
             first = invalid.key.removeprefix(f"{folder}/").partition("/")[0]
             if first in ("", ".", "..") and after < f"{folder}/0":  # These sort before all of our keys.
@@ -270,6 +271,18 @@ class S3Backend:
     def delete(self, key: str) -> None:
         with self._using("delete", key), contextlib.suppress(FileNotFoundError):
             self._small.delete(key)
+
+
+def _require_sorted(page: list[Listed]) -> list[Listed]:
+    """Return a page, or raise `BucketError` if an old version would pass for the newest.
+
+    Only record objects are compared, because stores differ in where they sort a folder among longer names.
+    """
+    records = filter(None, (Stored.parse(listed.key) for listed in page))
+    order = [(stored.key_hash, -stored.sequence) for stored in records]
+    if order != sorted(order):
+        raise BucketError("it does not list objects in key order: turn on sorted listings, or use another")
+    return page
 
 
 def _listed(found: Mapping[str, Any]) -> Listed:

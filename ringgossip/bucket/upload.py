@@ -98,7 +98,8 @@ class Uploader:
         return Uploaded(False, problem)
 
     def forget(self, record: Record) -> None:
-        """Build no patch on an artifact's cached tip, because its chain is about to be deleted."""
+        """Build on nothing that is cached of an artifact, because its objects are about to be deleted."""
+        self._sent.pop(entry_of(record), None)
         self._tips.pop(record.key.hash, None)
 
     def _put_database(self, job: Upload, description: Description) -> Uploaded:

@@ -129,7 +129,7 @@ class Worker:
             case Verify():
                 Download(self._index, job.record, self._folder).verify(throttle)
             case Prune():
-                if job.expired:
+                if job.expired or job.is_abandoned:
                     self._uploader.forget(job.record)
                 return prune(self._index, job, partial(require_present, self._index))
             case Rebase():

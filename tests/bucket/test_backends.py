@@ -16,6 +16,7 @@ from facts import Saying
 from ringgossip.bucket import backend as backends
 from ringgossip.bucket.backend import PART_BYTES, Backend, BucketError, Missing, Refused, listing, prefetched
 from ringgossip.bucket.folder import FolderBackend
+from ringgossip.bucket.layout import Form, Stored
 from ringgossip.bucket.s3 import NO_KEYS, S3Backend, arguments_of, find_keys, proxy_options
 from ringgossip.config import PeerConfig, load_config
 from ringgossip.errors import ConfigError
@@ -223,6 +224,18 @@ def test_key_that_the_client_refuses_is_ignored(server: buckets.Server, foreign:
 
 
 # --- failures -------------------------------------------------------------------------------------
+
+
+def test_store_with_unsorted_listings_is_refused(server: buckets.Server) -> None:
+    with buckets.proxy_to(server) as proxy:
+        backend = S3Backend(server.new_bucket()["url"], proxy.endpoint, "us-east-1", False)
+        for sequence in (1, 2):
+            put(backend, Stored(bytes(32), sequence, bytes(32), Form.FILE).key)
+        assert len(backend.list("records")) == 2
+        two_rows = re.compile(rb"(<Contents>.*?</Contents>)\s*" * 2, re.S)
+        proxy.rewrite = lambda path, status, body: (status, two_rows.sub(rb"\2\1", body))
+        with pytest.raises(BucketError, match="key order"):
+            backend.list("records")
 
 
 def test_wrong_keys_are_named(server: buckets.Server, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -693,6 +693,21 @@ def test_script_restores_intact_pages_with_a_warning(
     assert f"warning: version 1: {warning}" in capsys.readouterr().err
 
 
+@pytest.mark.parametrize("journal", ["out-wal", "out-journal"])
+def test_script_does_not_restore_beside_an_old_journal(folder: Path, tmp_path: Path, journal: str) -> None:
+    pair(folder, tmp_path)[0].publish(large_games(tmp_path / "games.db", 5).read_bytes())
+    (tmp_path / journal).touch()
+    assert journal in str(restore.main([str(folder), "games/alice/games.db", str(tmp_path / "out")]))
+    assert not (tmp_path / "out").exists()
+
+
+def test_upload_that_only_seemed_to_fail_is_not_pruned(folder: Path, tmp_path: Path) -> None:
+    writer, reader = pair(folder, tmp_path)
+    record = writer.publish(b"weights", "best.pt", "models")
+    assert writer.worker.run(jobs.Prune(record, expired=False, is_abandoned=True)) is None
+    assert reader.fetch(record) == b"weights"
+
+
 def test_script_accepts_what_publish_accepts() -> None:
     assert (restore.BROKEN_RULE, restore.MAX_CHECKED) == (BROKEN_RULE, CHECK_UP_TO)
 

@@ -2,10 +2,14 @@
 
 import shutil
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 import trio
 
+from ringgossip.bucket.backend import BucketError
+from ringgossip.bucket.folder import FolderBackend
+from ringgossip.bucket.index import Index
 from ringgossip.errors import TimedOut
 from tests.node.test_accidents import MIRROR, problems
 from tests.search.machine import Machine
@@ -14,10 +18,10 @@ from tests.search.test_delivering import Start, everything, on, rest, save
 pytestmark = pytest.mark.linux
 
 
-async def add_bucket(start: Start, machine: Machine) -> Path:
+async def add_bucket(start: Start, machine: Machine, prune: bool = False) -> Path:
     await machine.stop()
     (nas := machine.disk.with_name("bucket")).mkdir()
-    machine.settings["bucket"] = {"url": nas.as_uri()}
+    machine.settings["bucket"] = {"url": nas.as_uri(), "prune": prune}
     await start(machine)
     return nas
 
@@ -95,3 +99,26 @@ async def test_deleted_model_is_fetched_from_the_bucket(start: Start, a) -> None
     await save(a, "models/best", text="good")
     (a.work / "models/best").unlink()
     assert Path((await a.peer.wait_for("models", "best")).path).read_text() == "good"
+
+
+@on(a=MIRROR)
+async def test_files_of_an_interrupted_upload_are_pruned(start: Start, a) -> None:
+    nas = await add_bucket(start, a, prune=True)
+    with patch.object(Index, "write", side_effect=BucketError("it is down")):
+        await save(a, "models/best", text="1")
+        assert len(list(nas.rglob("best"))) == 1
+        await save(a, "models/best", text="2")
+    await save(a, "models/best", text="3")
+    await trio.sleep(240)
+    assert {path.read_text() for path in nas.rglob("best")} - {"2"} == {"3"}
+
+
+@on(a=MIRROR)
+async def test_failure_to_prune_is_reported_until_a_retry_works(start: Start, a) -> None:
+    await add_bucket(start, a, prune=True)
+    with patch.object(FolderBackend, "delete", side_effect=BucketError("it is down")):
+        for text in "123":
+            await save(a, "models/best", text=text)
+        assert "cannot be pruned" in problems(a)["bucket_failing"]
+    await trio.sleep(180)
+    assert "bucket_failing" not in problems(a)

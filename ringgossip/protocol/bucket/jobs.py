@@ -113,6 +113,7 @@ class Prune:
 
     record: Record
     expired: bool
+    is_abandoned: bool = False  # Instead, delete only what an unfinished upload of this version has left.
 
 
 Job = (

@@ -48,9 +48,18 @@ class PruneQueue:
         self.unproven: dict[bytes, tuple[str, int]] = {}  # key hash -> (artifact, bases that had to stay)
         self._stored: dict[bytes, Record] = {}  # the version of a database that we last uploaded
         self._pruned: dict[bytes, int] = {}  # key hash -> the number of bases when we last pruned it
+        # Versions whose upload failed. Their files have no record object, so no scan finds them.
+        self._interrupted: dict[Record, None] = {}
+        self._abandoned: list[Record] = []  # those that will not be uploaded again
+
+    def interrupted(self, record: Record) -> None:
+        """Handle a version whose upload has failed."""
+        if self._is_enabled and not (KINDS[record.kind].live or record.withdrawn or record.life.offloaded):
+            put_newest(self._interrupted, record, None, _MAX_STORED)
 
     def uploaded(self, record: Record) -> None:
         """Handle a version that we have stored as the newest."""
+        self._interrupted.pop(record, None)
         if self._is_enabled and KINDS[record.kind].live:
             put_newest(self._stored, record.key.hash, record, _MAX_STORED)
 
@@ -63,6 +72,7 @@ class PruneQueue:
         """Queue the artifacts of a scan that have too many bases, once for each number of bases."""
         if not self._is_enabled:
             return []
+        self._abandoned = list(filter(self._is_abandoned, self._interrupted))
         bases = {head.key_hash: head.bases for head in heads}
         self._pruned = {key: count for key, count in self._pruned.items() if bases.get(key) == count}
         out: Out = []
@@ -72,6 +82,15 @@ class PruneQueue:
                 self._queue[head.key_hash] = None
                 out += self._find_stored(head.key_hash, now)
         return out
+
+    def _is_abandoned(self, record: Record) -> bool:
+        """Return whether a version has expired, or the bucket has one that replaces it."""
+        newest = self._catalog.with_key_hash(record.key.hash)
+        if newest is None or newest.life.pinned or self._flags.is_pinned(newest.key):
+            return False
+        if self._is_expired(newest):
+            return not self._successors.are_missing(newest)
+        return self._contents.sequence(record.key) >= record.sequence + bases_to_leave(newest)
 
     def _find_stored(self, key_hash: bytes, now: float) -> Out:
         """Read the record of the newest stored version, if we are to prune from it and lack it."""
@@ -85,6 +104,8 @@ class PruneQueue:
         key = job.record.key
         if isinstance(result, Failed):
             self._postpone(key.hash)
+        elif job.is_abandoned:
+            self._interrupted.pop(job.record, None)
         elif isinstance(result, Unproven):
             put_newest(self.unproven, key.hash, (key.text, result.bases), _MAX_STORED)
         else:
@@ -96,6 +117,8 @@ class PruneQueue:
 
     def pop(self, busy: Container[bytes]) -> Prune | None:
         """Take the next job for an artifact whose key hash is not `busy`."""
+        if self._abandoned and self._abandoned[-1].key.hash not in busy:
+            return Prune(self._abandoned.pop(), expired=False, is_abandoned=True)
         while key_hash := next((queued for queued in self._queue if queued not in busy), b""):
             del self._queue[key_hash]
             job = self._job_for(key_hash)

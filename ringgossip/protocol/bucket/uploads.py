@@ -74,6 +74,11 @@ class Delay(NamedTuple):
     cause: str
 
 
+def _fault_key(job: _WriteJob) -> bytes:
+    """Return the key of a job's fault. Pruning has its own, so that only its success ends the report."""
+    return job.record.key.hash + (b"prune" if isinstance(job, Prune) else b"")
+
+
 class Uploads:
     """The state machine for uploads. It also runs on nodes without keys, for their requests."""
 
@@ -205,6 +210,7 @@ class Uploads:
             case Rebase(), _:
                 self.to_prune.base_added(record)
             case Prune(), _:
+                self._access.fixed(_fault_key(job))
                 self._access.retry(now)  # A full bucket may have room again.
         self._versions.release(record)
         self.changed(record, now)
@@ -238,6 +244,8 @@ class Uploads:
         self._began.pop(key_hash, None)
         if isinstance(job, Rebase):
             self._base_at = now + _BASE_RETRY
+        elif isinstance(job, Upload):
+            self.to_prune.interrupted(record)
         if failed.cause is Culprit.OBJECT:
             return self._discovery.found_damaged(record, failed.reason, now)
         if failed.is_foreign:
@@ -249,7 +257,7 @@ class Uploads:
                 pending.not_before = pending.back_off(now)
         verb = {Upload: "uploaded", Rebase: "uploaded whole", Prune: "pruned"}[type(job)]
         line = f"{record.key.text}@{record.sequence} cannot be {verb}: {failed.reason}"
-        return self._access.fault(key_hash, line, now)
+        return self._access.fault(_fault_key(job), line, now)
 
     def _is_replaced(self, job: Upload) -> bool:
         """Return whether the user overwrote a file during its upload. That is no fault: the next follows."""
