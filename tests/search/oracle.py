@@ -20,6 +20,8 @@ from collections.abc import Iterator
 from fnmatch import fnmatch
 from pathlib import Path
 
+from ringgossip.content.checkpoints import kin_series, retracted_series
+from ringgossip.content.record import ArtifactKey
 from ringgossip.results import Artifact
 from ringgossip.simulation.explore.drawing import POINTER, Data
 from tests.search.files import (
@@ -34,7 +36,7 @@ from tests.search.files import (
 )
 from tests.search.history import Finding, History
 from tests.search.machine import Machine
-from tests.search.programs import CHECKPOINT, INDEX, SERIES, SHARDED, SHARDS, SIDECAR, TAG
+from tests.search.programs import CHECKPOINT, INDEX, SERIES, SHARDED, SHARDS, SIDECAR, STATE, TAG
 from tests.search.reserves import kept_for_undo
 
 _MAX_ROTATED = 10  # delivered checkpoints that their trainer has deleted, without a mirror
@@ -61,13 +63,16 @@ def _rule(machine: Machine, kind: str, name: str) -> Data | None:
     return next((one for one in rules if one["kind"] == kind and fnmatch(name, one.get("match", "*"))), None)
 
 
-def _set_aside(machine: Machine, known: list[Artifact]) -> dict[tuple[str, str], set[str]]:
-    """Return the expired checkpoints that a node keeps for `rollback`, by author and series."""
+def _set_aside(machine: Machine, known: list[Artifact]) -> dict[tuple[object, ...], set[str]]:
+    """Return the expired checkpoints that a node keeps for `rollback`, by author, series and kind of end."""
     kept = {version.rpartition("@")[0] for version in kept_for_undo(machine)}
-    found: dict[tuple[str, str], set[str]] = {}
+    found: dict[tuple[object, ...], set[str]] = {}
     for artifact in known:
         if artifact.unlisted == "expired" and artifact.text in kept:
-            series = artifact.origin, re.sub(r"\d+", "*", artifact.name)
+            # The steps of a run that began again do not displace the last checkpoint of the run before.
+            end = machine.peer._engine.core.query.record(ArtifactKey.parse(artifact.text))
+            how = end.series == kin_series(end), end.series == retracted_series(end)
+            series = artifact.origin, re.sub(r"\d+", "*", artifact.name), how
             found.setdefault(series, set()).add(artifact.name.partition("/")[0])
     return found
 
@@ -75,6 +80,11 @@ def _set_aside(machine: Machine, known: list[Artifact]) -> dict[tuple[str, str],
 def _saves_in(folder: Path) -> set[bytes]:
     """Return the saves to which a folder's shards belong; none without their index."""
     return {content(folder / name).partition(b"\n")[0] for name in SHARDS if (folder / INDEX).exists()}
+
+
+def _states_in(folder: Path) -> set[bytes]:
+    """Return the saves to which the files of the fixed folder belong."""
+    return {content(folder / name).partition(b"\n")[0] for name in STATE if (folder / name).exists()}
 
 
 class Oracle:
@@ -205,13 +215,17 @@ class Oracle:
                     yield Finding("not delivered", machine.name, name.partition("/")[0], min(missing))
 
     def _outdated_companions(self, machine: Machine) -> Iterator[Finding]:
-        """Check that a trainer's last shards and tag are delivered. They have no labels."""
+        """Check that a trainer's last shards, state and tag are delivered. They have no labels."""
         inbox = machine.inbox / "models"
+        if len(_states_in(inbox)) > 1:
+            yield Finding("files of two saves", machine.name, "the fixed folder")
         for author in self.living if machine.delivers("models") else ():
             folder = author.work / "models"
             saves = set() if folder / SHARDED in author.programs.unfinished else _saves_in(folder / SHARDED)
             if saves and saves != _saves_in(inbox / SHARDED):
                 yield Finding("not delivered", machine.name, f"the shards of {SHARDED}")
+            if _states_in(folder) - _states_in(inbox):
+                yield Finding("not delivered", machine.name, STATE[0])
             tag = content(folder / TAG)
             if tag and (folder / tag.decode()).exists() and tag != content(inbox / TAG):
                 yield Finding("not delivered", machine.name, TAG)

@@ -21,6 +21,7 @@ SERIES = "checkpoint-*"
 CHECKPOINT = ("weights.pth", "optimizer.pth", "trainer_state.json")  # a folder's files, as they are written
 SHARDS = ("model-00001-of-00002.bin", "model-00002-of-00002.bin")
 SHARDED = "final"  # their folder
+STATE = ("last/model.bin", "last/optimizer.bin")
 INDEX = "model.bin.index.json"
 TAG = f"{POINTER}_tag"  # It holds only a checkpoint's name, so a mirror takes it for a pointer.
 RESULT = "eval.json"  # what a reader adds to a folder
@@ -106,6 +107,14 @@ class Programs:
             await trio.sleep(_PAUSE)
         await self._write(folder / INDEX, b"{}", "at once")
         self.unfinished.remove(folder)
+
+    async def save_state(self, keys: Data) -> None:
+        """Save over a fixed folder as accelerate does. Each file begins with the time of its save."""
+        paths = [self._work / "models" / name for name in STATE]
+        paths[0].parent.mkdir(exist_ok=True)
+        save = f"{self._machine} {trio.current_time()}\n"
+        for path, size in zip(paths, (200, keys["size"]), strict=True):
+            await self._write(path, save.encode() + Random(save + path.name).randbytes(size), "at once")
 
     async def tag(self, checkpoint: Path) -> None:
         """Name the newest checkpoint, as DeepSpeed does."""

@@ -146,6 +146,10 @@ class Steps:
             return  # Without a predecessor, a torn save looks like a folder that was copied in any order.
         await machine.programs.save_shards(machine.work / "models" / SHARDED, keys)
 
+    @_program
+    async def save_state(self, machine: Machine, keys: Data) -> None:
+        await machine.programs.save_state(keys)
+
     def _rotate(self, machine: Machine, keys: Data, keep: int) -> None:
         for old in machine.programs.checkpoints()[1 if keys.get("best") else 0 : -keep or None]:
             self._reached["checkpoint rotated"] += 1
