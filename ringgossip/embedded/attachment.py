@@ -113,6 +113,24 @@ class Attachment:
         """Start a peer, or attach to the running one. Re-raise the peer's startup errors."""
         with self._lock:
             self._open()
+        # Without `_settings`, we have attached to a peer that loaded the very same file.
+        if self._process is None and (self._settings or isinstance(self.config, PeerConfig)):
+            self._check_folders(self.settings())
+
+    def _check_folders(self, config: PeerConfig) -> None:
+        """Refuse a peer that was running already if it would not send our files, and warn of deliveries."""
+        folders = self._client.status().get("folders") if config.share or config.deliver else None
+        if folders is None:  # An older peer does not list them.
+            return
+        used = {(row["use"] == "deliver", row["kind"], os.path.realpath(row["folder"])) for row in folders}
+        peer = f"the peer that already runs on {self.data}"
+        remedy = "restart it with that folder, or give this program its own `data:`"
+        for share in config.share:
+            if (False, share.kind, os.path.realpath(share.folder)) not in used:
+                raise StoreError(f"{peer} does not share {share.folder}: {remedy}")
+        for rule in config.deliver:
+            if (True, rule.kind, os.path.realpath(rule.folder)) not in used:
+                log.warning("%s does not deliver to %s: %s", peer, rule.folder, remedy)
 
     def _open(self) -> None:
         if not self.data and isinstance(self.config, Path):

@@ -13,6 +13,7 @@ from waiting import until
 
 import ringgossip
 from ringgossip.api.connection import lock_holder
+from ringgossip.config import PeerConfig, load_config
 from ringgossip.embedded import attachment
 from ringgossip.errors import PeerGone, StoreError
 from ringgossip.service.attachments import Attachments
@@ -113,6 +114,22 @@ async def test_peer_too_old_to_share_is_reported_as_in_use(
     async with open_peer(node, embedded=False):
         with pytest.raises(StoreError, match=f"in use by process {os.getpid()}: stop"):
             await trio.to_thread.run_sync(attachment.Attachment(node).open)
+
+
+@pytest.mark.trio
+async def test_running_peer_that_lacks_our_folders_is_not_used_silently(node: Path, caplog) -> None:
+    def config_with(key: str, name: str) -> PeerConfig:
+        (node.parent / name).mkdir(exist_ok=True)
+        return load_config(node, {f"RINGGOSSIP_{key}": f"[{{kind: games, folder: {node.parent / name}}}]"})
+
+    async with open_peer(config_with("SHARE", "gpu0"), embedded=False):
+        async with ringgossip.open_peer(config_with("SHARE", "gpu0")):
+            pass
+        with pytest.raises(StoreError, match=r"does not share .*/gpu1: "):
+            async with ringgossip.open_peer(config_with("SHARE", "gpu1")):
+                pass
+        async with ringgossip.open_peer(config_with("DELIVER", "gpu1")):
+            assert f"does not deliver to {node.parent}/gpu1" in caplog.text
 
 
 def test_one_program_opens_a_peer_once(node: Path) -> None:
