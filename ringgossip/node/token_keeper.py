@@ -62,9 +62,9 @@ class TokenKeeper:
             peer.extend(extend_token(authority, name, VALIDITY).packed)
         addresses = tuple(map(str, peer.config.advertise or own_addresses(peer.address)))
         if not set(addresses) <= set(token.seeds):
-            # A guessed address does not displace one that the user may have chosen. Seeds are not signed,
-            # so this stays the same token.
-            kept = () if peer.config.advertise else token.seeds[:_MAX_KEPT_SEEDS]
+            # Keep the seeds that the user may have chosen, with an earlier --advertise or with `token`.
+            # Seeds are not signed, so this stays the same token.
+            kept = () if peer.config.advertise and file.name == JOIN_TOKEN else token.seeds[:_MAX_KEPT_SEEDS]
             token = replace(token, seeds=tuple(dict.fromkeys(kept + addresses)))
             write_atomic(file, f"{token.text()}\n".encode(), PRIVATE)
             advice = "copy it again to the machines that cannot find this one"

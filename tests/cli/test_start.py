@@ -218,3 +218,14 @@ async def test_token_is_extended_while_it_is_valid_and_the_authority_is_here(
             await until_async(lambda: peer.orders().extensions)
         extended = [peer.orders().end_of(grant) > time.time() + 29 * DAY for grant in grants]
         assert extended == [state == "valid", state != "authority moved", False]
+
+
+@pytest.mark.usefixtures("no_peer")
+@pytest.mark.trio
+async def test_advertised_address_does_not_replace_the_seeds_of_the_users_token(tmp_path: Path) -> None:
+    assert main(START) == 0
+    file = tmp_path / "a/join.spot.token"
+    file.write_text(make_token(tmp_path / "a/authority", validity=DAY, seeds=("localhost:1",)).text())
+    addresses = {"RINGGOSSIP_LISTEN": "127.0.0.1:0", "RINGGOSSIP_ADVERTISE": "127.0.0.1:2"}
+    async with open_peer(load_config(None, addresses, data=file.parent)):
+        assert read_token(file.read_text().strip()).seeds == ("localhost:1", "127.0.0.1:2")
