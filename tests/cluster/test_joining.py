@@ -120,6 +120,7 @@ def test_the_manual_revokes_a_token_and_keeps_the_honest_games(
     assert [one.origin for one in kept] == [hub.name] * 4
     assert not hub.client.status()["pinned"]
     assert all(honest.name in one.name and one.metadata["games_total"] == 1 for one in kept)
+    assert not [row for row in hub.client.gc(force=True)["removed"] if honest.name in row["what"]]
     collector = cluster.node("collector", role="training", collect=True).start()
     collected = collector.client.collected("hex8", 2)
     until(lambda: {game.game_id for game in collected.since(0)} == {"g0", "g1"}, "both epochs")

@@ -21,6 +21,7 @@ that it is carried out, so whatever happened since the proposal counts. A propos
 - `copies.py` says how many pledges are enough, and from whom.
 - An offloaded version stays when a later file of its name expires or is renamed.
 - The extract of a retired holder stays, even by force, until its source has ended too.
+- So do the games that `revoke` kept, while we list them: they are our source files, and are delivered.
 - An eviction leaves the last lasting copy outside the author's zone.
 - After an expiry by count, the newest checkpoint of a series that we hold stays, and so does one that a peer
   is downloading. Sidecars stay with their file.
@@ -67,6 +68,7 @@ OFFLOADED: Final = "it was offloaded, and only a later file of its name has ende
 LEASED: Final = "a program requested this very version in the last minutes"
 UNCOMPARED: Final = "its predecessor has yet to be compared with it"
 OTHERS_GAMES: Final = "it has the deleted games of another node's database, which is still listed"
+KEPT_GAMES: Final = "`revoke` kept these games as this node's own; `withdraw` those first"
 UNREAD: Final = "the collector has yet to read it"
 
 _SUPERSEDED: Final = "superseded"  # how a kept model has ended, beside the words of `Unlisted`
@@ -83,6 +85,7 @@ class Guard:
         caught_up: Callable[[], bool],
         needs_successor: Callable[[ArtifactKey], bool],
     ) -> None:
+        self._name = context.name
         self._catalog = context.catalog
         self._rules = context.rules
         self._flags = context.flags
@@ -135,6 +138,8 @@ class Guard:
             return PINNED
         if cause in (Cause.GC, Cause.FORCED_GC) and self._has_games_of_listed(record):
             return OTHERS_GAMES
+        if cause in (Cause.GC, Cause.FORCED_GC) and self._is_kept_as_own(record):
+            return KEPT_GAMES
         match cause:
             case Cause.FORCED_GC:
                 return ""
@@ -356,6 +361,14 @@ class Guard:
         if not is_extract(record.key) or self.ended(record) is not Unlisted.RETIRED:
             return False
         return not self._is_given_up(record) and not self.source_ended(record)
+
+    def _is_kept_as_own(self, record: Record) -> bool:
+        """Return whether we list a revoked node's games again, under a name from `cli/kept_games.py`."""
+        if not KINDS[record.kind].has_games or self.ended(record) is not Unlisted.RETIRED:
+            return False
+        names = (f"{record.origin}/{record.name}", f"{record.origin}/{record.sequence}/{record.name}")
+        ours = (self._catalog.get(record.key._replace(origin=self._name, name=name)) for name in names)
+        return any(kept is not None and not self._catalog.unlisted(kept) for kept in ours)
 
     def is_last_of_series(self, record: Record) -> bool:
         """Return whether a checkpoint that expired by count is the newest that we have of its series."""

@@ -11,6 +11,7 @@ from ringgossip.protocol.requests.tasks import Pause, Task
 
 FORCE: Final = "--force removes it"
 _PLEDGE_SECONDS: Final = 10.0  # How long each batch waits for other nodes to promise to keep their copies.
+_DESPITE_FORCE: Final = (guard.PINNED, guard.LISTED, guard.OTHERS_GAMES, guard.KEPT_GAMES)
 _BATCH: Final = 200
 _REASON: Final = "`gc` removed it"
 
@@ -38,7 +39,7 @@ def _remove(m: Machines, batch: list[Record], request: GcRequest) -> Task[dict[R
     def obstacle(record: Record) -> str:
         removal = RemoveCopy(record, cause, _REASON, tuple(m.guard.other_holders(record)))
         why = m.guard.obstacle(removal, m.tasks.now)
-        return why if why in ("", guard.PINNED, guard.LISTED, guard.OTHERS_GAMES) else f"{why}; {FORCE}"
+        return why if why in _DESPITE_FORCE or not why else f"{why}; {FORCE}"
 
     batch = list(filter(m.inventory.holds, batch))
     staying = {record: why for record in batch if (why := obstacle(record))}
