@@ -3,8 +3,12 @@
 A *part* is a file's path without its numbers and ids, so all shards of a model are one part. A file with data
 in it adds a second part, which an empty file lacks. `Life.parts` holds the sorted 16-bit hashes of the parts;
 of very many, only the lowest. Any node can thus compare two saves without having either.
+
+Each further rank's file adds a part too, because ranks die on their own. Logs and results are no parts.
 """
 
+import re
+from collections import Counter
 from collections.abc import Mapping
 from hashlib import blake2b
 from typing import Final
@@ -15,12 +19,24 @@ from ringgossip.content.record import Record
 _HASH_BYTES: Final = 2
 _MAX_PARTS: Final = 48
 BULK: Final = 0.9  # of a checkpoint's bytes. The rest are results and notes, which come and go.
+_MAX_RANKS: Final = 16  # Those of one machine; more would crowd the other parts out of a record.
+_NOTE: Final = re.compile(
+    r"(?<![a-z])(eval|result|metric|score|prediction).*\.(jsonl?|txt|ya?ml|csv)$|\.(log|md|png|jpg|gif|mp4)$"
+)
+
+
+def is_note(path: str) -> bool:
+    """Return whether a file in a checkpoint only describes it, so that no program needs it to resume."""
+    return _NOTE.search(path) is not None
 
 
 def parts_of(has_data: Mapping[str, bool]) -> bytes:
     """Return the parts of a checkpoint, given the relative path of each file, and whether it has data."""
-    parts = {template(path) for path in has_data}
-    parts |= {f"{template(path)}\0" for path in has_data if has_data[path]}
+    needed = [path for path in has_data if not is_note(path)] or list(has_data)  # Empty parts mean unknown.
+    parts = set(map(template, needed))
+    for part, files in Counter(template(path) for path in needed if has_data[path]).items():
+        ranks = min(files, _MAX_RANKS) if "rank" in part else 1
+        parts |= {part + "\0" * rank for rank in range(1, ranks + 1)}
     hashes = {blake2b(part.encode(), digest_size=_HASH_BYTES).digest() for part in parts}
     return b"".join(sorted(hashes)[:_MAX_PARTS])
 

@@ -10,9 +10,10 @@ from ringgossip.content.checkpoints import SAFETENSORS_TEMPORARY
 from ringgossip.content.chunks import hash_stream
 from ringgossip.content.folders import Entry, Listing
 from ringgossip.content.kinds import open_steady
+from ringgossip.content.kinds.endings import lacks_end
 from ringgossip.content.kinds.stumps import is_blank, why_stump
 from ringgossip.content.manifest import Manifest
-from ringgossip.content.parts import BULK, lacks_parts, parts_of, yields_to
+from ringgossip.content.parts import BULK, is_note, lacks_parts, parts_of, yields_to
 from ringgossip.content.record import Record
 from ringgossip.errors import ArtifactRefused
 from ringgossip.storage.files.folders import scan
@@ -59,7 +60,7 @@ def _check_folder(top: Path, expected: Expectation) -> bytes:
     has_data = {}
     for path in files:
         contents = _read(top / path)
-        if contents.flaw:
+        if contents.flaw and not is_note(path):
             raise _stump(top, expected, f"is incomplete: {path} {contents.flaw}")
         has_data[path] = contents.has_data
     parts = parts_of(has_data) if expected.is_checkpoint else b""
@@ -69,8 +70,12 @@ def _check_folder(top: Path, expected: Expectation) -> bytes:
     if expected.is_next_run and lacks_parts(before.life.parts, of=parts):
         return parts  # It saves other files, such as an adapter instead of the model.
     size = sum(state.st_size for state in files.values())
-    if has_data.get(expected.last_file) and size >= BULK * before.size:
+    has_last_file = has_data.get(expected.last_file, False)
+    if (has_last_file or top.is_symlink()) and size >= BULK * before.size:
         return parts  # It lacks at most what was added to the last save, such as an evaluator's results.
+    newest = max((state.st_mtime_ns for state in files.values()), default=0)
+    if has_last_file and files[expected.last_file].st_mtime_ns == newest:
+        return parts  # Its writer got to the end: this run saves less, such as only an adapter.
     # If some files are still those of the last version, the user has removed the others.
     is_saved_anew = all(state.st_mtime_ns > before.life.modified_ns for state in files.values())
     if is_saved_anew and yields_to(parts, size, before):
@@ -87,7 +92,8 @@ def _check_folder(top: Path, expected: Expectation) -> bytes:
 def _read(path: Path) -> _Contents:
     # The store reports a file that is unreadable or changing, and a torn zip.
     with suppress(ArtifactRefused, OSError), open_steady(path) as (file, size):
-        return _Contents(not is_blank(file, size), why_stump(file, size))
+        flaw = "is cut short" if lacks_end(file, size, path.suffix) else why_stump(file, size)
+        return _Contents(not is_blank(file, size), flaw)
     return _Contents()
 
 

@@ -13,7 +13,10 @@ FULL = {"rank-0.pt": True, "rank-1.pt": True, "state.json": True, "DONE": False}
     ("files", "lacks"),
     [
         (FULL | {"eval.json": True, "DONE": True}, False),
-        ({"rank-7.pt": True, "state.json": True, "DONE": False}, False),
+        ({"rank-7.pt": True, "rank-8.pt": True, "state.json": True, "DONE": False}, False),
+        ({"rank-0.pt": True, "state.json": True, "DONE": False}, True),
+        (FULL | {"rank-1.pt": False}, True),
+        (FULL | {"rank-2.pt": True}, False),
         ({"rank-0.pt": True, "state.json": True}, True),
         (FULL | {"state.json": False}, True),
     ],
@@ -26,3 +29,9 @@ def test_parts_that_do_not_fit_a_record_are_not_missing():
     many = parts_of(FULL | {"".join(name): True for name in product("uvwxyz", repeat=3)})
     assert len(many) < 100
     assert not lacks_parts(many, of=parts_of(FULL)) and lacks_parts(parts_of(FULL), of=many)
+
+
+def test_results_are_no_parts_but_make_no_checkpoint_either():
+    results = {"eval_results.json": True, "samples/0.png": True}
+    assert not lacks_parts(parts_of(FULL), of=parts_of(FULL | results))
+    assert lacks_parts(parts_of(results), of=parts_of(FULL))

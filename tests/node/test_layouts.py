@@ -5,8 +5,9 @@ import pickle
 import pytest
 import trio
 
-from tests.node.test_accidents import files, full, restart, write
+from tests.node.test_accidents import MIRROR, files, full, restart, write
 from tests.node.test_mirror import REST, Run, on_peers
+from tests.search.test_delivering import MODELS, Start, on, rest, save
 
 pytestmark = pytest.mark.linux
 SHARDS = ("__0_0.distcp", "__1_0.distcp")
@@ -104,3 +105,40 @@ async def test_drain_names_an_empty_model_but_no_empty_marker(run: Run) -> None:
     (run.folder / "DONE").touch()
     await write(run, "model.pth", b"")
     assert list((await run.a.peer.drain()).unpublished) == [str(run.folder / "model.pth")]
+
+
+@on_peers()
+async def test_link_moves_on_from_an_exported_step_to_any_folder(run: Run) -> None:
+    await run.save("step_1/exported", rest=0)
+    for size, target in enumerate(("step_1", "final"), 100_000):
+        await run.save(f"{target}/weights", size=size, rest=1)
+        (run.folder / "last").symlink_to(target)
+        await trio.sleep(REST)
+        assert sizes(run, "last/weights") == [size]
+        (run.folder / "last").unlink()
+
+
+@on(a=MIRROR, b=MIRROR, c={"deliver": [MODELS]})
+async def test_next_trainer_publishes_its_link_in_the_place_of_a_delivery(start: Start, a, b, c) -> None:
+    await save(a, "models/last")
+    await save(b, "models/step-2", text="resumed")
+    (b.work / "models/last").unlink()
+    (b.work / "models/last").symlink_to("step-2")
+    await rest()
+    assert (c.work / "models/last").read_text() == "resumed"
+
+
+@on_peers()
+async def test_finished_save_of_an_adapter_replaces_that_of_a_full_run(run: Run) -> None:
+    state = "checkpoint-5/trainer_state.json"
+    await run.save("checkpoint-5/weights", state, size=10_000)
+    await run.save("checkpoint-5/adapter", state, delete="checkpoint-5/weights")
+    assert files(run) == {"checkpoint-5/adapter", state}
+
+
+@on_peers()
+async def test_cut_state_holds_a_folder_back_but_cut_results_do_not(run: Run) -> None:
+    for name in ("checkpoint_1/eval.json", "checkpoint_2/state.json"):
+        await run.save(name, rest=0)
+        await write(run, name, b'{"loss": ')
+    assert run.listed() == {"checkpoint_1/"}

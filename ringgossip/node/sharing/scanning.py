@@ -100,8 +100,8 @@ def scan_folder(
                 continue
             if not matches and not entry.is_symlink():
                 continue
-            if is_delivered is not None and entry.is_symlink() and is_delivered(top / name):
-                continue
+            if is_delivered is not None and _leads_out(entry, top) and is_delivered(top / name):
+                continue  # A link within the folder is a program's, even in the place of a delivery.
             found, why = _examine(entry, name, top, matches)
             if why is not None:
                 skip(name, why)
@@ -117,6 +117,10 @@ def scan_folder(
                     renamed[name] = signature.inode
                 may_have_wal = entry.name in have_wal or entry.is_symlink()
                 yield name, _with_wal(signature, entry.path) if may_have_wal else signature
+
+
+def _leads_out(entry: "os.DirEntry[str]", top: Path) -> bool:
+    return entry.is_symlink() and not Path(os.path.realpath(entry)).is_relative_to(top)
 
 
 def _examine(

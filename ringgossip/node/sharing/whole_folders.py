@@ -94,7 +94,8 @@ class FoundFolders:
             return folder
         if share.folders is not None or share.exclude:  # The copy would contain the excluded files.
             return None
-        if not is_step_folder(real.name) or not is_one_version(share, link, lambda: True):
+        was_followed = f"{link}/" in self.stay_whole  # Readers would keep its earlier target.
+        if not (was_followed or is_step_folder(real.name)) or not is_one_version(share, link, lambda: True):
             return None
         with suppress(OSError, ArtifactRefused):  # `status` goes on listing the link.
             return self._read(f"{link}/", real, changed=0)
