@@ -11,8 +11,9 @@ _LAST_FILES: Final = {
     re.compile(r"checkpoint-\d+"): "trainer_state.json",  # the Hugging Face Trainer
     re.compile(r"global_step_?\d+"): "",  # DeepSpeed
     re.compile(r"iter_\d{7,}"): "metadata.json",  # Megatron
-    re.compile(r"checkpoint_\d[\d_.-]*"): "",  # Ray, with a counter or a time
+    re.compile(r"checkpoint_(?!20[2-9]\d-?[01]\d-?[0-3]\d(?<!00)$)\d[\d_.-]*"): "",  # Ray; a day names a run
     re.compile(rf"best([-_](model|val|eval|{_METRIC}))*[-_=]+\d+\.\d+"): "",  # named after its score
+    re.compile(rf"((model|checkpoint|val|eval)[-_])+{_METRIC}[-_=]+\d+\.\d+"): "",
 }
 # Orbax uses bare numbers, which also name the folders of seeds and jobs. Only this file tells them apart.
 ORBAX_FILE: Final = "_CHECKPOINT_METADATA"
@@ -20,11 +21,15 @@ ORBAX_COMMIT: Final = "commit_success.txt"  # written too shortly before the ren
 SAFETENSORS_TEMPORARY: Final = ".tmp??????"  # has its full size from the start, and outlives a killed save
 
 _STEP: Final = re.compile(r"(?<![a-z])(step|epoch|iter|iteration|checkpoint|ckpt)s?[-_=]?\d", re.IGNORECASE)
-_ONE_STEP: Final = re.compile(r"(step|epoch|iter|iteration|checkpoint|ckpt)[-_=]?\d+", re.IGNORECASE)
+_ONE_STEP: Final = re.compile(
+    r"([-_]?(step|epoch|ep|iter|iteration|checkpoint|ckpt)[-_=]?\d+)+", re.IGNORECASE
+)
 _MEASURED: Final = re.compile(rf"(?<![a-z])({_METRIC}|lr)[-_=]*\d+([._]\d+)?(e-\d+)?", re.IGNORECASE)
 _FSDP_PART: Final = re.compile(r"(pytorch_model_fsdp|optimizer)_\d+")  # in one checkpoint of accelerate
 _LOG: Final = re.compile(r"\.(out|err|csv|tsv|jsonl|db|sqlite3?)$|tfevents|(?<![a-z])logs?(?![a-z])")
 _RUN: Final = re.compile(r"(run|exp|experiment|seed|trial|job)(?![a-z])", re.IGNORECASE)
+_RANK: Final = re.compile(r"rank[-_=]?\d+", re.IGNORECASE)
+_STAGING: Final = re.compile(r"(?<=\d)[-_]te?mp(?=/)|(?<![^/])te?mp[-_](?=[^/]*\d/)")
 _FIRST_WORD: Final = re.compile(r"[^\W\d_]*")
 _EXTENSION: Final = re.compile(r"\.[a-z][a-z\d]*$|/$")
 _SHARD_NUMBER: Final = re.compile(r"(rank|shard|part)[-_=]?\d+|\d+-of-\d+", re.IGNORECASE)
@@ -73,6 +78,16 @@ def step_of(name: str) -> str:
         outermost = checkpoint_in(folders[0].removesuffix("/"), name)
         return outermost if _STEP.search(outermost) else checkpoint_in(folders[-1].removesuffix("/"), name)
     return _SHARD_NUMBER.sub("*", name)
+
+
+def final_name(name: str) -> str:
+    """Return a name as it will be once a folder like `step5-tmp/` or `tmp_step5/` is renamed into place."""
+    return _STAGING.sub("", name)
+
+
+def step_of_file(file: str) -> tuple[int, ...]:
+    """Return the counters that the files of one save share: those of `G_5.pt`, `D_5.pt` and `5_rank1.pt`."""
+    return _counters(_RANK.sub("", file))
 
 
 def kin_of(name: str) -> str:
@@ -125,21 +140,24 @@ class Step(NamedTuple):
     template: str
     counters: list[tuple[int, ...]]  # of each part of a model's path
     run: str  # the parent of a numbered checkpoint folder: one seed of a sweep does not replace another
+    ranks: list[str]  # Nor does one rank's file.
 
     @classmethod
     def of(cls, kind: str, name: str) -> "Step":
         """Return the step of a name. Only those of models have an order."""
         if kind != "models":
-            return cls(template(name), [], "")
+            return cls(template(name), [], "", [])
+        name = final_name(name)
         counters = [_counters(part) for part in name.removesuffix("/").split("/")]
-        return cls(template(name), counters, _run_of(checkpoint_of(name)))
+        return cls(template(name), counters, _run_of(checkpoint_of(name)), _RANK.findall(name))
 
     def succeeds(self, old: "Step") -> bool:
         """No part may go back: `run-2/step-1` is a new run. A folder also succeeds files published singly."""
         is_whole = self.template.endswith("/") and old.template.startswith(self.template)
         rises = [new > before for new, before in zip(self.counters, old.counters) if new != before]
         is_higher = not self.counters or (bool(rises) and all(rises))
-        return is_higher and self.run == old.run and (is_whole or self.template == old.template)
+        is_same_writer = self.run == old.run and (is_whole or self.ranks == old.ranks)
+        return is_higher and is_same_writer and (is_whole or self.template == old.template)
 
 
 def _counters(part: str) -> tuple[int, ...]:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from ringgossip.content.checkpoints import Step, checkpoint_in, numbered_folders
+from ringgossip.content.checkpoints import Step, checkpoint_in, last_file, numbered_folders
 
 
 @pytest.mark.parametrize(
@@ -38,8 +38,17 @@ def test_numbered_folders_are_those_above_a_name():
         ("elo_1500.pt", "elo_1600.pt", True),
         ("epoch_1/global_step5/", "epoch_2/global_step9/", True),
         ("seed_1/global_step5/", "seed_2/global_step9/", False),
+        ("ep1/global_step5/", "ep2/global_step9/", True),
+        ("epoch_0_step_1/model_0/", "epoch_0_step_2/model_0/", True),
+        ("step1_rank1.pt", "step2_rank0.pt", False),
+        ("step1-tmp/", "step2/", True),
         ("100/optimizer_0/", "200/optimizer_0/", True),
     ],
 )
 def test_successor_is_a_later_step_of_the_same_run(old, new, succeeds):
     assert Step.of("models", new).succeeds(Step.of("models", old)) == succeeds
+
+
+def test_a_day_names_a_run_but_a_count_or_a_score_names_a_checkpoint():
+    assert last_file("checkpoint_20250131") is None
+    assert last_file("checkpoint_20200000") == last_file("model_acc_0.5") == ""

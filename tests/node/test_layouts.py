@@ -49,10 +49,10 @@ async def test_shards_beside_a_published_file_travel_singly(run: Run) -> None:
 
 @on_peers()
 async def test_run_with_a_log_is_not_one_checkpoint(run: Run) -> None:
-    await run.save("checkpoint_20250101/epoch-1", rest=0)
+    await run.save("checkpoint_20250101_1/epoch-1", rest=0)
     for size in range(16):
-        await run.save("checkpoint_20250101/train.log", size=size, rest=3)
-    assert files(run) == {"checkpoint_20250101/epoch-1"}
+        await run.save("checkpoint_20250101_1/train.log", size=size, rest=3)
+    assert files(run) == {"checkpoint_20250101_1/epoch-1"}
 
 
 @on_peers()
@@ -142,3 +142,43 @@ async def test_cut_state_holds_a_folder_back_but_cut_results_do_not(run: Run) ->
         await run.save(name, rest=0)
         await write(run, name, b'{"loss": ')
     assert run.listed() == {"checkpoint_1/"}
+
+
+@pytest.mark.parametrize(
+    "names", ["G_# D_#", "step#_rank0 step#_rank1", "global_step#/rank0 global_step#/rank1"]
+)
+def test_step_stays_whole_until_each_of_its_files_is_replaced(tmp_path, names):
+    first, second, third = (names.replace("#", step).split() for step in "123")
+
+    def tops(paths: list[str]) -> str:
+        return " ".join({path.partition("/")[0] for path in paths})
+
+    @on_peers()
+    async def story(run: Run) -> None:
+        await run.save(*first)
+        await run.save(second[0], delete=tops(first))
+        assert files(run) == {*first, second[0]}
+        await run.save(*third, delete=tops(second[:1]))
+        assert files(run) == {*third}
+
+    story(tmp_path)
+
+
+@on_peers()
+async def test_model_in_shards_and_in_one_file_replace_each_other(run: Run) -> None:
+    sharded = ["model-00001-of-00002.bin", "model-00002-of-00002.bin", "model.bin.index.json"]
+    await run.save("model.bin")
+    await run.save(*sharded[:2], delete="model.bin")
+    assert "model.bin" in files(run)
+    await run.save(sharded[2])
+    assert files(run) == {*sharded}
+    await run.save("model.bin", delete=" ".join(sharded), size=200)
+    assert files(run) == {"model.bin"}
+
+
+@on_peers()
+async def test_last_checkpoint_is_a_pointer(run: Run) -> None:
+    await run.save("model_1", rest=1)
+    await write(run, "last_checkpoint", b"model_1")
+    await run.save("model_2", delete="model_1")
+    assert "model_1" in files(run)

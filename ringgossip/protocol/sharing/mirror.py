@@ -34,6 +34,7 @@ from ringgossip.content.checkpoints import Step, checkpoint_of, kin_of, kin_seri
 from ringgossip.content.order import is_mirrored, mirror_series, position
 from ringgossip.content.pointers import Target, target_of
 from ringgossip.content.record import ArtifactKey, Life, Record
+from ringgossip.content.shards import INDEXES, index_of, save_of, shard_names
 from ringgossip.kinds import KINDS
 from ringgossip.problems import Problem, problem
 from ringgossip.protocol.catalog.rollback import is_rollback
@@ -41,7 +42,16 @@ from ringgossip.protocol.peer import PeerCore
 from ringgossip.protocol.replicas.copies import Purpose
 from ringgossip.protocol.sharing.rotations import Line, Rotations, is_equivalent
 from ringgossip.protocol.sharing.settling import Seen, Settling
-from ringgossip.protocol.sharing.succession import GRACE, Save, Standing, Verdict, family_of, judge, row_of
+from ringgossip.protocol.sharing.succession import (
+    GRACE,
+    Save,
+    Standing,
+    Verdict,
+    as_whole_steps,
+    family_of,
+    judge,
+    row_of,
+)
 
 _NAMES_PER_SECOND: Final = 1000  # paces the passes over a large folder
 _BATCH: Final = 1000  # records signed per pass
@@ -237,10 +247,15 @@ class Mirror:
         renamed = [record for record in deleted if self._is_renamed(settling, record)]
         ends = {record: _end_of_renamed(record) for record in renamed if not _is_named([record], pointers)}
         ends |= {record: Life(expired=True) for record in deleted if self._is_obsolete(settling, record, now)}
+        ends |= {
+            record: Life(expired=True) for record in deleted if self._is_resharded(settling, record, now)
+        }
         rotated = [record for record in deleted if record not in ends and record.name not in self._unseen]
         saves, unfinished = self._families_of(settling, rotated)
         arriving = {family_of(save.record.name) for save in saves if self._query.is_pulled(save.record.root)}
-        verdicts = list(self._by_behaviour(settling, saves, judge(saves, unfinished, settling.seen)))
+        verdicts = as_whole_steps(
+            self._by_behaviour(settling, saves, judge(saves, unfinished, settling.seen))
+        )
         self.last_good = _before_interrupted_saves(settling, verdicts)
         idle = []
         for verdict in verdicts:
@@ -321,6 +336,23 @@ class Mirror:
         if saved is None or self._share.after:  # With `after:`, a missing marker means an unfinished save.
             return False
         return not saved.root.hex().startswith(target.root) and self._query.is_safe(saved, Purpose.ROTATION)
+
+    def _is_resharded(self, settling: Settling, old: Record, now: float) -> bool:
+        """Return whether a model is safe in another number of files. A loader may prefer the deleted ones."""
+        index = index_of(old.name) or f"{old.name}.index.json"
+        if not index.endswith(INDEXES) or not is_mirrored(old) or now < self._deleted[old.name].at + GRACE:
+            return False
+        listed = self._finished(settling, index)
+        save = None if listed is None else save_of(listed)
+        names = (
+            [index.removesuffix(".index.json")] if save is None else [index, *shard_names(index, save.shards)]
+        )
+        return all(
+            new is not None
+            and new.life.published_at > old.life.published_at
+            and self._query.is_safe(new, Purpose.ROTATION)
+            for new in (self._finished(settling, name) for name in names)
+        )
 
     def _note_use(self, verdict: Verdict, arriving: Collection[str], now: float) -> None:
         """Restart the idle time of the copies that have a use. `arriving` are the families in transfer."""

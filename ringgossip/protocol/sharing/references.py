@@ -35,8 +35,9 @@ _Obstacle = _Unknown | _Refusal
 
 
 def is_pointer_name(name: str) -> bool:
-    """Return whether a file may be a pointer, such as DeepSpeed's `latest`."""
-    return name.rpartition("/")[2].startswith("latest")
+    """Return whether a file may be a pointer: DeepSpeed's `latest` or Detectron2's `last_checkpoint`."""
+    file = name.rpartition("/")[2]
+    return file.startswith("latest") or file == "last_checkpoint"
 
 
 def _folder_of(name: str) -> str:

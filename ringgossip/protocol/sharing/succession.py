@@ -11,19 +11,22 @@ its parts (`content/parts.py`), so a killed save replaces nothing either. A dele
 Scores have no order, so `best-0.25` replaces `best-0.31` only if it was there when that was deleted.
 
 The models of a numbered folder that was deleted whole are replaced only together, and by one other folder.
+So are the files of one step that were deleted together, such as `G_5.pt` and `D_5.pt`: see `as_whole_steps`.
 """
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from enum import IntEnum, auto
+from posixpath import basename, dirname
 from typing import Final, NamedTuple
 
-from ringgossip.content.checkpoints import Step, checkpoint_of, numbered_folders
+from ringgossip.content.checkpoints import Step, checkpoint_of, final_name, numbered_folders, step_of_file
 from ringgossip.content.order import numbers, position, template
 from ringgossip.content.parts import is_thinner, lacks_parts, parts_of
 from ringgossip.content.record import Record
 
 GRACE: Final = 5.0  # seconds in which `rm -r` reaches the successors too, or the file is written again
+_MINOR: Final = 0.1  # A file below this fraction of its step's largest keeps no other file.
 
 
 class Standing(IntEnum):
@@ -66,7 +69,7 @@ class Verdict(NamedTuple):
 
 def family_of(name: str) -> str:
     """Return what a name has in common with all that may succeed it."""
-    return template(checkpoint_of(name))
+    return template(checkpoint_of(final_name(name)))
 
 
 def row_of(name: str) -> tuple[str, str, tuple[int, ...]]:
@@ -168,6 +171,53 @@ def _sweep(saves: list[Save], unsent_since: float) -> Iterator[tuple[Save, Stand
         (deleted if save.is_deleted else present).add(step, record)
         if save.is_copied:
             copied.add(step, record)
+
+
+# --- steps of several files in one folder ---------------------------------------------------------
+
+
+def as_whole_steps(verdicts: Iterable[Verdict]) -> list[Verdict]:
+    """Keep all files of a deleted step while the next save has replaced only some of them.
+
+    Only a folder's latest such step is kept, because a file that never has a successor would keep them all.
+    """
+    judged = []
+    steps: dict[tuple[str, tuple[int, ...]], list[Verdict]] = {}
+    for verdict in verdicts:
+        record = verdict.records[0]
+        step = step_of_file(basename(record.name))
+        if step and record.kind == "models" and not verdict.folder:
+            steps.setdefault((dirname(record.name), step), []).append(verdict)
+        else:
+            judged.append(verdict)
+    torn = {
+        folder: step for folder, step in sorted(steps) if _awaits(steps[folder, step], Standing.NO_SUCCESSOR)
+    }
+    for (folder, step), files in steps.items():
+        if torn.get(folder) == step:
+            at_least = Standing.SUCCESSOR_THINNER
+        elif _awaits(files, Standing.SUCCESSOR_UNSENT):
+            at_least = Standing.SUCCESSOR_UNSENT
+        else:
+            at_least = Standing.REPLACED
+        judged += [_held_back(file, at_least) for file in files]
+    return judged
+
+
+def _awaits(files: list[Verdict], standing: Standing) -> bool:
+    """Return whether a major file has this standing, while one that was deleted with it has a better one."""
+    largest = max(file.records[0].size for file in files)
+    behind = (
+        file for file in files if file.standing is standing and file.records[0].size >= _MINOR * largest
+    )
+    ahead = {file.deleted_at for file in files if file.standing < standing}
+    return any(abs(file.deleted_at - deleted_at) < GRACE for file in behind for deleted_at in ahead)
+
+
+def _held_back(file: Verdict, standing: Standing) -> Verdict:
+    if standing is Standing.SUCCESSOR_THINNER:  # All its files are the last good save, and return together.
+        return file._replace(standing=standing, is_outscored=False)
+    return file._replace(standing=max(file.standing, standing))
 
 
 # --- folders whose files are published singly -----------------------------------------------------
