@@ -107,6 +107,7 @@ class DiskEffects:
         )
         self._tiny_queue: _Queue = Batches(pools.tiny, one_by_one)
         self._queues: dict[bytes, tuple[_Queue, int]] = {}  # by content root: (job queue, pending jobs)
+        self._after_jobs: dict[bytes, list[Persist]] = {}  # our records that wait for the jobs of their root
         self._partials: dict[bytes, ArtifactKey] = {}  # the open partial files, by content root
         self.handlers: dict[type, Callable[[Any], None]] = {
             SendPages: self.send_pages,
@@ -164,8 +165,9 @@ class DiskEffects:
 
         core = self._host.core
         # Disk jobs for the same content are pending, such as deleting an older version: wait for them.
+        # The wait must not be a job itself, or two records of one content would wait for each other for ever.
         if record.root in self._queues:
-            self._submit_in_order(record.root, lambda: None, lambda _: [effect], lambda _: [effect])
+            self._after_jobs.setdefault(record.root, []).append(effect)
             return
         self._own.submit(
             effect,
@@ -476,7 +478,12 @@ class DiskEffects:
         def ended(answer: Callable[[Any], list[Effect]], result: object) -> None:
             if left := self._queues.pop(root)[1] - 1:
                 self._queues[root] = queue, left
-            self._perform(answer(result))
+            waiting = [] if left else self._after_jobs.pop(root, [])
+            try:
+                self._perform(answer(result))
+            finally:
+                for effect in waiting:
+                    self.persist(effect)
 
         queue.submit(job, lambda result: ended(done, result), lambda error: ended(failed, explain(error)))
 

@@ -31,6 +31,9 @@ class Disk:
     def submit(self, *job: Any) -> None:
         self.jobs.append(job)
 
+    def bookkeeper(self, root: bytes) -> "Disk":
+        return self
+
     def may_adopt(self, record: Record) -> bool:
         return False
 
@@ -130,3 +133,16 @@ def test_failed_write_is_reported_and_certificates_are_retried(disk: Disk, effec
     effects.persist_certificate(PersistCertificate(b"carol"))
     disk.run()
     assert disk.written == [([], [b"bob", b"carol"])]
+
+
+def test_own_records_of_one_content_wait_for_its_jobs_but_not_for_each_other(disk, effects, monkeypatch):
+    twins = [record("a.db"), record("b.db")]
+    disk.restored.store = twins[0].store
+    written = []
+    monkeypatch.setattr(effects._own, "submit", lambda effect, *_: written.append(effect.record))
+    effects._submit_in_order(twins[0].root, lambda: None, lambda _: [], lambda _: [])
+    for twin in twins:
+        effects.persist(Persist(twin))
+    assert not written
+    disk.run()
+    assert written == twins and not disk.jobs
