@@ -324,9 +324,9 @@ async def test_model_gets_its_own_sidecars_if_those_of_a_lost_upload_are_newer(s
 async def test_node_that_missed_the_full_successor_reports_what_it_keeps(
     start: Start, a: Machine, b: Machine, c: Machine
 ) -> None:
-    await save(a, "models/step-1/model.bin", "models/step-1/eval.json", text="1")
+    await save(a, "models/step-1/model.bin", "models/step-1/ema.json", text="1")
     await b.stop()
-    await save(a, "models/step-2/model.bin", "models/step-2/eval.json", text="2")
+    await save(a, "models/step-2/model.bin", "models/step-2/ema.json", text="2")
     shutil.rmtree(a.work / "models/step-1")
     await save(a, "models/step-3/model.bin", text="3" * 1000)
     await a.peer.withdraw("models/a/step-2/")
@@ -336,7 +336,7 @@ async def test_node_that_missed_the_full_successor_reports_what_it_keeps(
     def notes() -> list[str]:
         return [found["text"] for found in b.peer.status()["problems"] if found["code"] == "left_behind"]
 
-    assert (b.work / "models/step-1/eval.json").exists()
+    assert (b.work / "models/step-1/ema.json").exists()
     assert notes() == ["deleted checkpoints stay here, as the later ones lack some of their files: step-1/"]
     await b.peer.gc(force=True)
     await rest()
