@@ -4,7 +4,7 @@ from random import Random
 
 from ringgossip.simulation.explore.drawing import MODEL, Data
 from tests.search.databases import READERS
-from tests.search.programs import WAYS
+from tests.search.programs import ACCIDENTS, WAYS
 
 TRAINER = {"command": "start", "share": [{"kind": "models", "mirror": True}], "deliver": [{"kind": "games"}]}
 PLAYER = {"command": "join", "share": [{"kind": "games"}], "deliver": [{"kind": "models"}]}
@@ -102,6 +102,10 @@ class _Fleet:
     def _window_rolls(self, at: float) -> None:
         for step in range(self._choice((1, 5))):
             self._step("save", at + 2 * step, "b", **self._writers["b"] | {"games": 2, "delete_games": 2})
+        if self._chance(0.3):
+            self._step("crash", at - 10, "a", seconds=25)
+        elif self._chance(0.4):
+            self._step("read", at - 1, "a", how="adding a column", times=3)
 
     def _clean_up_fills_a_disk(self, at: float) -> None:
         """This comes after the last game, so that the count falls."""
@@ -131,7 +135,9 @@ class _Fleet:
             self._step("terminate", _END + 20, name)
         self._step("join", _END + 22, name := "abcde"[len(self._writers) + 1])
         self._writers[name] = {}
-        if self._chance(0.4):
+        # Once no node knows its predecessor, a torn save looks like a finished one.
+        ways = {keys.get("how") for step in self._steps for keys in step.values() if keys["by"] == "a"}
+        if ways.isdisjoint(ACCIDENTS) and self._chance(0.6):
             self._step("lose_index", _END + 21, "a", seconds=0)
         self._step("give_back", _END + self._choice((22, 23, 26)), "a", only_stop=True, cleanly=True)
 

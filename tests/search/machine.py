@@ -22,7 +22,7 @@ from ringgossip.node.opening import open_runtime_peer
 from ringgossip.node.peer import Peer
 from ringgossip.simulation.explore.drawing import Data
 from tests.search.disks import default_limits
-from tests.search.files import JOURNALS, labels_in
+from tests.search.files import JOURNALS, bytes_in, labels_in
 from tests.search.history import History
 from tests.search.programs import Programs
 from tests.search.virtual_time import Jobs
@@ -79,6 +79,7 @@ class Machine:
         self.is_leaving = False
         self.has_run_gc = False
         self.losses = 0  # of the data folder
+        self.unindexed_bytes = 0  # of the copies that a lost index knew; they may be the last ones
         self.taken: set[str] = set()  # the labels that a program took out of the inbox
         self.rotated: set[str] = set()  # the labels of own checkpoints that made room for newer ones
         self.pinned: set[str] = set()  # the artifacts that were ever pinned here
@@ -113,6 +114,7 @@ class Machine:
 
     def lose_index(self) -> None:
         self.losses += 1
+        self.unindexed_bytes += sum(bytes_in(self.data / name) for name in ("replicas", "damaged"))
         for file in self.data.glob("index.db*"):
             file.unlink()
 

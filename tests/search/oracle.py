@@ -308,5 +308,5 @@ class Oracle:
         used = sum(bytes_in(machine.data / name) for name in folders)
         # Rules keep up to three versions, and the manual allows one more for a file that changes.
         allowed = 4 * sum(one.size for one in known if one.unlisted != "expired") + status["kept"]["bytes"]
-        if used > allowed + _SPARE_BYTES:
+        if used > allowed + machine.unindexed_bytes + _SPARE_BYTES:
             yield Finding("data folder too large", machine.name, "", f"{used} bytes")
