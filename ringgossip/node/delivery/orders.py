@@ -7,6 +7,7 @@ from pathlib import Path
 
 from ringgossip.config import DeliverRule, ShareFolder
 from ringgossip.content.record import ArtifactKey, Record
+from ringgossip.content.sidecars import CHECKSUMS
 from ringgossip.filters import fits
 from ringgossip.kinds import KINDS
 from ringgossip.node.engine import Engine
@@ -118,6 +119,7 @@ class Orders:
                 published=own,
                 supersedes=mirrored and is_safe and not KINDS[record.kind].live,
                 suffixes=tuple(suffix for share in shares for suffix in share.sidecars),
+                checksums=tuple(suffix for suffix in CHECKSUMS if fits(record.name + suffix, rule.match)),
                 once=rule.once,
                 mirrored=mirrored,
                 index=place.swap.index_path,

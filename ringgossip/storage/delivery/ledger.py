@@ -17,7 +17,6 @@ from ringgossip._base.log import log
 from ringgossip._base.signature import Signature
 from ringgossip.content import folders
 from ringgossip.content.record import ArtifactKey
-from ringgossip.content.sidecars import CHECKSUMS
 from ringgossip.errors import StoreError
 from ringgossip.protocol.catalog.delivered import Content, Entries, Entry
 from ringgossip.storage.files.disk import remove
@@ -120,7 +119,7 @@ def read_entries(file: Path) -> dict[str, Entry]:
 
 def _as_stored(path: str, entry: Entry) -> Entry:
     """Store a listed checksum file under its own name. As a sidecar, it would block that name in 0.5.0."""
-    if not entry.listed_beside or not path.endswith(CHECKSUMS):
+    if not entry.listed_beside:
         return entry
     return entry._replace(key=entry.key._replace(name=entry.key.name + Path(path).suffix), subject="")
 

@@ -58,6 +58,7 @@ class Order:
     published: Record | None = None
     supersedes: bool = False  # A file with that content becomes a backup, even without `replace`.
     suffixes: tuple[str, ...] = ()  # Files with these suffixes are sidecars, delivered or not.
+    checksums: tuple[str, ...] = ()  # the suffixes of those that the rule selects under their own names
     once: bool = False  # Note what a program takes away, instead of delivering it again.
     mirrored: bool = False  # The same for what a program is seen to delete.
     index: str = ""  # A shard's index, which is removed just before the shard changes.

@@ -119,7 +119,8 @@ class Sidecars:
         found = self._ownership.inspect(path)
         entry = self._ledger.entries.get(path, Entry(subject.key))
         entry = Entry(subject.key, contents=entry.contents, signature=entry.signature, subject=order.path)
-        if order.bundle is not None and has_listed_sidecars(order.bundle.record):
+        is_selected = path.endswith(order.checksums) and not order.once
+        if is_selected and order.bundle is not None and has_listed_sidecars(order.bundle.record):
             entry = entry._replace(listed_beside=order.path)
         if order.once and found.ours is None and entry.signature and wanted in entry.contents:
             return False  # A program took it from the inbox.
