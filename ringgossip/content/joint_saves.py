@@ -23,6 +23,8 @@ _MAX_BYTES: Final = 400  # A record has 1,000.
 def optimizer_stem(name: str) -> str | None:
     """Return how the files of an optimizer's save begin: `hex` for `hex_optimizer.pt`; else None."""
     file = basename(name)
+    if file.endswith(".distcp"):
+        return ""  # Any shard of a distributed checkpoint may hold that state.
     found = _OPTIMIZER.search(file)
     return None if found is None else file[: found.start()].rstrip("-_.")
 

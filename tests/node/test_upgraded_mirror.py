@@ -17,7 +17,15 @@ from ringgossip.storage.delivery.ledger import parse_entry
 from tests.node import test_layouts as distributed
 from tests.node.test_accidents import files, full, restart, write
 from tests.node.test_mirror import REST, Run, on_peers
-from tests.node.test_mirror_companions import INDEX, SHARDS, loaded, save_shards, save_with_checksum
+from tests.node.test_mirror_companions import (
+    INDEX,
+    LARGE,
+    SHARDS,
+    SLOW,
+    loaded,
+    save_shards,
+    save_with_checksum,
+)
 
 pytestmark = pytest.mark.linux
 
@@ -89,3 +97,33 @@ async def test_ledger_stores_a_listed_checksum_under_its_own_name(run: Run) -> N
     stored, parsed = Entry(*json.loads(rows["best.sha256"])), parse_entry(rows["best.sha256"])
     assert (stored.key[2], stored.subject) == ("best.sha256", "")
     assert (parsed.key.name, parsed.subject) == ("best", "best")
+
+
+@on_peers()
+async def test_killed_save_replaces_no_shard_of_an_index_that_names_no_save(run: Run) -> None:
+    await save_with_plain_index(run)
+    await save_shards(run, 200, index=False)
+    await trio.sleep(REST)
+    assert loaded(run) == (100, 100)
+
+
+@on_peers()
+async def test_distributed_shards_that_travel_singly_wait_for_their_metadata(run: Run) -> None:
+    await run.save("last/config", rest=8)
+    await distributed.save_shards(run)
+    await run.save(f"last/{distributed.SHARDS[0]}", size=200)
+    assert distributed.sizes(run, "last/*.distcp") == [100, 100]
+    await distributed.save_shards(run, size=300)
+    assert distributed.sizes(run, "last/*.distcp") == [300, 300]
+
+
+@on_peers(bandwidth=SLOW)
+async def test_distributed_shards_that_travel_singly_change_together(run: Run) -> None:
+    await run.save("last/config", rest=8)
+    await distributed.save_shards(run)
+    await run.save(f"last/{distributed.SHARDS[0]}", size=200, rest=0.1)
+    await run.save(f"last/{distributed.SHARDS[1]}", size=LARGE, rest=0.1)
+    await write(run, "last/.metadata", distributed.METADATA)
+    assert distributed.sizes(run, "last/*.distcp") == [100, 100]
+    await trio.sleep(40)
+    assert sorted(distributed.sizes(run, "last/*.distcp")) == [200, LARGE]

@@ -9,12 +9,14 @@ would otherwise replace even the previous versions that holders keep. For the sa
 subfolder that were saved before a stump wait for its next save.
 """
 
+import posixpath
 from collections.abc import Mapping
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
 from ringgossip._base.signature import Signature
 from ringgossip.content.joint_saves import optimizer_stem
+from ringgossip.content.kinds.distcp import METADATA
 from ringgossip.content.pointers import Target
 from ringgossip.content.shards import INDEXES, Save, index_of, save_of, shard_count, shard_names
 from ringgossip.protocol.sharing.records import ShareRecords
@@ -95,6 +97,8 @@ class References:
             stump = stumps.get(_folder_of(name))
             if index is not None and self._is_partly_saved(name, index, found):
                 reasons[name] = f"only some shards were saved again; if they belong together, touch {index}"
+            elif metadata := self._awaited_metadata(name, found):
+                reasons[name] = f"it was saved again without {metadata}; if the save is whole, touch that"
             elif stump is not None and self._waits_for(name, stump, found):
                 reasons[name] = f"it was saved before {stump}, which is refused; to publish it, touch it"
         return reasons
@@ -124,11 +128,22 @@ class References:
 
     def _is_partly_saved(self, shard: str, index: str, found: Mapping[str, Signature]) -> bool:
         record = self._records.counting(index)
-        if index not in found or record is None or save_of(record) is None:
+        if index not in found or record is None:
             return False  # There is no earlier save to protect.
         shards = shard_names(index, shard_count(shard))
+        if save_of(record) is None and not all(map(self._records.counting, shards)):
+            return False  # Likewise. An index from 0.5.0 names no save, but its shards are all listed.
         later = [name for name in shards if name in found and found[name].mtime > found[index].mtime]
         return shard in later and later != shards
+
+    def _awaited_metadata(self, name: str, found: Mapping[str, Signature]) -> str:
+        """Return the file that has yet to complete the new save of a single `.distcp` shard, if any."""
+        if not name.endswith(".distcp") or self._records.counting(name) is None:
+            return ""
+        metadata = posixpath.join(_folder_of(name), METADATA)
+        if not self._records.is_counting(metadata):
+            return ""  # Another machine writes it.
+        return "" if metadata in found and found[metadata].mtime >= found[name].mtime else metadata
 
     def scanned(self) -> None:
         """Have the files published again whose reference is outdated."""
