@@ -7,6 +7,7 @@ import pytest
 import trio
 
 from ringgossip.protocol import delivering_jointly
+from ringgossip.protocol.policy.rules import Rules
 from tests.node.test_mirror import REST, Run, on_peers
 from tests.node.test_mirror_companions import LARGE, SLOW, always, write
 from tests.search.machine import Machine
@@ -15,6 +16,16 @@ from tests.search.test_delivering import MODELS, SPOT, Start, on, rest
 pytestmark = pytest.mark.linux
 FILES = MODEL, OPTIMIZER = ("last/model", "last/optimizer")
 PLAYER = {"deliver": [MODELS]}
+STUCK = 5000  # A file that is saved with this size is never downloaded.
+
+
+@pytest.fixture(autouse=True)
+def stuck_downloads(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A slow link would not do: it sends the files of a save in any order."""
+    may_receive = Rules.may_receive
+    monkeypatch.setattr(
+        Rules, "may_receive", lambda rules, record: record.size != STUCK + 1 and may_receive(rules, record)
+    )
 
 
 async def save(trainer: Machine, step: int, size: int = 100, names: tuple[str, str] = FILES) -> None:
@@ -35,7 +46,7 @@ async def lose_in_save(trainer: Machine, last: int, *, reader: Machine) -> None:
     for step in range(1, last):
         await save(trainer, step)
         await trio.sleep(8)
-    await save(trainer, last, 2 * LARGE)
+    await save(trainer, last, STUCK)
     await reader.peer.wait_for("models", MODEL, newer_than=last - 1, timeout=60)
     await trainer.stop()
 
@@ -62,7 +73,7 @@ async def test_files_change_together_and_keep_their_own_names(run: Run) -> None:
     assert steps(run.b) == [1, 2]
 
 
-@on(a=SPOT | {"bandwidth": SLOW}, b=PLAYER, c=SPOT, d={"deliver": [MODELS | {"match": MODEL}]})
+@on(a=SPOT, b=PLAYER, c=SPOT, d={"deliver": [MODELS | {"match": MODEL}]})
 async def test_lost_trainer_leaves_the_last_whole_save(start: Start, a, b, c, d) -> None:
     await c.stop()
     await lose_in_save(a, 3, reader=b)
@@ -77,7 +88,7 @@ async def test_lost_trainer_leaves_the_last_whole_save(start: Start, a, b, c, d)
     assert steps(b) == [4, 4] and not is_incomplete(b)
 
 
-@on(a=SPOT | {"bandwidth": SLOW, "retention": [MODELS | {"versions": 1}]}, b=PLAYER, c=PLAYER)
+@on(a=SPOT | {"retention": [MODELS | {"versions": 1}]}, b=PLAYER, c=PLAYER)
 async def test_without_any_whole_save_a_new_reader_gets_the_rest_and_a_warning(start: Start, a, b, c) -> None:
     await c.stop()
     await lose_in_save(a, 2, reader=b)
@@ -86,23 +97,21 @@ async def test_without_any_whole_save_a_new_reader_gets_the_rest_and_a_warning(s
     assert (steps(b), steps(c)) == ([1, 1], [2, 1])
 
 
-@on_peers(bandwidth=SLOW)
+@on_peers()
 async def test_unrelated_models_do_not_wait_for_each_other(run: Run) -> None:
     names = ("best/hex", "best/square_optimizer")
-    for step, size in ((1, 100), (2, LARGE)):
+    for step, size in ((1, 100), (2, STUCK)):
         await save(run.a, step, size, names)
         await trio.sleep(10)
     assert steps(run.b, names) == [2, 1]
 
 
-@on_peers(bandwidth=SLOW)
+@on_peers()
 async def test_weights_go_ahead_of_an_optimizer_that_never_keeps_up(run: Run) -> None:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(delivering_jointly, "_MAX_LAG", 20_000)
-        for step in range(1, 30):
-            await save(run.a, step, 100 if step == 1 else 2 * LARGE)
+        for step, expected in ((1, [1, 1]), (2, [1, 1]), (3, [3, 1])):
+            await save(run.a, step, 100 if step == 1 else STUCK)
             await trio.sleep(30)
-            if steps(run.b) != [1, 1]:
-                break
-        model, optimizer = steps(run.b)
-        assert model > optimizer and is_incomplete(run.b)
+            assert steps(run.b) == expected
+        assert is_incomplete(run.b)
