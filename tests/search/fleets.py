@@ -151,7 +151,9 @@ class _Fleet:
     def _shards_are_saved(self, at: float) -> None:
         last = self._choice(("at once", "and died"))
         for when, how in ((at - 10, "at once"), (at, self._choice(("at once", "and died"))), (at + 8, last)):
-            self._step("save_shards", when, "a", how=how, size=self._choice((100, 150_000)))
+            size = self._choice((100, 150_000))
+            self._step("save_shards", when, "a", how=how, size=size)
+            self._step("save_state", when, "a", size=size)
 
     def _checkpoints_are_tagged(self, at: float) -> None:
         for step in self._steps:
