@@ -52,6 +52,9 @@ make_environment() {
 
 install_ringgossip() {
     : "${RINGGOSSIP_PACKAGE:?set it to the wheel, source path or git URL of ringgossip}"
+    # Another script on this machine may be installing. Without flock, go on all the same.
+    mkdir -p "$prefix" && exec 9> "$prefix/lock" && flock 9 2> /dev/null
+    [ ! -x "$prefix/bin/ringgossip" ] || return 0
     if ! make_environment; then
         echo "ringgossip needs Python 3.11 or later, and none could be installed: add one to the image" >&2
         return 1
