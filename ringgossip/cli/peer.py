@@ -223,6 +223,22 @@ def folder_flags(share: Iterable[str], deliver: Iterable[str], mirror: Iterable[
     }
 
 
+def narrowed_flags(config: "PeerConfig", flags: Mapping[str, Any]) -> Iterator[str]:
+    """Yield a warning for each flag whose folder has only entries with a `match:`, which replace the flag."""
+    from ringgossip.config.loading import has_folder
+    from ringgossip.filters import globs_of
+
+    for key, done in (("share", "shared from"), ("deliver", "delivered to")):
+        for flag in flags.get(key, ()):
+            entries = (entry for entry in getattr(config, key) if has_folder([entry], flag.kind, flag.folder))
+            globs = [glob for entry in entries for glob in globs_of(entry.match)]
+            if globs and "*" not in globs:
+                yield (
+                    f"only {flag.kind} that match {', '.join(globs)} are {done} {flag.folder}, because "
+                    f"`{key}:` replaces the flag for that folder; remove `match:` if you need the others"
+                )
+
+
 def check_shares(config: "PeerConfig", shares: "Iterable[ShareFolder]") -> None:
     """Raise `UsageError` if one of `shares` would publish this node's keys."""
     from ringgossip.node.sharing.selection import Selection
@@ -301,6 +317,8 @@ def run(
             for share in (one for one in shares if not one.folder.exists()):
                 share.folder.mkdir(parents=True, exist_ok=True)
                 journal.tell(f"created the folder {share.folder}")
+            for warning in narrowed_flags(config, flags):
+                journal.tell(warning, "warning")
             if unsuitable := check_data_disk(config):
                 journal.tell(f"{unsuitable.text}; {unsuitable.remedy}", "warning")
         started = True

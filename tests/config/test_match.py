@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from ringgossip.cli import main
-from ringgossip.cli.peer import folder_flags
+from ringgossip.cli.peer import folder_flags, narrowed_flags
 from ringgossip.config import PeerConfig, load_config
 from ringgossip.config.model import keys_of, leaves
 from ringgossip.errors import ConfigError
@@ -100,3 +100,14 @@ def test_check_notices_what_the_bucket_lacks(
     assert "/not mounted" in notices((tmp_path / "not mounted").as_uri())
     monkeypatch.setitem(sys.modules, "obstore", None)
     assert "'.[bucket]'" in notices("s3://name")
+
+
+@pytest.mark.parametrize("key", ["share", "deliver"])
+@pytest.mark.parametrize(("match", "count"), [("release-*", 1), ("*", 0)])
+def test_entry_that_narrows_a_flag_is_reported(key: str, match: str, count: int, tmp_path: Path) -> None:
+    file, given = tmp_path / "node.yaml", [f"models={tmp_path}/m"]
+    file.write_text(
+        f"{{cluster: t, node: a, data: d, {key}: [{{kind: models, folder: m, match: '{match}'}}]}}"
+    )
+    flags = {key: folder_flags(given, given)[key]}
+    assert len(list(narrowed_flags(load_config(file, {}, flags=flags), flags))) == count
