@@ -272,6 +272,8 @@ class Oracle:
         for path in files_in(machine.inbox / "games"):
             if path.suffix == ".deleted":
                 yield Finding("deleted games are delivered", machine.name, path.name)
+            if machine.unindexed_bytes and not machine.peer.artifacts("games", origin=path.parent.name):
+                continue  # It was delivered before the index was lost, so `status` cannot compare it.
             found = labels_in(path)
             for label in sorted(found & seen)[:1]:
                 yield Finding("games delivered twice", machine.name, label.split(":")[1], label)
