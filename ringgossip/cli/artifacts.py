@@ -416,7 +416,7 @@ def _copies_text(result: dict[str, Any], bucket_problem: str | None) -> str:
     shown = table(["artifact", "copies elsewhere", "wanted"], rows)
     only_here = ", ".join(sorted({short["artifact"].split("/")[0] for short in below if not short["copies"]}))
     state = f"Some {only_here} have no copy elsewhere" if only_here else "Each has a copy elsewhere"
-    remedy = "add their kind to the `kinds` of `bucket:` and restart that peer"
+    remedy = "check on the node with `bucket:` that it works, and that its `kinds` include theirs"
     if bucket_problem:
         remedy = f"fix {bucket_problem}"
     advice = (

@@ -13,6 +13,9 @@ from ringgossip.content.record import Record, Scalar
 # Holders keep this many versions, so that one whose downloads lag still has the pointer to what it holds.
 KEPT_VERSIONS: Final = 32
 
+# Metadata of a folder that its author has as a symlink, such as `last -> checkpoint-500`.
+IS_SYMLINK: Final = "source_is_symlink"
+
 _TARGET: Final = "after_target"
 _MARKER: Final = _TARGET.encode()
 _ROOT_DIGITS: Final = 24

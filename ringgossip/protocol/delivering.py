@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 from ringgossip._base.text import names_text
 from ringgossip.config.settings import DeliverRule
 from ringgossip.content.order import is_older
-from ringgossip.content.pointers import Target, target_of
+from ringgossip.content.pointers import IS_SYMLINK, Target, target_of
 from ringgossip.content.record import ArtifactKey, Record
 from ringgossip.content.shards import index_of
 from ringgossip.content.sidecars import CHECKSUMS, belongs_to, bundle_key
@@ -227,7 +227,16 @@ class Planner:
                 due = since + (_BUNDLE_SECONDS if belongs_to(newest, record) else _SIDECAR_SECONDS)
         # A replica changes under its link before we could remove the old sidecars, and heeds no pointer.
         is_bound = bundle or target_of(record) or self._pointers_to(slot) or self._shards.has_index(slot)
-        return PutVersion(record, bundle, may_link(rule, mirrored) and not (is_bound or is_joint), due, swap)
+        links = may_link(rule, mirrored) or (mirrored and self._stays_a_link(record, rule))
+        return PutVersion(record, bundle, links and not (is_bound or is_joint), due, swap)
+
+    def _stays_a_link(self, record: Record, rule: DeliverRule) -> bool:
+        """Return whether this is a link that a trainer will move. `ln -sfn` cannot replace a folder."""
+        if rule.once or rule.link is False:
+            return False
+        if any(limit.kind == record.kind for limit in self.query.rule_settings().keep):
+            return False  # The replica may be evicted.
+        return record.is_folder and IS_SYMLINK in record.metadata
 
     def _in_step_with_partners(self, slot: Slot, chosen: Record, now: float) -> tuple[Record | None, Swap]:
         joint = self._joint.choose(slot, chosen, now)

@@ -122,3 +122,32 @@ async def test_failure_to_prune_is_reported_until_a_retry_works(start: Start, a)
         assert "cannot be pruned" in problems(a)["bucket_failing"]
     await trio.sleep(180)
     assert "bucket_failing" not in problems(a)
+
+
+@on(a=MIRROR)
+async def test_restored_trainer_can_move_its_link_to_the_last_checkpoint(start: Start, a) -> None:
+    nas, last = await add_bucket(start, a), a.work / "models/last"
+    last.symlink_to("checkpoint-1")
+    await save(a, "models/checkpoint-1/weights", "models/checkpoint-1/trainer_state.json", text="1")
+    await a.stop()
+    restore(a)
+    last.unlink()
+    shutil.rmtree(a.work / "models/checkpoint-1")
+    await start(a)
+    await everything(a)
+    assert {file.read_text() for file in last.iterdir()} == {"1"}
+    await save(a, "models/checkpoint-2/weights", "models/checkpoint-2/trainer_state.json", text="2")
+    last.unlink()
+    last.symlink_to("checkpoint-2")
+    await rest()
+    assert {file.read_text() for file in nas.glob("files/models/a/last@*2/*/*")} == {"2"}
+
+
+@on(a=MIRROR, b=MIRROR)
+async def test_second_trainer_follows_a_link_and_then_moves_it(start: Start, a, b) -> None:
+    for step, trainer in enumerate((a, a, b)):
+        folder, last = f"checkpoint-{step}", trainer.work / "models/last"
+        last.unlink(missing_ok=True)
+        last.symlink_to(folder)
+        await save(trainer, f"models/{folder}/weights", f"models/{folder}/trainer_state.json", text=str(step))
+        assert (b.work / "models/last/weights").read_text() == str(step)

@@ -16,7 +16,7 @@ from ringgossip._base.log import log
 from ringgossip._base.signature import Signature
 from ringgossip.config import ShareFolder
 from ringgossip.content.checkpoints import last_file
-from ringgossip.content.pointers import KEPT_VERSIONS, Target
+from ringgossip.content.pointers import IS_SYMLINK, KEPT_VERSIONS, Target
 from ringgossip.errors import OperationFailed, PeerGone, SnapshotPostponed, StoreError, TimedOut, UsageError
 from ringgossip.events import Event, SnapshotDeferred, StorageTrouble
 from ringgossip.kinds import KINDS
@@ -86,8 +86,10 @@ class Attempts:
             del files[name]
         if not files:
             return
+        links = {name for name, path in real.items() if path != self.scanner.top / name}
         batch = [
-            self._publication(name, signature, after, signed, is_joint) for name, signature in files.items()
+            self._publication(name, signature, after, signed, is_joint, is_link=name in links)
+            for name, signature in files.items()
         ]
         try:
             outcomes = await publish(batch)
@@ -103,14 +105,19 @@ class Attempts:
         after: trio.Event | None,
         signed: trio.Event | None,
         is_joint: bool,
+        *,
+        is_link: bool,
     ) -> Publication:
         share, seen, is_folder = self.share, self.settling.seen[name], name.endswith("/")
         reference = seen.target if self.references is None else self.references.found.get(name)
+        metadata = share.metadata if reference is None else {**share.metadata, **reference.metadata}
+        if is_link and is_folder and share.mirror:
+            metadata = {**metadata, IS_SYMLINK: True}
         return Publication(
             share.kind,
             share.folder / name,
             share.name_of(name),
-            share.metadata if reference is None else {**share.metadata, **reference.metadata},
+            metadata,
             replace=bool(share.as_),
             revive=self.settling.revives(name)
             or bool(self.references and self.references.ends_rollback(name)),
