@@ -83,17 +83,18 @@ def write_extract(database: sqlite3.Connection, target: Path, *, max_bytes: int,
     _select_context(database, by_name, successors)
 
     needed = sum(_selected_bytes(database, table) for table in tables)
-    _require_small(needed, max_bytes)
+    require_small(needed, max_bytes)
     if needed > room:
         raise OperationFailed(f"the disk has no room for {bytes_text(needed)} of its rows")
     _create(database, tables, target)
     _copy(database, tables, target, room)
-    _require_small(target.stat().st_size, max_bytes)
+    require_small(target.stat().st_size, max_bytes)
     _verify(database, tables, target)
     return lacking
 
 
-def _require_small(size: int, max_bytes: int) -> None:
+def require_small(size: int, max_bytes: int) -> None:
+    """Raise `Unextractable` if an extract of this size would save too little."""
     if size > max_bytes:
         raise Unextractable(f"the next version lacks too much of it ({bytes_text(size)})")
 

@@ -8,13 +8,14 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import count
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import BinaryIO, Final, NamedTuple
 
 import trio
 
 from ringgossip._base.disks import threshold
 from ringgossip._base.signature import Signature
 from ringgossip.collecting.extracting import Unextractable, open_versions, write_extract
+from ringgossip.collecting.extracting_lines import write_line_extract
 from ringgossip.collecting.faults import describe, is_transient
 from ringgossip.content.extracts import SOURCE_ORIGIN, extract_name
 from ringgossip.content.record import Record
@@ -41,6 +42,7 @@ class _File(NamedTuple):
     record: Record
     path: Path
     verified: Signature
+    opened: BinaryIO
 
     def require(self, found: os.stat_result) -> None:
         if not Signature.of(found).same_file(self.verified):
@@ -110,14 +112,16 @@ class Extractor:
         """Write the extract; raise `_Changed` unless both files kept their verified bytes. Blocks."""
         target.unlink(missing_ok=True)
         room = free_bytes(self._store.data) // 2  # It may use the reserve, because it frees more.
-        with (
-            self._watched(job.predecessor) as earlier,
-            self._watched(job.successor) as later,
-            open_versions(earlier.path, later.path, self._engine.copies.stop.is_set) as database,
-        ):
-            for file in (earlier, later):
-                file.require(file.path.stat())  # So SQLite has opened the files that we watch.
-            return write_extract(database, target, max_bytes=job.max_bytes, room=room)
+        stop = self._engine.copies.stop.is_set
+        with self._watched(job.predecessor) as earlier, self._watched(job.successor) as later:
+            if job.predecessor.is_jsonl:
+                return write_line_extract(
+                    earlier.opened, later.opened, target, max_bytes=job.max_bytes, room=room, stop=stop
+                )
+            with open_versions(earlier.path, later.path, stop) as database:
+                for file in (earlier, later):
+                    file.require(file.path.stat())  # So SQLite has opened the files that we watch.
+                return write_extract(database, target, max_bytes=job.max_bytes, room=room)
 
     @contextmanager
     def _watched(self, record: Record) -> Iterator[_File]:
@@ -126,8 +130,8 @@ class Extractor:
         verified = self._store.signature_of(record)
         if path is None or verified is None:
             raise _Changed(record)
-        file = _File(record, path, verified)
         with path.open("rb") as opened:
+            file = _File(record, path, verified, opened)
             try:
                 yield file
             finally:

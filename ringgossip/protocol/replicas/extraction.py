@@ -94,7 +94,7 @@ class Extraction:
         return sorted(found, key=lambda record: record.sequence)
 
     def _is_candidate(self, record: Record) -> bool:
-        if record.kind != "games" or record.is_jsonl or record.is_folder or is_extract(record.key):
+        if record.kind != "games" or record.is_folder or is_extract(record.key):
             return False
         if record.size < MIN_BYTES:
             return False
