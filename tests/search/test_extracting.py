@@ -114,3 +114,23 @@ async def test_games_that_new_ones_replace_stay_also_across_restarts(start: Star
     await trio.sleep(20)
     assert labels_in(c.work) == labels_in(path)
     assert len(predecessors(c)) == 2 and labels_in(c.work, *predecessors(c)) == recorded
+
+
+@on(**PAIR)
+async def test_filtered_json_lines_cost_only_the_deleted_lines(start: Start, a: Machine, b: Machine) -> None:
+    lines = [f'["{number // 2}{"é" * 30_000}"]\n' for number in range(21)]
+    for kept in (lines[:20], lines[1:9] + lines[10:]):
+        (a.work / "games/s.jsonl").write_text("".join(kept))
+        await trio.sleep(25)
+    [extract] = b.data.glob("published/*")
+    with closing(sqlite3.connect(extract)) as reader:
+        assert reader.execute("SELECT * FROM lines").fetchall() == [(2, lines[0]), (10, lines[9])]
+    assert not any(b.data.glob("replicas/games/a/*@*"))
+
+
+@on(**PAIR)
+async def test_drain_ignores_files_that_hold_no_games(start: Start, a: Machine, b: Machine) -> None:
+    for name, text in {"new.db": "", "s.db.writing": "1767.5", "damaged.db": "games"}.items():
+        (a.work / "games" / name).write_text(text)
+    await trio.sleep(5)
+    assert list((await a.peer.drain()).unpublished) == [str(a.work / "games/damaged.db")]

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from ringgossip.config import ShareFolder
 from ringgossip.content.metadata import check_artifact_name
-from ringgossip.content.record import is_jsonl_name
+from ringgossip.kinds import KINDS
 from ringgossip.node.sharing.selection import Selection
 from ringgossip.node.sharing.skipped import EMPTY_FOLDER, LINKED_FOLDER, MAX_SKIPPED
 from ringgossip.storage.files.disk import Signature
@@ -105,7 +105,7 @@ def scan_folder(
             found, why = _examine(entry, name, top, matches)
             if why is not None:
                 skip(name, why)
-            elif found is not None and (found.st_size or not is_jsonl_name(share.kind, name)):
+            elif found is not None and (found.st_size or not KINDS[share.kind].has_games):
                 signature = Signature.of(found)
                 if renamed is None:
                     pass

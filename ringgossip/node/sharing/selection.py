@@ -21,6 +21,7 @@ TEMPORARY: Final = {
     SAFETENSORS_TEMPORARY: ".tmp",
     "*.part": ".part",
     "*.partial": ".part",
+    "*.writing": ".writing",  # the marker beside a database that is being written
     "*.incomplete": ".incomplete",  # huggingface_hub
     "*.orbax-checkpoint-tmp*": "orbax-checkpoint-tmp",
     "tmp-checkpoint-*": "tmp-checkpoint",  # the Trainer of some transformers releases
