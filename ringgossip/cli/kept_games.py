@@ -17,7 +17,8 @@ from ringgossip.errors import ArtifactRefused, OperationFailed, UsageError
 if TYPE_CHECKING:
     from ringgossip.client import Artifact, Client
 
-_FACTS = ("games_total", "games_completed", "board_configs")  # metadata that publishing derives again
+# Metadata that publishing derives again.
+_FACTS = ("games_total", "games_completed", "board_configs", "rows_estimate")
 _MIN_BYTES_PER_SECOND = 2e6
 
 

@@ -19,6 +19,8 @@ from typing import Final, NamedTuple
 from ringgossip.content.record import EPOCH, Record
 from ringgossip.kinds import KINDS
 
+ROWS: Final = "rows_estimate"  # the metadata key for the largest table of a database without games
+
 
 class Descent(Enum):
     """How a later version relates to an earlier one."""
@@ -164,6 +166,7 @@ def _is_counted_anew(earlier: Record, later: Record) -> bool:
 def deleted_share(earlier: Record, later: Record) -> float:
     """Return `deleted_between` as a multiple of the games of `earlier`."""
     games = earlier.metadata.get("games_completed") or earlier.metadata.get("games_total")
+    games = games or earlier.metadata.get(ROWS)
     return deleted_between(earlier, later) / games if isinstance(games, int) and games > 0 else 0.0
 
 

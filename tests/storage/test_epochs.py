@@ -12,6 +12,7 @@ from games import add_games, create_games_db, large_games
 from stores import fill, manifest_of, publish, read_all, receive, record_of
 from waiting import until
 
+from ringgossip.content.descent import ROWS as ROWS_FACT
 from ringgossip.content.record import JSONL_EPOCH, Record
 from ringgossip.storage.incoming import partial
 from ringgossip.storage.index import tables
@@ -314,3 +315,69 @@ def test_games_count_as_deleted_once_their_moves_are(helper: type[SnapshotHelper
             sample = taken.sample
             since.append(taken.deletion.since)
     assert since == [0, 0, 1, 0]
+
+
+def snapshots_after(folder: Path, *scripts: str, others: int = 0) -> list[SnapshotTaken]:
+    """Take a snapshot after each script, and in between one each of some other databases."""
+    path = folder / "a.db"
+    taken: list[SnapshotTaken] = []
+    with closing(SnapshotHelper()) as helper:
+        for sequence, script in enumerate(scripts):
+            run(path, script)
+            earlier = taken[-1].sample if taken else b""
+            taken.append(
+                helper.snapshot(
+                    path,
+                    folder / str(sequence),
+                    chunk_size=2**16,
+                    earlier=earlier,
+                    version=("a.db", sequence),
+                )
+            )
+            for number in range(0 if sequence else others):
+                other = folder / f"{number}.db"
+                other.write_bytes(path.read_bytes())
+                helper.snapshot(other, other.with_suffix(".copy"), chunk_size=2**16)
+    return taken
+
+
+def test_small_database_notices_any_game_that_loses_its_moves(tmp_path: Path) -> None:
+    changes = (f"DELETE FROM game_moves WHERE game_id = {game}" for game in (7, 0, 8))
+    taken = snapshots_after(tmp_path, SCHEMAS["moves"], *changes)
+    assert [snapshot.deletion for snapshot in taken] == [(0, 0), (1, 1), (0, 0), (1, 1)]
+
+
+def test_displaced_database_keeps_its_roster(tmp_path: Path) -> None:
+    mark = "UPDATE games SET game_status = '{}' WHERE game_id = 7".format
+    _, taken = snapshots_after(tmp_path, SCHEMAS["moves"] + mark("active"), mark("completed"), others=32)
+    assert not taken.deletion.games
+
+
+EPISODES = "CREATE TABLE IF NOT EXISTS episodes(id INTEGER PRIMARY KEY, body, priority);" + fill_sql(
+    "episodes", "NULL, randomblob(99), i", 100
+)
+
+
+def test_rows_of_another_table_count_as_games(tmp_path: Path) -> None:
+    roll = f"{EPISODES} DELETE FROM episodes WHERE id <= (SELECT max(id) - 200 FROM episodes)"
+    steps = [
+        (EPISODES + "CREATE TABLE queue(job); INSERT INTO queue VALUES(1)", (0, 0)),
+        (EPISODES + "UPDATE episodes SET priority = -id; DELETE FROM queue", (0, 0)),
+        (roll, (100, 2)),
+        (roll, (100, 0)),  # Version 2 has these too.
+        (roll, (100, 4)),
+        (f"DROP TABLE episodes; {EPISODES}", (200, 5)),
+        (f"DROP TABLE episodes; {EPISODES}", (100, 6)),
+        ("DROP TABLE episodes", (100, 7)),
+    ]
+    taken = snapshots_after(tmp_path, *(script for script, _ in steps))
+    assert [snapshot.deletion for snapshot in taken] == [deletion for _, deletion in steps]
+    assert taken[3].inspection().facts == {ROWS_FACT: 200}
+
+
+@pytest.mark.parametrize("column", ["priority", "body"])
+def test_followed_games_are_known_by_their_payload(column: str) -> None:
+    change = f"UPDATE games SET {column} = -id"
+    assert verdict(EPISODES.replace("episodes", "games"), change, seen=Continuity.FOLLOWED) == (
+        column == "body"
+    )

@@ -43,7 +43,8 @@ class Followed:
         self.path = path
         self.tracker = WalTracker(path)
         self.counter = GameCounter()
-        self.roster = Roster()
+        # The finished games, and those of them that have moves. Neither depends on the WAL.
+        self.roster, self.played = _displaced.get(path) or (Roster(), Roster())
         self.commits = CommitReader()
         self.hashes = b""
         self.chunk_size = 0
@@ -146,7 +147,8 @@ class Followed:
 
 
 followed: dict[Path, Followed] = {}
-_displaced: dict[Path, None] = {}  # by others, and not followed from one snapshot to the next since
+# Displaced by others, and not followed from one snapshot to the next since.
+_displaced: dict[Path, tuple[Roster, Roster]] = {}
 _wakeup: int | None = None  # a pipe to the thread, once that runs
 
 
@@ -166,7 +168,7 @@ def follow(path: Path) -> Followed:
         # Many finished databases must not displace the one that is being written.
         others = (other for other in followed.values() if other is not known)
         quietest = min(others, key=lambda other: other.tracker.event_at)
-        put_newest(_displaced, quietest.path, None, _MAX_DISPLACED)
+        put_newest(_displaced, quietest.path, (quietest.roster, quietest.played), _MAX_DISPLACED)
         forget(quietest.path)
     return known
 

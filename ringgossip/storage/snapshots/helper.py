@@ -24,7 +24,7 @@ from ringgossip._base.clock import monotonic
 from ringgossip._base.disks import threshold
 from ringgossip._base.log import log
 from ringgossip._base.processes import command
-from ringgossip.content.descent import NO_DELETION, Deletion
+from ringgossip.content.descent import NO_DELETION, ROWS, Deletion
 from ringgossip.content.kinds import Inspection
 from ringgossip.content.kinds.games import GameCounts, inspection_of
 from ringgossip.errors import ArtifactRefused, OperationFailed, PeerGone, SnapshotPostponed, StoreError
@@ -116,6 +116,7 @@ class SnapshotTaken:
     full_pass: bool = True  # More than the followed pages had to be read.
     games_total: int | None = None
     games_completed: int | None = None
+    rows: int = 0  # of the largest table, if there is no table of games
     count_note: str = ""  # Why games were not counted; empty if they were.
     check_note: str = "ok"  # "ok" after quick_check, or a warning for the user
     journal_mode: str = ""  # Of a database: "wal" or "rollback".
@@ -131,6 +132,8 @@ class SnapshotTaken:
         found = inspection_of(
             GameCounts(self.games_total, self.games_completed, self.count_note, self.configs)
         )
+        if self.rows:
+            found = Inspection({**found.facts, ROWS: self.rows}, found.warnings)
         if self.check_note == "ok":
             return found
         return Inspection(found.facts, (*found.warnings, self.check_note))

@@ -43,9 +43,10 @@ from ringgossip.storage.snapshots.cost import Usage, cost_of
 from ringgossip.storage.snapshots.counting import Counted, GameCounter, ReadPage, count_whole
 from ringgossip.storage.snapshots.following import Followed, follow, followed, start_follower
 from ringgossip.storage.snapshots.hash_lists import HashLists
-from ringgossip.storage.snapshots.roster import Run, Summary, summarise
+from ringgossip.storage.snapshots.roster import Run, Summary, read_played, summarise
 from ringgossip.storage.snapshots.samples import (
     Sample,
+    deleted_rows,
     emptied_games,
     file_identity,
     is_begun_again,
@@ -87,12 +88,16 @@ class _Examiner:
 
     counts: GameCounts
     sample: bytes
+    rows: int
     begun_again: bool
     _finished: tuple[list[Run], Summary] | None
+    _played: list[Run] | None = None
     _emptied: Run = b""
+    _deleted_rows = NO_DELETION
     _lost_unsummarised = False
 
-    def __init__(self, known: Followed, earlier: bytes) -> None:
+    def __init__(self, known: Followed, earlier: bytes, version: tuple[str, int]) -> None:
+        self._name, self._sequence = version
         self._known = known
         self._earlier = earlier
         self._file = file_identity(known.path)
@@ -100,11 +105,11 @@ class _Examiner:
     def examine(self, database: Queryable, read: ReadPage | None = None) -> None:
         self.counts, runs = _count(self._known.path, database, self._known.counter, read)
         sample = take_sample(database, self._file)
+        self.rows = (sample.largest_table or Sample()).rows
         self._finished = None
         if runs is not None:
             sample.finished = summarise(runs)
             self._finished = runs, sample.finished
-        self.sample = sample.pack()
         self.begun_again = False
         if self._earlier:
             continuity = self._known.continuity(self._earlier)
@@ -113,14 +118,30 @@ class _Examiner:
             self._emptied = emptied_games(database, earlier)
             # Up to 0.5.0, a version has only its sample to compare with.
             self._lost_unsummarised = earlier.finished is None and lacks_sampled_game(database, earlier)
+            self._deleted_rows = deleted_rows(database, earlier, sample, self._sequence)
+        self.sample = sample.pack()
 
-    def deletion(self, name: str, sequence: int) -> Deletion:
-        """Return what the finished snapshot lacks of the version with this name and sequence."""
+    def find_played(self, copy: Path) -> None:
+        """Look up a move of each game, in a snapshot that is small enough to be read in full."""
+        sample = Sample.unpack(self.sample)
+        if sample.link:
+            with _open(copy) as database:
+                self._played = read_played(database, sample.key[0], sample.link)
+            sample.played = None if self._played is None else summarise(self._played)
+            self.sample = sample.pack()
+
+    def deletion(self) -> Deletion:
+        """Return what the finished snapshot lacks of the earlier version."""
         if self._finished is None:
-            return NO_DELETION
-        roster = self._known.roster
-        roster.published(name, sequence, None if self.begun_again else Sample.unpack(self._earlier).finished)
-        deletion = roster.compare(*self._finished, sequence, self._emptied)
+            return NO_DELETION if self.begun_again else self._deleted_rows
+        known, sequence = self._known, self._sequence
+        earlier = Sample() if self.begun_again else Sample.unpack(self._earlier)
+        known.roster.published(self._name, sequence, earlier.finished)
+        deletion = known.roster.compare(*self._finished, sequence, self._emptied)
+        if self._played is not None:
+            known.played.published(self._name, sequence, earlier.played)
+            emptied = known.played.compare(self._played, summarise(self._played), sequence)
+            deletion = Deletion(max(deletion.games, emptied.games), max(deletion.since, emptied.since))
         return Deletion(1, sequence) if self._lost_unsummarised and not self.begun_again else deletion
 
 
@@ -154,7 +175,7 @@ def take_snapshot(
     if hold and known.wal_mode:
         known.acquire()
     target = Path(destination)
-    examiner = _Examiner(known, bytes.fromhex(earlier))
+    examiner = _Examiner(known, bytes.fromhex(earlier), version)
     _reserve(path, target, renewed, room)
 
     # SQLite's integrity check needs a full file, so a small database is copied in full if that is allowed.
@@ -188,6 +209,8 @@ def take_snapshot(
                 written = _finish_gathered(path, target, gathering, check_up_to, overlay)
             else:
                 written = _finish_copy(path, target, chunk_size, check_up_to, examiner)
+            if written.check_note != TOO_LARGE:
+                examiner.find_played(target)
     except BaseException:
         target.unlink(missing_ok=True)
         raise
@@ -201,6 +224,7 @@ def take_snapshot(
         "size": written.size,
         "games_total": examiner.counts.total,
         "games_completed": examiner.counts.completed,
+        "rows": examiner.rows,
         "count_note": examiner.counts.note,
         "configs": examiner.counts.configs,
         "check_note": note,
@@ -213,7 +237,7 @@ def take_snapshot(
         "overlay": written.overlay,
         "sample": examiner.sample.hex(),
         "begun_again": examiner.begun_again,
-        "deletion": examiner.deletion(*version),
+        "deletion": examiner.deletion(),
     }
     return facts, written.hashes
 

@@ -145,12 +145,20 @@ def read_game(database: Queryable, column: str, value: object) -> Run:
     return _read(database, f"{_column(column)} = ?", (value,), table="games")
 
 
-def read_runs(database: Queryable) -> list[Run] | None:
-    """Return all finished games; None if they have no ids that can be read."""
+def read_runs(database: Queryable, condition: str = "1") -> list[Run] | None:
+    """Return all finished games that meet `condition`; None if they have no ids that can be read."""
     try:
-        return [read_run(database, *rowids) for rowids in _ranges(database)] or [_read(database, "1")]
+        parts = [f"_rowid_ BETWEEN {first} AND {last}" for first, last in _ranges(database)]
+        return [_read(database, f"{part} AND {condition}") for part in parts or ["1"]]
     except sqlite3.Error:
         return None
+
+
+def read_played(database: Queryable, key: str, link: str) -> list[Run] | None:
+    """Return the finished games that have a move. `link` is the indexed column of `game_moves` with `key`."""
+    return read_runs(
+        database, f"EXISTS (SELECT 1 FROM game_moves WHERE {_column(link, 'game_moves')} = {_column(key)})"
+    )
 
 
 def _ranges(database: Queryable) -> list[tuple[int, int]]:
@@ -169,8 +177,8 @@ def _ranges(database: Queryable) -> list[tuple[int, int]]:
     return ranges
 
 
-def _column(name: str) -> str:
-    return 'games."{}"'.format(name.replace('"', '""'))
+def _column(name: str, table: str = "games") -> str:
+    return '{}."{}"'.format(table, name.replace('"', '""'))
 
 
 def _read(

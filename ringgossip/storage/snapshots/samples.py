@@ -10,10 +10,13 @@ Whether a changed row was edited or is another game depends on what the peer has
 |---|---|
 | `INTERRUPTED` | in both of the last two finished games means a restore |
 | `SAME_FILE` | counts only if most sampled games have changed |
-| `FOLLOWED` | likewise, and flags do not count. Other columns do, because a restore can use the WAL too |
+| `FOLLOWED` | likewise, by its payload, or else without flags. A restore can use the WAL too |
+
+The *payload* is the columns whose values are long, and differ in all sampled rows.
 
 Every query is an index lookup, so the cost does not depend on the size of the database. Without a
 table `games`, the same file continues the database, and so does another that has all sampled rows.
+The rows of the largest table then stand for the games: see `deleted_rows`.
 """
 
 import contextlib
@@ -29,6 +32,7 @@ from typing import Any, Final
 import msgspec
 
 from ringgossip.content.chunks import hash_bytes
+from ringgossip.content.descent import NO_DELETION, Deletion
 from ringgossip.content.kinds.games import Queryable, uri_of
 from ringgossip.storage.snapshots.roster import IN_PROGRESS, Run, Summary, read_game
 
@@ -36,6 +40,8 @@ _SPREAD: Final = 12  # games at even distances
 _NEWEST: Final = 4  # The newest games outlive the pruning of old ones.
 _REWOUND: Final = 2  # The owner may edit or delete its last game; the loss of this many means a restore.
 _FLAG_VALUES: Final = 2  # A column with no more different values in the sample counts as a flag.
+_PAYLOAD_BYTES: Final = 65  # longer than an id, a time or a hash
+_MAX_ROWS: Final = 2**30  # Rowids that are further apart do not count rows.
 _MAX_TABLES: Final = 64
 _MOVES: Final = 16  # The last moves are compared, because many games share an opening.
 _MIN_MOVES: Final = 5  # Fewer moves do not identify a game.
@@ -67,6 +73,7 @@ class _Game(msgspec.Struct, array_like=True):
     values: list[bytes | None]  # a digest for each of `Sample.columns`; None for NULL
     last_move: int | None = None  # None if the moves do not identify this game
     moves: bytes = b""  # a digest of the moves up to `last_move`
+    long_values: list[int] = []  # their positions in `values`
 
 
 class Sample(msgspec.Struct, array_like=True):
@@ -81,6 +88,20 @@ class Sample(msgspec.Struct, array_like=True):
     is_ordered: bool = False  # `games` begins with the newest
     tables: "list[Sample] | None" = None  # without a table `games`: a sample of each table
     finished: Summary | None = None  # of all finished games
+    played: Summary | None = None  # of those that have moves; None for a large database
+    rowids: tuple[int, int] | None = None  # the first and the last, for one of `tables`
+    kept_up_to: int | None = None  # the last rowid of the version that holders keep for deleted rows
+
+    @property
+    def rows(self) -> int:
+        """An estimate of the table's rows."""
+        return len(self.games or ()) if self.rowids is None else self.rowids[1] - self.rowids[0] + 1
+
+    @property
+    def largest_table(self) -> "Sample | None":
+        """Of a database without a table `games`. A few rows are taken for settings or a state."""
+        tables = (table for table in self.tables or () if table.rows >= _SPREAD)
+        return max(tables, key=lambda table: table.rows, default=None)
 
     @property
     def inode(self) -> int | None:
@@ -118,7 +139,7 @@ def take_sample(database: Queryable, file: str) -> Sample:
             return _sample_games(database, file)
         if len(tables) <= _MAX_TABLES:
             names = sorted(name for name in tables if not name.startswith("sqlite_"))
-            return Sample(file, tables=[_filled(database, _describe(database, file, name)) for name in names])
+            return Sample(file, tables=[_sample_table(database, file, name) for name in names])
     return Sample(file)
 
 
@@ -127,7 +148,7 @@ def is_begun_again(database: Queryable, file: str, earlier: Sample, continuity: 
     if earlier.games is None:
         return file != earlier.file and not _has_rows(database, file, earlier)
     if continuity is Continuity.FOLLOWED:
-        games = _without_flags(earlier.games, earlier)
+        games = _reduced(earlier, _payload(earlier) or _without_flags(earlier))
     else:
         games = earlier.games
     settled = [game for game in games if not game.in_progress or game.last_move is not None]
@@ -164,6 +185,34 @@ def emptied_games(database: Queryable, earlier: Sample) -> Run:
             if emptied := read_game(database, earlier.key[0], game.key[0]):
                 found += emptied + read_game(database, earlier.key[0], newer.key[0])
     return found
+
+
+def deleted_rows(database: Queryable, earlier: Sample, sample: Sample, sequence: int) -> Deletion:
+    """Estimate what a database without games has lost since version `sequence`, and update `sample`.
+
+    Rowids show when a rolling window has moved beyond the version that holders keep already.
+    """
+    before = earlier.largest_table
+    if before is None:
+        return NO_DELETION
+    after = next((table for table in sample.tables or () if table.table == before.table), Sample())
+    try:
+        is_lost = [not _is_same(database, before, row, "") for row in _reduced(before, _payload(before))]
+    except (sqlite3.Error, UnicodeError):
+        is_lost = [True]
+    lost = before.rows * sum(is_lost) // len(is_lost) if any(is_lost) else 0
+    if before.rowids is None or after.rowids is None or after.rowids < before.rowids:
+        return Deletion(lost, sequence) if lost else NO_DELETION  # Rowids may be used again.
+    first, last = before.rowids
+    oldest_deleted = min(after.rowids[0] - first, _MAX_ROWS)
+    after.kept_up_to = before.kept_up_to
+    if not lost:
+        return NO_DELETION
+    is_window = oldest_deleted > 0 and is_lost == sorted(is_lost)
+    if is_window and before.kept_up_to is not None and after.rowids[0] <= before.kept_up_to + 1:
+        return Deletion(oldest_deleted, 0)  # The record keeps the sequence that it has.
+    after.kept_up_to = last
+    return Deletion(oldest_deleted if is_window else lost, sequence)
 
 
 def overlap(database: sqlite3.Connection, sample: Sample) -> Overlap:
@@ -216,6 +265,20 @@ def _sample_games(database: Queryable, file: str) -> Sample:
     return _filled(database, sample)
 
 
+def _sample_table(database: Queryable, file: str, table: str) -> Sample:
+    sample = _filled(database, _describe(database, file, table))
+    with contextlib.suppress(sqlite3.OperationalError):  # WITHOUT ROWID
+        first, last = _rowid_range(database, table)
+        if isinstance(first, int) and isinstance(last, int) and last - first < _MAX_ROWS:
+            sample.rowids = first, last
+    return sample
+
+
+def _rowid_range(database: Queryable, table: str) -> list[Any]:
+    queries = (f"SELECT {end}(_rowid_) FROM {_quoted(table)}" for end in ("min", "max"))
+    return [database.execute(query).fetchone()[0] for query in queries]
+
+
 def _filled(database: Queryable, sample: Sample) -> Sample:
     keys, sample.is_ordered = _keys(database, sample)
     games = [_read(database, sample, key) for key in keys if len(repr(key)) <= _MAX_KEY_BYTES]
@@ -255,7 +318,7 @@ def _keys(database: Queryable, sample: Sample) -> tuple[list[tuple[Any, ...]], b
         ends = (f"{select} ORDER BY {key[0]} {order} LIMIT {_SPREAD}" for order in ("DESC", "ASC"))
         rows = list(dict.fromkeys(row for query in ends for row in run(query)))
         return rows, all(isinstance(row[0], int) for row in rows)
-    first, last = (run(f"SELECT {end}(_rowid_) FROM {table}").fetchone()[0] for end in ("min", "max"))
+    first, last = _rowid_range(database, sample.table)
     for step in reversed(range(_SPREAD if rows else 0)):
         # Rounding keeps the positions while the table grows by a few percent, so their pages stay cached.
         unit = 1 << max(0, (last - first).bit_length() - 6)
@@ -272,6 +335,7 @@ def _read(database: Queryable, sample: Sample, key: Sequence[Any]) -> _Game | No
     # Without its zero bytes, the status is the same text in UTF-16.
     text = (status[0] or b"none").replace(b"\0", b"").decode("latin-1").lower() if status else ""
     game = _Game(list(key), text in IN_PROGRESS, [None if value is None else _digest(value) for value in row])
+    game.long_values = [column for column, value in enumerate(row) if len(value or b"") >= _PAYLOAD_BYTES]
     moves = _moves(database, sample, key[0], 2**63 - 1) if sample.link else []
     if len(moves) >= _MIN_MOVES and isinstance(moves[0][0], int):
         game.last_move, game.moves = moves[0][0], _digest(moves)
@@ -291,25 +355,42 @@ def _has_rows(database: Queryable, file: str, earlier: Sample) -> bool:
     return False
 
 
-def _without_flags(games: list[_Game], sample: Sample) -> list[_Game]:
-    """Blank the columns that look like flags, if another column tells the games apart."""
-    spreads = [len({game.values[column] for game in games}) for column in range(len(sample.columns))]
-    is_told_apart = any(
-        spread == len(games)
-        for name, spread in zip(sample.columns, spreads, strict=True)
-        if name not in sample.key
-    )
-    if len(games) < _NEWEST or not is_told_apart:
-        return games
+def _spreads(sample: Sample) -> list[int]:
+    """Return how many different values each column has."""
+    return [
+        len({game.values[column] for game in sample.games or ()}) for column in range(len(sample.columns))
+    ]
+
+
+def _telling_apart(sample: Sample) -> set[int]:
+    """Return the columns, other than the key, that differ in all sampled rows."""
+    return {
+        column
+        for column, spread in enumerate(_spreads(sample))
+        if spread == len(sample.games or ()) >= _NEWEST and sample.columns[column] not in sample.key
+    }
+
+
+def _payload(sample: Sample) -> set[int]:
+    """Return the columns that are long in any row, provided that the rows have a payload."""
+    long_values = [game.long_values for game in sample.games or ()]
+    has_payload = _telling_apart(sample).intersection(*long_values)
+    return {column for columns in long_values for column in columns} if has_payload else set()
+
+
+def _without_flags(sample: Sample) -> set[int]:
+    """Return the columns that do not look like flags; all of them unless one tells the games apart."""
+    flag_values = _FLAG_VALUES if _telling_apart(sample) else 0
+    return {column for column, spread in enumerate(_spreads(sample)) if spread > flag_values}
+
+
+def _reduced(sample: Sample, columns: set[int]) -> list[_Game]:
+    """Return the sampled games with all other columns blank."""
     return [
         msgspec.structs.replace(
-            game,
-            values=[
-                value if spread > _FLAG_VALUES else None
-                for value, spread in zip(game.values, spreads, strict=True)
-            ],
+            game, values=[value if column in columns else None for column, value in enumerate(game.values)]
         )
-        for game in games
+        for game in sample.games or ()
     ]
 
 
