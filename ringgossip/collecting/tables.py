@@ -136,6 +136,8 @@ def extend(database: sqlite3.Connection, table: Table, root: Table) -> Stored:
             continue
         common = ours if _affinity(ours.type) in ("", _affinity(column.type)) else replace(ours, type="")
         if ours.default not in ("", column.default) and not (has_mark and same(name, MARK)):
+            if _is_not_null(database, stored, ours):  # The user has added it.
+                _rebuild(database, read(), {name.lower(): ours}, keeps_key=True)
             _clear_default(database, stored, ours)
             common = replace(common, default="")
         if common != ours:
@@ -202,6 +204,11 @@ def _alias(database: sqlite3.Connection, stored: Stored, name: str) -> None:
         database.execute(f"UPDATE {table} SET {link} = {quoted(name)} WHERE {link} IS NULL")
         database.execute(f"ALTER TABLE {table} RENAME {quoted(name)} TO {quoted(_displaced(name))}")
     database.execute(f"ALTER TABLE {table} ADD COLUMN {quoted(name)} AS ({link})")
+
+
+def _is_not_null(database: sqlite3.Connection, stored: Stored, column: Column) -> bool:
+    rows = database.execute(f"PRAGMA main.table_info({quoted(stored.name)})").fetchall()
+    return any(row[3] for row in rows if same(row[1], column.name))
 
 
 def _clear_default(database: sqlite3.Connection, stored: Stored, column: Column) -> None:

@@ -115,6 +115,14 @@ def test_rewriting_a_table_keeps_what_users_added(tmp_path: Path) -> None:
     assert ask(folder, "SELECT * FROM marks ORDER BY 1") == [("g1", "SEEN", None), ("g2", "A,(B", "007")]
 
 
+def test_source_may_bring_a_column_that_the_user_added_as_not_null(tmp_path: Path) -> None:
+    folder = tmp_path / "collected"
+    collect(folder, source(make(tmp_path / "a.db", [1])))
+    ask(folder, "ALTER TABLE games ADD COLUMN used INTEGER NOT NULL DEFAULT 0")
+    collect(folder, source(make(tmp_path / "b.db", [2], ", used INTEGER DEFAULT 1")))
+    assert ask(folder, "SELECT game_id, used FROM games ORDER BY 1") == [("g1", None), ("g2", 1)]
+
+
 def test_another_node_fills_in_missing_columns_and_nothing_else(tmp_path: Path) -> None:
     folder, own, copy = tmp_path / "collected", tmp_path / "a.db", tmp_path / "b.db"
     collect(folder, source(make(own, [1], "", "UPDATE games SET winner = NULL")))
