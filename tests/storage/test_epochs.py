@@ -376,8 +376,7 @@ def test_rows_of_another_table_count_as_games(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("column", ["priority", "body"])
-def test_followed_games_are_known_by_their_payload(column: str) -> None:
-    change = f"UPDATE games SET {column} = -id"
-    assert verdict(EPISODES.replace("episodes", "games"), change, seen=Continuity.FOLLOWED) == (
-        column == "body"
-    )
+@pytest.mark.parametrize("seen", Continuity)
+def test_watched_games_are_known_by_their_payload(column: str, seen: Continuity) -> None:
+    is_new = verdict(EPISODES.replace("episodes", "games"), f"UPDATE games SET {column} = -id", seen=seen)
+    assert is_new == (column == "body" or seen < Continuity.WATCHED)

@@ -85,9 +85,12 @@ class Followed:
             return Continuity.INTERRUPTED
         if self.wal_mode and self.tracker.copied_over:
             return Continuity.INTERRUPTED
-        since_last = (
-            Continuity.FOLLOWED if self.tracker.knows_changes(since_pass=False) else Continuity.SAME_FILE
-        )
+        if self.tracker.knows_changes(since_pass=False):
+            since_last = Continuity.FOLLOWED
+        elif self.wal_mode and self.tracker.is_watching:
+            since_last = Continuity.WATCHED
+        else:
+            since_last = Continuity.SAME_FILE
         return min(self._samples[sample], since_last)
 
     def audit(self, now: float, chunks: int) -> set[int]:

@@ -10,6 +10,7 @@ Whether a changed row was edited or is another game depends on what the peer has
 |---|---|
 | `INTERRUPTED` | in both of the last two finished games means a restore |
 | `SAME_FILE` | counts only if most sampled games have changed |
+| `WATCHED` | likewise, by its payload if it has one |
 | `FOLLOWED` | likewise, by its payload, or else without flags. A restore can use the WAL too |
 
 The *payload* is the columns whose values are long, and differ in all sampled rows.
@@ -56,6 +57,7 @@ class Continuity(IntEnum):
 
     INTERRUPTED = auto()  # The peer was off, or the file was replaced.
     SAME_FILE = auto()
+    WATCHED = auto()  # A WAL was missed, but the file was not copied over.
     FOLLOWED = auto()  # Each write was seen in the WAL.
 
 
@@ -149,6 +151,8 @@ def is_begun_again(database: Queryable, file: str, earlier: Sample, continuity: 
         return file != earlier.file and not _has_rows(database, file, earlier)
     if continuity is Continuity.FOLLOWED:
         games = _reduced(earlier, _payload(earlier) or _without_flags(earlier))
+    elif continuity is Continuity.WATCHED and (payload := _payload(earlier)):
+        games = _reduced(earlier, payload)
     else:
         games = earlier.games
     settled = [game for game in games if not game.in_progress or game.last_move is not None]
