@@ -3,6 +3,8 @@
 That happens when `data:` changes and the data folder is not moved. The other machines would stay in the first
 cluster, and both would look healthy. So `start` notes its data folder in an extended attribute of each
 folder. Where that is missing, it compares with the last command in the usual data folders.
+
+The attribute also tells a replacement whether it has the original folders, or copies of unknown age.
 """
 
 import os
@@ -12,10 +14,11 @@ from pathlib import Path
 from typing import Final
 
 from ringgossip._base.locations import CREDENTIALS, JOIN_TOKEN, default_data, last_flag, last_folder_flags
-from ringgossip.config import PeerConfig
+from ringgossip.config import PeerConfig, ShareFolder
 from ringgossip.errors import UsageError
 
 _XATTR: Final = "user.ringgossip.data"
+_SAME_MOMENT: Final = 1.0  # seconds between a file's last write and its rename
 
 
 def mark_folders(config: PeerConfig) -> None:
@@ -44,6 +47,39 @@ def check_new_cluster(config: PeerConfig, file: Path | None, is_explicit: bool) 
     if is_explicit:
         return f"this is a second cluster, which the machines of the first do not follow: {remedy}"
     raise UsageError(f"{text}: {remedy}; to start a second one, add --data {config.data}")
+
+
+def check_replacement(config: PeerConfig) -> None:
+    """Raise `UsageError` if a machine with only the backup of the keys has models of unknown age.
+
+    Without an index, nothing tells an old model that `scp` has given a new time from a new save.
+    """
+    has_run = (config.data / "index.db").exists() or (config.data / "replicas").exists()
+    if has_run or not (config.data / JOIN_TOKEN).exists():
+        return
+    for share in config.share:
+        is_copy = share.kind == "models" and not _is_marked(share.folder)
+        if is_copy and (file := next(_written_here(share), None)):
+            raise UsageError(
+                f"{file} may be an old copy with a new file time, and would replace the cluster's newest "
+                "version: move such files out of the folder, and start again; see `ringgossip help recovery`"
+            )
+
+
+def _is_marked(folder: Path) -> bool:
+    with suppress(OSError, AttributeError):
+        return bool(os.getxattr(folder, _XATTR))
+    return False
+
+
+def _written_here(share: ShareFolder) -> Iterator[Path]:
+    """Yield the files that have not brought their modification time along."""
+    from ringgossip.node.sharing.scanning import scan_folder
+
+    with suppress(OSError):
+        for name, signature in scan_folder(share):
+            if signature.size and abs(signature.ctime - signature.mtime) < _SAME_MOMENT * 1e9:
+                yield share.folder / name
 
 
 def _earlier_data(config: PeerConfig, file: Path | None) -> Iterator[Path]:

@@ -22,7 +22,7 @@ import click
 from ringgossip._base import locations
 from ringgossip._base.locations import AUTHORITY, CREDENTIALS, JOIN_TOKEN
 from ringgossip.cli.authority import reads_option, rights_phrase, write_token
-from ringgossip.cli.earlier_cluster import check_new_cluster, mark_folders
+from ringgossip.cli.earlier_cluster import check_new_cluster, check_replacement, mark_folders
 from ringgossip.cli.options import config_option
 from ringgossip.cli.output import say
 from ringgossip.cli.peer import Journal, check_shares, peer_options, run, try_write
@@ -100,6 +100,7 @@ def start_command(
     journal = Journal(log_format)
     is_new = not (_has_files(draft.data / CREDENTIALS) or _has_files(draft.data / AUTHORITY))
     warning = check_new_cluster(draft, path, is_explicit=data is not None) if is_new else ""
+    check_replacement(draft)
     ours = _create_what_is_missing(draft, path)
     if warning:
         journal.tell(warning, "warning")

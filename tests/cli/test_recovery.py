@@ -6,8 +6,9 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, nullcontext
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from manual import REPOSITORY, SET_DATA, blocks
@@ -15,7 +16,10 @@ from waiting import until
 
 from ringgossip import connect
 from ringgossip._base.locations import default_data
+from ringgossip.cli.earlier_cluster import check_replacement
+from ringgossip.config import ShareFolder
 from ringgossip.content.record import ArtifactKey
+from ringgossip.errors import UsageError
 from ringgossip.identity.authority import create_cluster, enroll
 from ringgossip.identity.tokens import make_token
 from ringgossip.protocol.catalog.delivered import Entry
@@ -140,3 +144,19 @@ def test_backup_is_private(tmp_path: Path) -> None:
         (machine.data / name).mkdir(parents=True)
     machine.run(BACK_UP)
     assert (machine.folder / "cluster.tgz").stat().st_mode & 0o077 == 0
+
+
+@pytest.mark.parametrize("case", ["new time", "old time", "only the index is lost", "first start"])
+def test_replacement_refuses_models_of_unknown_age(tmp_path: Path, case: str) -> None:
+    model = tmp_path / "checkpoints/model.pth"
+    model.parent.mkdir()
+    model.write_text("old")
+    if case != "first start":
+        (tmp_path / "join.token").touch()
+    if case == "old time":
+        os.utime(model, (1, 1))
+    if case == "only the index is lost":
+        (tmp_path / "replicas").mkdir()
+    share = ShareFolder(kind="models", folder=model.parent, mirror=True)
+    with pytest.raises(UsageError, match="old copy") if case == "new time" else nullcontext():
+        check_replacement(SimpleNamespace(data=tmp_path, share=[share]))
